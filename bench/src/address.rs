@@ -29,7 +29,8 @@ use std::{
 };
 use tokio::time::timeout;
 
-/// Maximum latency that the cluster address may add to a read, in milliseconds.
+/// Maximum latency that the cluster address (the RPC endpoint that forwards to the members) may add
+/// to a read, in milliseconds.
 const ADDED_LATENCY_MS_MAX: f64 = 0.3;
 /// Maximum time that a client may stall after its member is killed, in milliseconds.
 const SIGKILL_STALL_MS_MAX: f64 = 1000.0;
@@ -62,12 +63,14 @@ pub(crate) struct AddressArgs {
 struct ClusterAddressReport {
     /// Median latency of a read that is sent directly to a member.
     direct_ms: f64,
-    /// Median latency of a read through the cluster address.
+    /// Median latency of a read that the cluster address forwards to a member.
     forwarded_ms: f64,
-    /// The longest request latency after each SIGKILL and, in the next field, each SIGSTOP.
+    /// The longest request latency after each SIGKILL of the serving member. `paused_ms` is the
+    /// same for SIGSTOP.
     killed_ms: Vec<f64>,
     paused_ms: Vec<f64>,
-    /// The longest time between two notifications of `newHeads` after each fault.
+    /// The longest time between two notifications of `newHeads` after each SIGKILL of the serving
+    /// member.
     subscription_killed_ms: Vec<f64>,
     subscription_paused_ms: Vec<f64>,
 }
@@ -124,7 +127,8 @@ impl fmt::Display for ClusterAddressReport {
     }
 }
 
-/// Runs the command. Returns false if a figure exceeds its limit.
+/// Runs the benchmark of the cluster's forwarding RPC endpoint. Returns `false` if a measurement
+/// exceeds its limit.
 pub(crate) async fn run(args: &AddressArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let scenario = ScenarioRunner {
         dir: create_scratch_dir("address")?,

@@ -31,7 +31,8 @@ use std::{fs, path::PathBuf, process::Command};
 
 /// Number of recipients on the chains whose history grows while their state does not.
 const AGED_CHAIN_RECIPIENT_COUNT: u64 = 10_000;
-/// Number of state keys that change between the block of the proof and the head.
+/// Number of state keys that change between the block for which a Merkle proof is requested and the
+/// head.
 const KEYS_CHANGED_SINCE_PROOF: u64 = 10_000;
 /// Number of timed calls of each read method. Their median is reported.
 const READ_SAMPLE_COUNT: u64 = 9;
@@ -92,7 +93,7 @@ struct PrefilledChain {
 
 /// Measurements on a chain whose transfers always go to the same accounts.
 struct ChainAgeMeasurements {
-    /// The cost of the load in each repetition.
+    /// Throughput, CPU time and disk writes of the transaction load in each repetition.
     load_costs: Vec<TransactionLoadCost>,
     /// Median time to read a receipt by hash.
     receipt_read_ms: f64,
@@ -107,9 +108,10 @@ struct ChainAgeMeasurements {
 struct StateSizeMeasurements {
     /// Size of chain and state on disk, before the contract's storage slots are written.
     stored_bytes: u64,
-    /// Costs of the first load after a start, which reads the lower levels of the trie.
+    /// Costs of the first transaction load after the node starts, which reads the lower levels of
+    /// the trie.
     first_load_costs: Vec<TransactionLoadCost>,
-    /// Costs of the load that follows the first one and sends to new accounts.
+    /// Costs of the second transaction load after the node starts, which sends to new accounts.
     new_account_load_costs: Vec<TransactionLoadCost>,
     proof_ms: f64,
     /// Startup time after SIGKILL.
@@ -243,8 +245,8 @@ pub(crate) async fn run(args: &AgeArgs, format: BenchOutputFormat) -> anyhow::Re
 }
 
 impl AgeBenchmark<'_> {
-    /// Measures the young and the old chain alternately, so that changes in machine speed affect
-    /// both.
+    /// Measures a chain with a short history and one with a long history alternately, so that
+    /// changes in machine speed affect both.
     async fn measure_chain_age(&self) -> anyhow::Result<[ChainAgeMeasurements; 2]> {
         let age = self.args.age;
         let mut chains =
@@ -311,8 +313,8 @@ impl AgeBenchmark<'_> {
         ))
     }
 
-    /// Measures the small and the large chain alternately. A load doubles the small chain, so it is
-    /// refilled for each repetition.
+    /// Measures a chain with a small state and one with a large state alternately. A transaction
+    /// load doubles the small state, so it is refilled for each repetition.
     async fn measure_state_size(&self) -> anyhow::Result<[StateSizeMeasurements; 2]> {
         let mut small = StateSizeMeasurements::default();
         let mut large = StateSizeMeasurements::default();
@@ -353,7 +355,8 @@ impl AgeBenchmark<'_> {
         Ok(PrefilledChain { node_config, recipient_count, signed_transfer_count: 0 })
     }
 
-    /// Starts a node, and sends one load to known accounts and one to new ones.
+    /// Starts a node, and measures one load of transfers to existing accounts and one to new
+    /// accounts.
     async fn measure_loads(
         &self,
         chain: &mut PrefilledChain,
@@ -450,8 +453,8 @@ impl AgeBenchmark<'_> {
         Ok((node_config, ChainFiller::new(&self.genesis, self.format)))
     }
 
-    /// Generates a chain's next load. Senders are used round-robin, and `to` gives the number of
-    /// each transfer's recipient.
+    /// Signs the transfers of a chain's next measured load. Senders are used round-robin, and `to`
+    /// gives the number of each transfer's recipient.
     fn sign_transfers(
         &self,
         chain: &mut PrefilledChain,

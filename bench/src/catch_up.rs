@@ -70,7 +70,8 @@ struct CatchUpReport {
     has_kept_its_past: bool,
 }
 
-/// Runs the command. Returns false if the replica received too much or lost something.
+/// Runs the replica catch-up benchmark. Returns `false` if the replica downloaded too much data, or
+/// lost blocks or state that it had.
 pub(crate) async fn run(args: &CatchUpArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let dir = create_scratch_dir("catch-up")?;
     let scenario = ScenarioRunner { dir, is_temporary: true, report_path: None, format };
@@ -182,7 +183,8 @@ async fn fetch_applied_index(client: &mut JsonRpcClient) -> anyhow::Result<u64> 
     status["appliedIndex"].as_u64().context("the status response has no applied index")
 }
 
-/// Reads the early blocks, their receipts, and the sender's balance at each.
+/// Reads the blocks that the replica had before it was stopped, their receipts, and the sender's
+/// balance at each.
 async fn read_early_history(client: &mut JsonRpcClient) -> anyhow::Result<[Vec<Value>; 3]> {
     let sender = dev_accounts(1)[0].address();
     let params_per_block = |params: &dyn Fn(U64) -> Value| -> Vec<Value> {

@@ -61,7 +61,7 @@ const PROXY_PORT_OFFSET: u16 = 100;
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
 /// The gas limit of a call of [`LOGGER_CONTRACT`].
 const LOGGER_CALL_GAS_LIMIT: u64 = 100_000;
-/// How long a step waits for the acknowledgement of a call of [`LOGGER_CONTRACT`].
+/// How long a fault injection step waits for the acknowledgement of a call of [`LOGGER_CONTRACT`].
 const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls of [`LOGGER_CONTRACT`] at one member, on a chain without a block time.
 const LOGGER_CALL_INTERVAL: Duration = Duration::from_millis(250);
@@ -114,7 +114,7 @@ pub(crate) struct ChaosArgs {
     report: Option<PathBuf>,
 }
 
-/// Runs the command. Returns false if the cluster violated a guarantee.
+/// Runs the chaos test. Returns `false` if the cluster violated a guarantee.
 pub(crate) async fn run(args: &ChaosArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let dir = create_scratch_dir("chaos")?;
     let scenario =

@@ -24,14 +24,14 @@ use std::{
     str::FromStr,
 };
 
-/// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and
-/// would be the bottleneck.
+/// Block gas limit of all compared programs. anvil's default of 30 million holds only 1,428
+/// transfers and would be the bottleneck.
 const BLOCK_GAS_LIMIT: u64 = 1_000_000_000;
-/// Number of receipts that are read after a run. anvil needs minutes for all of them.
+/// Number of receipts that are read after a run. anvil would need minutes to return every receipt.
 const RECEIPT_SAMPLE_SIZE: usize = 200;
 
-/// Transactions per block when the minimum stage costs are measured. It is below one second of
-/// load, so that a block of any workload fits.
+/// Transactions per block when the minimum CPU cost of each transaction processing stage is
+/// measured. It is below one second of load, so that a block of any workload fits.
 const COST_FLOOR_TXS_PER_BLOCK: usize = 10_000;
 
 /// The columns of the text report.
@@ -130,7 +130,8 @@ pub(crate) struct AnvilComparisonReport {
     pub(crate) files: Vec<WorkloadComparison>,
 }
 
-/// The runs of one workload file with one sending mode.
+/// The benchmark runs of all compared programs for one workload file, connection count and batch
+/// size.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct WorkloadComparison {
@@ -143,7 +144,7 @@ pub(crate) struct WorkloadComparison {
     pub(crate) floors: MinimumStageCosts,
 }
 
-/// Runs of BlockRaFT with one number of nodes.
+/// The benchmark runs of BlockRaFT at one cluster size.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClusterSizeRuns {
@@ -153,11 +154,12 @@ pub(crate) struct ClusterSizeRuns {
     included_ratio: f64,
     /// Median CPU time per transaction, summed over all nodes and divided by anvil's.
     cpu_ratio: f64,
-    /// Median CPU per transaction, divided by the sum of the stages' minimum costs.
+    /// Median CPU per transaction, divided by the sum of the minimum costs of all transaction
+    /// processing stages.
     floors_ratio: f64,
 }
 
-/// Runs the command. Returns false if a run lost a transaction.
+/// Runs the comparison with anvil. Returns `false` if a run lost a transaction.
 pub(crate) async fn run(args: &CompareArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let comparison = measure_workload_files(&args.peers, &args.file, format).await?;
     if let Some(path) = &args.report {

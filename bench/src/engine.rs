@@ -61,7 +61,8 @@ enum EngineMeasurementGroup {
 /// A function that measures one group of report rows, given the number of repetitions.
 type GroupMeasurementFn = fn(usize, &mut EngineReport) -> anyhow::Result<()>;
 
-/// Disables transparent huge pages for the engine and the baseline, as a serving node does.
+/// Disables transparent huge pages for the execution engine and the revm baseline, as a serving
+/// node does.
 fn disable_transparent_huge_pages() -> anyhow::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).context("cannot disable transparent huge pages")?;
@@ -77,7 +78,8 @@ pub(crate) fn measure_synthetic_blocks(repeats: usize) -> anyhow::Result<EngineR
     Ok(report)
 }
 
-/// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
+/// Runs the execution engine benchmark and prints its report. Returns `false` if a row misses its
+/// required bound.
 pub(crate) fn run(args: &EngineArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     disable_transparent_huge_pages()?;
     let mut report = EngineReport::default();

@@ -18,10 +18,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Timeout of a single step, after which the run is aborted. It is far above the limit for a round,
-/// so that a slow round is measured and not cut off.
+/// Timeout of each wait in a failover round, after which the run is aborted. It is far above the
+/// limit for a round, so that a slow round is measured and not cut off.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Seconds of load to pre-sign for each round. Surplus transactions are not sent.
+/// Seconds of transaction load to pre-sign for each failover round. Surplus transactions are not
+/// sent.
 const PRESIGNED_LOAD_PER_ROUND_S: f64 = 12.0;
 
 /// Kills the leader of a cluster under load with SIGKILL, round after round, and checks everything.
@@ -65,7 +66,8 @@ pub(crate) struct FailoverArgs {
     report: Option<PathBuf>,
 }
 
-/// Runs the command. Returns false if anything was lost or a round took too long.
+/// Runs the leader failover benchmark. Returns `false` if a transaction was lost or a failover took
+/// too long.
 pub(crate) async fn run(args: &FailoverArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let dir = match &args.datadir {
         Some(dir) => std::fs::create_dir_all(dir).map(|()| dir.clone())?,

@@ -56,7 +56,7 @@ pub(crate) struct MinimumStageCosts {
     /// Cost of upserting the changed keys, sorted, into plain MDBX tables, with one transaction and
     /// one sync per block.
     tables: f64,
-    /// Cost of appending the log entries to a file, with a sync after each.
+    /// Cost of appending the Raft log entries to a file, with a sync after each.
     log: f64,
 }
 
@@ -80,14 +80,15 @@ impl fmt::Display for MinimumStageCosts {
     }
 }
 
-/// Runs the command.
+/// Measures and prints the minimum CPU cost of each stage of transaction processing.
 pub(crate) fn run(args: &FloorsArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
     let workload = SignedWorkload::read(&args.file)?;
     format.print_result(&measure_minimum_costs(&workload, args.block)?);
     Ok(())
 }
 
-/// Measures every stage with blocks of `txs_per_block` transactions.
+/// Measures the minimum CPU cost of every transaction processing stage, with blocks of
+/// `txs_per_block` transactions.
 pub(crate) fn measure_minimum_costs(
     workload: &SignedWorkload,
     txs_per_block: usize,

@@ -49,11 +49,12 @@ const HASHING_CONTRACT_CREATION_CODE: [u8; 101] = hex!(
     "6020356003018054602051019055"
     "600160206020a100"
 );
-/// Number of hashes that a heavy call computes. They take about 0.18 ms, like a Uniswap V3 swap.
+/// Number of hashes that a call of the CPU-heavy workload computes. They take about 0.18 ms, like a
+/// Uniswap V3 swap.
 pub(crate) const HASHES_PER_HEAVY_CALL: u64 = 450;
-/// Gas limit of a heavy call.
+/// Gas limit of a call of the hashing contract in the CPU-heavy workloads.
 const HEAVY_CALL_GAS_LIMIT: u64 = 250_000;
-/// Number of contracts over which heavy calls are spread.
+/// Number of hashing contracts over which the CPU-heavy workload spreads its calls.
 const HASHING_CONTRACT_COUNT: u64 = 64;
 /// Fee cap of generated transactions: 100 gwei, which stays above the base fee however full the
 /// blocks of a run are.
@@ -202,7 +203,7 @@ impl fmt::Display for GenerateReport {
     }
 }
 
-/// Runs the command.
+/// Runs `blockraft-bench gen`, which signs a workload and writes it to a file.
 pub(crate) fn run(args: &GenerateArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
     let conflicts = if args.workload.conflict_contract().is_some() {
         ensure!(
@@ -333,8 +334,9 @@ fn token_calls(args: &GenerateArgs, senders: &[PrivateKeySigner]) -> Vec<Unsigne
     calls
 }
 
-/// Returns the calls of the heavy and hot workloads. The first sender deploys the hashing
-/// contracts. In the heavy workload, each sender uses one of them, and its own slots there.
+/// Returns the hashing contract calls of the `heavy` (independent) and `hot` (conflicting)
+/// workloads. The first sender deploys the hashing contracts. In the heavy workload, each sender
+/// uses one of them, and its own slots there.
 fn hashing_contract_calls(args: &GenerateArgs, senders: &[PrivateKeySigner]) -> Vec<UnsignedCall> {
     let deployer = senders[0].address();
     let hashes = args.conflicts.weight.unwrap_or(HASHES_PER_HEAVY_CALL);
@@ -364,8 +366,8 @@ fn hashing_contract_calls(args: &GenerateArgs, senders: &[PrivateKeySigner]) -> 
     calls
 }
 
-/// Returns the holders and the calls of a wallet or voting workload. The first holder deploys the
-/// contract.
+/// Returns the sending accounts (holders) and the contract calls of a wallet or voting workload.
+/// The first holder deploys the contract.
 fn conflict_workload_calls(
     args: &GenerateArgs,
     contract: ConflictWorkloadContract,
@@ -423,7 +425,8 @@ pub(crate) fn recipient_address(seed: u64, index: u64) -> Address {
     Address::from_word(keccak256(preimage))
 }
 
-/// Signs with k256. Signatures are RFC 6979: the same key and transaction give the same bytes.
+/// Signs a transaction with k256. Signatures are RFC 6979: the same key and transaction give the
+/// same bytes.
 fn sign_call(signer: &PrivateKeySigner, chain_id: u64, nonce: u64, call: UnsignedCall) -> SignedTx {
     let tx = TxEip1559 {
         chain_id,

@@ -10,12 +10,14 @@ use clap::Args;
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt, fmt::Write, path::PathBuf};
 
-/// Chain id of every genesis file here (geth's and reth's for development).
+/// Chain id of all generated genesis files, which equals that of geth's and reth's development
+/// chains.
 pub(crate) const CHAIN_ID: u64 = 1337;
 /// Gas limit of development chains: room for a large contract test (EIP-7825 caps one transaction
 /// at 2^24 = 16.8 million, so this holds six of the largest) and for 4,761 transfers a block.
 const DEV_BLOCK_GAS_LIMIT: u64 = 100_000_000;
-/// Gas limit of the stress chain. It fits 47,619 transfers, so that gas never limits a block.
+/// Block gas limit of the stress-test genesis. It fits 47,619 transfers, so that gas never limits a
+/// block.
 const STRESS_BLOCK_GAS_LIMIT: u64 = 1_000_000_000;
 /// Initial balance of each funded account: 10,000 ETH, in wei.
 const FUNDED_BALANCE_WEI: u128 = 10_000 * 1_000_000_000_000_000_000;
@@ -39,7 +41,7 @@ impl fmt::Display for WrittenGenesisFiles {
     }
 }
 
-/// Runs the command.
+/// Runs `blockraft-bench genesis`, which writes the repository's genesis files.
 pub(crate) fn run(args: &GenesisArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
     std::fs::create_dir_all(&args.out)?;
     let mut written = WrittenGenesisFiles { files: Vec::new() };

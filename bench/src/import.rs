@@ -63,7 +63,7 @@ struct ImportBenchmarkRow {
     serial_mgas_per_second: f64,
     import_mgas_per_second: f64,
     import_transactions_per_second: f64,
-    /// The import's rate divided by the serial loop's.
+    /// The throughput of `blockraft import`, divided by that of serial in-memory execution.
     ratio: f64,
 }
 

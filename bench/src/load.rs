@@ -24,7 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Duration of the load for which transactions are signed at once.
+/// Length of the sending period whose transactions are signed in one batch.
 const SIGNING_ROUND_DURATION: Duration = Duration::from_secs(10);
 /// Delay before the next attempt when no node responds.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub(crate) struct LoadArgs {
     seconds: Option<u64>,
 }
 
-/// Runs the command. Returns false if a transaction was refused.
+/// Sends transfers at a steady rate. Returns `false` if a transaction was refused.
 pub(crate) async fn run(args: &LoadArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(args.tps > 0.0 && args.tps <= 100_000.0, "--tps must be above 0 and at most 100000");
     let signers = workload_senders(DEV_ACCOUNT_COUNT);

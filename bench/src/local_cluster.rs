@@ -76,7 +76,7 @@ pub(crate) struct LocalClusterConfig<'a> {
     /// The port of the first member's Raft proxy, if any. Other members connect to it instead of
     /// the Raft port.
     pub(crate) first_raft_proxy_port: Option<u16>,
-    /// Additional environment of each member; may be empty.
+    /// Additional environment variables of each member; may be empty.
     pub(crate) member_envs: Vec<EnvVariables>,
     /// Additional lines for every member's `node.toml`.
     pub(crate) extra_settings: &'a str,

@@ -17,7 +17,7 @@ use std::{
 
 /// Maximum time for a devnet to elect its first leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between two status requests during that election.
+/// Interval between two status requests while a devnet elects its first leader.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An RPC call that is repeated until a starting process responds to it.
@@ -78,7 +78,7 @@ impl NodeLauncher {
         Self { node_count, ..self }
     }
 
-    /// Replaces the default probe, which calls `eth_chainId`.
+    /// Replaces the default readiness probe, which calls `eth_chainId`.
     pub(crate) fn with_probe(self, probe: ReadinessProbe) -> Self {
         Self { probe, ..self }
     }
@@ -105,7 +105,7 @@ pub(crate) struct LaunchedNode {
     pub(crate) process: ChildProcess,
     /// The RPC endpoint of each node, in the order of their ids.
     pub(crate) endpoints: Vec<HttpEndpoint>,
-    /// A client of the first node.
+    /// A JSON-RPC client for the first node.
     pub(crate) client: JsonRpcClient,
     /// Time from the start of the process until every node had responded.
     pub(crate) startup_time: Duration,

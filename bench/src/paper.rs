@@ -51,17 +51,17 @@ const DEFAULT_BLOCK_TX_COUNT: u32 = 800;
 const PAPER_BLOCK_TX_COUNT: u32 = 4_000;
 /// The paper's conflict levels, as the percentage of transaction pairs that conflict.
 const THOROUGH_CONFLICT_PERCENTS: &[u8] = &[0, 1, 2, 3, 4, 5, 20, 40, 60, 80, 100];
-/// The conflict levels of the default run, in percent.
+/// The conflict levels of the default run, as the percentage of transaction pairs that conflict.
 const DEFAULT_CONFLICT_PERCENTS: &[u8] = &[0, 3, 20, 100];
 /// Maximum number of sending accounts (holders), which the lowest conflict level needs.
 const HOLDER_COUNT_MAX: usize = 4_000;
-/// Cluster size in the figures that do not vary it.
+/// Number of cluster members in the experiments that do not vary the cluster size.
 const DEFAULT_MEMBER_COUNT: u16 = 3;
 /// Minimum number of CPU quota periods that the serial execution of a block must span. A process
 /// runs at full speed within a period, so a quota hardly slows a short block.
 const QUOTA_PERIODS_PER_BLOCK_MIN: u64 = 20;
-/// Low estimates of a serial node's CPU time for a call and for each of its hashes, in nanoseconds.
-/// They only size the blocks.
+/// Low estimates of a single-threaded node's CPU time for a contract call, and for each hash that
+/// it computes, in nanoseconds. They only determine the block sizes.
 const ESTIMATED_CALL_CPU_NS: u64 = 5_000;
 const ESTIMATED_HASH_CPU_NS: u64 = 350;
 /// Maximum number of transactions to which a block is enlarged so that it spans
@@ -135,14 +135,15 @@ pub(crate) struct PaperArgs {
 #[derive(Debug)]
 struct ExperimentPlan {
     figures: BTreeSet<FigureName>,
-    /// The workload variants; each gets one panel in a sweep's figure.
+    /// The workload variants (contract and hashes per call). Each gets its own plot in a figure.
     variants: Vec<ContractVariant>,
-    /// Whether the figures of block size, threads and members have only the heaviest variant.
+    /// Whether the experiments on block size, thread count and cluster size use only the workload
+    /// with the most hashes per call.
     is_abridged: bool,
-    /// The levels of conflict, in percent.
+    /// The conflict levels to measure, as the percentage of transaction pairs that conflict.
     conflict_percents: &'static [u8],
     block_tx_count: usize,
-    /// Whether the user has chosen the number of transactions.
+    /// Whether the user has chosen the number of transactions per block.
     is_block_size_fixed: bool,
     repeats: usize,
     /// The cluster sizes to measure, in ascending order.
@@ -164,7 +165,8 @@ struct PaperOutputFiles {
     files: Vec<PathBuf>,
 }
 
-/// Runs the command. Fails if any measured block differs from the serial executor's result.
+/// Runs the experiments of the BlockRaFT paper. Fails if any measured block differs from the serial
+/// executor's result.
 pub(crate) async fn run(args: &PaperArgs, format: BenchOutputFormat) -> anyhow::Result<()> {
     let started_at = Instant::now();
     let mut plan = ExperimentPlan::new(args)?;
@@ -382,8 +384,8 @@ impl ExperimentPlan {
         (100 * self.cores as u64 / u64::from(members + 1)).min(100)
     }
 
-    /// Returns the smallest block of a variant that the quota measures fairly; 0 if the sizes do
-    /// not depend on a quota.
+    /// Returns the minimum number of transactions for a workload's block to span enough CPU quota
+    /// periods for a fair measurement; 0 if block sizes do not depend on a quota.
     fn block_size_min(&self, variant: ContractVariant) -> usize {
         let Some(percent) = self.cpu_quota_percent.filter(|_| !self.is_block_size_fixed) else {
             return 0;
@@ -410,14 +412,14 @@ impl ExperimentPlan {
         BlockShape { variant, tx_count, conflict_percent: DEFAULT_CONFLICT_PERCENT }
     }
 
-    /// Returns the sizes of the figure `block-size`: 1,000 to 5,000 where a block has 4,000
-    /// transactions.
+    /// Returns the transaction counts that the `block-size` figure measures: 1,000 to 5,000 if the
+    /// default block has 4,000 transactions.
     fn block_sizes(&self, variant: ContractVariant) -> [usize; 5] {
         let step = self.default_block_shape(variant).tx_count / 4;
         [0, 1, 2, 3, 4].map(|steps| step.max(self.block_size_min(variant)) + steps * step)
     }
 
-    /// Returns the first of the variants with the highest weight.
+    /// Returns the first workload variant with the most hashes per call.
     fn heaviest_variant(&self) -> ContractVariant {
         *self
             .variants
@@ -427,7 +429,8 @@ impl ExperimentPlan {
             .expect("a run has a variant")
     }
 
-    /// Returns the powers of two below the number of cores, and that number.
+    /// Returns the thread counts to measure: the powers of two below the number of cores, and that
+    /// number.
     fn thread_counts(&self) -> Vec<usize> {
         let powers = (0..usize::BITS).map(|exponent| 1 << exponent);
         powers.take_while(|count| *count < self.cores).chain([self.cores]).collect()

@@ -59,7 +59,7 @@ pub(crate) struct ReadsArgs {
     report: Option<PathBuf>,
 }
 
-/// Runs the command. A wrong response fails it, but the figures never do.
+/// Runs the RPC read benchmark. A wrong response fails it, but a slow one does not.
 pub(crate) async fn run(args: &ReadsArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let tested = blockraft_binary(args.bin.as_deref())?;
     let (soft, hard) = getrlimit(RLIMIT_NOFILE)?;
@@ -116,7 +116,7 @@ fn blocks_to_read(size: usize) -> usize {
     (3_000 / size).clamp(1, 16) * RANGE_QUERY_BLOCKS
 }
 
-/// Builds the chain on a node, and measures every row.
+/// Mines the benchmark's blocks on a node, and measures the CPU time of every kind of read.
 async fn measure_reads(
     node: &mut ReadBenchNode,
     size: usize,

@@ -14,7 +14,8 @@ use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
 use clap::Args;
 use std::hint::black_box;
 
-/// The measured batch sizes in signatures, each with whether its speedup has a required bound.
+/// The numbers of signatures per batch for which sender recovery is measured. The flag says whether
+/// the speedup must meet a bound.
 const SIGNATURE_BATCH_SIZES: [(usize, bool); 5] =
     [(4, false), (8, false), (16, false), (64, true), (256, false)];
 
@@ -26,7 +27,8 @@ pub(crate) struct RecoveryArgs {
     repeats: u32,
 }
 
-/// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
+/// Runs the sender recovery benchmark and prints its report. Returns `false` if a row misses its
+/// required bound.
 pub(crate) fn run(args: &RecoveryArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let recoverer = SignatureRecoverer::new(B256::ZERO);
     ensure!(

@@ -58,7 +58,8 @@ impl fmt::Display for ReportFiles {
     }
 }
 
-/// Runs the command. Returns `false` if a run lost a transaction.
+/// Compares BlockRaFT with other nodes, and writes the HTML report. Returns `false` if a run lost a
+/// transaction.
 pub(crate) async fn run(args: &ReportArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let page = args.out.join("index.html");
     let data = args.out.join("data.json");

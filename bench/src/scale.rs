@@ -79,7 +79,8 @@ struct ScaleRunConfig {
     nodes: u16,
     /// CPU quota of each node, in percent of a core; 0 means no quota.
     quota: u64,
-    /// Whether the cluster runs with `--distribution off`.
+    /// Whether the cluster runs with `--distribution off`, so that the leader executes all
+    /// transactions itself.
     is_sharing_off: bool,
 }
 
@@ -89,8 +90,8 @@ impl ScaleArgs {
     }
 }
 
-/// Runs the command. Fails or returns `false` if the nodes' chains differ from each other or from
-/// serial re-execution, or if a transaction was lost.
+/// Runs the cluster scaling benchmark. Fails or returns `false` if the nodes' chains differ from
+/// each other or from serial re-execution, or if a transaction was lost.
 pub(crate) async fn run(args: &ScaleArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(
         args.repeats > 0 && !args.nodes.is_empty(),
@@ -118,7 +119,7 @@ async fn measure_scaling(
 }
 
 /// Returns the configurations to run: each cluster size with a per-node quota, the same without
-/// sharing, and then a single node with a whole cluster's quota.
+/// distributed execution, and then a single node with a whole cluster's quota.
 fn run_configs(args: &ScaleArgs) -> Vec<ScaleRunConfig> {
     let mut setups = Vec::new();
     for kind in args.workload_kinds() {
@@ -299,7 +300,8 @@ struct ClusterCounters {
     log_bytes: u64,
     /// Bytes that all nodes sent to each other.
     wire_bytes: u64,
-    /// Number of transactions that a follower executed and whose outcome the leader kept.
+    /// Number of transactions that a follower executed and whose execution outcome the leader
+    /// reused.
     kept_follower_outcomes: u64,
 }
 

@@ -61,14 +61,15 @@ pub(crate) struct QuotaArgs {
 }
 
 impl QuotaArgs {
-    /// Returns whether a `--setting` chooses the members' distribution.
+    /// Returns whether a `--setting` sets `distribution`, the policy for sharing execution among
+    /// members.
     pub(crate) fn sets_distribution(&self) -> bool {
         self.setting
             .iter()
             .any(|line| line.split('=').next().map(str::trim) == Some("distribution"))
     }
 
-    /// Returns these options with distribution switched off.
+    /// Returns these options with distributed execution switched off.
     pub(crate) fn without_sharing(&self) -> Self {
         let mut args = self.clone();
         args.setting.push("distribution = \"off\"".to_owned());
@@ -95,7 +96,7 @@ pub(crate) struct ScenarioRunner {
 }
 
 impl ScenarioRunner {
-    /// Creates the folder of a scenario with quotas.
+    /// Creates the runner and the working directory of a scenario whose nodes have CPU quotas.
     pub(crate) fn new(
         name: &str,
         args: &QuotaArgs,
@@ -153,7 +154,7 @@ pub(crate) struct ScenarioCpuQuotas {
 }
 
 impl ScenarioCpuQuotas {
-    /// Creates the group of the load generator.
+    /// Creates the scenario's cgroup tree, with a CPU-limited cgroup for the load generator.
     pub(crate) fn new(args: &QuotaArgs) -> anyhow::Result<Self> {
         let mut cgroups = CgroupTree::new()?;
         let load_generator_cgroup = cgroups.create_child("loader")?;
@@ -174,7 +175,8 @@ impl ScenarioCpuQuotas {
     }
 }
 
-/// A cluster on a genesis with many funded accounts. Its nodes may have a share of a core each.
+/// The local cluster of a benchmark scenario, whose genesis funds many accounts. Each node may have
+/// a CPU quota.
 #[derive(Debug)]
 pub(crate) struct ScenarioCluster {
     pub(crate) cluster: LocalCluster,

@@ -76,7 +76,8 @@ pub(crate) struct SendOptions {
     pub(crate) poll_ms: u64,
 }
 
-/// Runs the command. Returns `false` if a transaction was lost or failed.
+/// Sends a workload file and prints the report. Returns `false` if a transaction was lost or
+/// failed.
 pub(crate) async fn run(args: &SendArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let workload = SignedWorkload::read(&args.file)?;
     let report = send_workload(workload, &args.rpc_url, &args.options, &args.pid).await?;
@@ -88,7 +89,7 @@ pub(crate) async fn run(args: &SendArgs, format: BenchOutputFormat) -> anyhow::R
     Ok(report.all_succeeded_once())
 }
 
-/// Sends a workload and measures it.
+/// Sends a workload's transactions, and measures their throughput and latency.
 pub(crate) async fn send_workload(
     workload: SignedWorkload,
     endpoints: &[HttpEndpoint],

@@ -71,7 +71,7 @@ pub(crate) struct SoakArgs {
     report: Option<PathBuf>,
 }
 
-/// Runs the command. Fails or returns `false` if a transaction or a notification was lost, or a
+/// Runs the soak test. Fails or returns `false` if a transaction or a notification was lost, or a
 /// member's resource usage keeps growing.
 pub(crate) async fn run(args: &SoakArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(args.minutes > 0.0 && args.tps > 0.0, "--minutes and --tps must be above 0");

@@ -101,7 +101,7 @@ enum SpeedMeasurement {
 }
 
 impl SpeedMeasurement {
-    /// Returns the name that `--only` takes.
+    /// Returns the measurement's name, as given to `--only`.
     fn name(self) -> String {
         self.to_possible_value().expect("no row is hidden").get_name().to_owned()
     }
@@ -121,7 +121,7 @@ impl SpeedMeasurement {
         }
     }
 
-    /// Returns the program that the row compares with.
+    /// Returns the reference program that this measurement is compared against, if any.
     const fn reference_role(self) -> Option<ProgramRole> {
         match self {
             Self::SerialTransfer | Self::SerialToken => None,
@@ -144,7 +144,8 @@ struct SpeedBenchmark<'a> {
     filled_chain: Option<cold_cache::ColdCacheChain>,
 }
 
-/// Runs the command. Returns false if a row failed; the figures themselves never fail it.
+/// Runs the `speed` benchmark. Returns `false` if a measurement ended with an error; a slow result
+/// is not a failure.
 pub(crate) async fn run(args: &SpeedArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let tested =
         ComparedProgram { role: ProgramRole::Tested, path: blockraft_binary(args.bin.as_deref())? };
@@ -176,7 +177,7 @@ fn speed_genesis() -> Value {
 }
 
 impl SpeedBenchmark<'_> {
-    /// Measures the selected rows. A row that fails is reported, and the others still run.
+    /// Runs the selected measurements. One that fails is reported, and the others still run.
     async fn measure_all(mut self) -> anyhow::Result<SpeedReport> {
         fs::write(self.genesis_path(), speed_genesis().to_string())?;
         let only = &self.args.only;

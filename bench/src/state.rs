@@ -54,11 +54,11 @@ enum StateBenchSection {
 struct BoundCheckRow {
     /// Name of the measurement.
     what: String,
-    /// The ratio or size.
+    /// The measured value, which is a ratio or a size.
     value: f64,
     /// Unit of the value.
     unit: &'static str,
-    /// The figures from which the value was derived.
+    /// The raw measurements from which the row's value was derived, as text.
     detail: String,
     #[serde(flatten)]
     bounds: RequiredAndTargetBounds,
@@ -108,7 +108,8 @@ impl fmt::Display for BoundCheckReport {
     }
 }
 
-/// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
+/// Runs the state storage benchmark and prints its report. Returns `false` if a row misses its
+/// required bound.
 pub(crate) fn run(args: &StateArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let mut report = BoundCheckReport::default();
     let wanted = |part| args.only.is_empty() || args.only.contains(&part);

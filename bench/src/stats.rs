@@ -16,7 +16,7 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct SampleSpread {
     pub(crate) min: f64,
-    /// The median, unless the constructor says otherwise.
+    /// The representative value: the median, or the minimum with [`Self::from_values_using_min`].
     pub(crate) value: f64,
     pub(crate) max: f64,
 }

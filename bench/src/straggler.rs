@@ -51,7 +51,8 @@ pub(crate) struct StragglerArgs {
     quotas: QuotaArgs,
 }
 
-/// Runs the command. Returns false if something was lost or a block took too long.
+/// Runs the benchmark with one slow or stopped member. Returns `false` if a transaction was lost or
+/// a block took too long.
 pub(crate) async fn run(args: &StragglerArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     ensure!(
         args.nodes >= 3,

@@ -33,7 +33,7 @@ pub(crate) struct SignedTx {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum WorkloadPhase {
-    /// Deployments and funding.
+    /// The contract deployments and account funding that precede the measured transactions.
     Setup,
 }
 
@@ -48,8 +48,9 @@ pub(crate) struct SignedWorkload {
 }
 
 impl SignedWorkload {
-    /// Splits lines by phase. Fails if a sender's nonces have a gap or run backwards, or if a setup
-    /// transaction follows a measured one, because later transactions could then never be included.
+    /// Splits a workload file's transactions into setup and measured ones. Fails if a sender's
+    /// nonces have a gap or run backwards, or if a setup transaction follows a measured one,
+    /// because later transactions could then never be included.
     pub(crate) fn new(lines: Vec<SignedTx>) -> anyhow::Result<Self> {
         let mut next_nonces = BTreeMap::<Address, u64>::new();
         let mut workload = Self::default();
@@ -78,7 +79,7 @@ impl SignedWorkload {
         Ok(workload)
     }
 
-    /// Reads a file in UTF-8 or UTF-16, and skips its blank lines.
+    /// Reads a workload file in UTF-8 or UTF-16, and skips its blank lines.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let cannot_open = || format!("cannot open {}", path.display());
         let text = File::open(path).and_then(decoding_text_reader).with_context(cannot_open)?;

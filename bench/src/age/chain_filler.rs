@@ -29,15 +29,16 @@ pub(super) const SLOT_WRITER_GAS_LIMIT: u64 = 5_000_000;
 pub(super) const RARE_LOG_CONTRACT: Address = Address::repeat_byte(0x71);
 const RARE_LOG_CODE: &str = "0x5f5fa000";
 
-/// Number of senders, which equals the default of `gen`.
+/// Number of accounts that send the pre-filled transactions. It equals the default of
+/// `blockraft-bench gen`.
 const SENDER_COUNT: u64 = 20;
 const TRANSFERS_PER_BLOCK: usize = 1_000;
 const CALLS_PER_BLOCK: usize = 50;
 /// Number of changed state keys in memory at which blocks are persisted.
 const PERSIST_THRESHOLD_KEYS: usize = 20_000;
 
-/// Returns the text of the genesis file: the stress chain, with the senders and contracts that the
-/// pre-filled blocks use.
+/// Returns the text of the genesis file: the stress-test genesis, with the senders and contracts
+/// that the pre-filled blocks use.
 pub(super) fn genesis_text() -> anyhow::Result<String> {
     let [.., (_, text)] = genesis::genesis_files();
     let mut genesis: Value = serde_json::from_str(&text)?;
@@ -53,7 +54,8 @@ pub(super) fn genesis_text() -> anyhow::Result<String> {
     Ok(genesis.to_string())
 }
 
-/// Returns the bytes of the chain, and of the state with its history, without free pages.
+/// Returns the size on disk of the chain, and of the state with its history, in bytes. Free
+/// database pages are not counted.
 pub(super) fn stored_chain_and_state_bytes(datadir: &Path) -> anyhow::Result<(u64, u64)> {
     let sizes = MaintenanceStore::open(datadir, StoreOptions::default())?.environment_sizes();
     let sum = |prefix: &str| {
@@ -63,7 +65,7 @@ pub(super) fn stored_chain_and_state_bytes(datadir: &Path) -> anyhow::Result<(u6
     Ok((sum("chain"), sum("state")))
 }
 
-/// Appends blocks to a new data directory.
+/// Pre-fills a new data directory with generated blocks, without running a node.
 pub(super) struct ChainFiller {
     trie: StateTrie,
     rng: SmallRng,
@@ -85,7 +87,8 @@ impl ChainFiller {
         Ok(*call.tx_hash())
     }
 
-    /// Appends a transfer for each number, to the recipient with that number modulo `accounts`.
+    /// Appends blocks with one value transfer for each given number. That number modulo `accounts`
+    /// selects the recipient.
     pub(super) fn append_transfers(
         &mut self,
         datadir: &Path,
@@ -117,7 +120,8 @@ impl ChainFiller {
         self.append_blocks(datadir, count, |_| Vec::new())
     }
 
-    /// Appends blocks, and leaves all of them sealed.
+    /// Appends generated blocks to the stored chain, and seals all of them into immutable segment
+    /// files.
     fn append_blocks(
         &mut self,
         datadir: &Path,

@@ -17,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Polls often, because the startup time is measured, and for long, because a first start builds
-/// the trie of a large state.
+/// The probe that detects that the measured node has started. It polls often, because the startup
+/// time is measured, and for long, because a first start builds the trie of a large state.
 const STARTUP_PROBE: ReadinessProbe = ReadinessProbe {
     method: "eth_blockNumber",
     interval: Duration::from_millis(2),
@@ -64,7 +64,8 @@ impl MeasuredNodeConfig {
         Ok(MeasuredNode { running: launcher.launch(&self.datadir.with_extension("log")).await? })
     }
 
-    /// Adds to the running node's incremental backup, and returns the bytes of the new files.
+    /// Updates the running node's incremental backup, and returns the size of the new files in
+    /// bytes.
     pub(super) fn save_incremental_backup(&self) -> anyhow::Result<u64> {
         let folder = self.datadir.with_extension("backup");
         let before = list_file_sizes(&folder).unwrap_or_default();
@@ -130,8 +131,7 @@ impl MeasuredNode {
         })
     }
 
-    /// Returns the median latency of RPC calls, in milliseconds. `is_expected_exception` checks
-    /// each result.
+    /// Returns the median latency of RPC calls, in milliseconds. `is_expected` checks each result.
     pub(super) async fn median_call_ms(
         &mut self,
         method: &str,

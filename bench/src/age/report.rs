@@ -11,7 +11,8 @@ pub(super) enum AgeMeasurementLimit {
     None,
     /// An upper bound on the measurement of the older or larger chain.
     AtMost(f64),
-    /// An upper bound on the ratio of this measurement to the other chain's.
+    /// An upper bound on the ratio of the older or larger chain's measurement to the younger or
+    /// smaller chain's.
     RatioAtMost(f64),
     RatioAtLeast(f64),
 }

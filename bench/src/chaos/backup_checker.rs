@@ -8,7 +8,7 @@ use crate::{
 use serde::Serialize;
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
-/// How long a save or a restore may take.
+/// Timeout for saving or restoring a backup.
 const BACKUP_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Counts of the backups that were saved, restored and refused during a chaos run.
@@ -37,7 +37,8 @@ pub(crate) struct BackupChecker {
 }
 
 impl BackupChecker {
-    /// Adds to a member's backup and restores it. Returns whether both succeeded.
+    /// Updates a member's incremental backup, and restores that backup. Returns whether both
+    /// succeeded.
     pub(crate) async fn save_and_restore(&mut self, id: u64) -> anyhow::Result<bool> {
         let folder = self.dir.join(format!("node{id}.backup"));
         let log = self.dir.join("backups.log");

@@ -11,8 +11,9 @@ use std::fmt;
 pub(crate) const LOGGER_CONTRACT: Address = Address::repeat_byte(0x10);
 const LOGGER_CODE: &str = "0x435f55435f5fa100";
 
-/// Retention settings from which each voter's are chosen. Even the shortest `--blocks` outlasts a
-/// replica's absence, so that the replica can catch up without a gap in its blocks.
+/// The block and state history retention settings that a voter may be given. Even the shortest
+/// `--blocks` outlasts a replica's absence, so that the replica can catch up without a gap in its
+/// blocks.
 const VOTER_RETENTION_CHOICES: [MemberRetention; 5] = [
     MemberRetention::ARCHIVE,
     MemberRetention { blocks: None, history: Some(100_000) },
@@ -40,11 +41,13 @@ pub(crate) struct ChaosClusterFeatures {
     /// Retention settings of the read replicas, whose ids follow the voters'. The first is an
     /// archive.
     pub(crate) replicas: Vec<MemberRetention>,
-    /// Whether the chain is for development, and is reverted after the load.
+    /// Whether the chain is a development chain, which is reverted to snapshots after the
+    /// transaction load.
     pub(crate) has_reverts: bool,
-    /// Whether the cluster follows another chain during the faults, and then takes it over.
+    /// Whether the cluster imports an upstream chain's blocks while faults are injected, and
+    /// afterwards takes over block production.
     pub(crate) follows: bool,
-    /// Whether the block time is 0.
+    /// Whether the block time is 0, so that blocks are produced as soon as transactions arrive.
     pub(crate) has_instant_blocks: bool,
 }
 
@@ -77,7 +80,8 @@ impl ChaosClusterFeatures {
         }
     }
 
-    /// Makes the cluster of every fourth seed follow another chain. It then has no test methods.
+    /// For every fourth seed, makes the cluster follow an upstream chain. Such a cluster serves no
+    /// development RPC methods.
     pub(crate) fn with_following(self, seed: u64) -> Self {
         let follows = seed % 4 == 3;
         Self { follows, has_reverts: self.has_reverts && !follows, ..self }

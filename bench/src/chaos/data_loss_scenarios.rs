@@ -42,7 +42,8 @@ use std::{
 const TRANSFERS_PER_SCENARIO: u64 = 5;
 /// How long the cluster is observed while a faulty member is running.
 const OBSERVATION_DURATION: Duration = Duration::from_secs(3);
-/// Number of chain reverts in each round, on a development chain.
+/// Number of reverts to a snapshot in each round of the data loss scenarios, on a development
+/// chain.
 const REVERTS_PER_ROUND: u64 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -117,8 +118,8 @@ pub(crate) async fn run(
     Ok(mistakes.report)
 }
 
-/// Waits until all members are ready, and all voters vote. Returns the time until a majority of the
-/// voters was ready.
+/// Waits until all members are in sync with the cluster (ready), and every configured voter has
+/// voting rights. Returns the time until a majority of the voters was ready.
 pub(crate) async fn wait_until_cluster_settles(
     injector: &mut FaultInjector,
 ) -> anyhow::Result<Duration> {
@@ -310,8 +311,8 @@ impl<'a> DataLossScenarios<'a> {
         self.injector.cluster.wait_for_block_above(height, CLUSTER_SETTLE_TIMEOUT).await
     }
 
-    /// Compares the ready members until all are ready and all voters vote. Returns the time until a
-    /// majority was ready.
+    /// Compares the block hashes of the ready members until all members are ready and every
+    /// configured voter has voting rights. Returns the time until a majority was ready.
     async fn wait_until_settled(&mut self) -> anyhow::Result<Duration> {
         let started_at = Instant::now();
         let voters = self.voters.len();
@@ -409,7 +410,7 @@ impl<'a> DataLossScenarios<'a> {
         tokio::time::timeout(CALL_TIMEOUT, client.call(method, params)).await?
     }
 
-    /// Counts the occurrences of a text in these members' logs.
+    /// Counts the occurrences of a text in the log files of the given members.
     fn count_in_logs(&self, ids: &[u64], text: &str) -> anyhow::Result<usize> {
         let logs = ids.iter().map(|id| fs::read(self.injector.dir.join(format!("node{id}.log"))));
         logs.map(|log| Ok(String::from_utf8_lossy(&log?).matches(text).count())).sum()

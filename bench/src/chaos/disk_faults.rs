@@ -60,12 +60,13 @@ impl MemberFileSystems {
         Ok(Some(disks))
     }
 
-    /// Returns whether [`Self::cut_power`] is possible.
+    /// Returns whether the file systems can simulate a power cut with [`Self::cut_power`].
     pub(crate) fn can_lose_power(&self) -> bool {
         self.are_ext4_images
     }
 
-    /// Drops unflushed writes from the disks of killed members. `seed` selects those that survive.
+    /// Drops unflushed writes from the disks of killed members. `seed` selects the writes that
+    /// survive.
     pub(crate) async fn cut_power(&self, ids: &[u64], seed: u64) -> anyhow::Result<()> {
         let survival_mode =
             POWER_CUT_SURVIVAL_MODES[seed as usize % POWER_CUT_SURVIVAL_MODES.len()];

@@ -19,7 +19,7 @@ use anyhow::Context;
 use blockraft_storage::{list_retired_generations, remove_retired_generation};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
-/// The time that a member with an empty disk has to pull the state and to get its vote back.
+/// Timeout for a member with a wiped disk to download the state and become a voter again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Injects faults into a cluster's processes, network, disks and clocks.
@@ -45,7 +45,7 @@ pub(crate) struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// Whether the fault is possible on this machine.
+    /// Returns whether the given fault can be injected on this machine.
     pub(crate) fn supports(&self, fault: &InjectedFault) -> bool {
         match fault {
             InjectedFault::FullDisk(_) => self.disks.is_some(),
@@ -95,9 +95,9 @@ impl FaultInjector {
         Ok(())
     }
 
-    /// Deletes the old databases that archive members have retired to preserve their history, as an
-    /// operator would. Otherwise these members would reach the limit of retired databases and never
-    /// become ready.
+    /// Deletes the retired databases of archive members, as an operator would. These are replaced
+    /// databases that a member keeps to preserve its history. Otherwise these members would reach
+    /// the limit of retired databases and never become ready.
     pub(crate) fn remove_retired_archives(&self) -> anyhow::Result<()> {
         for datadir in self.cluster.running_member_ids().into_iter().map(|id| self.datadir(id)) {
             // The listing fails while a member initialises its directory or retires a database.

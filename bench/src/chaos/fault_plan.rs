@@ -8,7 +8,8 @@ const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
 
 /// Maximum delay added to a network round trip or a disk flush, in milliseconds.
 const INJECTED_DELAY_MS_MAX: u64 = 200;
-/// Extra duration of a step with a fault that members need several seconds to detect.
+/// Extra duration of a fault injection step with a fault that members need several seconds to
+/// detect.
 const FAULT_DETECTION_DELAY: Duration = Duration::from_secs(4);
 /// Extra time added to a member's absence, so that the short Raft log is compacted past its
 /// position.
@@ -19,7 +20,8 @@ const LOG_COMPACTION_DELAY: Duration = Duration::from_secs(5);
 pub(crate) enum InjectedFault {
     /// Sends SIGKILL to one member or to all, and restarts them at the end of the step.
     Crash(Vec<u64>),
-    /// A crash in which the disks also lose unflushed writes. `seed` selects those that survive.
+    /// A crash in which the disks also lose unflushed writes. `seed` selects the writes that
+    /// survive.
     PowerCut { ids: Vec<u64>, seed: u64 },
     /// Sends SIGKILL and restarts the member with an empty disk. The step ends when the member
     /// votes again.
@@ -30,26 +32,26 @@ pub(crate) enum InjectedFault {
     /// Kills a voter or a replica and then restarts the leader, so that the next leader retains no
     /// log entries for the absent member.
     LongAbsence(u64),
-    /// Stops the member with SIGTERM, runs `db compact`, and restarts it. The sealed blocks can be
-    /// pruned from then on.
+    /// Stops the member with SIGTERM, runs `db compact`, and restarts it. Its blocks are then in
+    /// segment files, which can be pruned.
     Compaction(u64),
     /// Saves a backup of the member with `snapshot save`, and restores that backup.
     Backup(u64),
     /// Stops the member with SIGTERM and restarts it immediately.
     Restart(u64),
-    /// Restarts the member with the newer program.
+    /// Upgrades the member by restarting it with the newer `blockraft` binary.
     Upgrade(u64),
     /// Suspends the member with SIGSTOP.
     Pause(u64),
-    /// Blocks all traffic between these members and the others.
+    /// Blocks all traffic between the listed members and the rest of the cluster.
     NetworkPartition(Vec<u64>),
-    /// The first member does not reach the second; the other direction is open.
+    /// Blocks traffic from the first member to the second, but not in the other direction.
     OneWayPartition(u64, u64),
     /// The member can open connections, but traffic on its incoming connections is blocked.
     InboundBlocked(u64),
     /// Every round trip between members takes this many milliseconds more.
     NetworkDelay(u64),
-    /// Each flush of the member takes `ms` milliseconds.
+    /// Each disk flush of the member takes `ms` milliseconds.
     SlowDisk { id: u64, ms: u64 },
     /// Every disk flush of the member blocks.
     HangingDisk(u64),
@@ -59,7 +61,7 @@ pub(crate) enum InjectedFault {
     ClockJump { id: u64, ahead_s: i64 },
 }
 
-/// Faults that are in effect at the same time.
+/// One step of a chaos run: a set of faults that are in effect at the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FaultPlanStep {
     pub(crate) faults: Vec<InjectedFault>,
@@ -79,7 +81,7 @@ pub(crate) struct FaultPlan {
     voter_count: u64,
     /// The number of read replicas, whose ids follow the voters'.
     replica_count: u64,
-    /// Members that still run the older program.
+    /// Members that still run the older release, and await their rolling upgrade.
     members_to_upgrade: Vec<u64>,
     /// Faults that even a short run must include. After the upgrade, every second step takes one of
     /// them.
@@ -242,7 +244,7 @@ impl InjectedFault {
         }
     }
 
-    /// Returns the links that the fault cuts, as pairs of sender and receiver.
+    /// Returns the network links that the fault cuts, as pairs of sender and receiver.
     pub(crate) fn blocked_links(&self, members: &[u64]) -> Vec<(u64, u64)> {
         match self {
             Self::NetworkPartition(side) => {

@@ -17,7 +17,8 @@ pub(crate) struct FlushDelayInjector {
 }
 
 impl FlushDelayInjector {
-    /// Compiles the library; `None` without a C compiler, or if `binary` does not load it.
+    /// Compiles the preloaded library that delays disk flushes. Returns `None` without a C
+    /// compiler, or if `binary` does not load the library.
     pub(crate) fn new(dir: &Path, binary: &Path) -> anyhow::Result<Option<Self>> {
         let source = dir.join("slow-disk.c");
         let library = dir.join("slow-disk.so");
@@ -29,7 +30,7 @@ impl FlushDelayInjector {
         Ok(is_usable.then(|| Self { library, dir: dir.to_owned() }))
     }
 
-    /// Adds the library to a member's environment.
+    /// Adds the variables that preload the flush-delaying library to a member's environment.
     pub(crate) fn add_to_env(&self, env: &mut EnvVariables, id: u64) {
         match env.iter_mut().find(|(name, _)| *name == "LD_PRELOAD") {
             Some((_, libraries)) => {
@@ -41,7 +42,7 @@ impl FlushDelayInjector {
         env.push(("BLOCKRAFT_CHAOS_DISK", self.delay_file(id).into()));
     }
 
-    /// Makes each flush of a member take `ms` milliseconds; with 0, none returns until
+    /// Makes each disk flush of a member take `ms` milliseconds. With 0, every flush blocks until
     /// [`Self::clear_delay`].
     pub(crate) fn set_delay(&self, id: u64, ms: u64) -> anyhow::Result<()> {
         Ok(fs::write(self.delay_file(id), ms.to_string())?)

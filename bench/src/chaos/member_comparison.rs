@@ -15,22 +15,24 @@ use std::collections::BTreeMap;
 const CALLS_PER_REQUEST: usize = 100;
 /// Number of blocks that one `eth_getLogs` query covers.
 const BLOCKS_PER_LOG_QUERY: u64 = 50;
-/// Maximum number of differences that the report quotes.
+/// Maximum number of differing RPC results that the report quotes.
 const QUOTED_DIFFERENCE_COUNT_MAX: usize = 5;
 
 /// The outcome of comparing RPC results between members during a chaos run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MemberComparisonReport {
-    /// Per method, the number of non-empty results that matched an earlier node's.
+    /// Per RPC method, the number of non-empty results that equalled those of a previously queried
+    /// node.
     pub(crate) equal_results: BTreeMap<&'static str, u64>,
-    /// Number of results that differed, or were missing although the node must retain them.
+    /// Number of RPC results that differed between nodes, or were missing although the node must
+    /// retain their data.
     pub(crate) differences: u64,
-    /// Descriptions of the first few differences.
+    /// Descriptions of the first few RPC results that differed between nodes.
     pub(crate) examples: Vec<String>,
 }
 
-/// The methods that are compared.
+/// The RPC methods whose results are compared between nodes.
 const COMPARED_METHODS: [ComparedRpcMethod; 5] = [
     ComparedRpcMethod { name: "eth_getBlockByNumber", reads_state: false },
     ComparedRpcMethod { name: "eth_getTransactionReceipt", reads_state: false },
@@ -56,7 +58,8 @@ impl MemberComparisonReport {
         self.differences == 0 && self.equal_results.len() == COMPARED_METHODS.len()
     }
 
-    /// Compares nodes that all have block `height`. The first one must be an archive.
+    /// Compares the blocks, receipts, logs and state that nodes serve over RPC, up to block
+    /// `height`. All nodes must have that block, and the first must be an archive node.
     pub(crate) async fn compare_nodes(
         &mut self,
         nodes: &[(HttpEndpoint, MemberRetention)],
@@ -102,7 +105,8 @@ impl MemberComparisonReport {
         Ok(())
     }
 
-    /// Sends the queries to every node, and returns the first result of each.
+    /// Compares the results of one RPC method between nodes, and returns the first result received
+    /// for each query.
     async fn compare_method(
         &mut self,
         nodes: &[(HttpEndpoint, MemberRetention)],

@@ -45,7 +45,8 @@ struct ConnectionDirection {
     dialled_member: u64,
 }
 
-/// The proxies of all members. They stop when this is dropped.
+/// The TCP proxies in front of the members' Raft ports, which inject network faults. They stop when
+/// this is dropped.
 #[derive(Debug)]
 pub(crate) struct NetworkFaultProxies {
     conditions: watch::Sender<NetworkConditions>,
@@ -136,8 +137,8 @@ async fn wait_until_link_is_open(
     conditions.wait_for(is_open).await.map(drop).map_err(io::Error::other)
 }
 
-/// Forwards bytes after their delay. Reading continues in the meantime, so a delay does not reduce
-/// bandwidth.
+/// Forwards one direction of a proxied connection, with the injected network delay. Reading
+/// continues in the meantime, so a delay does not reduce bandwidth.
 async fn forward_with_delay(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,

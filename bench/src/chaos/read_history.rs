@@ -21,7 +21,7 @@ pub(crate) struct LatestBlockReaders {
     _tasks: JoinSet<()>,
 }
 
-/// The blocks that clients have seen.
+/// The blocks that polling clients have read during a chaos run, recorded for consistency checks.
 #[derive(Debug, Default)]
 pub(crate) struct BlockReadHistory {
     hashes_by_height: BTreeMap<u64, BTreeSet<B256>>,
@@ -53,7 +53,7 @@ struct ObservedBlock {
 }
 
 impl LatestBlockReaders {
-    /// Starts a client for each member.
+    /// Starts a client for each member, which polls its latest block.
     pub(crate) fn start(endpoints: &[HttpEndpoint]) -> Self {
         let history = watch::Sender::new(BlockReadHistory::default());
         let tasks =
@@ -61,7 +61,8 @@ impl LatestBlockReaders {
         Self { _tasks: tasks.collect(), history }
     }
 
-    /// Checks the order of reads from now on. Release 850412d has no linearizable reads.
+    /// Enables the linearizability check for all later reads. It is optional because release
+    /// 850412d has no linearizable reads.
     pub(crate) fn expect_linearizable(&self) {
         self.history.send_modify(|history| history.is_linearizable = true);
     }

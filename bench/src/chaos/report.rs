@@ -27,7 +27,7 @@ pub(crate) struct ChaosReport {
     /// The seed that reproduces the fault plan.
     pub(crate) seed: u64,
     pub(crate) features: ChaosClusterFeatures,
-    /// Kinds of faults that were not possible, each with the reason.
+    /// Kinds of faults that could not be injected, each with the reason.
     pub(crate) left_out: Vec<&'static str>,
     #[serde(flatten)]
     pub(crate) faults: InjectedFaultReport,
@@ -58,14 +58,15 @@ pub(crate) struct FinalClusterReport {
     pub(crate) archive_has_block_one: bool,
     /// Number of panics of members that run this release on an undamaged directory.
     pub(crate) panics: usize,
-    /// Number of chains that were abandoned although they were undamaged and agreed with a
-    /// majority.
+    /// Number of times that a member discarded its local chain, although it was undamaged and
+    /// agreed with a majority.
     pub(crate) healthy_abandoned: usize,
     /// Number of state transfers that members completed.
     pub(crate) transfers: usize,
 }
 
-/// The results of the faults that Raft's guarantees do not cover.
+/// The results of the faults that Raft's guarantees do not cover, such as bit flips and outdated
+/// data directories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct DataLossReport {
@@ -83,12 +84,13 @@ pub(crate) struct DataLossReport {
     /// Number of acknowledged transactions that the cluster lost because a data directory was
     /// replaced by an outdated copy.
     pub(crate) lost_to_older: u64,
-    /// Number of lost transactions that are in no member's evidence folder.
+    /// Number of lost transactions that no member preserved in its evidence folder for later
+    /// inspection.
     pub(crate) lost_without_evidence: u64,
     /// Number of tolerated panics: those of members with a flipped bit or an earlier release.
     pub(crate) excused_panics: usize,
-    /// Number of chains that were abandoned by members with a flipped bit, an earlier release, or
-    /// blocks that the majority had lost.
+    /// Number of times that a member discarded its local chain with good reason: it had a flipped
+    /// bit, an earlier release, or blocks that the majority had lost.
     pub(crate) rightly_abandoned: usize,
     /// Number of block hash comparisons between two or more ready members.
     pub(crate) ready_comparisons: u64,
@@ -104,7 +106,7 @@ pub(crate) struct InjectedFaultReport {
     faults: BTreeMap<&'static str, usize>,
     /// Number of faults that were in effect together with another.
     concurrent_faults: usize,
-    /// The longest time from the end of a step to the next block, in milliseconds.
+    /// The longest time from the end of a fault injection step to the next block, in milliseconds.
     recovered_ms: f64,
 }
 

@@ -16,18 +16,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum delay between starting a take-over and killing the leader. A take-over takes a
-/// little longer.
+/// Maximum delay between starting `blockraft take-over` and killing the leader, in milliseconds.
+/// The command takes a little longer.
 const LEADER_KILL_DELAY_MS_MAX: u64 = 3500;
 
-/// A development node that makes a block every 100 ms.
+/// The development node whose chain the cluster follows in a chaos run. It produces a block every
+/// 100 ms.
 #[derive(Debug)]
 pub(crate) struct UpstreamDevNode {
     node: LaunchedNode,
 }
 
 impl UpstreamDevNode {
-    /// Starts the node on the run's genesis.
+    /// Starts the upstream node with the chaos run's genesis.
     pub(crate) async fn start(binary: &Path, dir: &Path, port: u16) -> anyhow::Result<Self> {
         let mut dev = Command::new(binary);
         dev.args(["dev", "--silent", "--block-time", "0.1", "--port", &port.to_string()]);
@@ -75,8 +76,8 @@ impl UpstreamDevNode {
     }
 }
 
-/// Returns whether a member has applied the take-over. A command that lost its leader may have
-/// taken effect although it failed.
+/// Returns whether a member has applied the take-over, the switch from following the upstream to
+/// producing blocks. A command that lost its leader may have taken effect although it failed.
 async fn is_taken_over(member: &mut JsonRpcClient) -> bool {
     let settings = member.call::<SettingsRecord>("blockraft_settings", json!([])).await;
     settings.is_ok_and(|settings| matches!(settings.source, RecordedBlockSource::TakenOver(_)))

@@ -22,7 +22,7 @@ use rayon::ThreadPoolBuilder;
 /// Number of threads in every measurement.
 const THREAD_COUNT: usize = 2;
 
-/// Runs the building and import measurements.
+/// Measures how block access lists (EIP-7928) affect block building and block import.
 pub(super) fn measure(repeats: usize, report: &mut EngineReport) -> anyhow::Result<()> {
     let pool = ThreadPoolBuilder::new().num_threads(THREAD_COUNT).build()?;
     pool.install(|| {

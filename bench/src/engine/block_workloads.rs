@@ -47,7 +47,7 @@ sol! {
     function swap(bool zeroForOne, uint256 amount, address to);
 }
 
-/// A block and the state that it runs on.
+/// A block to benchmark, with the state that it is executed on.
 #[derive(Debug)]
 pub(super) struct BlockWorkload {
     pub(super) name: &'static str,
@@ -85,7 +85,7 @@ impl BlockWorkload {
 
     /// Assigns each transaction to an executor: by the first byte of the hashed address of the
     /// called contract, or else of the sender. This ignores conflicts on purpose, to measure the
-    /// commit of stale outcomes.
+    /// cost of committing execution outcomes that read stale values.
     pub(super) fn shares_by_address(&self, executors: usize) -> Vec<Vec<usize>> {
         let mut shares = vec![Vec::new(); executors];
         for (index, tx) in self.transactions.iter().enumerate() {
@@ -115,8 +115,8 @@ fn user_address(number: u64) -> Address {
 }
 
 impl BlockWorkloadBuilder {
-    /// Creates the initial state: two tokens, one pool for each swap of a block, and users that
-    /// hold tokens and have approved the pools.
+    /// Creates the initial state: two tokens, one liquidity pool for each swap of a block, and
+    /// users that hold tokens and have approved the pools.
     pub(super) fn new() -> anyhow::Result<Self> {
         let header = Header {
             gas_limit: BLOCK_GAS_LIMIT,
@@ -150,7 +150,7 @@ impl BlockWorkloadBuilder {
         Ok(builder)
     }
 
-    /// Returns this state with Amsterdam active for its next block.
+    /// Returns this builder with the Amsterdam hardfork active for its next block.
     pub(super) fn with_amsterdam_rules(self) -> anyhow::Result<Self> {
         let spec = ChainSpec::new(&fixture_network_config("Amsterdam", CHAIN_ID)?)?;
         Ok(Self { spec, ..self })

@@ -10,11 +10,11 @@ use std::fmt;
 pub(crate) struct EngineReportRow {
     /// Name of the measurement.
     pub(crate) what: String,
-    /// The values over all repetitions.
+    /// The representative value and the range of the measurement over all repetitions.
     pub(crate) spread: SampleSpread,
     /// Unit of the values.
     pub(crate) unit: &'static str,
-    /// The figures from which the value was derived.
+    /// The raw measurements from which the row's value was derived, as text.
     pub(crate) detail: String,
     #[serde(flatten)]
     bounds: RequiredAndTargetBounds,

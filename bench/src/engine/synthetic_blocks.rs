@@ -81,8 +81,8 @@ impl BlockExecutionBenchmark {
         Ok(time)
     }
 
-    /// Times the baseline loop plus the post-processing that every node needs: receipts root, bloom
-    /// and state diff. Like the engine, it runs on the caller's pool.
+    /// Times the baseline revm loop plus the post-processing that every node needs: receipts root,
+    /// bloom and state diff. Like the engine, it runs on the caller's pool.
     fn time_baseline_block(&self, clock: ClockId) -> anyhow::Result<f64> {
         let BlockWorkload { transactions, receipts: expected, header, .. } = &self.workload;
         let mut database = self.baseline_state.clone();
@@ -145,8 +145,8 @@ impl BlockExecutionBenchmark {
         Ok((time, result?))
     }
 
-    /// Runs the engine on one thread. Returns its CPU seconds until all outcomes are merged, and
-    /// for the whole block.
+    /// Runs the parallel execution engine on one thread. Returns its CPU seconds until all
+    /// transaction outcomes are merged, and for the whole block.
     fn measure_commit(
         &self,
         outcomes: Vec<(usize, SpeculativeTxOutcome)>,
@@ -178,8 +178,8 @@ impl BlockExecutionBenchmark {
         Ok((after - start, whole))
     }
 
-    /// Executes each share of the block separately, as a remote executor would, and returns all
-    /// outcomes.
+    /// Executes each executor's share of the block's transactions separately, as remote executors
+    /// would, and returns all execution outcomes.
     fn execute_shares(
         &self,
         shares: &[Vec<usize>],
@@ -239,8 +239,8 @@ fn build_thread_pool(threads: usize) -> anyhow::Result<ThreadPool> {
     Ok(ThreadPoolBuilder::new().num_threads(threads).build()?)
 }
 
-/// Measures one thread that records reads and writes, as an executor does, against the baseline
-/// loop.
+/// Measures the overhead of recording state reads and writes during execution on one thread,
+/// against a plain revm loop.
 pub(super) fn measure_read_write_tracking(
     repeats: usize,
     report: &mut EngineReport,
@@ -329,7 +329,8 @@ fn measure_tracking_on_one_thread(repeats: usize, report: &mut EngineReport) -> 
     Ok(())
 }
 
-/// Returns the ratio of the baseline loop's wall time to the engine's, over alternating runs.
+/// Returns the ratio of a plain revm loop's wall time to the parallel execution engine's, over
+/// alternating runs.
 fn measure_speedup(
     bench: &BlockExecutionBenchmark,
     repeats: usize,
@@ -361,7 +362,7 @@ fn measure_speedup(
     Ok((plain.ratios_to(&engine), detail, reexecuted))
 }
 
-/// Measures two threads on transactions that do not conflict.
+/// Measures the speedup of executing non-conflicting transactions on two threads.
 pub(super) fn measure_two_threads(repeats: usize, report: &mut EngineReport) -> anyhow::Result<()> {
     let builder = BlockWorkloadBuilder::new()?;
     let kinds = [
@@ -407,8 +408,8 @@ pub(super) fn measure_two_threads(repeats: usize, report: &mut EngineReport) -> 
     Ok(())
 }
 
-/// Measures round-robin shares. Executors do not see each other's writes, so most conflicting
-/// transactions are re-executed.
+/// Measures the speedup when transactions are assigned to remote executors round-robin. Executors
+/// do not see each other's writes, so most conflicting transactions are re-executed.
 fn measure_round_robin(
     bench: &BlockExecutionBenchmark,
     repeats: usize,
@@ -444,11 +445,11 @@ pub(super) fn measure_hot_contract(
     Ok(())
 }
 
-/// Measures the leader's cost of committing valid outcomes, in two rows. The first is validation
-/// and merge: all of the engine's work up to the post-block system calls, including memory setup
-/// and receipts, minus that cost for an empty block. The second is the work that follows however
-/// the block was executed: building and sorting the state diff and freeing memory, minus the time
-/// for the receipts root.
+/// Measures the leader's cost of committing valid execution outcomes from other members, in two
+/// report rows. The first is validation and merge: all of the engine's work up to the post-block
+/// system calls, including memory setup and receipts, minus that cost for an empty block. The
+/// second is the work that follows however the block was executed: building and sorting the state
+/// diff and freeing memory, minus the time for the receipts root.
 pub(super) fn measure_outcome_commit(
     repeats: usize,
     report: &mut EngineReport,
@@ -529,7 +530,8 @@ fn measure_outcome_commit_on_one_thread(
     Ok(())
 }
 
-/// Measures how often transactions run twice when three of ten call one contract.
+/// Measures how often parallel execution re-executes transactions when three out of ten call the
+/// same contract.
 pub(super) fn measure_mixed_block(repeats: usize, report: &mut EngineReport) -> anyhow::Result<()> {
     let bench = BlockExecutionBenchmark::new(BlockWorkloadBuilder::new()?.mixed_block()?);
     let count = bench.workload.len() as f64;

@@ -14,7 +14,7 @@ pub(crate) struct FailoverRound {
     pub(crate) killed: u64,
     /// The term of the killed leader.
     pub(crate) term: u64,
-    /// The next leader.
+    /// The node id of the leader that was elected after the kill.
     pub(crate) new_leader: u64,
     /// Time from the kill until a surviving member reports a new leader, in milliseconds.
     pub(crate) leader_ms: f64,
@@ -46,11 +46,11 @@ pub(crate) struct FailoverReport {
     /// Outcomes of the submitted transactions.
     #[serde(flatten)]
     pub(crate) load: ScenarioLoadReport,
-    /// Median of [`Round::block_ms`].
+    /// Median time from killing the leader to the next block ([`FailoverRound::block_ms`]).
     pub(crate) block_p50_ms: f64,
-    /// The longest [`Round::block_ms`].
+    /// The longest time from killing the leader to the next block ([`FailoverRound::block_ms`]).
     pub(crate) block_max_ms: f64,
-    /// Maximum allowed duration of a round, in milliseconds.
+    /// Maximum allowed duration of a failover, in milliseconds.
     pub(crate) limit_ms: f64,
 }
 

@@ -12,9 +12,11 @@ use std::fmt;
 /// The actual conflict rate when 0 is requested, in percent. The inputs of the BlockRaFT paper have
 /// the same rate: 3,476 holders in 103 groups.
 const CONFLICT_PERCENT_MIN: f64 = 0.11;
-/// Size of the smallest group. Any two transfers among three holders conflict.
+/// Minimum size of a group of accounts (holders) that transfer only among themselves. Any two
+/// transfers among three holders conflict.
 const GROUP_SIZE_MIN: usize = 3;
-/// Maximum number of bisection steps for the size of the groups.
+/// Maximum number of bisection steps in the search for the account group size that gives the
+/// requested conflict rate.
 const BISECTION_STEP_COUNT_MAX: usize = 40;
 /// Relative error of the conflict rate at which the search stops.
 const CONFLICT_RATE_TOLERANCE: f64 = 0.01;
@@ -26,15 +28,15 @@ pub(crate) struct ConflictPattern {
     pub(crate) transfer_count: usize,
     /// The requested percentage of conflicting transfer pairs, 0 to 100.
     pub(crate) conflict_percent: u8,
-    /// Number of disjoint groups of holders. Defaults to the BlockRaFT paper's number for the
-    /// conflict rate.
+    /// Number of disjoint groups of accounts (holders) that transfer only among themselves.
+    /// Defaults to the BlockRaFT paper's number for the conflict rate.
     pub(crate) group_count: Option<usize>,
-    /// Number of available holders.
+    /// Maximum number of accounts (holders) that the transfers may use.
     pub(crate) holder_count_max: usize,
     pub(crate) seed: u64,
 }
 
-/// A transfer between two holders, by index.
+/// A generated transfer, given as the indices of the paying and the receiving account (holder).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HolderTransfer {
     pub(crate) from: usize,
@@ -45,13 +47,14 @@ pub(crate) struct HolderTransfer {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConflictStatistics {
-    /// Share of all pairs of transfers that touch a common holder.
+    /// Percentage of all pairs of transfers that conflict, because they touch a common account.
     pub(crate) pairs_percent: f64,
-    /// Number of holders that send or receive a transfer.
+    /// Number of accounts that send or receive a transfer.
     pub(crate) holders: usize,
-    /// Number of connected groups of holders.
+    /// Number of connected components in the graph of accounts and their transfers.
     pub(crate) groups: usize,
-    /// Number of transfers in the largest connected group.
+    /// Number of transfers in the largest connected component of the graph of accounts and their
+    /// transfers.
     pub(crate) largest_group: usize,
     /// Number of transfers in the longest chain of dependencies.
     pub(crate) longest_chain: usize,
@@ -136,12 +139,13 @@ impl fmt::Display for ConflictStatistics {
     }
 }
 
-/// Returns the highest index of a holder plus one.
+/// Returns the number of accounts (holders) that the transfers need: their highest index plus one.
 pub(crate) fn holder_count(transfers: &[HolderTransfer]) -> usize {
     transfers.iter().map(|transfer| transfer.from.max(transfer.to) + 1).max().unwrap_or(0)
 }
 
-/// Returns the number of groups that the BlockRaFT paper's inputs have at a conflict rate.
+/// Returns the number of disjoint account groups that the BlockRaFT paper's inputs have at a
+/// conflict rate.
 fn default_group_count(percent: u8) -> usize {
     match percent {
         0 => 103,
@@ -160,8 +164,8 @@ fn uniform_draws(seed: u64, index: u64) -> [f64; 4] {
     std::array::from_fn(|at| f64::from(u32::from_be_bytes(words[at])) / (1_u64 << 32) as f64)
 }
 
-/// Turns four uniform random numbers into a transfer. A fractional `size` is rounded up for that
-/// fraction of the draws, so that conflict rates between those of two whole sizes can be met.
+/// Turns four uniform random numbers into a transfer. A fractional group `size` is rounded up for
+/// that fraction of the draws, so that conflict rates between those of two whole sizes can be met.
 fn transfer_from_draws(draws: [f64; 4], groups: usize, size: f64) -> HolderTransfer {
     let [group, rounding, from, to] = draws;
     let size = size as usize + usize::from(rounding < size.fract());

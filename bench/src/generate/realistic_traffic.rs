@@ -135,7 +135,7 @@ impl TrafficGenerator {
         U256::from(self.rng.random_range(ETHER / 1_000..ETHER / 10))
     }
 
-    /// Returns the token and the input with which `payer` pays a random sender.
+    /// Returns the token contract and the calldata with which `payer` pays a random sender.
     fn token_payment(&mut self, payer: Address) -> anyhow::Result<(Address, Bytes)> {
         let token = self.deployment.ensure_deployed(ContractArtifact::Token)?;
         self.deployment.fund_with_tokens(token, payer)?;
@@ -159,7 +159,7 @@ impl TrafficGenerator {
         Ok(new_call(sender, token, input, 70_000))
     }
 
-    /// Buys a token for ether, or sells it.
+    /// Returns a Uniswap swap that buys a token for ether, or sells it.
     fn swap(&mut self, version: UniswapVersion, pool_count: usize) -> anyhow::Result<UnsignedCall> {
         let ranks = Vec::from_iter(0..pool_count);
         let rank = *ranks.choose_weighted(&mut self.rng, |rank| 1.0 / (*rank + 1) as f64)?;
@@ -272,8 +272,8 @@ impl TrafficGenerator {
     }
 }
 
-/// Returns a wallet with its next nonce, and counts that nonce as used. `create` deploys a new
-/// wallet.
+/// Returns a contract wallet with its next nonce, and counts that nonce as used. `create` deploys a
+/// new wallet.
 fn take_wallet_nonce(
     wallets: &mut BTreeMap<usize, ContractWallet>,
     number: usize,

@@ -16,34 +16,38 @@ sol! {
     function castVote(address candidate);
 }
 
-/// Maximum number of hashes per call. It keeps a call below a node's default fee cap, which allows
-/// ten million gas at the generated fees.
+/// Maximum number of hashes that a contract call computes as artificial load. It keeps a call below
+/// a node's default fee cap, which allows ten million gas at the generated fees.
 pub(crate) const HASHES_PER_CALL_MAX: u64 = 70_000;
-/// Wei or votes that each holder starts with. A transfer moves one.
+/// Initial balance of each account in the wallet contract (wei) or the voting contract (votes). A
+/// transfer moves one unit.
 const INITIAL_UNITS_PER_HOLDER: u64 = 1_000_000_000;
-/// Number of holders in one setup transaction, chosen to stay below a node's default fee cap.
+/// Number of accounts (holders) that one setup transaction gives their initial balance, chosen to
+/// stay below a node's default fee cap.
 const HOLDERS_PER_SETUP_CALL: usize = 350;
-/// One call in this many casts a vote; the others transfer one.
+/// In the voting workload, one call in this many casts a vote; the others transfer a vote to
+/// another account.
 const CALLS_PER_CAST_VOTE: usize = 12;
 const DEPLOY_GAS_LIMIT: u64 = 1_000_000;
 /// Gas limit of a call that computes no hashes.
 const BASE_CALL_GAS_LIMIT: u64 = 50_000;
 const GAS_PER_HASH: u64 = 130;
-/// Gas limit for each holder of a setup call that creates its slot.
+/// Gas that a setup call is allowed for each account whose storage slot it creates.
 const NEW_HOLDER_GAS: u64 = 26_000;
-/// Gas limit for each holder of a setup call that changes its slot.
+/// Gas that a setup call is allowed for each account whose existing storage slot it changes.
 const KNOWN_HOLDER_GAS: u64 = 8_000;
 
-/// A contract whose calls move units between holders.
+/// The contract of a workload with a configurable conflict rate. Its calls move wei or votes
+/// between accounts (holders).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ConflictWorkloadContract {
     /// Transfers between the holders of a shared wallet.
     Wallet,
-    /// Eleven transfers of votes for each vote that is cast.
+    /// A voting contract, which receives eleven transfers of votes for each vote that is cast.
     Voting,
 }
 
-/// A contract with its weight: the number of hashes that each call computes.
+/// A workload contract with its computational weight: the number of hashes that each call computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContractVariant {
     pub(crate) contract: ConflictWorkloadContract,
@@ -51,8 +55,8 @@ pub(crate) struct ContractVariant {
 }
 
 impl ContractVariant {
-    /// Returns the calls by sender 0 that create the contract at `address` and give every holder
-    /// its units.
+    /// Returns the calls by sender 0 that create the contract at `address` and give every account
+    /// (holder) its initial wei or votes.
     pub(crate) fn setup_calls(self, address: Address, holders: &[Address]) -> Vec<UnsignedCall> {
         let call = |to, input: Vec<u8>, value, gas_limit| UnsignedCall {
             sender_index: 0,
@@ -95,8 +99,8 @@ impl ContractVariant {
         calls
     }
 
-    /// Returns a call for each transfer. Its sender is the holder that pays, so nonces add no
-    /// conflict.
+    /// Returns a contract call for each transfer. Its sender is the account that pays, so nonces
+    /// add no conflict.
     pub(crate) fn measured_calls(
         self,
         address: Address,

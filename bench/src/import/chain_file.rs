@@ -33,7 +33,7 @@ const SENDER_COUNT: usize = 1000;
 /// The lowest gas limit of a transaction in a generated chain.
 const GAS_PER_TX_MIN: u64 = 21_000;
 
-/// A chain and the files that hold it.
+/// A chain for the import benchmark, with its genesis file and its file of RLP-encoded blocks.
 pub(super) struct ChainFile {
     pub(super) name: String,
     pub(super) genesis: ClusterGenesis,
@@ -141,8 +141,8 @@ fn generate_candidates(kind: WorkloadKind, gas: u64) -> anyhow::Result<Vec<Trans
     decoded.collect()
 }
 
-/// Builds `count` full blocks from the candidates, in order. Returns the blocks and their
-/// concatenated RLP.
+/// Builds `count` full blocks from the candidate transactions, in order. Returns the blocks and
+/// their concatenated RLP.
 fn build_full_blocks(
     genesis: &ClusterGenesis,
     mut candidates: Vec<Transaction>,

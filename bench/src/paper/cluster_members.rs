@@ -55,18 +55,18 @@ struct MemberEntry {
 
 /// The voters of one cluster, with an RPC client for each live one.
 pub(super) struct ClusterMembers {
-    /// Clients of the living members, by id.
+    /// JSON-RPC clients of the running members, by node id.
     pub(super) live_clients: BTreeMap<u64, JsonRpcClient>,
     /// Number of voters, including dead ones.
     pub(super) voter_count: usize,
     /// The members' child processes; `None` for an external cluster.
     cluster: Option<LocalCluster>,
-    /// A control group for each process; empty without quotas.
+    /// The cgroup that limits each member's CPU time; empty without CPU quotas.
     cgroups: Vec<CpuCgroup>,
 }
 
 impl ClusterMembers {
-    /// Starts the processes of a plan, which puts them into `groups`.
+    /// Starts the members of a local cluster, whose configuration puts them into the given cgroups.
     pub(super) async fn start(
         plan: &LocalClusterConfig<'_>,
         cgroups: Vec<CpuCgroup>,
@@ -104,12 +104,13 @@ impl ClusterMembers {
         self.cluster.is_some()
     }
 
-    /// Returns the client of a living member.
+    /// Returns the JSON-RPC client of a running member.
     pub(super) fn client(&mut self, id: u64) -> &mut JsonRpcClient {
         self.live_clients.get_mut(&id).expect("the member is alive")
     }
 
-    /// Polls the living members until their statuses satisfy a condition, and returns those.
+    /// Polls the running members until their statuses satisfy a condition, and returns the
+    /// statuses.
     pub(super) async fn wait_until(
         &mut self,
         description: &str,
@@ -139,7 +140,7 @@ impl ClusterMembers {
         }
     }
 
-    /// Waits until all living members follow one of them, and returns its status.
+    /// Waits until all running members agree on a running leader, and returns the leader's status.
     pub(super) async fn wait_for_leader(&mut self) -> anyhow::Result<MemberStatusResponse> {
         let leads = |status: &MemberStatusResponse| status.leader == Some(status.node_id);
         let is_agreed = |all: &[MemberStatusResponse]| {
@@ -149,7 +150,7 @@ impl ClusterMembers {
         Ok(statuses.into_iter().find(leads).expect("one of them leads"))
     }
 
-    /// Calls a method at the leader.
+    /// Calls a JSON-RPC method on the leader.
     pub(super) async fn call_leader<T: DeserializeOwned>(
         &mut self,
         method: &str,
@@ -159,8 +160,8 @@ impl ClusterMembers {
         self.client(leader).call(method, params).await
     }
 
-    /// Calls a test method at the leader, and retries until it succeeds or times out. The method
-    /// must be safe to repeat.
+    /// Calls a development RPC method on the leader, and retries until it succeeds or times out.
+    /// The method must be safe to repeat.
     pub(super) async fn call_leader_with_retries(
         &mut self,
         method: &str,
@@ -208,15 +209,15 @@ impl ClusterMembers {
         Ok(elapsed_ms)
     }
 
-    /// Waits until every living member has the leader's head, and returns its number.
+    /// Waits until every running member has the leader's head block, and returns its number.
     pub(super) async fn wait_for_head(&mut self) -> anyhow::Result<u64> {
         let head = self.wait_for_leader().await?.block_number;
         self.wait_until("common head", |all| all.iter().all(|s| s.block_number >= head)).await?;
         Ok(head)
     }
 
-    /// Sets each member's share of a core in percent, where there are quotas. `None` removes the
-    /// limit.
+    /// Sets each member's CPU quota in percent of a core, if the members run in cgroups. `None`
+    /// removes the limit.
     pub(super) fn set_cpu_quota(&self, percent: Option<u64>) -> anyhow::Result<()> {
         self.cgroups.iter().try_for_each(|group| group.set_cpu_quota(percent))
     }

@@ -17,27 +17,28 @@ use std::time::Duration;
 
 /// Maximum number of members that are killed at once.
 const KILLED_MEMBERS_MAX: usize = 3;
-/// Delays before the kill, as fractions of an undisturbed block's time. The next one is tried if
-/// the block was complete before the kill.
+/// Delays from requesting a block to killing members, as fractions of the block time without a
+/// crash. The next one is tried if the block was complete before the kill.
 const KILL_DELAY_FRACTIONS: [f64; 3] = [0.3, 0.1, 0.0];
-/// The fixed part of the timeout for the new leader's block.
+/// The fixed part of the timeout for a new leader to produce the block that a crash interrupted.
 const SUCCESSOR_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The variable part of the timeout for the new leader's block, in multiples of an undisturbed
-/// block's time.
+/// The variable part of the timeout for a new leader to produce the interrupted block, in multiples
+/// of the block time without a crash.
 const SUCCESSOR_TIMEOUT_BLOCKS: f64 = 15.0;
 /// Names of the plot series for the block with the crash and for the next block. The first pair is
 /// for killed followers, the second for crashes that include the leader.
 const CRASH_SERIES_NAMES: [[&str; 2]; 2] =
     [["followers die", "after followers died"], ["leader dies", "after the leader died"]];
 
-/// Returns the number of points that [`measure_crashes`] reports: one for each number of killed
-/// members, with and without the leader.
+/// Returns the number of plot points that [`measure_crashes`] reports: one for each number of
+/// killed members, with and without the leader.
 pub(super) fn crash_point_count(plan: &ExperimentPlan) -> usize {
     let dead_max = |size: &u16| usize::from((size - 1) / 2).min(KILLED_MEMBERS_MAX);
     CRASH_SERIES_NAMES.len() * plan.cluster_sizes.iter().map(dead_max).sum::<usize>()
 }
 
-/// Measures each cluster size with up to three dead members, as far as a majority remains.
+/// Measures block times for each cluster size while up to three members are killed, as far as a
+/// majority remains.
 pub(super) async fn measure_crashes(
     context: &mut ExperimentContext<'_>,
 ) -> anyhow::Result<PaperFigure> {
@@ -130,8 +131,8 @@ pub(super) async fn measure_crashes(
     Ok(PaperFigure::new(FigureName::Crashes, caption, panels))
 }
 
-/// Returns the milliseconds of a block in which members die, and the sample of the next block. The
-/// members are then started again.
+/// Kills members while a block is built. Returns that block's time in milliseconds, and the
+/// measurements of the next block. The members are then started again.
 async fn measure_one_crash(
     session: &mut ExperimentSession,
     shape: BlockShape,

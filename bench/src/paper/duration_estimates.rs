@@ -5,22 +5,23 @@ use super::{
     merkle_experiment,
 };
 
-/// Assumed seconds for signing, sending, executing and checking one call on all systems of a
-/// figure, and for each of the call's hashes.
+/// Estimated seconds to sign, send, execute and verify one contract call on all compared systems.
+/// [`ESTIMATED_HASH_SECONDS`] is added for each hash that the call computes.
 const ESTIMATED_CALL_SECONDS: f64 = 0.000_5;
 const ESTIMATED_HASH_SECONDS: f64 = 0.000_007;
-/// Assumed seconds for the requests and checks of an empty block, on all systems of a figure.
+/// Estimated seconds to request and verify an empty block on all compared systems.
 const ESTIMATED_EMPTY_BLOCK_SECONDS: f64 = 0.2;
-/// Assumed seconds per account for one repetition of the Merkle tree experiment.
+/// Estimated seconds per account for one repetition of the Merkle tree experiment.
 const ESTIMATED_TRIE_ACCOUNT_SECONDS: f64 = 0.000_008;
 
-/// Returns the assumed seconds of each point of a run, in the order of measurement.
+/// Returns the estimated seconds needed to measure each plot point of a run, in the order of
+/// measurement.
 pub(super) fn estimate_point_seconds(plan: &ExperimentPlan) -> Vec<f64> {
     let costs = plan.figures.iter().flat_map(|name| estimate_repetition_seconds(plan, *name));
     costs.map(|seconds| seconds * plan.repeats as f64).collect()
 }
 
-/// Returns the assumed seconds of one repetition of each point of a figure.
+/// Returns the estimated seconds needed to measure each plot point of a figure once.
 fn estimate_repetition_seconds(plan: &ExperimentPlan, name: FigureName) -> Vec<f64> {
     let cost = |shape: BlockShape| {
         ESTIMATED_EMPTY_BLOCK_SECONDS

@@ -32,7 +32,7 @@ use tempfile::TempDir;
 
 /// The name of the baseline: one node with one thread.
 pub(super) const SERIAL_SYSTEM_NAME: &str = "serial";
-/// Wei that each holder gets for fees.
+/// Balance that each sending account (holder) gets to pay fees, in wei.
 const HOLDER_BALANCE_WEI: u128 = 1_000_000 * 1_000_000_000_000_000_000;
 /// Offset by which the range of sending accounts shifts from one block to the next.
 const HOLDER_STRIDE: usize = 37;
@@ -47,9 +47,9 @@ pub(super) struct ExperimentContext<'a> {
     pub(super) hosts: Option<&'a ExternalCluster>,
     /// Parent of all data directories.
     pub(super) dir: &'a Path,
-    /// Folder for the logs of a session that fails.
+    /// Folder to which the nodes' logs are copied if an experiment fails.
     pub(super) failure_log_dir: &'a Path,
-    /// Number of processes that were started, which names their control groups.
+    /// Number of node processes started so far, from which their cgroups get unique names.
     pub(super) started_process_count: usize,
 }
 
@@ -57,11 +57,12 @@ pub(super) struct ExperimentContext<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct SystemConfig {
     pub(super) name: String,
-    /// Number of processes; `None` stands for the cluster of `--hosts`.
+    /// Number of node processes; `None` stands for the external cluster given with `--hosts`.
     pub(super) members: Option<u16>,
     /// Execution threads of each member.
     pub(super) threads: usize,
-    /// The value of `--distribution`.
+    /// The nodes' `--distribution` flag, which selects when the leader shares execution with other
+    /// members.
     pub(super) distribution: &'static str,
 }
 
@@ -69,7 +70,7 @@ pub(super) struct SystemConfig {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SessionOptions<'a> {
     pub(super) variants: &'a [ContractVariant],
-    /// Percent of a core that each process has while it is timed.
+    /// CPU quota of each node during a measurement, in percent of a core.
     pub(super) cpu_quota_percent: Option<u64>,
     /// Whether members are killed, in which case the default election timeout applies. Otherwise
     /// the timeout is long, so that a busy member is not replaced.
@@ -84,19 +85,20 @@ pub(super) struct BlockShape {
     pub(super) conflict_percent: u8,
 }
 
-/// The samples of all systems for one block shape, which make one point of a plot.
+/// The block measurements of all compared systems for one workload, block size and conflict level.
+/// They make one point of a plot.
 #[derive(Debug)]
 pub(super) struct PointMeasurements {
     pub(super) shape: BlockShape,
     pub(super) has_quota: bool,
     /// Statistics of the transaction conflicts in each repetition's block.
     pub(super) conflicts: Vec<ConflictStatistics>,
-    /// The name and the samples of each system.
+    /// The name and the block measurements of each system under test.
     pub(super) samples: Vec<(String, Vec<BlockMeasurement>)>,
 }
 
-/// The running systems of an experiment, and the accounts that send to them. Dropping it kills
-/// their processes and removes their data.
+/// The running nodes and clusters that an experiment compares, and the accounts that send to them.
+/// Dropping it kills their processes and removes their data.
 pub(super) struct ExperimentSession {
     pub(super) systems: Vec<SystemUnderTest>,
     signers: Vec<PrivateKeySigner>,
@@ -104,7 +106,7 @@ pub(super) struct ExperimentSession {
     nonces: Vec<u64>,
     contracts: Vec<(ContractVariant, Address)>,
     chain_id: u64,
-    /// The seed of the last block.
+    /// The random seed from which the last block's transfers were generated.
     seed: u64,
     /// Parent of the systems' data directories. It is declared after the systems, so that it is
     /// removed after they have exited.
@@ -131,15 +133,15 @@ impl SystemConfig {
 }
 
 impl PointMeasurements {
-    /// Returns the samples of a system; none if it did not run.
+    /// Returns the block measurements of the named system under test; none if it did not run.
     pub(super) fn system_samples(&self, system: &str) -> &[BlockMeasurement] {
         self.samples.iter().find(|(name, _)| name == system).map_or(&[], |(_, samples)| samples)
     }
 }
 
 impl ExperimentContext<'_> {
-    /// Starts systems, runs an experiment on them, and stops them. The logs of a failed experiment
-    /// are kept.
+    /// Starts the systems under test, runs an experiment on them, and stops them. The logs of a
+    /// failed experiment are kept.
     pub(super) async fn with_session<T>(
         &mut self,
         configs: &[SystemConfig],
@@ -187,8 +189,8 @@ impl ExperimentContext<'_> {
         })
     }
 
-    /// Starts the systems, deploys the contracts, and runs one block of each so that no measured
-    /// block is the first.
+    /// Starts the systems under test, deploys the contracts, and runs one warm-up block for each
+    /// workload variant.
     async fn start_systems(
         &mut self,
         session: &mut ExperimentSession,
@@ -306,8 +308,8 @@ impl ExperimentSession {
         Ok((self.sign(calls), ConflictStatistics::from_transfers(&transfers)))
     }
 
-    /// Measures one point. In each repetition all systems get the same block, and another system
-    /// goes first. Errors name the point.
+    /// Measures one plot point on all systems under test. In each repetition they get the same
+    /// block, and a different system goes first. Errors name the point.
     pub(super) async fn measure_point(
         &mut self,
         label: &str,
@@ -339,7 +341,8 @@ impl ExperimentSession {
         Ok(point)
     }
 
-    /// Signs the transactions that deploy a variant and register all holders.
+    /// Signs the transactions that deploy a workload contract and give all accounts (holders) their
+    /// initial balance in it.
     fn sign_deployment(&mut self, variant: ContractVariant) -> Vec<SignedTx> {
         let address = self.holders[0].create(self.nonces[0]);
         self.contracts.push((variant, address));
@@ -351,8 +354,8 @@ impl ExperimentSession {
     }
 }
 
-/// Pauses mining, funds the holders and mines the deployments. Returns the serial executor on the
-/// resulting state.
+/// Pauses mining, funds the sending accounts and mines the contract deployments. Returns the serial
+/// executor on the resulting state.
 async fn prepare_chain(
     nodes: &mut ClusterMembers,
     holders: &[Address],

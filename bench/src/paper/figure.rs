@@ -31,7 +31,8 @@ pub(super) enum FigureName {
 #[derive(Debug, Serialize)]
 pub(super) struct PaperFigure {
     pub(super) name: FigureName,
-    /// The fixed parameters, then the findings: one sentence each.
+    /// The sentences of the figure's caption: first the experiment's fixed parameters, then its
+    /// findings.
     pub(super) caption: Vec<String>,
     pub(super) panels: Vec<FigurePanel>,
     /// The rows that this figure contributes to the summary table.
@@ -49,7 +50,8 @@ pub(super) struct FigurePanel {
     pub(super) y_label: &'static str,
     pub(super) is_logarithmic: bool,
     pub(super) x: Vec<usize>,
-    /// Values of `x` that were not run, because no majority would remain.
+    /// The x values that were not measured, because killing that many members would leave no
+    /// majority.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) no_majority: Vec<usize>,
     pub(super) series: Vec<PlotSeries>,
@@ -82,7 +84,7 @@ pub(super) enum SeriesStyle {
     Line(usize),
     Dashed(usize),
     Stacked(usize),
-    /// The series is only in the data files.
+    /// The series is not drawn, and appears only in the data files.
     Hidden,
 }
 
@@ -114,7 +116,8 @@ impl PaperFigure {
         Self { name, caption, panels, comparisons: Vec::new() }
     }
 
-    /// Returns one row for each point of each series, and one for each point without a majority.
+    /// Returns one row for each point of each series, and one for each point that was skipped
+    /// because no majority would remain. The format is CSV.
     pub(super) fn to_csv(&self) -> String {
         let mut csv = "panel,x_label,x,series,unit,median,min,max\n".to_owned();
         for FigurePanel { title, x_label, series, no_majority, .. } in &self.panels {
@@ -138,7 +141,8 @@ impl FigurePanel {
         Self { title: title.to_string(), x_label, y_label: "ms a block", cpu, ..Self::default() }
     }
 
-    /// Adds the repetitions of one point to a series. A point without repetitions is omitted.
+    /// Adds the samples measured at one x value to a data series. A point without samples is
+    /// omitted.
     pub(super) fn add_point(
         &mut self,
         name: &str,

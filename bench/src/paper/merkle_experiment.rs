@@ -18,11 +18,12 @@ use std::{collections::BTreeMap, hint::black_box, time::Instant};
 
 const ROOT_STRATEGY_NAMES: [&str; 3] =
     ["a root after each write", "one root", "one root in parallel"];
-/// Percentage of operations that are writes, in the panels that do not vary it.
+/// Percentage of trie operations that are writes, in the plots that do not vary this percentage.
 const DEFAULT_WRITE_PERCENT: usize = 50;
-/// Percentages of operations that are writes, in the panel that varies them.
+/// The percentages of trie operations that are writes, which one plot uses as its x values.
 const SWEPT_WRITE_PERCENTS: [usize; 5] = [10, 25, 50, 75, 100];
-/// Divisors of the maximum operation count, which give the x values of the panel that varies it.
+/// Divisors of the maximum number of trie operations. They give the x values of the plot by
+/// operation count.
 const OPERATION_COUNT_DIVISORS: [usize; 5] = [100, 20, 10, 2, 1];
 
 /// A read of an account, or a write of its balance.
@@ -37,7 +38,8 @@ struct TrieWorkload {
     threads: usize,
 }
 
-/// One trie for each root strategy, and the flat state that alloy-trie's root is computed from.
+/// One trie for each compared way of computing the state root, and the flat state that alloy-trie's
+/// root is computed from.
 struct ComparedTries {
     tries: [StateTrie; 3],
     /// Balances by hashed address.
@@ -45,13 +47,13 @@ struct ComparedTries {
     rng: SmallRng,
 }
 
-/// Returns the number of points that [`measure_merkle_roots`] reports.
+/// Returns the number of plot points that [`measure_merkle_roots`] reports.
 pub(super) fn merkle_point_count(plan: &ExperimentPlan) -> usize {
     SWEPT_WRITE_PERCENTS.len() + OPERATION_COUNT_DIVISORS.len() + plan.thread_counts().len()
 }
 
-/// Measures the root strategies while varying the share of writes, the number of operations and the
-/// threads.
+/// Measures the ways of computing the state root while varying the share of writes, the number of
+/// operations and the threads.
 pub(super) async fn measure_merkle_roots(
     plan: &ExperimentPlan,
     progress: &ExperimentProgress,
@@ -141,8 +143,9 @@ impl ComparedTries {
         Self { tries, flat_balances, rng: SmallRng::seed_from_u64(seed) }
     }
 
-    /// Runs new random operations with each strategy, starting with the one at index `first`.
-    /// Returns the milliseconds of each, and fails unless each root is alloy-trie's.
+    /// Runs new random account operations with each strategy for computing the state root, starting
+    /// with the one at index `first`. Returns the milliseconds of each, and fails unless each root
+    /// is alloy-trie's.
     fn run(&mut self, load: TrieWorkload, first: usize) -> anyhow::Result<[f64; 3]> {
         let rng = &mut self.rng;
         let accounts = self.flat_balances.len();
@@ -195,7 +198,8 @@ fn root_after_each_write(trie: &mut StateTrie, operations: &[AccountOperation]) 
     trie.root()
 }
 
-/// Collects the writes as a block's execution does, and hashes once, on the caller's thread pool.
+/// Collects all writes as a block's execution does, and then computes the state root once, on the
+/// caller's thread pool.
 fn root_after_all_writes(trie: &mut StateTrie, operations: &[AccountOperation]) -> B256 {
     let mut written = BTreeMap::new();
     for &(address, write) in operations {
@@ -213,7 +217,7 @@ fn account_address(index: usize) -> Address {
     Address::left_padding_from(&index.to_be_bytes())
 }
 
-/// Returns the diff that sets these balances, which are sorted by address.
+/// Returns the state diff that sets the given balances, which are sorted by address.
 fn balance_diff(balances: impl IntoIterator<Item = (Address, U256)>) -> StateDiff {
     let set = |(address, balance)| AccountDiff {
         address,

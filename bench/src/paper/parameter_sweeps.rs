@@ -16,7 +16,8 @@ use crate::{
     report::html_page::format_three_digits, stats::median,
 };
 
-/// The lowest conflict level, in percent, at which a block's transactions form one connected group.
+/// The lowest conflict level, in percent, at which a block's transactions are all connected by
+/// conflicts.
 const FULLY_CONNECTED_CONFLICT_PERCENT: u8 = 20;
 
 const SINGLE_NODE_SYSTEM_NAME: &str = "one node";
@@ -27,8 +28,8 @@ const BUSIEST_CPU_SERIES_NAME: &str = "busiest member's CPU";
 /// One measurement of a parameter sweep: its panel index, x value and block shape.
 type SweepStep = (usize, usize, BlockShape);
 
-/// Measures the levels of conflict, and returns the figures of their block times and of the
-/// cluster's stages.
+/// Measures blocks at each transaction conflict level. Returns one figure of block times, and one
+/// of the cluster's block production stages.
 pub(super) async fn sweep_conflict_levels(
     context: &mut ExperimentContext<'_>,
 ) -> anyhow::Result<[PaperFigure; 2]> {
@@ -146,8 +147,8 @@ pub(super) async fn sweep_thread_counts(
     Ok(figure)
 }
 
-/// Measures clusters of several sizes. Each size has its own session and serial node, so that few
-/// idle processes run beside it.
+/// Measures clusters of several sizes. Each size is started separately, with its own
+/// single-threaded baseline node, so that few idle processes run beside it.
 pub(super) async fn sweep_cluster_sizes(
     context: &mut ExperimentContext<'_>,
 ) -> anyhow::Result<PaperFigure> {
@@ -184,7 +185,7 @@ pub(super) async fn sweep_cluster_sizes(
     Ok(figure)
 }
 
-/// Describes the CPU that the processes of a plot have.
+/// Returns a description of the CPU resources that the nodes measured for a plot had.
 pub(super) fn describe_cpu_allocation(
     context: &ExperimentContext<'_>,
     quota: Option<u64>,
@@ -215,7 +216,7 @@ pub(super) fn add_busiest_cpu_series<'a>(
     );
 }
 
-/// Adds the block time of the serial node to a panel.
+/// Adds the block time of the single-threaded baseline node to a plot.
 pub(super) fn add_serial_series(panel: &mut FigurePanel, x: usize, point: &PointMeasurements) {
     panel.add_point(
         SERIAL_SYSTEM_NAME,
@@ -226,8 +227,8 @@ pub(super) fn add_serial_series(panel: &mut FigurePanel, x: usize, point: &Point
     );
 }
 
-/// Returns the systems that a figure compares. Under a quota, several threads would share a part of
-/// one core, so the node with all threads is left out.
+/// Returns the node and cluster configurations that a figure compares. Under a CPU quota, several
+/// threads would share a part of one core, so the node with all threads is left out.
 fn compared_systems(context: &ExperimentContext<'_>, members: u16) -> Vec<SystemConfig> {
     let mut configs = vec![SystemConfig::serial()];
     configs.extend(
@@ -244,7 +245,8 @@ fn compared_systems(context: &ExperimentContext<'_>, members: u16) -> Vec<System
     configs
 }
 
-/// Returns a local cluster for each of the modes `always` and `auto`.
+/// Returns the configurations of two local clusters, with `--distribution always` and
+/// `--distribution auto`.
 fn local_cluster_configs(members: u16) -> [SystemConfig; 2] {
     let auto = SystemConfig {
         distribution: "auto",
@@ -313,8 +315,8 @@ fn sweep_steps<I: IntoIterator<Item = (usize, BlockShape)>>(
     steps
 }
 
-/// Starts the systems and measures a point for each step. `unit` is that of `x`, for the names of
-/// the points.
+/// Starts the systems under test, and measures a plot point for each step of a parameter sweep.
+/// `unit` is that of `x`, for the names of the points.
 async fn run_sweep(
     context: &mut ExperimentContext<'_>,
     name: FigureName,
@@ -359,8 +361,8 @@ fn print_point(format: BenchOutputFormat, label: &str, point: &PointMeasurements
     ));
 }
 
-/// Adds the block time of each system at a point. The other measurements appear only in the data
-/// files.
+/// Adds the block time of each system under test to a plot, at one x value. The other measurements
+/// appear only in the data files.
 fn add_system_series(
     panel: &mut FigurePanel,
     x: usize,

@@ -13,7 +13,7 @@ const PRIOR_WEIGHT_SECONDS: f64 = 10.0;
 #[derive(Debug)]
 pub(super) struct ExperimentProgress {
     started_at: Instant,
-    /// The assumed seconds of each point, in the order of measurement.
+    /// The estimated seconds needed to measure each plot point, in the order of measurement.
     estimated_point_seconds: Vec<f64>,
     finished_points: AtomicUsize,
 }
@@ -27,7 +27,7 @@ impl ExperimentProgress {
         }
     }
 
-    /// Counts a point as measured, and describes the time that is left.
+    /// Counts a plot point as measured, and describes the time that is left.
     pub(super) fn finish_point(&self) -> String {
         self.finished_points.fetch_add(1, Ordering::Relaxed);
         self.describe_time_left()

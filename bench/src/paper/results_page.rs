@@ -61,7 +61,7 @@ pub(super) struct PaperResults {
     pub(super) machine: String,
     /// Version and commit of the node program.
     pub(super) version: String,
-    /// The client version of the cluster of `--hosts`.
+    /// The client version of the external cluster given with `--hosts`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) hosts_version: Option<String>,
     pub(super) command: String,
@@ -76,9 +76,9 @@ pub(super) struct PaperResults {
 #[derive(Debug)]
 pub(super) struct PaperDocTemplate {
     dir: PathBuf,
-    /// The text up to the rows of the summary table.
+    /// The text of `paper.md` before the rows of the summary table.
     above_rows: String,
-    /// The text from the end of that table to the marker.
+    /// The text of `paper.md` between the summary table and [`GENERATED_SECTION_MARKER`].
     below_rows: String,
 }
 
@@ -157,7 +157,7 @@ impl PaperResults {
 }
 
 impl PaperDocTemplate {
-    /// Reads `paper.md` up to its marker.
+    /// Reads the hand-written part of `paper.md`, up to [`GENERATED_SECTION_MARKER`].
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join("paper.md");
         let text = fs::read_to_string(&path);
@@ -182,8 +182,8 @@ impl PaperDocTemplate {
         Ok(Self { dir: dir.to_owned(), above_rows: format!("{above}{headings}"), below_rows })
     }
 
-    /// Replaces the summary table and the run in `paper.md`, and writes its plots and CSV files to
-    /// `paper/` beside it. Returns the path of the document.
+    /// Replaces the summary table and the generated results in `paper.md`, and writes its plots and
+    /// CSV files to `paper/` beside it. Returns the path of the document.
     pub(super) fn write(&self, data: &PaperResults) -> anyhow::Result<PathBuf> {
         let folder = self.dir.join("paper");
         fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;

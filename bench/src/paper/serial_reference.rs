@@ -101,7 +101,8 @@ impl SerialReference {
         Ok(())
     }
 
-    /// Checks the block at `self.head`, and returns its number of transactions.
+    /// Verifies the members' block at `self.head` against serial execution, and returns its number
+    /// of transactions.
     async fn verify_block(
         &mut self,
         members: &mut [&mut JsonRpcClient],

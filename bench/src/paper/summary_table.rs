@@ -11,23 +11,26 @@ use crate::{
 };
 use serde::Serialize;
 
-/// Column headings of the summary table, in the order of [`Comparison::table_cells`].
+/// Column headings of the summary table, in the order of [`SerialComparison::table_cells`].
 pub(super) const SUMMARY_HEADINGS: [&str; 8] =
     ["workload", "conflict", "system", "kept", "executions", "CPU", "block time", "verdict"];
 
-/// A row of the summary table, which compares one system with the serial node on the same blocks.
-/// Ratios divide the system's medians by those of the serial node.
+/// A row of the summary table, which compares one system under test with the single-threaded
+/// baseline (the serial node) on the same blocks. Ratios divide the system's medians by those of
+/// the serial node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct SerialComparison {
     workload: String,
     conflict_percent: u8,
     system: String,
-    /// Share of the followers' outcomes that entered the block; absent if no block was shared.
+    /// Percentage of the followers' execution outcomes that the leader reused; absent if followers
+    /// executed nothing.
     kept_percent: Option<f64>,
-    /// The busiest member's number of executions, divided by the block's transaction count.
+    /// The busiest member's number of transaction executions, divided by the block's transaction
+    /// count.
     executions: Option<f64>,
-    /// CPU time of the busiest member, relative to the serial node's.
+    /// CPU time of the busiest member, relative to that of the single-threaded baseline node.
     cpu_ratio: Option<f64>,
     time_ratio: f64,
     verdict: SpeedVerdict,
@@ -42,12 +45,14 @@ enum SpeedVerdict {
     RangesOverlap,
     /// Inconclusive, because a single repetition gives no range to compare.
     OneRepetition,
-    /// The serial block spans too few periods for the quota to act like a slow processor.
+    /// Inconclusive, because the baseline's block spans too few CPU quota periods for the quota to
+    /// act like a slow processor.
     BlockTooShort,
 }
 
 impl SerialComparison {
-    /// Compares the system `name` with the serial node. `label` describes the system in the table.
+    /// Compares the system `name` with the single-threaded baseline node. `label` describes the
+    /// system in the table.
     pub(super) fn new(point: &PointMeasurements, name: &str, label: String) -> Self {
         let samples = point.system_samples(name);
         let serial = point.system_samples(SERIAL_SYSTEM_NAME);

@@ -25,7 +25,7 @@ pub(super) struct SystemUnderTest {
     pub(super) name: String,
     pub(super) nodes: ClusterMembers,
     pub(super) reference: SerialReference,
-    /// Percent of a core that each member has while it is timed.
+    /// CPU quota of each member during a measurement, in percent of a core.
     pub(super) cpu_quota_percent: Option<u64>,
 }
 
@@ -39,15 +39,17 @@ pub(super) struct BlockMeasurement {
     pub(super) leader_cpu_ms: Option<f64>,
     /// The highest CPU time of any member until all have applied the block.
     pub(super) busiest_cpu_ms: Option<f64>,
-    /// Share of the transactions that followers executed; absent unless the detail includes it.
+    /// Percentage of the transactions that followers executed; absent unless [`MeasurementDetail`]
+    /// requests it.
     pub(super) follower_executed_percent: Option<f64>,
-    /// Share of the followers' outcomes that the leader kept; absent unless the detail includes it
-    /// and followers executed something.
+    /// Percentage of the followers' execution outcomes that the leader reused; absent unless
+    /// [`MeasurementDetail`] requests it and followers executed something.
     pub(super) kept_outcome_percent: Option<f64>,
-    /// The busiest member's number of executions, divided by the transaction count; absent unless
-    /// the detail includes it.
+    /// The busiest member's number of transaction executions, divided by the block's transaction
+    /// count; absent unless [`MeasurementDetail`] requests it.
     pub(super) busiest_executions: Option<f64>,
-    /// The time of each of [`BLOCK_STAGE_NAMES`]; absent unless the detail includes it.
+    /// The duration of each block production stage in [`BLOCK_STAGE_NAMES`]; absent unless
+    /// [`MeasurementDetail`] requests it.
     pub(super) stages_ms: Option<[f64; 7]>,
 }
 
@@ -66,9 +68,10 @@ pub(super) struct CrashPlan {
     pub(super) killed_count: usize,
     /// Whether the leader is among the killed members.
     pub(super) kills_leader: bool,
-    /// Time from the request for the block to the kill.
+    /// Delay between requesting the block and killing the members.
     pub(super) kill_delay: Duration,
-    /// Timeout for the new leader's block. After it, the mining request counts as lost.
+    /// Timeout for a new leader to produce the interrupted block. After it, the mining request
+    /// counts as lost.
     pub(super) successor_timeout: Duration,
 }
 
@@ -120,9 +123,9 @@ struct MemberWorkShare {
 }
 
 impl BlockBuildStats {
-    /// Returns the highest number of executions by one member. The builder runs its own part, and
-    /// then every transaction without a kept outcome. Returns `None` for a release that does not
-    /// report kept outcomes.
+    /// Returns the highest number of transactions that one member executed for a block. The builder
+    /// runs its own part, and then every transaction without a kept outcome. Returns `None` for a
+    /// release that does not report kept outcomes.
     fn busiest_executions(&self, builder: u64, tx_count: usize) -> Option<usize> {
         let kept = self.parts.iter().map(|part| part.kept_count).sum::<Option<usize>>()?;
         let mut counts = BTreeMap::from([(builder, tx_count.saturating_sub(kept))]);
@@ -134,7 +137,7 @@ impl BlockBuildStats {
 }
 
 impl SystemUnderTest {
-    /// Measures and checks one block of these transactions.
+    /// Mines one block with the given transactions, measures its production, and verifies it.
     pub(super) async fn measure_block(
         &mut self,
         txs: &[SignedTx],
@@ -199,9 +202,9 @@ impl SystemUnderTest {
         Ok(sample)
     }
 
-    /// Kills members while a block of these transactions is built, and checks the block. Returns
-    /// the milliseconds from the request for the block until a majority has applied it, or `None`
-    /// if that happened before the kill.
+    /// Kills members while a block of the given transactions is built, and checks the block.
+    /// Returns the milliseconds from the request for the block until a majority has applied it, or
+    /// `None` if that happened before the kill.
     pub(super) async fn measure_crash(
         &mut self,
         txs: &[SignedTx],
@@ -240,9 +243,9 @@ impl SystemUnderTest {
             .then(|| (applied_us - requested_us).saturating_sub(idle_us) as f64 / 1e3))
     }
 
-    /// Waits for the block of an interrupted request. A new leader builds it if the request reached
-    /// the log, and a second request would discard that build. Only a lost request is repeated;
-    /// the microseconds spent waiting for its block are returned.
+    /// Waits for the block of a mining request that a leader crash interrupted. A new leader builds
+    /// it if the request reached the log, and a second request would discard that build. Only a
+    /// lost request is repeated; the microseconds spent waiting for its block are returned.
     async fn wait_for_successor(&mut self, timeout: Duration) -> anyhow::Result<u64> {
         self.nodes.wait_for_leader().await?;
         let elected_at = Instant::now();
@@ -299,7 +302,8 @@ impl SystemUnderTest {
         values[self.nodes.voter_count / 2]
     }
 
-    /// Returns the timeline of an included transaction on each living member.
+    /// Returns the times at which each running member processed the stages of an included
+    /// transaction.
     async fn fetch_timelines(
         &mut self,
         hash: B256,
@@ -327,8 +331,8 @@ impl SystemUnderTest {
             .await
     }
 
-    /// Returns the total milliseconds of sender recovery at the gateway, and of planning and
-    /// committing at the leader.
+    /// Returns the total milliseconds of sender recovery at the member that received the
+    /// transactions, and of execution planning and committing at the leader.
     async fn stage_sums_ms(&mut self, leader: u64, gateway: u64) -> anyhow::Result<[f64; 3]> {
         let gateway = metrics::fetch_metrics(self.nodes.client(gateway).endpoint()).await?;
         let leader = metrics::fetch_metrics(self.nodes.client(leader).endpoint()).await?;

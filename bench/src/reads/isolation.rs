@@ -68,13 +68,15 @@ struct IsolationReport {
 struct ReadOverloadResult {
     read: &'static str,
     elections: u64,
-    /// Median latency of `eth_getBalance` under the load.
+    /// Median latency of `eth_getBalance` while the leader is overloaded with reads.
     balance_ms: f64,
-    /// Median latency of an `eth_getLogs` without matches under the load.
+    /// Median latency of an `eth_getLogs` without matches while the leader is overloaded with
+    /// reads.
     logs_ms: f64,
 }
 
-/// Runs the command. Returns false if the term changed.
+/// Overloads the leader with RPC reads. Returns `false` if the Raft term changed, which means that
+/// the reads caused an election.
 pub(crate) async fn run(args: &IsolationArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
     let program = blockraft_binary(args.bin.as_deref())?;
     let mut groups = (args.quota > 0).then(CgroupTree::new).transpose()?;

@@ -137,7 +137,7 @@ impl ReadBenchNode {
         Ok(())
     }
 
-    /// Mines a block for each batch of transfers.
+    /// Mines one block for each given batch of transfers.
     pub(super) async fn mine_batches(
         &mut self,
         batches: impl Iterator<Item = &[SignedTx]>,
@@ -150,7 +150,8 @@ impl ReadBenchNode {
         Ok(blocks)
     }
 
-    /// Sends the transactions of one block: these transfers, and a call of [`RARE_LOG_EMITTER`].
+    /// Sends the transactions of one block: the given transfers, and a call of
+    /// [`RARE_LOG_EMITTER`].
     async fn send_block_transactions(&mut self, transfers: &[SignedTx]) -> anyhow::Result<()> {
         for batch in transfers.chunks(500) {
             let params = batch.iter().map(|tx| json!([tx.raw])).collect();
@@ -264,8 +265,8 @@ impl ReadBenchNode {
         Ok(min_cpu_ms)
     }
 
-    /// Returns the median CPU time of an estimate at `pending` directly after a send, with these
-    /// transfers in the pool.
+    /// Returns the median CPU time of `eth_estimateGas` at the `pending` block, in milliseconds.
+    /// Each call directly follows a new transaction, with `transfers` in the pool.
     pub(super) async fn pending_estimate_cpu_ms(
         &mut self,
         transfers: &[SignedTx],

@@ -39,7 +39,8 @@ impl MinedBlock {
     }
 }
 
-/// A read to measure: one RPC method, and the parameters that its requests rotate through.
+/// A read request to benchmark: one RPC method, and the parameters that its requests rotate
+/// through.
 pub(super) struct ReadCase {
     pub(super) label: &'static str,
     pub(super) method: &'static str,

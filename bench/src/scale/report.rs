@@ -8,7 +8,8 @@ use crate::{
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
-/// Maximum calibration drift in percent. More indicates that another program used the machine.
+/// Maximum variation of the measured CPU speed between runs, in percent. More indicates that
+/// another program used the machine.
 const CALIBRATION_DRIFT_PERCENT_MAX: f64 = 10.0;
 
 /// The columns of the text report.
@@ -33,9 +34,10 @@ const SCALE_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
 pub(crate) struct ScaleRunResult {
     pub(crate) workload: String,
     pub(crate) nodes: u16,
-    /// Percent of a core that each node had; 0 is no quota.
+    /// CPU quota of each node, in percent of a core; 0 means no quota.
     pub(crate) quota: u64,
-    /// Whether the cluster ran with `--distribution off`.
+    /// Whether the cluster ran with `--distribution off`, so that the leader executed all
+    /// transactions itself.
     pub(crate) is_sharing_off: bool,
     pub(crate) leader: u64,
     /// Included transactions per second.
@@ -50,7 +52,8 @@ pub(crate) struct ScaleRunResult {
     pub(crate) log_bytes: u64,
     /// Bytes that all nodes sent to each other.
     pub(crate) wire_bytes: u64,
-    /// Number of transactions that a follower executed and whose outcome the leader kept.
+    /// Number of transactions that a follower executed and whose execution outcome the leader
+    /// reused.
     pub(crate) shared: u64,
     /// Total size of the raw transactions, in bytes.
     pub(crate) raw_bytes: u64,
@@ -157,24 +160,26 @@ struct ScaleReportRow {
     quota: u64,
     is_sharing_off: bool,
     rate: MedianAndRange,
-    /// Throughput relative to the workload's first configuration.
+    /// Throughput relative to the first cluster configuration that ran the same workload.
     ratio: f64,
     /// Throughput relative to one node with the CPU of all members; absent for a single node, and
     /// where that was not measured.
     ratio_at_equal_cpu: Option<f64>,
-    /// CPU time of all nodes together, in microseconds.
+    /// CPU time per transaction of all nodes together, in microseconds.
     cpu_us: MedianAndRange,
     leader_percent: MedianAndRange,
     log_ratio: MedianAndRange,
     wire_bytes_per_tx: MedianAndRange,
-    /// Percentage of transactions that a follower executed and whose outcome the leader kept.
+    /// Percentage of transactions that a follower executed and whose execution outcome the leader
+    /// reused.
     shared_percent: MedianAndRange,
     /// Whether the CPU quota was the bottleneck of every node in every run.
     throttled: bool,
     loader_throttled: bool,
 }
 
-/// The geometric means of a cluster's ratios, over the workloads that also ran without sharing.
+/// The geometric mean of one cluster size's speedup, with and without distributed execution, over
+/// the workloads that ran both ways.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct MeanSpeedup {
@@ -184,7 +189,7 @@ struct MeanSpeedup {
 }
 
 impl MeanSpeedup {
-    /// Returns the means of each cluster size.
+    /// Returns the mean speedups of each cluster size.
     fn per_cluster_size(rows: &[ScaleReportRow]) -> Vec<Self> {
         let mut logarithms: BTreeMap<u16, Vec<[f64; 2]>> = BTreeMap::new();
         for off in rows.iter().filter(|row| row.is_sharing_off) {

@@ -11,10 +11,10 @@ use anyhow::ensure;
 use clap::{ValueEnum, builder::PossibleValue};
 use std::{collections::BTreeMap, fmt, sync::LazyLock};
 
-/// A workload of the benchmark.
+/// A transaction workload of the cluster scaling benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ScaleWorkload {
-    /// A workload of `gen`.
+    /// A synthetic workload, as `blockraft-bench gen` generates it.
     Synthetic(WorkloadKind),
     /// Calls of real contracts, whose code comes from npm packages.
     Real(TrafficKind),
@@ -28,7 +28,7 @@ pub(super) enum WorkloadChoice {
 }
 
 impl ScaleWorkload {
-    /// Signs `count` transactions, or three tenths as many if they are heavy.
+    /// Signs `count` transactions, or 30% as many if they are expensive to execute.
     pub(super) fn generate(
         self,
         count: u64,
@@ -75,7 +75,7 @@ impl fmt::Display for ScaleWorkload {
 }
 
 impl WorkloadChoice {
-    /// Returns the workloads that the value stands for.
+    /// Returns the workloads that this `--workloads` value selects.
     pub(super) fn workload_kinds(self) -> Vec<ScaleWorkload> {
         match self {
             Self::Single(kind) => vec![kind],

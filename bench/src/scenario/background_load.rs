@@ -64,7 +64,7 @@ impl ScenarioLoad {
         Ok(Self { load, send_task })
     }
 
-    /// Fails if the load has already finished.
+    /// Fails if the background transaction load has already finished.
     pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         ensure!(
             self.send_task.try_join_next().is_none(),
@@ -154,7 +154,7 @@ pub(crate) struct ScenarioLoadReport {
     pub(crate) failed: usize,
     /// Number of transactions with more than one receipt.
     pub(crate) duplicated: usize,
-    /// Number of the last block. All members agree on hash and state root up to it.
+    /// Number of the last block, up to which all members agree on block hashes and state roots.
     pub(crate) height: u64,
 }
 

@@ -17,9 +17,9 @@ pub(crate) const CPU_QUOTA_PERIOD_US: u64 = 10_000;
 /// The smallest CPU quota per period that the kernel accepts, in microseconds. A tiny share
 /// therefore needs a longer period.
 const CPU_QUOTA_US_MIN: u64 = 1_000;
-/// Name prefix of the parent group; this process's id follows.
+/// Name prefix of the parent cgroup; this process's id follows.
 const PARENT_CGROUP_PREFIX: &str = "blockraft-scale-";
-/// How long a group may stay busy after its last process has ended.
+/// How long a cgroup may stay busy after its last process has ended.
 const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The version of the kernel's cgroup interface.
@@ -88,7 +88,7 @@ impl CgroupTree {
         Ok(CpuCgroup { version: self.version, path })
     }
 
-    /// Moves this process into a group.
+    /// Moves this process into the given cgroup.
     pub(crate) fn enter(&self, group: &CpuCgroup) -> anyhow::Result<()> {
         join_cgroup(&group.path)
     }
@@ -98,7 +98,7 @@ impl CgroupTree {
         join_cgroup(&self.original_path)
     }
 
-    /// Removes a group whose processes have ended.
+    /// Removes a cgroup whose processes have exited.
     pub(crate) fn remove(&mut self, group: &CpuCgroup) -> anyhow::Result<()> {
         self.child_paths.retain(|path| *path != group.path);
         remove_cgroup(&group.path)
@@ -122,7 +122,7 @@ impl CpuCgroup {
         self.path.join("cgroup.procs")
     }
 
-    /// Sets the group's CPU quota in percent of one core. `None` removes the limit.
+    /// Sets the cgroup's CPU quota in percent of one core. `None` removes the limit.
     pub(crate) fn set_cpu_quota(&self, percent: Option<u64>) -> anyhow::Result<()> {
         let (period, quota) = period_and_quota(percent);
         match self.version {
@@ -138,7 +138,7 @@ impl CpuCgroup {
         }
     }
 
-    /// Returns the number of periods in which the group was throttled by its CPU quota.
+    /// Returns the number of periods in which the cgroup was throttled by its CPU quota.
     pub(crate) fn throttled_periods(&self) -> anyhow::Result<u64> {
         let path = self.path.join("cpu.stat");
         let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;

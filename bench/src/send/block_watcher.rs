@@ -52,7 +52,7 @@ impl FailoverClient {
         &mut self.clients[self.current]
     }
 
-    /// Switches to the next node.
+    /// Fails over to the next node's RPC endpoint.
     pub(crate) fn fail_over(&mut self) {
         self.current = (self.current + 1) % self.clients.len();
     }
@@ -167,8 +167,8 @@ impl CollectedReceipts {
         Ok(receipts)
     }
 
-    /// Reads which of the blocks `from..=to` includes each transaction, and fetches the receipts of
-    /// `sample` evenly spaced ones. The others are assumed to match the sample, so a failed
+    /// Finds the block of each transaction in blocks `from..=to`, and fetches the receipts of
+    /// `sample` evenly spaced transactions. The others are assumed to match the sample, so a failed
     /// transaction in the sample is an error.
     ///
     /// Sampling exists because anvil's time for a block's receipts is quadratic in the number of
@@ -259,8 +259,8 @@ pub(crate) struct ReceiptSummary {
     pub(crate) lost: Vec<B256>,
 }
 
-/// Returns the microseconds from sending to seeing the block, for each transaction that has a
-/// receipt.
+/// Returns the inclusion latency of each transaction that has a receipt: the microseconds from
+/// sending it until its block was seen.
 pub(crate) fn inclusion_latencies(
     load: &TransactionLoad,
     sent: &[SentTransaction],

@@ -26,7 +26,7 @@ const FAILBACK_DELAY: Duration = Duration::from_secs(3);
 pub(crate) struct TransactionLoad {
     /// The transactions to send, in file order.
     pub(crate) txs: Vec<SignedTx>,
-    /// The endpoints to send to.
+    /// The JSON-RPC endpoints that the transactions are sent to.
     pub(crate) endpoints: Vec<HttpEndpoint>,
     /// Maximum number of transactions per request.
     pub(crate) batch_len_max: usize,
@@ -37,7 +37,7 @@ pub(crate) struct TransactionLoad {
     pub(crate) started_at: Instant,
     /// The time at which the workers stop sending and retrying.
     pub(crate) deadline: Instant,
-    /// Set to end the load before its last transaction.
+    /// Whether the workers must stop sending, even if transactions remain.
     pub(crate) stop_requested: AtomicBool,
 }
 
@@ -57,8 +57,8 @@ impl TransactionLoad {
     }
 }
 
-/// Returns the transaction indices of each connection. Senders are assigned round-robin in the
-/// order of their first transaction.
+/// Distributes transactions over connections by sender, and returns the indices that each
+/// connection sends. Senders are assigned round-robin in the order of their first transaction.
 pub(crate) fn assign_to_connections(txs: &[SignedTx], connection_count: usize) -> Vec<Vec<usize>> {
     let mut queues = vec![Vec::new(); connection_count];
     let mut connection_by_sender = std::collections::BTreeMap::new();
@@ -86,7 +86,7 @@ pub(crate) enum SubmissionOutcome {
 /// The timing and outcome of one transaction's submission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SentTransaction {
-    /// The transaction's index in [`Load::txs`].
+    /// The transaction's index in [`TransactionLoad::txs`].
     pub(crate) index: usize,
     /// Time of the first attempt, or the scheduled time if the load has a rate, in microseconds
     /// since the load's start.
@@ -202,8 +202,8 @@ impl ConnectionWorker {
         }
     }
 
-    /// Sends one request. An error means that there was no response; whether the request arrived is
-    /// then unknown.
+    /// Sends transactions in one HTTP request, without retrying. An error means that there was no
+    /// response; whether the request arrived is then unknown.
     async fn send_once(
         &mut self,
         pending: &[usize],
@@ -276,7 +276,8 @@ impl ConnectionWorker {
     }
 }
 
-/// Encodes one call, or a batch with ids from 0 on.
+/// Encodes transactions as one `eth_sendRawTransaction` call, or as a JSON-RPC batch whose ids
+/// start at 0.
 fn encode_send_request(txs: &[SignedTx], pending: &[usize], body: &mut Vec<u8>) {
     body.clear();
     let is_batch = pending.len() > 1;

@@ -12,7 +12,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
 use std::{convert::Infallible, time::Duration};
 
-/// Interval between two polls of the filters.
+/// Interval between two `eth_getFilterChanges` polls of a client's filters.
 const FILTER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two rounds of read calls.
 const READ_INTERVAL: Duration = Duration::from_millis(100);

@@ -160,7 +160,7 @@ pub(crate) struct SoakReport {
     included: u64,
     clean: bool,
     ack: LatencyPercentiles,
-    /// Growth during the second half of the run, per member.
+    /// Growth of resource usage during the second half of the run, per member.
     growth: Vec<ResourceGrowth>,
     /// The [`memory_growth_ratio`] of each member.
     memory_ratios: Vec<f64>,

@@ -26,7 +26,8 @@ use std::{
 /// input names the lowest.
 pub(super) const COUNTER_CONTRACT_CODE: &str =
     "0x5f3560c881015b600190038054600101815581811160065700";
-/// Number of counter contracts. There are several because a contract's storage lies in one shard.
+/// Number of counter contracts. There are several because all of a contract's storage lies in one
+/// database shard.
 pub(super) const COUNTER_CONTRACT_COUNT: u64 = 16;
 const SLOTS_PER_CALL: u64 = 200;
 const COUNTER_CALL_GAS_LIMIT: u64 = 4_600_000;
@@ -35,18 +36,19 @@ const COUNTER_CALL_GAS_LIMIT: u64 = 4_600_000;
 const CALLS_PER_FILL_BATCH: u64 = 100;
 /// Number of calls in one measurement of cold storage slots. They fit in one block.
 const CALLS_PER_COLD_MEASUREMENT: u64 = 200;
-/// Timeout of a backup, a verification or a scrub.
+/// Timeout for saving or verifying a backup, and for `blockraft db scrub`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// A chain that the baseline program has prefilled with storage slots. Each program has its own
 /// copy of the data directory.
 pub(super) struct ColdCacheChain {
     signers: Vec<PrivateKeySigner>,
-    /// Number of calls that write every slot once.
+    /// Number of contract calls needed to write every prefilled storage slot once.
     fill_call_count: u64,
     /// The head block number after prefilling.
     head: u64,
-    /// Number of calls sent so far to the baseline's copy and to the tested program's copy.
+    /// Number of contract calls sent so far to the baseline program's chain and to the tested
+    /// program's chain.
     sent_calls_by_role: [u64; 2],
     /// Whether a backup of the program under test has been verified.
     is_backup_verified: bool,
@@ -57,8 +59,8 @@ impl ColdCacheChain {
         self.fill_call_count * SLOTS_PER_CALL
     }
 
-    /// Returns the contract and the lowest slot of a call. After the fill, calls update the same
-    /// slots again.
+    /// Returns the counter contract and the lowest storage slot that the numbered call updates.
+    /// After prefilling, calls update the same slots again.
     fn call_target(&self, number: u64) -> (Address, B256) {
         let index = number % self.fill_call_count;
         (counter_address(index % COUNTER_CONTRACT_COUNT), U256::from(index * SLOTS_PER_CALL).into())
@@ -83,8 +85,8 @@ impl ColdCacheChain {
 }
 
 impl SpeedBenchmark<'_> {
-    /// Fills a data directory through the baseline and copies it for each program, unless that has
-    /// been done already.
+    /// Prefills a data directory using the baseline program and copies it for each program, unless
+    /// that has been done already.
     pub(super) async fn prefill_datadirs(&mut self) -> anyhow::Result<()> {
         if self.filled_chain.is_some() {
             return Ok(());
@@ -181,7 +183,7 @@ impl SpeedBenchmark<'_> {
         Ok(filled.slot_count() as f64 / seconds)
     }
 
-    /// Returns the scrub speed in keys per second.
+    /// Returns the speed of the `blockraft db scrub` integrity check, in state keys per second.
     pub(super) async fn scrub_rate(
         &mut self,
         program: &ComparedProgram,

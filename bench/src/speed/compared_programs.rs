@@ -17,7 +17,7 @@ use std::{
     process::Command,
 };
 
-/// Seconds between blocks under a load.
+/// Block time during a transaction load, in seconds.
 pub(super) const BLOCK_TIME_SECONDS: f64 = 0.25;
 
 /// The role of a program in a comparison. The baseline and anvil are displayed as the flags that
@@ -39,7 +39,7 @@ impl fmt::Display for ProgramRole {
     }
 }
 
-/// A program that is measured.
+/// A node program that the `speed` command measures: the tested build, a baseline build or anvil.
 #[derive(Clone, Debug)]
 pub(super) struct ComparedProgram {
     pub(super) role: ProgramRole,
@@ -99,7 +99,7 @@ impl SpeedBenchmark<'_> {
         NodeLauncher::new(command, port).launch(log).await
     }
 
-    /// Starts three members, and returns them with a client of their leader.
+    /// Starts a cluster of three members, and returns it with a JSON-RPC client for its leader.
     pub(super) async fn start_cluster(
         &self,
         program: &ComparedProgram,

@@ -22,7 +22,7 @@ const SPEED_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
 #[derive(Clone, Debug)]
 pub(super) struct SpeedSample {
     pub(super) value: f64,
-    /// The parts of a serial time, by stage; empty in other rows.
+    /// The non-parallelizable time per transaction, by stage; empty for other kinds of measurement.
     pub(super) stages: BTreeMap<String, f64>,
 }
 
@@ -32,7 +32,7 @@ impl From<f64> for SpeedSample {
     }
 }
 
-/// The medians and ranges of a row's repetitions.
+/// The medians and ranges over the repetitions of one speed measurement.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct SpeedSummary {
@@ -42,7 +42,7 @@ pub(super) struct SpeedSummary {
     /// The tested program's value divided by the reference's, taken within each repetition.
     #[serde(skip_serializing_if = "Option::is_none")]
     ratio: Option<SampleSpread>,
-    /// The median serial time of each stage, in microseconds.
+    /// The median non-parallelizable time per transaction of each stage, in microseconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     stages: BTreeMap<String, f64>,
     /// The throughput ceiling: the transactions per second at which the serial stages take all of
@@ -52,7 +52,8 @@ pub(super) struct SpeedSummary {
 }
 
 impl SpeedSummary {
-    /// Summarizes the samples of both programs, which are in the order of the repetitions.
+    /// Summarizes the samples of the tested and the reference program, which are in the order of
+    /// the repetitions.
     pub(super) fn from_samples(tested: &[SpeedSample], reference: Option<&[SpeedSample]>) -> Self {
         let values =
             |samples: &[SpeedSample]| SampleSpread::from_values(samples.iter().map(|s| s.value));
@@ -80,9 +81,9 @@ impl SpeedSummary {
 #[serde(rename_all = "camelCase")]
 pub(super) enum MeasurementOutcome {
     Measured(SpeedSummary),
-    /// The row cannot run; the text says what it needs.
+    /// The measurement cannot run; the text says what it needs.
     Skipped(String),
-    /// The row ended with this error.
+    /// The measurement ended with this error.
     Failed(String),
 }
 
@@ -91,7 +92,7 @@ pub(super) enum MeasurementOutcome {
 pub(super) struct SpeedReportRow {
     row: String,
     unit: &'static str,
-    /// The program that the row compares with.
+    /// The reference program that the measurement is compared against.
     #[serde(skip_serializing_if = "Option::is_none")]
     against: Option<String>,
     #[serde(flatten)]
@@ -105,7 +106,7 @@ pub(super) struct SpeedReport {
 }
 
 impl SpeedReport {
-    /// Appends a row's result, and returns its line.
+    /// Appends a measurement's result to the report, and returns it formatted as a line.
     pub(super) fn add(
         &mut self,
         row: SpeedMeasurement,

@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, path::Path, time::Instant};
 
 /// A block time in seconds that is so long that no block is produced during a measurement.
 pub(super) const UNREACHED_BLOCK_TIME_SECONDS: f64 = 3_600.0;
-/// The account that the test methods change.
+/// The account that the measured development RPC methods, such as `anvil_setBalance`, modify.
 const MODIFIED_ACCOUNT: Address = Address::repeat_byte(0x11);
 
 impl SpeedBenchmark<'_> {
@@ -32,7 +32,8 @@ impl SpeedBenchmark<'_> {
         admission_cpu_us(&mut leader, &cluster.pids(), &transfers).await
     }
 
-    /// Returns the CPU time that `dev` uses to admit a transfer, in microseconds.
+    /// Returns the CPU time that `blockraft dev` uses to admit a transfer to its pool, in
+    /// microseconds.
     pub(super) async fn dev_admission_cpu_us(
         &mut self,
         program: &ComparedProgram,
@@ -115,7 +116,7 @@ impl SpeedBenchmark<'_> {
         Ok(used / count as f64)
     }
 
-    /// Returns a transfer for each request, and one more for the warm-up.
+    /// Returns one signed transfer for each measured request, and one more for the warm-up.
     fn unbatched_transfers(&mut self) -> anyhow::Result<Vec<SignedTx>> {
         Ok(self
             .cached_workload(WorkloadKind::Transfer, self.args.requests + 1, DEV_ACCOUNT_COUNT)?

@@ -27,7 +27,8 @@ pub(super) const BATCHED_SENDING: SendingMode = SendingMode { connections: 8, ba
 const SAMPLED_RECEIPT_COUNT: usize = 20;
 
 impl SpeedBenchmark<'_> {
-    /// Returns the serial time of a transaction in microseconds, with its stages.
+    /// Returns the time per transaction that a node spends in stages that cannot run in parallel,
+    /// in microseconds, in total and by stage.
     pub(super) async fn serial_time_per_tx(
         &mut self,
         program: &ComparedProgram,
@@ -50,7 +51,8 @@ impl SpeedBenchmark<'_> {
         Ok(SpeedSample { value, stages })
     }
 
-    /// Returns the CPU time of a transfer in batches, in microseconds.
+    /// Returns the node's CPU time per transfer when transfers are sent in JSON-RPC batches, in
+    /// microseconds.
     pub(super) async fn batched_transfer_cpu_us(
         &mut self,
         program: &ComparedProgram,

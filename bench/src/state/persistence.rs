@@ -18,7 +18,8 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use rayon::ThreadPoolBuilder;
 use std::{collections::BTreeMap, path::Path};
 
-/// Number of changed keys per batch: half of them accounts, half slots.
+/// Number of changed state keys that are persisted in one batch: half of them accounts, half
+/// storage slots.
 const KEYS_PER_BATCH: usize = 50_000;
 /// Number of blocks over which a batch's changes are spread.
 const BLOCKS_PER_BATCH: usize = 50;
@@ -99,7 +100,7 @@ fn persist_backlog(store: &blockraft_storage::Store) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a state diff that sets these keys to random values.
+/// Returns a state diff that sets the given keys to random values.
 fn random_state_diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
     let mut accounts = BTreeMap::new();
     let unchanged = |n| AccountDiff {

@@ -29,13 +29,13 @@ impl SyntheticChainStore {
         Ok(Self { store, head })
     }
 
-    /// Adds a block without transactions, in memory.
+    /// Appends a block that has the given state diff and no transactions, without persisting it.
     pub(super) fn apply_diff(&mut self, diff: StateDiff, logs: Vec<Log>) {
         let receipt = Receipt { status: Eip658Value::success(), cumulative_gas_used: 21_000, logs };
         self.apply_block(diff, Vec::new(), vec![receipt]);
     }
 
-    /// Adds a block, in memory.
+    /// Appends a block to the store, without persisting it.
     pub(super) fn apply_block(
         &mut self,
         diff: StateDiff,

@@ -62,7 +62,7 @@ fn random_account(rng: &mut SmallRng) -> Account {
     Account { nonce: rng.random_range(0..1000), balance, ..Account::default() }
 }
 
-/// Returns a state diff that sets these accounts to random values.
+/// Returns a state diff that sets the given accounts to random values.
 fn random_values_diff(rng: &mut SmallRng, mut picks: Vec<usize>) -> StateDiff {
     picks.sort_unstable();
     let accounts = picks.into_iter().map(|n| AccountDiff {
@@ -185,8 +185,8 @@ fn build_trie(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {
     })
 }
 
-/// Returns the best wall time for update and root on one thread, divided by that on two. The two
-/// run alternately.
+/// Returns the speedup of a trie update and root computation on two threads over one, from the best
+/// wall times of alternating runs.
 fn two_core_speedup(
     trie: &mut StateTrie,
     diffs: &[StateDiff],

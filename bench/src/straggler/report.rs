@@ -7,7 +7,7 @@ use crate::{
 use serde::Serialize;
 use std::fmt;
 
-/// Limit of the 99th percentile of block times, relative to healthy members.
+/// Maximum factor by which an impaired member may increase the 99th percentile of block times.
 const BLOCK_TIME_SLOWDOWN_MAX: f64 = 2.0;
 
 /// A phase of the straggler benchmark, named after the condition of the impaired member.
@@ -24,7 +24,8 @@ pub(crate) enum StragglerPhase {
     Stopped,
 }
 
-/// Counts of the work units that the leader sent to other members, by outcome.
+/// Counts of the work units (batches of transactions to execute) that the leader sent to other
+/// members, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct WorkUnitCounts {

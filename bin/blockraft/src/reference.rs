@@ -42,7 +42,8 @@ fn generated_reference_pages_are_up_to_date() {
     }
 }
 
-/// Returns the start of a page: its title, a comment that names its source, and its introduction.
+/// Returns the start of a generated reference page: its title, a comment that names its source, and
+/// its introduction.
 fn page_header(title: &str, source: &str, introduction: &str) -> String {
     format!(
         "# {title}\n\n<!-- Made from {source}. Do not edit: `just reference` writes it. -->\n\n{introduction}\n"
@@ -233,8 +234,8 @@ const CLIENT_LIMIT_SECTIONS: [(&str, &str); 8] = [
     ("Forks", "Forks"),
 ];
 
-/// The words that state what happens at a limit, with their meanings. The doc comment of each limit
-/// that affects clients ends with one of them.
+/// The keywords that state what happens when a limit is exceeded, with their meanings. The doc
+/// comment of each limit that affects clients ends with one of them.
 const LIMIT_EFFECTS: [(&str, &str); 6] = [
     ("Refuses", "the request fails with an error"),
     ("Evicts", "something older or less valuable is removed"),

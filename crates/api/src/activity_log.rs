@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct ActivityLogLine {
     /// The kind of event that the line reports.
     pub kind: ActivityLogKind,
-    /// The line, without a line break.
+    /// The text of the log line, without a line break.
     pub text: String,
 }
 
@@ -19,7 +19,7 @@ pub enum ActivityLogKind {
     Summary,
     /// A transaction in a block that reverted or halted.
     FailedTransaction,
-    /// A contract's `console.log`.
+    /// The output of a contract's `console.log`.
     Console,
     /// A call or a gas estimate that reverted, or the `console.log` of such an estimate.
     RevertedCall,

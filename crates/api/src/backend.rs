@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, sync::Arc};
 use tokio::sync::{broadcast, mpsc, watch};
 
-/// The shared state and channels of a node, and its [`RpcBackend`] for everything that needs the
-/// node's own code.
+/// The node's shared state and channels that the RPC server uses, and its [`RpcBackend`] for
+/// everything that needs the node's own code.
 #[derive(Clone)]
 pub struct RpcContext {
-    /// Visible blocks and state.
+    /// The store of the blocks and state that clients can read.
     pub store: Store,
     /// The replicated pool; the node is its only writer.
     pub pool: Arc<RwLock<TransactionPool>>,
@@ -29,7 +29,8 @@ pub struct RpcContext {
     /// Broadcasts head changes in order: one for each block that became visible and for each
     /// unwind.
     pub head_changes: broadcast::Sender<HeadChange>,
-    /// Transactions that became executable, one message for each applied `Admit` entry.
+    /// Transactions that became executable, one message for each applied log entry that admits
+    /// transactions to the pool.
     pub pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
     /// This node's view of the cluster.
     pub cluster_status: watch::Receiver<ClusterStatus>,
@@ -49,7 +50,8 @@ impl fmt::Debug for RpcContext {
 /// on worker threads.
 #[async_trait]
 pub trait RpcBackend: Send + Sync {
-    /// Returns the options of the next block, as this node would build it.
+    /// Returns the cluster's block-building options, such as the gas limit, that apply to the next
+    /// block.
     fn next_block_options(&self) -> ClusterOptions;
 
     /// Returns the wall-clock time in seconds since 1970.
@@ -81,7 +83,7 @@ pub trait RpcBackend: Send + Sync {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<ExecutionWitness, ProofError>;
 
-    /// Returns the stage times that this node recorded for a transaction. Blocking.
+    /// Returns the times at which a transaction reached each pipeline stage on this node. Blocking.
     fn tx_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError>;
 
     /// Returns the payloads that this node found invalid.
@@ -107,10 +109,10 @@ pub trait RpcBackend: Send + Sync {
         Vec::new()
     }
 
-    /// Collects the reports of all members.
+    /// Collects the status reports of all members, for `blockraft_clusterReport`.
     async fn cluster_report(&self) -> Arc<ClusterReport>;
 
-    /// Collects the stage times that each member recorded for a transaction.
+    /// Collects the times at which a transaction reached each pipeline stage on each member.
     async fn collect_tx_timelines(&self, transaction: B256) -> Vec<TxTimeline>;
 
     /// Waits until this node has applied everything that was committed before the call.
@@ -129,7 +131,7 @@ pub trait RpcBackend: Send + Sync {
     async fn forward_to_member(&self, member: u64, request: String) -> Option<String>;
 }
 
-/// The reason why a proof is unavailable.
+/// The reason why a Merkle proof of the state is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The block lies too far back for the trie to be unwound to it.
@@ -145,7 +147,7 @@ pub enum ProofError {
     State(#[from] StateReadError),
 }
 
-/// The part of the parent's state and of the chain that a block needs, in reth's form.
+/// The trie nodes, code and headers needed to execute a block statelessly, in reth's format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecutionWitness {
     /// RLP of nodes of the account trie and of storage tries.

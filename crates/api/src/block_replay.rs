@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
 pub struct BlockReplayInput {
-    /// A genesis file with the rules of its chain.
+    /// The genesis file with the rules of the block's chain.
     pub genesis: Bytes,
     /// The block's header.
     pub header: Header,
@@ -34,27 +34,29 @@ pub struct BlockReplayInput {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BlockReplayResult {
-    /// Gas used by this execution.
+    /// Gas used by the replayed block.
     pub gas_used: u64,
-    /// Receipts root computed by this execution.
+    /// Receipts root computed by replaying the block.
     pub receipts_root: B256,
-    /// Logs bloom computed by this execution.
+    /// Logs bloom computed by replaying the block.
     pub logs_bloom: Bloom,
-    /// keccak256 of the RLP of the block's changes.
+    /// The keccak256 hash of the RLP of the block's state diff.
     pub diff_hash: B256,
-    /// Every voter, by ascending number, with the transactions that it executed.
+    /// Every voter, by ascending node id, with the transactions that it executed.
     pub parts: Vec<MemberReplayPart>,
-    /// Seconds spent planning, executing the parts on the members, and collecting their outcomes.
+    /// Seconds spent splitting the block among the members, executing the parts, and collecting the
+    /// results.
     pub dispatch_seconds: f64,
-    /// Seconds spent committing the outcomes in block order, and executing stale ones again.
+    /// Seconds spent committing the speculative results in block order, and executing stale ones
+    /// again.
     pub commit_seconds: f64,
-    /// Number of outcomes whose reads were invalidated by an earlier transaction.
+    /// Number of speculative results whose reads were invalidated by an earlier transaction.
     pub conflicts: usize,
     /// Number of transactions that were executed a second time.
     pub executed_again: usize,
 }
 
-/// A member's part of a replayed block.
+/// The transactions of a replayed block that one member executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberReplayPart {
     /// The member's node id.

@@ -5,7 +5,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::SettingsRecord;
 use jsonrpsee::{core::RpcResult, proc_macros::rpc};
 
-/// Methods that describe a node and its cluster.
+/// The `blockraft_` JSON-RPC methods, which describe a node and its cluster.
 #[rpc(server, client, namespace = "blockraft")]
 pub trait BlockraftApi {
     /// Returns this node's view of the cluster, its head and the size of its pool.
@@ -17,15 +17,15 @@ pub trait BlockraftApi {
     #[method(name = "clusterReport")]
     async fn cluster_report(&self, after: Option<Quantity>) -> RpcResult<ClusterReport>;
 
-    /// Returns where a transaction is, or why it will get no receipt.
+    /// Returns whether a transaction is in the pool or in a block, or why it will get no receipt.
     #[method(name = "txStatus")]
     async fn tx_status(&self, hash: B256) -> RpcResult<TxStatus>;
 
-    /// Returns the stage times that this node recorded for a transaction.
+    /// Returns the times at which a transaction reached each pipeline stage on this node.
     #[method(name = "txTimeline")]
     async fn tx_timeline(&self, hash: B256) -> RpcResult<Option<TxTimeline>>;
 
-    /// Returns the stage times that each member recorded for a transaction.
+    /// Returns the times at which a transaction reached each pipeline stage on each member.
     #[method(name = "txTimelines")]
     async fn tx_timelines(&self, hash: B256) -> RpcResult<Vec<TxTimeline>>;
 
@@ -33,7 +33,7 @@ pub trait BlockraftApi {
     #[method(name = "settings")]
     fn settings(&self) -> RpcResult<SettingsRecord>;
 
-    /// Returns the disagreements between members that this node found as leader.
+    /// Returns the conflicting execution results of members that this node found as leader.
     #[method(name = "evidence")]
     fn evidence(&self) -> RpcResult<Vec<ExecutionDisagreement>>;
 }

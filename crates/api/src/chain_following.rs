@@ -13,20 +13,20 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ChainFollowStatus {
-    /// Scheme, host and port of the URL in use; `None` if the leader has no URL.
+    /// Scheme, host and port of the upstream URL in use; `None` if the leader has no URL.
     pub host: Option<String>,
     /// Whether any upstream URL responds.
     pub upstream_up: bool,
-    /// The local head when the chain last had all known blocks.
+    /// The local head's number when the chain was last in sync with the upstream.
     pub starting_block: u64,
-    /// The upstream's head, or the local one if no higher head is known.
+    /// The number of the upstream's head, or the local one if no higher head is known.
     pub highest_block: u64,
     /// The number of blocks by which the leader is behind the upstream.
     pub lag_blocks: u64,
     /// The time by which the leader is behind the upstream, in milliseconds.
     pub lag_ms: u64,
-    /// The reason why the chain cannot advance, or is too far behind. A member is not ready while
-    /// there is one.
+    /// The reason why the chain cannot advance, or is too far behind the upstream. A member is not
+    /// ready while there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
     /// The hash of the invalid block that the chain has stopped before.
@@ -48,7 +48,7 @@ impl fmt::Display for ChainFollowStatus {
     }
 }
 
-/// The services of a node that follows another chain.
+/// The node's services that the RPC server calls while the chain follows an upstream chain.
 #[async_trait]
 pub trait ChainFollowBackend: Send + Sync {
     /// Returns the safe and finalized blocks that were taken from the upstream.
@@ -58,7 +58,7 @@ pub trait ChainFollowBackend: Send + Sync {
     /// if following has ended, in which case the transactions belong in the local pool.
     async fn forward_transactions(&self, raw: &[Bytes]) -> Option<Vec<TxSubmitResult>>;
 
-    /// Sends a call to the upstream node that receives the transactions. Returns `None` if no
-    /// result arrives in time.
+    /// Sends a JSON-RPC call to the upstream node to which transactions are forwarded. Returns
+    /// `None` if no result arrives in time.
     async fn query_upstream(&self, call: UpstreamCall) -> Option<Value>;
 }

@@ -7,11 +7,11 @@ use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The result of `blockraft_clusterReport`.
+/// The result of `blockraft_clusterReport`: the state of all members, recent blocks and elections.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterReport {
-    /// The reporting node.
+    /// The id of the node that made this report.
     pub node_id: NodeId,
     /// The reporting member's clock, in milliseconds since 1970.
     pub unix_ms: u64,
@@ -33,22 +33,22 @@ pub struct ClusterReport {
     pub transaction_blocks: Vec<BlockReport>,
     /// The last leader changes that this node saw, oldest first.
     pub elections: Vec<ElectionReport>,
-    /// The partition map by which the leader planned its last block; `None` if it has none or does
-    /// not respond.
+    /// The assignment of account partitions to members by which the leader planned its last block;
+    /// `None` if it has none or does not respond.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_map: Option<PartitionMapReport>,
 }
 
-/// The members that own the 256 partitions of the accounts.
+/// The assignment of the 256 account partitions to the members that execute their transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PartitionMapReport {
-    /// The version of the map, counted from 1 in each term.
+    /// The version of the partition map, counted from 1 in each term.
     pub epoch: u64,
-    /// The owner of each partition.
+    /// The member that owns each account partition, indexed by partition.
     pub owners: Vec<NodeId>,
-    /// Whether every group of transactions goes to the owner of one of its accounts' partitions.
-    /// Otherwise owners are only preferred.
+    /// Whether every group of conflicting transactions goes to the owner of one of its accounts'
+    /// partitions. Otherwise owners are only preferred.
     pub is_binding: bool,
 }
 
@@ -78,7 +78,7 @@ pub struct MemberReport {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
-    /// The result of `blockraft_status`; it lists members only on the leader.
+    /// The node's result of `blockraft_status`; it lists members only on the leader.
     #[serde(flatten)]
     pub status: NodeStatus,
     /// Milliseconds since the node's last contact with each peer. A leader lists all members, any
@@ -88,7 +88,7 @@ pub struct NodeReport {
     pub queues: QueueLengthReport,
     /// Recent durations of each pipeline stage.
     pub stages: Vec<StageLatencyReport>,
-    /// Work done for other members since the start.
+    /// The work that the node has done for other members since it started.
     pub helped: WorkSharingReport,
     /// CPU time since the node started, in milliseconds.
     pub cpu_ms: u64,
@@ -100,13 +100,14 @@ pub struct NodeReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct QueueLengthReport {
-    /// Number of transaction submissions that wait for the gateway.
+    /// Number of transaction submissions that wait for the gateway to forward them to the leader.
     pub gateway: u64,
-    /// Number of batches that wait for admission, if the node is the leader.
+    /// Number of transaction batches that wait for admission to the pool, if the node is the
+    /// leader.
     pub admission: u64,
     /// Number of blocks that this node has proposed but not yet applied.
     pub proposed_blocks: u64,
-    /// Number of work units from other members.
+    /// Number of work units (sets of transactions to execute) from other members.
     pub units: u64,
     /// Number of applied blocks that are not on disk yet.
     pub unwritten_blocks: u64,
@@ -131,9 +132,10 @@ pub struct StageLatencyReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct WorkSharingReport {
-    /// Number of transactions that the node executed for other members' blocks, excluding probes.
+    /// Number of transactions that the node executed for other members' blocks, excluding those
+    /// that were sent only as probes.
     pub transactions: u64,
-    /// Number of senders that the node recovered for the gateway of another member.
+    /// Number of transaction senders that the node recovered for the gateway of another member.
     pub senders: u64,
     /// Always 0: members no longer hash parts of the state for others.
     pub subtries: u64,
@@ -163,13 +165,13 @@ pub struct BlockReport {
     pub builder_id: Option<NodeId>,
     /// How the block was built; `None` if its builder did not report that.
     pub build: Option<BlockBuildReport>,
-    /// The partitions whose state the block changed. They are recorded only while reports are being
-    /// requested.
+    /// The account partitions whose state the block changed. They are recorded only while reports
+    /// are being requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changed_partitions: Vec<u8>,
 }
 
-/// The stage durations and the work distribution of one block's build.
+/// How long each stage of building a block took, and which members executed its transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BlockBuildReport {
@@ -179,7 +181,7 @@ pub struct BlockBuildReport {
     pub execute_us: u64,
     /// Microseconds to compute the state root.
     pub root_us: u64,
-    /// Microseconds to write the log entry and give it to Raft.
+    /// Microseconds to write the block's log entry and propose it to Raft.
     pub propose_us: u64,
     /// Microseconds until the block's log entry was committed.
     pub replicate_us: u64,
@@ -191,7 +193,7 @@ pub struct BlockBuildReport {
     pub local_reason: Option<BuilderExecutionReason>,
 }
 
-/// The part of a block that one member ran.
+/// The number of a block's transactions that one member executed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MemberExecutionReport {
@@ -199,8 +201,8 @@ pub struct MemberExecutionReport {
     pub node_id: NodeId,
     /// Number of transactions that the member executed.
     pub transaction_count: u64,
-    /// Number of the member's transactions whose outcomes went into the block; `None` from a
-    /// builder of an earlier release.
+    /// Number of the member's transactions whose execution results were used in the block; `None`
+    /// from a builder of an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_count: Option<u64>,
 }
@@ -211,7 +213,7 @@ pub struct MemberExecutionReport {
 pub struct ElectionReport {
     /// The new leader's term.
     pub term: u64,
-    /// The previous leader; `None` for the first one since this node started.
+    /// The leader before the change; `None` for the first one since this node started.
     pub from: Option<NodeId>,
     /// The new leader.
     pub to: NodeId,
@@ -234,7 +236,8 @@ impl ClusterReport {
         Some(local_member.node.as_ref()?.status.block_number)
     }
 
-    /// Returns a copy with only the blocks after a [sequence number](BlockReport::sequence).
+    /// Returns a copy of the report with only the blocks after a
+    /// [sequence number](BlockReport::sequence).
     pub fn with_blocks_after(&self, sequence: u64) -> Self {
         let first_newer = self.blocks.partition_point(|block| block.sequence <= sequence);
         let Self { members, elections, partition_map, .. } = self;

@@ -7,10 +7,10 @@ use blockraft_upstream::{ForkBackend, UpstreamClient};
 use std::{fmt, sync::Arc};
 use tokio::sync::watch;
 
-/// Services of the node that test methods call.
+/// Services of a development node that test methods, such as `evm_mine`, call.
 #[async_trait]
 pub trait DevelopmentBackend: Send + Sync {
-    /// Replicates a command, and returns once this node has applied it.
+    /// Replicates a test method's command through Raft, and returns once this node has applied it.
     async fn execute_command(
         &self,
         command: DevelopmentCommand,
@@ -29,14 +29,14 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Returns a receiver that changes with every log entry that this node applies.
     fn watch_applied_entries(&self) -> watch::Receiver<u64>;
 
-    /// Returns the reader of the upstream chain's state, if this chain is a fork.
+    /// Returns the reader of the upstream chain's state, if this chain is a fork of another chain.
     fn fork_backend(&self) -> Option<ForkBackend>;
 
-    /// Returns the service that opens another fork on a reset; `None` if this node cannot replace
-    /// its chain.
+    /// Returns the service that connects to a new upstream chain to fork from on a reset; `None` if
+    /// this node cannot replace its chain.
     fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>>;
 
-    /// Sets the fork base for the next `Restart` command, which does not carry a URL.
+    /// Sets the upstream to fork from for the next `Restart` command, which does not carry a URL.
     fn stage_fork_for_restart(&self, base: Option<ForkBackend>);
 
     /// Receives a chunk of a [`BlockReplayInput`](crate::BlockReplayInput)'s RLP. Offset 0 starts a
@@ -56,12 +56,12 @@ pub struct ForkTarget {
     pub number: Option<u64>,
 }
 
-/// Opens another fork with the program's configured flags. The client sees errors with their
-/// causes.
+/// Connects to an upstream chain to fork from on a reset, with the program's configured flags. The
+/// client sees errors with their causes.
 #[async_trait]
 pub trait ForkOpener: fmt::Debug + Send + Sync {
-    /// Returns the genesis file and the base of a fork; without a target, those of a chain that is
-    /// not a fork.
+    /// Returns the genesis file and the upstream state reader of a new fork; without a target,
+    /// those of a chain that is not a fork.
     async fn open(
         &self,
         target: Option<ForkTarget>,
@@ -84,7 +84,7 @@ pub enum DevelopmentError {
     /// The command succeeded, but this node has not applied it yet.
     #[error("this node has not applied the command in time")]
     NotAppliedInTime,
-    /// The fork cannot be prepared for the command, which was not proposed.
+    /// The state of a forked chain cannot be prepared for the command, which was not proposed.
     #[error(transparent)]
     ForkPreparationFailed(BackendError),
 }

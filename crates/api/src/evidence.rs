@@ -4,8 +4,8 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Two different results for one work unit, which means that one of the two members has faulty
-/// execution or storage.
+/// Two different results for the same transactions on the same state, which means that one of the
+/// two members has faulty execution or storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExecutionDisagreement {
@@ -17,18 +17,18 @@ pub struct ExecutionDisagreement {
     pub block_number: u64,
     /// Hash of that block's parent.
     pub parent_hash: B256,
-    /// Hashes of the transactions that were run.
+    /// Hashes of the transactions on whose results the members disagree.
     pub transactions: Vec<B256>,
-    /// The two results that differ.
+    /// The two members' execution results, which differ.
     pub answers: Vec<DisagreeingMemberResult>,
 }
 
-/// One member's result for a work unit on which two members disagreed.
+/// One member's execution result for transactions on which two members disagreed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DisagreeingMemberResult {
     /// The member that returned the result.
     pub node: NodeId,
-    /// The execution outcomes, as the member encoded them.
+    /// The transactions' execution results, as the member encoded them.
     pub outcomes: Bytes,
 }

@@ -41,7 +41,8 @@ pub enum HeadChange {
     },
 }
 
-/// The position of a change among all changes of a cluster's head.
+/// The position of a change of the chain's head in the Raft log, which orders changes alike on all
+/// members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HeadChangePosition {
     log_index: u64,
@@ -52,20 +53,20 @@ pub struct HeadChangePosition {
 /// The point up to which a subscriber has received head changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeadHistoryCursor {
-    /// The position of the last change; `None` if its block was read from the chain, without its
-    /// log entry.
+    /// The position of the last head change; `None` if its block was read from the chain, without
+    /// its log entry.
     pub position: Option<HeadChangePosition>,
-    /// The head after that change.
+    /// The head block after the last change that the subscriber has received.
     pub head: BlockNumHash,
 }
 
-/// A head change that has just happened, and the cursor after it.
+/// A head change that has just happened, and the position in the head history after it.
 #[derive(Clone, Debug)]
 pub struct HeadUpdate {
     /// The change. After [`HeadChange::StateTransferred`], subscribers must call
     /// [`HeadHistory::changes_after`].
     pub change: HeadChange,
-    /// The cursor after the change.
+    /// The position in the head history after the change.
     pub cursor: HeadHistoryCursor,
 }
 
@@ -74,7 +75,7 @@ pub struct HeadUpdate {
 pub struct HeadChangeRecord {
     /// The unwound blocks, oldest first; `None` if the change added the cursor's head.
     pub unwound_blocks: Option<Arc<[Arc<SealedBlock>]>>,
-    /// The cursor after the change.
+    /// The position in the head history after the change.
     pub cursor: HeadHistoryCursor,
 }
 
@@ -82,18 +83,18 @@ pub struct HeadChangeRecord {
 /// the store.
 #[derive(Debug)]
 pub struct HeadHistory {
-    /// Receives each change in the order of the history.
+    /// Broadcasts each head change, in the order of the history.
     pub updates: broadcast::Sender<HeadUpdate>,
     window: Mutex<HeadHistoryWindow>,
 }
 
-/// The retained part of the head history.
+/// The most recent head changes, which are retained in memory.
 #[derive(Debug)]
 struct HeadHistoryWindow {
-    /// The cursor before the oldest record.
+    /// The position in the head history before the oldest retained change.
     start: HeadHistoryCursor,
     records: VecDeque<HeadChangeRecord>,
-    /// The memory of the unwound blocks in `records`.
+    /// The memory size in bytes of the unwound blocks in `records`.
     unwound_bytes: usize,
 }
 
@@ -127,8 +128,8 @@ impl HeadHistory {
         self.append_and_broadcast(record, HeadChange::BlocksUnwound(removed));
     }
 
-    /// Restarts the history after a state transfer, which skips log entries. `from` is the head
-    /// before it.
+    /// Restarts the head history after a state transfer, which skips log entries. `from` is the
+    /// head before it.
     pub fn record_state_transfer(&self, store: &Store, from: u64) {
         let empty = HeadHistoryWindow::starting_at_head(store);
         let cursor = empty.start;
@@ -138,7 +139,7 @@ impl HeadHistory {
         let _no_receiver = self.updates.send(HeadUpdate { change, cursor });
     }
 
-    /// Returns the cursor after the last change.
+    /// Returns the position in the head history after the last change.
     pub fn latest_cursor(&self) -> HeadHistoryCursor {
         let window = self.window.lock();
         window.records.back().map_or(window.start, |record| record.cursor)
@@ -225,7 +226,7 @@ impl HeadHistoryWindow {
 }
 
 impl HeadChangeRecord {
-    /// Returns a record that only moves a subscriber's cursor.
+    /// Returns a head change record that notifies of nothing, and only moves a subscriber's cursor.
     fn cursor_only(cursor: HeadHistoryCursor) -> Self {
         Self { unwound_blocks: Some(Arc::default()), cursor }
     }

@@ -44,7 +44,7 @@ impl fmt::Display for NodeRole {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterStatus {
-    /// The reporting node.
+    /// The id of the node whose view this is.
     pub node_id: NodeId,
     /// This node's Raft role.
     pub role: NodeRole,
@@ -61,10 +61,10 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     /// All members, by id.
     pub members: Vec<MemberStatus>,
-    /// This node's own fault, if it has one; it then does not lead.
+    /// The local failure that keeps this node from leading, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
-    /// A risk in this node's configuration. It does not affect readiness.
+    /// A warning about a risky configuration of this node. It does not affect readiness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The range of blocks still to be synced; `None` while this node is in sync with its leader.
@@ -77,8 +77,8 @@ pub struct ClusterStatus {
     /// The status of following the upstream; `None` unless the chain follows another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follow: Option<ChainFollowStatus>,
-    /// The time at which the leader's last confirmation expires. After it, no leader is known and
-    /// blocks may be missing.
+    /// The time at which the last confirmation of the leader by a majority expires. After it, no
+    /// leader is known and blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
 }
@@ -91,7 +91,7 @@ pub struct StateTransferStatus {
     pub id: NodeId,
     /// The estimated percentage of the state transfer that is complete.
     pub percent: u8,
-    /// The estimated remaining time, once the transfer rate is known.
+    /// The estimated remaining seconds of the state transfer, once its rate is known.
     pub seconds_left: Option<u64>,
     /// Whether the member's release is too old for this cluster, so that it gets neither entries
     /// nor the state.
@@ -168,7 +168,7 @@ pub struct MemberStatus {
     pub answers: Option<bool>,
 }
 
-/// The result of `blockraft_status`.
+/// The result of `blockraft_status`: a node's Raft status, head block and pool size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
@@ -185,10 +185,10 @@ pub struct NodeStatus {
     pub pool_queued: u64,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
-    /// On a fork: why the last fetch from the upstream has failed, if it has.
+    /// On a fork of another chain: why the last fetch from the upstream node has failed, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upstream_failure: Option<String>,
-    /// The names of the chains that this node has abandoned and still retains.
+    /// The names of the chain databases that this node has abandoned and still retains on disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired_generations: Vec<String>,
 }

@@ -14,15 +14,16 @@ use std::sync::{
 };
 use tokio::time::Instant;
 
-/// A deadline that is further ahead than this was computed for the clock of another process.
+/// The furthest that a valid request deadline may lie ahead, in milliseconds. A later one was
+/// computed for the clock of another process.
 const DEADLINE_HORIZON_MS: u64 = 2 * FORWARDER_DEADLINE_MS;
 
 tokio::task_local! {
     static CURRENT_DEADLINE: RequestDeadline;
 }
 
-/// A time of one process's monotonic clock, in milliseconds. The clock starts at a random value, so
-/// a time of another process, or of an earlier run, is recognisably invalid.
+/// A reading of one process's monotonic clock, in milliseconds. The clock starts at a random value,
+/// so a time of another process, or of an earlier run, is recognisably invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProcessClockTime(pub u64);
 
@@ -36,7 +37,7 @@ impl ProcessClockTime {
     }
 }
 
-/// A reading of another process's clock.
+/// A sample of another process's clock, paired with the local time, for converting between the two.
 #[derive(Clone, Copy, Debug)]
 pub struct RemoteClockReading {
     /// The time that the other process reported.
@@ -53,7 +54,8 @@ impl RemoteClockReading {
     }
 }
 
-/// A deadline on this process's clock. Clones share it, so they all see an extension.
+/// The deadline of a request, on this process's clock. Clones share it, so they all see an
+/// extension.
 #[derive(Clone, Debug)]
 pub struct RequestDeadline(Arc<AtomicU64>);
 

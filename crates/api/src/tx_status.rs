@@ -5,7 +5,7 @@ use blockraft_primitives::TransactionDropReason;
 use blockraft_txpool::PoolRemovalReason;
 use serde::{Deserialize, Serialize};
 
-/// Where a transaction is, or why it will get no receipt.
+/// Whether a transaction is in the pool or in a block, or why it will get no receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "status", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum TxStatus {

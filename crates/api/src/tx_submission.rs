@@ -7,19 +7,21 @@ use blockraft_txpool::PoolError;
 use blockraft_upstream::UpstreamRpcError;
 use tokio::sync::oneshot;
 
-/// The raw transactions of one request, in order, as they are sent to the gateway.
+/// The raw transactions of one request, in order, as they are sent to the gateway, which forwards
+/// them to the leader.
 #[derive(Debug)]
 pub struct TxSubmission {
     /// EIP-2718 envelopes as the client sent them, for blobs with the sidecar.
     pub raw_transactions: Vec<Bytes>,
-    /// The time after which no leader may append them, if the request has a deadline.
+    /// The time after which no leader may append the transactions to the Raft log, if the request
+    /// has a deadline.
     pub deadline: Option<RequestDeadline>,
     /// Sends one result for each transaction: its hash, once it is in a committed entry. The
     /// receiver may have been dropped.
     pub result_sender: oneshot::Sender<Vec<TxSubmitResult>>,
 }
 
-/// The result of a submitted transaction.
+/// The result of submitting a transaction: its hash, or why it was not acknowledged.
 pub type TxSubmitResult = Result<B256, TxSubmitError>;
 
 /// Why a transaction was not acknowledged.
@@ -58,16 +60,18 @@ pub enum TxSubmitError {
     /// The node serves an imported, read-only chain.
     #[error("this chain was imported and is served for reading alone: transactions are not taken")]
     ReadOnly,
-    /// A fork cannot read the sender's account. Nothing was written.
+    /// A forked chain cannot fetch the sender's account from its upstream node. Nothing was
+    /// written.
     #[error("{0}")]
     ForkReadFailed(String),
-    /// The upstream of a followed chain has refused the transaction.
+    /// The upstream node of the chain that this cluster follows has refused the transaction.
     #[error("{}", .0.message)]
     RefusedByUpstream(Box<UpstreamRpcError>),
-    /// No URL of a followed chain has responded.
+    /// No upstream node of the chain that this cluster follows has responded.
     #[error("no upstream answers: the transaction may or may not have been taken")]
     UpstreamUnreachable,
-    /// A client without the test key has sent a transaction in another account's name.
+    /// A client without the access key for test methods has sent a transaction in another account's
+    /// name.
     #[error("a transaction without a signature needs this node's test key")]
     TestKeyRequired,
     /// The node's queue of submissions is full.

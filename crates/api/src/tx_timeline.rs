@@ -13,7 +13,7 @@ use std::fmt;
 pub struct TxStageTimes {
     /// When the node that received the client's request started to process it.
     pub received: Option<u64>,
-    /// When the transaction's `Admit` entry was applied.
+    /// When the log entry that admitted the transaction to the pool was applied.
     pub admitted: Option<u64>,
     /// When the build of the transaction's block started. This and the next four stages are
     /// recorded by the builder.
@@ -28,7 +28,7 @@ pub struct TxStageTimes {
     pub proposed: Option<u64>,
     /// When the node learned that the block is committed.
     pub committed: Option<u64>,
-    /// When the block became visible.
+    /// When the transaction's block became visible to RPC clients.
     pub applied: Option<u64>,
 }
 
@@ -38,30 +38,31 @@ pub struct TxStageTimes {
 pub enum BuilderExecutionReason {
     /// Distributed execution is disabled.
     Off,
-    /// No other member was ready.
+    /// No other member was ready to execute transactions.
     Alone,
-    /// The block had too little work to distribute.
+    /// The block had too little work to distribute among the members.
     Light,
-    /// Dispatching was not predicted to save time.
+    /// Distributing the block among the members was not predicted to save time.
     NoGain,
     /// The builder was no longer the leader.
     Deposed,
-    /// The builder owns the anchor partition of the transaction's conflict group.
+    /// The transaction's group of conflicting transactions was assigned by an account partition
+    /// that the builder owns.
     OwnPartition,
     /// The block was split by predicted conflicts, and the transaction was in the builder's share.
     OwnShare,
     /// The member that the transaction was dispatched to did not respond in time.
     Late,
-    /// The transaction's first outcome could not be used, usually because of a conflict with an
-    /// earlier transaction.
+    /// The transaction's speculative result could not be used, usually because of a conflict with
+    /// an earlier transaction.
     RunAgain,
     /// The transaction was added to the block after the others had been dispatched.
     Unplanned,
-    /// Only the builder had the block's inputs: a fork's base values, overrides of test methods, or
-    /// a parent outside the chain.
+    /// Only the builder had the block's inputs: state fetched from a fork's upstream, overrides of
+    /// test methods, or a parent outside the chain.
     LocalState,
-    /// The sender is the block's fee recipient, and members of 0.3 in the cluster would read
-    /// its balance exactly.
+    /// The sender is the block's fee recipient, and members that run release 0.3 would read its
+    /// exact balance, which every earlier fee changes.
     FeeRecipient,
     /// A reason that only a later release knows.
     #[serde(other)]
@@ -102,8 +103,8 @@ impl fmt::Display for BuilderExecutionReason {
     }
 }
 
-/// The result of `blockraft_txTimeline`: what one node saw. Members of earlier releases leave out
-/// the optional fields.
+/// The result of `blockraft_txTimeline`: one node's record of a transaction's way from submission
+/// to its block. Members of earlier releases leave out the optional fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TxTimeline {
@@ -115,7 +116,7 @@ pub struct TxTimeline {
     pub block_hash: B256,
     /// The transaction's index in the block.
     pub transaction_index: u64,
-    /// The reporting node.
+    /// The id of the node that recorded this timeline.
     pub node_id: NodeId,
     /// The node that built the block. Only that node knows the details of the build.
     pub builder_id: Option<NodeId>,
@@ -132,23 +133,27 @@ pub struct TxTimeline {
     /// The MDBX shard that stores the sender's partition, counted from 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u64>,
-    /// Number of transactions in the transaction's group of predicted conflicts. Only the builder
-    /// reports it.
+    /// Number of transactions in the group that is predicted to conflict with this transaction.
+    /// Only the builder reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_size: Option<u64>,
-    /// The partition whose owner was assigned the group. Only the builder reports it.
+    /// The account partition whose owner was chosen to execute the transaction's conflict group.
+    /// Only the builder reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anchor_partition: Option<u8>,
     /// Number of the block's transactions that other members ran. Only the builder reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_remote_count: Option<u64>,
-    /// Number of other members' outcomes that entered the block. Only the builder reports it.
+    /// Number of other members' execution results that were used in the block. Only the builder
+    /// reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_kept_count: Option<u64>,
-    /// The node that recovered the sender. Only the gateway reports it.
+    /// The node that recovered the transaction's sender from its signature. Only the gateway
+    /// reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_by: Option<NodeId>,
-    /// The leader that checked nonce and balance. Only that node reports it.
+    /// The leader that checked the transaction's nonce and balance, and admitted it to the pool.
+    /// Only that node reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admitted_by: Option<NodeId>,
     /// Index of the log entry that admitted the transaction.

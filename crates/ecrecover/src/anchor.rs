@@ -4,9 +4,9 @@ use crate::scalar::{GROUP_ORDER, SCALAR_DIGIT_COUNT};
 use alloy_primitives::{B256, U256};
 use secp256k1::{PublicKey, SECP256K1, SecretKey};
 
-/// The point that an accumulation starts from, and the negation of its final multiple. A signature
-/// that hits one of its multiples along the way falls back to libsecp256k1. Such signatures can be
-/// crafted by anyone who knows the anchor.
+/// The curve point (anchor) from which the sums in SIMD signature recovery start, and the negation
+/// of its final multiple. A signature that hits one of its multiples along the way falls back to
+/// libsecp256k1. Such signatures can be crafted by anyone who knows the anchor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AccumulatorAnchor {
     pub(crate) start: [U256; 2],
@@ -14,7 +14,7 @@ pub(crate) struct AccumulatorAnchor {
 }
 
 impl AccumulatorAnchor {
-    /// Derives an anchor from a seed.
+    /// Derives the starting point of the curve point sums from a seed.
     pub(crate) fn new(seed: B256) -> Self {
         // `start` is non-zero modulo the prime order, and so is its product with a power of two.
         let start = U256::from_be_bytes(seed.0).reduce_mod(GROUP_ORDER - U256::ONE) + U256::ONE;

@@ -21,13 +21,13 @@ use crate::{
 };
 use std::arch::x86_64::{__m256i, _mm256_loadu_si256, _mm256_storeu_si256};
 
-/// The AVX2 implementation of key recovery, with its precomputed tables. A value exists only if the
-/// processor has AVX2.
+/// The AVX2 implementation of ECDSA public key recovery, with its precomputed tables. A value
+/// exists only if the processor has AVX2.
 #[derive(Debug)]
 pub(crate) struct SimdRecoverer(batch::PrecomputedPoints);
 
 impl SimdRecoverer {
-    /// Builds the tables. Returns `None` on a processor without AVX2.
+    /// Builds the tables of precomputed curve points. Returns `None` on a processor without AVX2.
     pub(crate) fn new(anchor: AccumulatorAnchor) -> Option<Self> {
         let has_avx2 = std::arch::is_x86_feature_detected!("avx2");
         has_avx2.then(|| {
@@ -38,8 +38,8 @@ impl SimdRecoverer {
         })
     }
 
-    /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably
-    /// cannot happen.
+    /// Returns the result of each public key recovery, or `None` if an inverse does not exist,
+    /// which provably cannot happen.
     pub(crate) fn recover(&self, tasks: &[KeyRecoveryTask]) -> Option<Vec<KeyRecoveryOutcome>> {
         // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's
         // only requirement.

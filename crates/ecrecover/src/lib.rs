@@ -1,7 +1,7 @@
 //! Public keys and addresses from signatures over secp256k1, many at a time.
 //!
 //! **Public API**: [`SignatureRecoverer`] takes slices of [`SignedHash`] and returns their
-//! [`to_affine_keys`](Recoverer::recover_keys) or [`addresses`](Recoverer::recover_addresses).
+//! [keys](SignatureRecoverer::recover_keys) or [addresses](SignatureRecoverer::recover_addresses).
 //! [`SignedHash::recover_key`] recovers a single signature.
 //!
 //! Where the processor has AVX2, four signatures go through the same steps at once, one in each

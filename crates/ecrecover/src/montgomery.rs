@@ -7,7 +7,7 @@ use alloy_primitives::U256;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MontgomeryModulus {
     pub(crate) value: U256,
-    /// `-1 / number` modulo 2^64.
+    /// The Montgomery constant: the negated inverse of the modulus, modulo 2^64.
     negated_inverse: u64,
 }
 

@@ -5,7 +5,8 @@ use crate::{
     recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
 };
 
-/// An uninhabited stand-in for the SIMD implementation.
+/// An uninhabited stand-in for the SIMD implementation of signature recovery, on platforms without
+/// one.
 #[derive(Debug)]
 pub(crate) enum SimdRecoverer {}
 

@@ -8,7 +8,8 @@ pub(crate) use crate::signed_hash::FIELD_PRIME;
 /// The field prime p as a Montgomery modulus, for arithmetic without SIMD.
 pub(crate) const FIELD_MODULUS: MontgomeryModulus = MontgomeryModulus::new(FIELD_PRIME);
 
-/// A cube root of one: `lambda (x, y) = (BETA x, y)` for every point.
+/// The cube root of one in secp256k1's field that defines the GLV endomorphism:
+/// `lambda (x, y) = (BETA x, y)` for every point.
 pub(crate) const ENDOMORPHISM_BETA: U256 =
     uint!(0x7ae96a2b657c07106e64479eac3434e99cf0497512f58995c1396c28719501ee_U256);
 
@@ -18,12 +19,12 @@ pub(crate) const GENERATOR: [U256; 2] = [
     uint!(0x483ada7726a3c4655da4fbfc0e1108a8fd17b448a68554199c47d08ffb10d4b8_U256),
 ];
 
-/// Bits per limb, except for the last one.
+/// Bits in each of a field element's nine limbs, except for the most significant one.
 const LIMB_BITS: usize = 29;
-/// Bits in the last, most significant limb.
+/// Bits in the most significant of a field element's nine limbs.
 const TOP_LIMB_BITS: usize = 24;
 
-/// Splits a number into limbs, least significant first.
+/// Splits a 256-bit number into nine limbs of up to 29 bits, least significant first.
 pub(crate) const fn to_limbs(number: U256) -> [i32; 9] {
     let words = number.as_limbs();
     let mut limbs = [0; 9];
@@ -38,7 +39,7 @@ pub(crate) const fn to_limbs(number: U256) -> [i32; 9] {
     limbs
 }
 
-/// Returns the canonical value, below p, of arbitrary limbs.
+/// Returns the number that nine unreduced limbs represent, reduced modulo the field prime.
 pub(crate) fn canonical_from_limbs(limbs: [i32; 9]) -> U256 {
     let mut limbs = limbs.map(i64::from);
     for _ in 0..2 {

@@ -11,12 +11,12 @@ use crate::{
 use alloy_primitives::{Address, B256, B512, U256};
 use blockraft_keccak::keccak256_short_batch;
 
-/// Minimum batch size for SIMD. Fewer signatures are recovered individually, because four lanes
-/// take about as long whether they are full or not.
+/// Minimum number of signatures that are recovered with SIMD. Fewer signatures are recovered
+/// individually, because four lanes take about as long whether they are full or not.
 const SIMD_BATCH_LEN_MIN: usize = 3;
 
-/// Maximum number of signatures that share inversions. Larger batches gain nothing, and their
-/// working set exceeds the L2 cache.
+/// Maximum number of signatures that are recovered in one batch with shared modular inversions.
+/// Larger batches gain nothing, and their working set exceeds the L2 cache.
 const SIMD_BATCH_LEN_MAX: usize = 64;
 
 /// Recovers public keys from signatures, several at a time where the processor has AVX2. Every
@@ -30,8 +30,8 @@ pub struct SignatureRecoverer {
 }
 
 impl SignatureRecoverer {
-    /// Builds the tables, which takes about a millisecond, and runs a self-test. If the test fails,
-    /// SIMD is disabled.
+    /// Builds the tables of precomputed curve points, which takes about a millisecond, and runs a
+    /// self-test. If the test fails, SIMD is disabled.
     ///
     /// Results do not depend on the seed. A random seed prevents attackers from crafting signatures
     /// that take the slow path.
@@ -43,7 +43,7 @@ impl SignatureRecoverer {
         Self { simd: simd.filter(|_| !has_failed_self_test), has_failed_self_test }
     }
 
-    /// Returns whether batches are recovered with SIMD instead of one signature at a time.
+    /// Returns whether signatures are recovered with SIMD instead of one signature at a time.
     pub fn uses_simd(&self) -> bool {
         self.simd.is_some()
     }

@@ -17,7 +17,7 @@ pub(crate) const GROUP_MODULUS: MontgomeryModulus = MontgomeryModulus::new(GROUP
 const GLV_A1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb15_U256);
 const GLV_M1: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c3_U256);
 const GLV_A2: U256 = uint!(0x114ca50f7a8e2f3f657c1108d9d44cfd8_U256);
-/// `A1 / n` and `M1 / n`, times 2^384.
+/// The rounding constants of the GLV scalar decomposition: `A1 / n` and `M1 / n`, times 2^384.
 const GLV_G1: U256 = uint!(0x3086d221a7d46bcde86c90e49284eb153daa8a1471e8ca7fe893209a45dbb031_U256);
 const GLV_G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4ae8ac47f71_U256);
 
@@ -25,7 +25,8 @@ const GLV_G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c6157
 /// multiples of the generator, which has to stay in the second-level cache of a busy node.
 pub(crate) const WINDOW_BITS: usize = 11;
 
-/// Number of windows per half. The last one holds the few remaining bits.
+/// Number of signed windows in each half of a GLV-decomposed scalar. The last one holds the few
+/// remaining bits.
 pub(crate) const WINDOWS_PER_HALF: usize = 12;
 
 /// Number of base-8 digits in a recoded scalar.
@@ -40,7 +41,8 @@ pub(crate) struct GlvScalarHalves {
 }
 
 impl GlvScalarHalves {
-    /// Splits a scalar below n: `|a| < 0.6355 * 2^128` and `|b| < 0.5407 * 2^128`.
+    /// Splits a scalar below the group order into its GLV halves: `|a| < 0.6355 * 2^128` and
+    /// `|b| < 0.5407 * 2^128`.
     pub(crate) fn split(scalar: U256) -> Self {
         let c1 = multiply_high(scalar, GLV_G1);
         let c2 = multiply_high(scalar, GLV_G2);
@@ -49,8 +51,8 @@ impl GlvScalarHalves {
         Self { a, b }
     }
 
-    /// Returns the signed windows of both halves, least significant first, from
-    /// `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
+    /// Returns the signed windows of both halves of a GLV-decomposed scalar, least significant
+    /// first, from `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
     pub(crate) fn windows(self) -> [[i16; WINDOWS_PER_HALF]; 2] {
         [self.a, self.b].map(|half| {
             let first = signed_window(half.as_limbs()[0]);
@@ -65,8 +67,8 @@ impl GlvScalarHalves {
         })
     }
 
-    /// Returns the base-8 digits of `a + b ω`, least significant first, each as its index in
-    /// [`DIGIT_TABLE`].
+    /// Returns the base-8 digits of the GLV-decomposed scalar `a + b ω`, least significant first,
+    /// each as its index in [`DIGIT_TABLE`].
     ///
     /// # Panics
     /// Panics if a remainder is left, which provably cannot happen for a scalar below n.
@@ -101,7 +103,8 @@ fn signed_window(bits: u64) -> i16 {
     if value > 1 << (WINDOW_BITS - 1) { value - (1 << WINDOW_BITS) } else { value }
 }
 
-/// Returns `(half - digit) / 2^bits`. The division is exact, and the result fits in 128 bits.
+/// Returns `(half - digit) / 2^bits`, which removes the lowest digit from one half of a scalar. The
+/// division is exact, and the result fits in 128 bits.
 fn subtract_and_shift(half: U256, digit: i64, bits: usize) -> i128 {
     let size = U256::from(digit.unsigned_abs());
     let rest = if digit < 0 { half.wrapping_add(size) } else { half.wrapping_sub(size) };
@@ -119,7 +122,7 @@ pub(crate) struct ScalarDigit {
     b: i8,
     /// Index of the digit's base multiple in [`STORED_MULTIPLES`].
     pub(crate) multiple_index: u8,
-    /// The power of ω by which that multiple is multiplied.
+    /// The power of the cube root of one, ω, by which the digit's precomputed point is multiplied.
     pub(crate) lambda_power: u8,
     pub(crate) is_negative: bool,
 }
@@ -128,7 +131,8 @@ pub(crate) struct ScalarDigit {
 pub(crate) const STORED_MULTIPLES: [(i8, i8); 11] =
     [(1, 0), (2, 0), (2, 1), (3, 0), (4, 0), (3, 1), (3, 2), (4, 2), (4, 1), (4, 3), (5, 2)];
 
-/// The digits, indexed by `8 (a mod 8) + (b mod 8)`. The first represents zero.
+/// The digits `a + b ω` of recoded scalars, indexed by `8 (a mod 8) + (b mod 8)`. The first
+/// represents zero.
 pub(crate) static DIGIT_TABLE: [ScalarDigit; 64] = build_digit_table();
 
 fn digit_index(a: u64, b: u64) -> u8 {
@@ -160,7 +164,7 @@ const fn build_digit_table() -> [ScalarDigit; 64] {
     table
 }
 
-/// Inserts a digit into the table unless its slot is occupied.
+/// Inserts a scalar digit into the digit table unless its slot is occupied.
 const fn insert_digit(table: &mut [ScalarDigit; 64], digit: ScalarDigit) {
     let entry = &mut table[(digit.a.rem_euclid(8) * 8 + digit.b.rem_euclid(8)) as usize];
     if entry.a == 0 && entry.b == 0 {

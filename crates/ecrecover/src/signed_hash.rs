@@ -7,7 +7,7 @@ use secp256k1::{
     ecdsa::{RecoverableSignature, RecoveryId},
 };
 
-/// The modulus p of the curve's field.
+/// The prime modulus p of secp256k1's base field.
 pub(crate) const FIELD_PRIME: U256 =
     uint!(0xfffffffffffffffffffffffffffffffffffffffffffffffffffffffefffffc2f_U256);
 
@@ -22,7 +22,7 @@ pub struct SignedHash {
     /// Selects one of up to four points for `r`: bit 0 means that y is odd, and bit 1 that x is `r`
     /// plus the group order. Ethereum uses only 0 and 1.
     pub recovery_id: u8,
-    /// The signed hash.
+    /// The hash of the message that was signed.
     pub hash: B256,
 }
 

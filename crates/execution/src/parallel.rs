@@ -62,7 +62,8 @@ pub(crate) fn worker_count(tx_count: usize, threads: usize) -> usize {
 
 /// Number of transactions run serially after workers first detect a dependency chain.
 const SERIAL_RUN_LEN_MIN: usize = 64;
-/// Factor by which the serial run grows each time that workers detect another dependency chain.
+/// Factor by which the number of transactions that are run serially grows each time that workers
+/// detect another dependency chain.
 const SERIAL_RUN_GROWTH_FACTOR: usize = 4;
 
 /// Execution may restart serially only within the first `1 / SERIAL_RESTART_WINDOW_DIVISOR` of a
@@ -179,7 +180,7 @@ struct ParallelExecutionRound<'a, 'b, 's> {
     /// An estimate of how many accounts a worker reads.
     accounts_per_worker: usize,
     assigner: Mutex<TxWorkerAssigner<'b>>,
-    /// Finished outcomes that await validation.
+    /// The outcomes of speculatively executed transactions that await validation.
     finished_outcomes: Mutex<IndexedTxOutcomes>,
     task_queue: Mutex<WorkerTaskQueue>,
     commit_stage: Mutex<CommitterWithState<'a, 'b, 's>>,
@@ -187,22 +188,24 @@ struct ParallelExecutionRound<'a, 'b, 's> {
     should_stop: AtomicBool,
 }
 
-/// Tasks that wait for a worker. They take priority over the assigned transactions, because the
-/// committer needs them sooner.
+/// Re-execution tasks for conflicting transactions that wait for a worker. They take priority over
+/// the assigned transactions, because the committer needs them sooner.
 struct WorkerTaskQueue {
     tasks: VecDeque<WorkerTxTask>,
     /// Number of threads that the block may use and that have no worker.
     idle_threads: usize,
 }
 
-/// The committer and its state, locked together by the committing thread.
+/// The committer, which validates speculative outcomes in block order, and the committed state,
+/// locked together by the committing thread.
 struct CommitterWithState<'a, 'b, 's> {
     committer: &'a mut TxOutcomeCommitter<'b>,
     state: &'a mut CommittedBlockState<'s>,
 }
 
 impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
-    /// Creates a round that assigns the transactions at `indices` to `workers` workers.
+    /// Creates a round of optimistic parallel execution that assigns the transactions at `indices`
+    /// to `workers` workers.
     fn new(
         parent: &'a ParentBlockState<'s>,
         committer: &'a mut TxOutcomeCommitter<'b>,
@@ -304,9 +307,9 @@ impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
         Ok(state)
     }
 
-    /// Runs a task on a state of its own, because it is out of order among the worker's assigned
-    /// transactions. A transaction whose state cannot be set up gets no outcome, and the committer
-    /// reports the error.
+    /// Runs a re-execution task on a state of its own, because it is out of order among the
+    /// worker's assigned transactions. A transaction whose state cannot be set up gets no outcome,
+    /// and the committer reports the error.
     fn run_task(
         &self,
         task: &WorkerTxTask,
@@ -328,8 +331,9 @@ impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
         }
     }
 
-    /// Commits the finished outcomes. Returns at once if another worker is committing, because that
-    /// worker checks for new outcomes after it releases the lock.
+    /// Validates and commits the finished speculative transaction outcomes. Returns at once if
+    /// another worker is committing, because that worker checks for new outcomes after it releases
+    /// the lock.
     fn commit_finished_outcomes(&self, spawn: &dyn Fn()) {
         while !lock(&self.finished_outcomes).is_empty() {
             let Ok(mut commit) = self.commit_stage.try_lock() else { return };
@@ -353,7 +357,8 @@ impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
         }
     }
 
-    /// Queues tasks and starts workers for them on idle threads. Returns whether there were any.
+    /// Queues re-execution tasks for conflicting transactions and starts workers for them on idle
+    /// threads. Returns whether there were any.
     fn enqueue_tasks(&self, tasks: Vec<WorkerTxTask>, spawn: &dyn Fn()) -> bool {
         if tasks.is_empty() {
             return false;

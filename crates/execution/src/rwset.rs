@@ -26,7 +26,7 @@ pub(crate) struct TxReceiptData {
 /// transaction depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StateRead {
-    /// The whole account: its exact balance, nonce and code hash.
+    /// A read of the whole account: its exact balance, nonce and code hash.
     Account(Address, Option<Account>),
     /// The transaction's sender as the EVM saw it, and the upfront cost. The nonce and the code
     /// hash must be the same, but any balance that covers the cost will do. The written account is

@@ -7,24 +7,25 @@ use crate::{
 use alloy_primitives::B256;
 use rayon::prelude::*;
 
-/// Maximum length, in blocks, of messages that are grouped by exact block count. It covers a full
-/// trie branch of 532 bytes.
+/// Maximum length, in 136-byte Keccak blocks, of messages that are grouped by exact block count. It
+/// covers a full trie branch of 532 bytes.
 const SHORT_MESSAGE_BLOCKS_MAX: usize = 4;
 
-/// Maximum length, in blocks, of a message that is queued at all: 64 KiB. Queued messages take
-/// memory.
+/// Maximum length, in 136-byte Keccak blocks, of a message that is queued for batched hashing: 64
+/// KiB. Queued messages take memory.
 const QUEUED_MESSAGE_BLOCKS_MAX: usize = 482;
 
-/// Maximum number of long messages that are queued.
+/// Maximum number of long messages that are queued for batched Keccak hashing.
 const QUEUED_LONG_MESSAGES_MAX: usize = 16;
 
 /// A queue of messages to hash in batches. Each message has a tag, which is delivered with its
 /// hash.
 #[derive(Debug)]
 pub struct KeccakBatcher {
-    /// Short messages by length in blocks. Each list is always shorter than the number of lanes.
+    /// The short messages that wait to be hashed, by their length in Keccak blocks. Each list is
+    /// always shorter than the number of lanes.
     short_messages: [Vec<QueuedKeccakInput>; SHORT_MESSAGE_BLOCKS_MAX],
-    /// Long messages, shortest first.
+    /// The long messages that wait to be hashed, shortest first.
     long_messages: Vec<QueuedKeccakInput>,
     /// Spare buffers for reuse.
     spare_buffers: Vec<Vec<u8>>,
@@ -51,8 +52,8 @@ impl Default for KeccakBatcher {
 }
 
 impl KeccakBatcher {
-    /// Queues `message`, which may be swapped for a spare buffer. May call `deliver` with its hash
-    /// and those of earlier messages.
+    /// Queues `message` for Keccak hashing, and may swap it for a spare buffer. May call `deliver`
+    /// with its hash and those of earlier messages.
     pub fn push(&mut self, tag: u32, message: &mut Vec<u8>, mut deliver: impl FnMut(u32, B256)) {
         let len = message.len();
         let blocks = padded_block_count(message.len());
@@ -102,7 +103,8 @@ impl KeccakBatcher {
     }
 }
 
-/// Hashes the last messages together, one per lane, or only the last one if that is faster.
+/// Hashes the longest queued messages together, one per SIMD lane, or only the longest if that is
+/// faster.
 fn hash_longest_messages(
     messages: &mut Vec<QueuedKeccakInput>,
     lanes: usize,

@@ -22,7 +22,7 @@
 use crate::padding::RATE_BYTES;
 use alloy_primitives::{B256, keccak256};
 
-/// The maximum number of messages that any processor hashes at once.
+/// The maximum number of messages that any processor hashes at once with SIMD Keccak.
 pub(crate) const LANES_MAX: usize = 8;
 
 /// Returns the keccak256 of one message, using the fastest implementation that the processor
@@ -107,11 +107,12 @@ static ROUND_CONSTANTS: [u64; 24] = [
     0x8000_0000_8000_8008,
 ];
 
-/// Defines the sponge construction for one register type, using the helper functions of the
+/// Defines the Keccak sponge for one SIMD register type, using the helper functions of the
 /// enclosing module.
 macro_rules! sponge {
     ($register:ident, $lanes:literal, $feature:literal) => {
-        /// Hashes one padded message per lane. An empty lane yields a zero hash.
+        /// Returns the keccak256 of one padded message per SIMD lane. An empty lane yields a zero
+        /// hash.
         #[target_feature(enable = $feature)]
         pub(super) fn digest(lanes: [&[u8]; $lanes]) -> [B256; $lanes] {
             let mut state = [splat(0); 25];
@@ -229,7 +230,7 @@ macro_rules! permutation {
     };
 }
 
-/// Returns the block of `message` at `start`, or zeros if the message has ended.
+/// Returns the 136-byte Keccak block of `message` at `start`, or zeros if the message has ended.
 #[inline(always)]
 fn block_at(message: &[u8], start: usize) -> &[u8; RATE_BYTES] {
     message.get(start..).and_then(|rest| rest.first_chunk()).unwrap_or(&[0; RATE_BYTES])
@@ -253,7 +254,7 @@ mod four_lanes {
     permutation!(permute_with_avx2, __m256i, "avx2");
     permutation!(permute_with_avx512, __m256i, "avx512vl");
 
-    /// Permutes with the processor's fastest instructions.
+    /// Applies the Keccak-f[1600] permutation with the processor's fastest instructions.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn permute(state: &mut [__m256i; 25]) {
@@ -475,7 +476,7 @@ mod single_message {
         _mm512_ternarylogic_epi64::<0b1001_0110>(a, b, c)
     }
 
-    /// `a ^ (!b & c)`
+    /// Computes Keccak's chi step, `a ^ (!b & c)`.
     #[inline]
     #[target_feature(enable = "avx512f")]
     fn chi(a: __m512i, b: __m512i, c: __m512i) -> __m512i {

@@ -39,7 +39,7 @@ impl LaunchedNode {
         })
     }
 
-    /// Returns whether the chain is served read-only; see [`blockraft_node::is_read_only`].
+    /// Returns whether the chain is served read-only; see [`blockraft_node::is_read_only_chain`].
     pub fn is_read_only(&self) -> bool {
         self.services.is_read_only()
     }

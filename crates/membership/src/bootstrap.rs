@@ -12,7 +12,7 @@ pub enum ClusterBootstrapStep {
     Bootstrap(BTreeSet<NodeId>),
     /// Announce this node to the member at this address.
     Join(String),
-    /// Try again later. The text says why.
+    /// Neither bootstrap nor join a cluster yet, and try again later. The text says why.
     Wait(String),
 }
 

@@ -17,21 +17,21 @@ pub struct PeerChainReport {
     /// Whether the member leads, and a majority has recently acknowledged that.
     pub is_leader: bool,
     /// The member's own result of
-    /// [`Comparison::is_confirmed_by_majority`](crate::ChainDivergenceDetector::is_confirmed_by_majority),
+    /// [`ChainDivergenceDetector::is_confirmed_by_majority`](crate::ChainDivergenceDetector::is_confirmed_by_majority),
     /// which is not used as evidence.
     pub is_confirmed_by_majority: bool,
-    /// Whether the member's chain can unwind blocks.
+    /// Whether log entries may remove blocks from the member's chain, as in a reorg or a revert.
     pub can_unwind: bool,
     /// Whether the member records its head after each log entry. Releases up to 0.3.0 do not, and
     /// report the heads of half-applied entries as exact.
     pub has_head_history: bool,
-    /// The digest of the member's leadership table, unless that is empty.
+    /// The digest of the recent leader terms that the member has applied, unless none are recorded.
     pub leadership_digest: Option<LeadershipHistoryDigest>,
 }
 
 impl PeerChainReport {
-    /// Returns whether the member was at `point`, so that only entries of its log can have unwound
-    /// that head since.
+    /// Returns whether the member had the head of `point` at that log index, so that only entries
+    /// of its log can have unwound that head since.
     pub fn was_at_point(&self, point: &HeadAtLogIndex) -> bool {
         self.point_at_requested_index.is_some_and(|recorded| recorded.matches(point))
     }

@@ -3,23 +3,25 @@
 use blockraft_primitives::AdmissionId;
 use serde::{Deserialize, Serialize};
 
-/// The number of blocks that one check reads. A chain with more unchecked blocks counts as used.
+/// The number of blocks that one check for client activity reads. A chain with more unchecked
+/// blocks counts as used.
 const ACTIVITY_SCAN_BLOCK_COUNT_MAX: u64 = 20_000;
 
 /// The counters of a chain by which client activity is detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClientActivityCounters {
-    /// The next admission id.
+    /// The sequence number that the next transaction admitted to the pool will get.
     pub next_admission: AdmissionId,
-    /// The log index of the last command of a test method.
+    /// The log index of the last test RPC command (such as `anvil_*`) on a development chain.
     pub command_index: u64,
     /// The height of the head.
     pub height: u64,
 }
 
 impl ClientActivityCounters {
-    /// Returns the `current` counters if no client has used the chain since these were read.
+    /// Returns the `current` counters if no client has used the chain since the counters in `self`
+    /// were read.
     ///
     /// The transactions of an instant block take no admission ids, so the blocks are checked too.
     /// `is_empty` returns whether the block at a height is known to have no transactions.

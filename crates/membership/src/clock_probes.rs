@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, ops::Sub, time::Duration};
 pub struct PeerClockSample<T> {
     /// The peer's wall clock, in milliseconds since 1970.
     pub unix_ms: u64,
-    /// Whether the peer may lead.
+    /// Whether the peer reports that it is fit to be the Raft leader.
     pub is_fit: bool,
     /// When the probe was sent.
     pub sent_at: T,
@@ -20,7 +20,7 @@ pub struct PeerClockSample<T> {
     pub received_at: T,
 }
 
-/// A reading of this member's wall clock that is to be judged.
+/// A reading of this member's wall clock that is to be compared with the other voters' clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalClockCheck<'a, T> {
     /// The wall clock at `now`, in milliseconds since 1970.
@@ -46,7 +46,7 @@ impl<T> Default for PeerClockSamples<T> {
 }
 
 impl<T: Copy + Ord + Sub<Output = Duration>> PeerClockSamples<T> {
-    /// Records a response, unless the peer has already responded to a later probe.
+    /// Records a peer's clock reading, unless the peer has already responded to a later probe.
     pub fn record(&mut self, peer: NodeId, sample: PeerClockSample<T>) {
         if self.samples.get(&peer).is_none_or(|last| last.sent_at <= sample.sent_at) {
             self.samples.insert(peer, sample);
@@ -75,8 +75,8 @@ impl<T: Copy + Ord + Sub<Output = Duration>> PeerClockSamples<T> {
         samples.filter(|sample| sample.sent_at >= check.probes_sent_since).map(offset).collect()
     }
 
-    /// Returns whether a majority confirms the clock, so that a new leader need not wait for the
-    /// remaining responses.
+    /// Returns whether a majority of the voters' clocks is close to this member's, so that a new
+    /// leader need not wait for the remaining responses.
     pub fn is_confirmed_by_majority(&self, check: &LocalClockCheck<'_, T>) -> bool {
         is_clock_confirmed(&self.peer_offsets_ms(check), check.voters.len())
     }
@@ -89,7 +89,7 @@ impl<T: Copy + Ord + Sub<Output = Duration>> PeerClockSamples<T> {
 
 impl ClockSkewVerdict {
     /// Returns how far the clock is ahead, in milliseconds, if it keeps this member from leading.
-    /// Without a verdict, the result of the earlier check stands.
+    /// If too few voters have responded, the result of the earlier check stands.
     pub fn excess_skew_ms(self, earlier: Option<i64>) -> Option<i64> {
         match self {
             Self::WithinTolerance => None,

@@ -3,14 +3,14 @@
 
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
-/// A member's verdict on its own clock.
+/// The result of comparing a member's wall clock with the other voters' clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockSkewVerdict {
     /// The clock is close to the cluster's.
     WithinTolerance,
     /// The clock is too far from the cluster's for this member to lead.
     Skewed {
-        /// How far the clock is ahead, in milliseconds.
+        /// How far this member's clock is ahead of the cluster's, in milliseconds.
         ahead_ms: i64,
     },
     /// Too few voters have reported their clocks.

@@ -19,8 +19,8 @@ use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of rounds after which a leader that still leads is known to have a majority without
-/// this member.
+/// The number of probe rounds after which a leader that still leads is known to have a majority
+/// without this member.
 const STABLE_LEADER_ROUND_COUNT: u32 = 8;
 
 /// Another member's application state compared with this member's.
@@ -28,11 +28,12 @@ const STABLE_LEADER_ROUND_COUNT: u32 = 8;
 /// Rolled-back disks can reuse a term, so equal log ids do not prove equal entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerStateRelation {
-    /// One state continues the other.
+    /// The two members' states come from the same log history: one continues the other.
     Compatible,
-    /// The states come from different entries.
+    /// The two members' states come from conflicting log entries.
     Diverged,
-    /// This member has pulled the peer's chain, and has found a wrong state root in it.
+    /// This member has received the peer's chain by a state transfer, and has found a wrong state
+    /// root in it.
     InvalidStateRoot,
     /// The member is merely behind, and a leader that contradicts this one may still bring it up to
     /// date.
@@ -41,14 +42,15 @@ pub enum PeerStateRelation {
     Unknown,
 }
 
-/// The context of a probe, which is needed to evaluate its response.
+/// This member's chain position when it sent a divergence probe to a peer, which is needed to
+/// evaluate its response.
 #[derive(Clone, Copy, Debug)]
 pub struct ChainProbeContext {
     /// This member's head and log index when the probe was sent. The probe requests the peer's head
     /// at that index, and the peer's block at that height.
     pub point: HeadAtLogIndex,
-    /// A point that is at least a round old, so that the published status of every voter that
-    /// acknowledged it includes it.
+    /// A head and log index of this member that is at least one probe round old, so that the
+    /// published status of every voter that acknowledged it includes it.
     committed_point: HeadAtLogIndex,
     sequence: u64,
 }
@@ -62,9 +64,10 @@ pub struct LocalChainStatus<'a> {
     pub stored_point: HeadAtLogIndex,
     /// The hash of the local block at the height of the peer's head, if there is one.
     pub hash_at_peer_head: Option<B256>,
-    /// Whether the chain can unwind blocks.
+    /// Whether log entries may remove blocks from the chain, as in a reorg or a revert.
     pub can_unwind: bool,
-    /// The digest of this member's leadership table, unless that is empty.
+    /// The digest of the recent leader terms that this member has applied, unless none are
+    /// recorded.
     pub leadership_digest: Option<LeadershipHistoryDigest>,
 }
 
@@ -94,17 +97,18 @@ struct PeerChainObservation {
 pub struct ChainDivergenceDetector {
     peers: BTreeMap<NodeId, PeerChainObservation>,
     probe_count: u64,
-    /// This member's points at the end of the last two rounds, the older one first.
+    /// This member's head and log index at the end of the last two probe rounds, the older one
+    /// first.
     round_end_points: [HeadAtLogIndex; 2],
-    /// The points of the leaders that contradicted this member in the last round, each with its
-    /// number of such rounds in a row.
+    /// The head and log index of each leader whose chain conflicted with this member's in the last
+    /// probe round, each with its number of such rounds in a row.
     conflicting_leaders: BTreeMap<NodeId, (HeadAtLogIndex, u32)>,
     /// A leader that differed at this member's index, but is followed by voters that do not
     /// contradict this member. A revert has removed the difference since, or those voters have
     /// skipped it by a state transfer. Only catching up can show which.
     tolerated_leader: Option<NodeId>,
-    /// The donors of invalid chains, each with the invalid block and this member's log index at the
-    /// time.
+    /// The peers that sent a chain with a wrong state root in a state transfer, each with the
+    /// invalid block and this member's log index at the time.
     invalid_donors: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -119,7 +123,8 @@ impl ChainDivergenceDetector {
         }
     }
 
-    /// Evaluates a response, unless the response to a later probe has overtaken it.
+    /// Compares the chain in a peer's probe response with this member's, unless the response to a
+    /// later probe has overtaken it.
     pub fn record_response(
         &mut self,
         view: &MembershipView<'_>,
@@ -153,20 +158,20 @@ impl ChainDivergenceDetector {
         self.peers.insert(peer, PeerChainObservation { probe, report, relation });
     }
 
-    /// Records that block `number` of a donor's chain has a wrong state root. The finding holds
-    /// while this member stays at log index `index`.
+    /// Records that block `number` of the chain received from `donor` has a wrong state root. The
+    /// finding holds while this member stays at log index `index`.
     pub fn record_invalid_chain(&mut self, donor: NodeId, number: u64, index: u64) {
         self.invalid_donors.insert(donor, (number, index));
     }
 
-    /// Drops the relation of a peer that has not responded.
+    /// Forgets the result of the chain comparison with a peer that has not responded.
     pub fn remove_peer(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
     }
 
     /// Concludes a round in which all members were probed, while this member is at `local_point`.
     /// `contradicted_by` is the result of
-    /// [`Quarantine::contradicting_voters`](crate::MemberQuarantineState::contradicting_voters).
+    /// [`MemberQuarantineState::contradicting_voters`](crate::MemberQuarantineState::contradicting_voters).
     /// Returns the inquiry to perform, if one is due.
     pub fn end_round(
         &mut self,
@@ -281,7 +286,7 @@ impl ChainDivergenceDetector {
     }
 }
 
-/// Relates a peer's chain to this member's, which was at `probed_point` when it sent the probe.
+/// Compares a peer's chain with this member's, which was at `probed_point` when it sent the probe.
 fn compare_chains(
     probed_point: &HeadAtLogIndex,
     report: &PeerChainReport,

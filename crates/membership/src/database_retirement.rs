@@ -6,53 +6,59 @@
 
 use blockraft_primitives::{LeadershipTable, LogPosition};
 
-/// The part of the log that a state has applied.
+/// A summary of the Raft log entries that a member's database has applied.
 #[derive(Clone, Copy, Debug)]
 pub struct AppliedLogSummary<'a> {
-    /// The leadership table up to the last applied entry.
+    /// The table of recent leader terms and their random ids, up to the last applied entry.
     pub leaderships: &'a LeadershipTable,
     /// The last applied entry.
     pub position: Option<LogPosition>,
 }
 
-/// Whether a pulled state has applied all entries that a member has.
+/// Whether the state received by a state transfer reflects all log entries that the receiving
+/// member has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogContinuity {
-    /// The pulled state has applied all of the member's entries.
+    /// The state received by a state transfer reflects all of the receiving member's log entries.
     Proven,
-    /// The pulled state comes from a log that lacks some of the member's entries, or only one of
-    /// the two states has rejected the block of such an entry.
+    /// The state received by a state transfer comes from a log that lacks some of the receiving
+    /// member's entries, or only one of the two states has rejected the block of such an entry.
     Broken,
-    /// The leadership tables are inconclusive, usually because the member's position is from before
-    /// they were recorded.
+    /// The two states' tables of leader terms are inconclusive, usually because the member's
+    /// position is from before they were recorded.
     Unknown,
 }
 
 /// Whether the chain pulled by a state transfer contains the member's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadContinuity {
-    /// The pulled chain has the member's head, or is known to have had it.
+    /// The chain received by a state transfer has the receiving member's head, or is known to have
+    /// had it.
     Continued,
-    /// The pulled chain has another block at the height of the member's head, or is shorter.
+    /// The chain received by a state transfer has another block at the height of the receiving
+    /// member's head, or is shorter.
     Replaced,
-    /// The pulled chain has no blocks as old as the member's head.
+    /// The chain received by a state transfer has no blocks as old as the receiving member's head.
     Unknown,
 }
 
-/// The comparison of a member's state with the pulled state that is to replace it.
+/// The comparison of a member's state with the state from a state transfer that is to replace it.
 #[derive(Clone, Copy, Debug)]
 pub struct StateTransferComparison {
-    /// Whether the pulled state has applied all of the member's log entries.
+    /// Whether the state received by the state transfer reflects all of the receiving member's log
+    /// entries.
     pub log_continuity: LogContinuity,
-    /// Whether the pulled chain contains the member's head.
+    /// Whether the chain received by the state transfer contains the receiving member's head.
     pub head_continuity: HeadContinuity,
     /// Whether a log entry may unwind blocks of the chain.
     pub can_unwind: bool,
-    /// Whether the member retains all blocks or all states, and the pulled state lacks old ones.
+    /// Whether the member retains all blocks or all states, and the data received by the state
+    /// transfer lacks old ones.
     pub lacks_history: bool,
 }
 
-/// The reason why a state transfer retires the database that it replaces.
+/// The reason why a state transfer retires the database that it replaces, that is, sets it aside
+/// instead of deleting it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DatabaseRetirementCause {
     /// The cluster has continued without some of the member's entries or blocks.
@@ -64,8 +70,8 @@ pub enum DatabaseRetirementCause {
 }
 
 impl AppliedLogSummary<'_> {
-    /// Returns whether this log, which is that of a pulled state, continues the member's `local`
-    /// log.
+    /// Returns whether this log, which is that of the state received by a state transfer, continues
+    /// the member's `local` log.
     pub fn continuity_with(&self, local: AppliedLogSummary<'_>) -> LogContinuity {
         let (Some(end), Some(position)) = (self.position, local.position) else {
             return LogContinuity::Unknown;
@@ -106,7 +112,8 @@ impl AppliedLogSummary<'_> {
 }
 
 impl StateTransferComparison {
-    /// Returns the reason to retire the member's database, or `None` if it may be deleted.
+    /// Returns the reason to set the member's old database aside after a state transfer, or `None`
+    /// if it may be deleted.
     pub fn retirement_cause(&self) -> Option<DatabaseRetirementCause> {
         match (self.log_continuity, self.head_continuity) {
             (LogContinuity::Broken, _) => Some(DatabaseRetirementCause::Diverged),
@@ -123,7 +130,7 @@ impl StateTransferComparison {
 }
 
 impl DatabaseRetirementCause {
-    /// Returns the explanation of the retirement that is shown to the operator.
+    /// Returns the message that explains to the operator why the old database was set aside.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Diverged => "the cluster continued with another chain",

@@ -8,8 +8,9 @@ use crate::MembershipView;
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the first block below `head` that each voter lacks, unless a majority has that block.
-/// `common` holds the last block that each responding member shares with the pulled chain.
+/// Selects the blocks of a transferred chain whose state roots must be verified: the first block
+/// below `head` that each voter lacks, unless a majority has that block. `common` holds the last
+/// block that each responding member shares with the pulled chain.
 pub fn find_disputed_blocks(
     view: &MembershipView<'_>,
     common: &BTreeMap<NodeId, u64>,

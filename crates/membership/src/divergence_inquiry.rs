@@ -4,8 +4,8 @@ use crate::{HeadAtLogIndex, LeadershipHistoryDigest, MembershipView, PeerChainRe
 use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A probe of the members that contradict this one, which checks whether each holds the chain of
-/// their leader.
+/// A probe of the members whose chains conflict with this member's, which checks whether each holds
+/// the chain of their leader.
 #[derive(Clone, Debug)]
 pub struct ChainDivergenceInquiry {
     /// The leader whose chain differs from this member's.
@@ -13,10 +13,11 @@ pub struct ChainDivergenceInquiry {
     /// The leader's head and log index to query for. The leader had it a round ago, so its
     /// followers have had time to reach it.
     pub leader_point: HeadAtLogIndex,
-    /// The members to query: those that contradict this member and have reached the leader's point.
+    /// The members to query: those whose chains conflict with this member's, and that have reached
+    /// the leader's log index.
     pub witnesses: BTreeSet<NodeId>,
-    /// The digest of the leader's leadership table. A witness that contradicts it holds a third
-    /// chain, even if its point is the leader's.
+    /// The digest of the recent leader terms in the leader's log. A queried member that contradicts
+    /// it holds a third chain, even if its head and log index are the leader's.
     pub(crate) leadership_digest: Option<LeadershipHistoryDigest>,
 }
 

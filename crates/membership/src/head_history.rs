@@ -7,8 +7,8 @@ use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// The number of log indexes whose heads are retained. It covers several rounds of probes at the
-/// highest rate of entries.
+/// The number of recent log entries for which the resulting chain head is remembered. It covers
+/// several rounds of probes at the highest rate of entries.
 const HEAD_HISTORY_LEN_MAX: usize = 1 << 15;
 
 /// A member's head, and the log index at which it had that head.
@@ -20,13 +20,13 @@ pub struct HeadAtLogIndex {
     pub number: u64,
     /// The hash of the head.
     pub hash: B256,
-    /// The term of the entry and the next admission id after it. Absent if the head may belong to
-    /// another index.
+    /// The Raft term of the entry, and the pool's next transaction sequence number after it. Absent
+    /// if the head may belong to another index.
     pub exact: Option<(u64, u64)>,
 }
 
 impl HeadAtLogIndex {
-    /// Returns whether the points are equal in all fields that both have.
+    /// Returns whether two records of a head and its log index agree in all fields that both have.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         (self.index, self.hash) == (other.index, other.hash)
             && self.exact.zip(other.exact).is_none_or(|(this, other)| this == other)
@@ -65,8 +65,8 @@ impl AppliedHeadHistory {
         self.point_at_index(stored.index).unwrap_or(HeadAtLogIndex { exact: None, ..stored })
     }
 
-    /// Accepts `stored` as exact if a confirmed leader's log ends at its index, because no later
-    /// entry can be half applied then.
+    /// Records `stored` as the definite head at its log index if a confirmed leader's log ends at
+    /// its index, because no later entry can be half applied then.
     pub fn record_if_at_log_end(&mut self, stored: HeadAtLogIndex, leader_last_index: u64) {
         if stored.index == leader_last_index {
             self.record(stored);
@@ -79,8 +79,8 @@ impl AppliedHeadHistory {
         self.points.get(usize::try_from(offset).ok()?).copied()
     }
 
-    /// Clears the history if a state transfer has skipped entries, because it may have replaced the
-    /// chain.
+    /// Clears the recorded chain heads if a state transfer has skipped entries, because it may have
+    /// replaced the chain.
     fn clear_on_gap(&mut self, next: &HeadAtLogIndex) {
         if self.points.back().is_some_and(|last| last.index + 1 < next.index) {
             self.points.clear();

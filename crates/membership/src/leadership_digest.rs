@@ -3,29 +3,31 @@
 use blockraft_primitives::{LeadershipRecord, LeadershipTable};
 use serde::{Deserialize, Serialize};
 
-/// The number of terms that a digest covers. The table of leaderships never evicts one of them.
+/// The number of recent Raft terms that the digest for detecting diverged logs covers. The table of
+/// leaderships never evicts one of them.
 const DIGEST_TERM_COUNT: u64 = 1024;
 
-/// A digest of the recent leaderships that a member has applied, by which diverged logs are
-/// detected.
+/// A digest of the recent leaderships (Raft terms, each with a random id) that a member has
+/// applied, by which diverged logs are detected.
 ///
 /// Earlier terms are included, because a member may follow a later leader before it is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeadershipHistoryDigest {
-    /// The term of the last leadership.
+    /// The last Raft term that the digest covers.
     term: u64,
-    /// A hash of the leaderships' random ids.
+    /// A hash of the random ids that identify each leader's term.
     ids: u64,
-    /// The checksum of the state at the start of the last leadership.
+    /// The checksum of the state at the start of the last recorded Raft term.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checksum: Option<u64>,
-    /// The index of the last block of that leadership that was rejected for its state root.
+    /// The log index of the last block in the last recorded term that was rejected for its state
+    /// root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wrong_root_at: Option<u64>,
 }
 
 impl LeadershipHistoryDigest {
-    /// Returns the digest of a leadership table, or `None` if the table is empty.
+    /// Returns the digest of a table of recent leader terms, or `None` if the table is empty.
     pub fn from_table(leaderships: &LeadershipTable) -> Option<Self> {
         let LeadershipRecord { term, checksum, ref wrong_roots, .. } = *leaderships.last()?;
         let terms = term.saturating_sub(DIGEST_TERM_COUNT - 1)..=term;
@@ -38,7 +40,7 @@ impl LeadershipHistoryDigest {
         })
     }
 
-    /// Returns whether two states have reached one term through different logs.
+    /// Returns whether two members have reached the same Raft term through different log histories.
     pub(crate) fn contradicts(self, other: Self) -> bool {
         let checksums = self.checksum.zip(other.checksum);
         self.term == other.term

@@ -12,7 +12,7 @@ pub enum AutomaticMembershipChange {
     LeaveJointConsensus,
     /// A machine that lost its log has caught up: its new id replaces its old ids as a voter.
     ReplaceVoter {
-        /// The learner to promote.
+        /// The learner to promote to voter.
         id: NodeId,
         /// The voters to remove.
         replaces: BTreeSet<NodeId>,
@@ -29,7 +29,7 @@ pub enum RejoinDecision {
     },
     /// The node is already a member.
     AlreadyMember,
-    /// The node is refused, for this reason.
+    /// The node may not rejoin the cluster, for the given reason.
     Refuse(String),
 }
 
@@ -38,7 +38,7 @@ pub fn is_member_unresponsive(member: &RaftMemberStatus) -> bool {
     member.is_responsive == Some(false) || member.matched_index.is_none()
 }
 
-/// Returns the change that the leader proposes next, if any.
+/// Returns the membership change that the leader proposes next, if any.
 pub fn next_membership_change(view: &MembershipView<'_>) -> Option<AutomaticMembershipChange> {
     if view.is_joint_consensus {
         return Some(AutomaticMembershipChange::LeaveJointConsensus);
@@ -66,7 +66,8 @@ pub fn has_learner_caught_up(view: &MembershipView<'_>, learner: &RaftMemberStat
             .is_some_and(|at| last.saturating_sub(at) <= PROMOTION_LAG_ENTRY_COUNT_MAX)
 }
 
-/// Decides how to treat a node that responds at the address of the member with this number.
+/// Decides how to treat a node that responds at the address of the member with this node number,
+/// but is not that member.
 pub fn decide_rejoin(
     view: &MembershipView<'_>,
     number: u64,

@@ -31,9 +31,9 @@ pub struct NodeIntroduction {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClientUsageStatus {
-    /// Whether the node currently acknowledges no writes.
+    /// Whether the node currently holds back clients, so that it acknowledges no writes.
     pub is_held: bool,
-    /// Whether no client has used the node's chain since it was bootstrapped or restored.
+    /// Whether the node's chain is unused by clients since it was bootstrapped or restored.
     pub is_unused: bool,
 }
 

@@ -13,8 +13,9 @@ use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of reviews after which an unconfirmed member leaves quarantine, if no voter
-/// contradicts it and the responding voters form a majority only with it.
+/// The number of periodic checks after which a member whose history no majority has confirmed
+/// leaves quarantine (and acknowledges entries again), if no voter contradicts it and the
+/// responding voters form a majority only with it.
 const QUARANTINE_RELEASE_REVIEW_COUNT: u32 = 40;
 
 /// The id of a log entry. Ids are ordered by term first, and ascend within a log.
@@ -26,7 +27,7 @@ pub struct RaftEntryId {
     pub index: u64,
 }
 
-/// A leader in one of its terms.
+/// A Raft leader's id, together with the term in which it leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderOfTerm {
     /// The Raft term in which the node leads.
@@ -38,7 +39,7 @@ pub struct LeaderOfTerm {
 /// How a member handles a Raft message from a leader, depending on its quarantine state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderMessageHandling {
-    /// Raft handles the message.
+    /// The leader's message is passed to Raft as usual.
     Accept,
     /// Raft sees only the leader's vote, and the message is refused.
     ObserveVoteOnly,
@@ -102,29 +103,33 @@ pub trait RaftLogIdReader {
     }
 }
 
-/// The quarantine state of a member. The caller stores [`Self::is_active`] with the log.
+/// The state of a member's quarantine, in which it refuses entries because its history contradicts
+/// the leader's. The caller stores [`Self::is_active`] with the log.
 #[derive(Debug, Default)]
 pub struct MemberQuarantineState {
     is_active: bool,
     conflicting_leader: Option<LeaderOfTerm>,
     contradicting_voters: BTreeSet<NodeId>,
-    /// The voters whose logs contradicted this member in the last review. Electing one would only
-    /// restart the quarantine.
+    /// The voters whose logs contradicted this member's in the last periodic check. Electing one
+    /// would only restart the quarantine.
     voters_with_conflicting_logs: BTreeSet<NodeId>,
-    /// The number of consecutive reviews in which no voter refuted this member, and the others were
-    /// no majority without it.
+    /// The number of consecutive quarantine checks in which no voter contradicted this member's
+    /// history, and the others were no majority without it.
     reviews_needed_for_majority: u32,
-    /// The latest comparisons of chains. Silent members are absent.
+    /// The latest result of comparing each peer's chain with this member's. Unresponsive peers are
+    /// absent.
     relations: BTreeMap<NodeId, PeerStateRelation>,
 }
 
 impl MemberQuarantineState {
-    /// Creates the state of a member that starts, from the stored flag.
+    /// Creates a member's quarantine state at startup, from the stored flag that says whether it
+    /// was in quarantine.
     pub fn new(is_active: bool) -> Self {
         Self { is_active, ..Self::default() }
     }
 
-    /// Returns whether the member is in quarantine.
+    /// Returns whether the member is in quarantine: it refuses entries because its history
+    /// contradicts a leader's.
     pub fn is_active(&self) -> bool {
         self.is_active
     }
@@ -141,13 +146,13 @@ impl MemberQuarantineState {
             || !self.voters_with_conflicting_logs.is_empty()
     }
 
-    /// Returns the voters that contradicted this member in the last review. It is empty without a
-    /// quarantine or a conflicting leader.
+    /// Returns the voters whose history contradicted this member's in the last periodic check. It
+    /// is empty without a quarantine or a conflicting leader.
     pub fn contradicting_voters(&self) -> &BTreeSet<NodeId> {
         &self.contradicting_voters
     }
 
-    /// Replaces the relations of the other members' chains.
+    /// Stores the latest results of comparing the other members' chains with this member's.
     pub fn set_relations(&mut self, relations: BTreeMap<NodeId, PeerStateRelation>) {
         self.relations = relations;
     }
@@ -189,8 +194,8 @@ impl MemberQuarantineState {
             && !self.voters_with_conflicting_logs.contains(&candidate)
     }
 
-    /// Ends or resumes the quarantine, given the other voters' responses to this member's
-    /// fingerprint.
+    /// Ends or resumes the quarantine, given the other voters' comparisons of their logs with this
+    /// member's committed entry ids.
     pub fn review(
         &mut self,
         view: &MembershipView<'_>,

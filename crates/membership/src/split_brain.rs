@@ -7,10 +7,11 @@ use std::cmp::Reverse;
 /// The result of a single-member cluster's search for other clusters of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitBrainSearchOutcome {
-    /// No other cluster takes precedence, so clients may be served.
+    /// No other cluster of the same name takes precedence over this single-member cluster, so
+    /// clients may be served.
     ServeClients,
-    /// Search again before serving. The other node may be about to serve, after a search in which
-    /// it could not reach this one.
+    /// Search for other clusters of the same name again before serving clients. The other node may
+    /// be about to serve, after a search in which it could not reach this one.
     SearchAgain,
     /// Do not serve clients yet, because another cluster exists but has no leader.
     WaitForPeerLeader {
@@ -61,16 +62,16 @@ impl SplitBrainResolver {
 /// urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SplitBrainPrecedence {
-    /// The other node must yield.
+    /// This cluster continues; the other node must stop serving and yield to it.
     TakePrecedence,
     /// The other cluster has no leader, so it can neither be joined nor ignored.
     Wait,
-    /// This node must yield.
+    /// The other cluster takes precedence; this node must stop serving and yield to it.
     Yield,
 }
 
-/// Decides which of two clusters yields. Returns `None` if the other node is not in a second
-/// cluster.
+/// Decides which of two clusters in a split brain yields to the other. Returns `None` if the other
+/// node is not in a second cluster.
 fn decide_precedence(
     local: &NodeIntroduction,
     peer: &NodeIntroduction,

@@ -154,7 +154,7 @@ impl ReplicatedChain {
         }))
     }
 
-    /// Checks a batch against pool and state before it is proposed.
+    /// Checks a transaction batch against the pool and state before it is proposed.
     pub(crate) fn precheck_batch(
         &self,
         transactions: Vec<Transaction>,
@@ -169,7 +169,7 @@ impl ReplicatedChain {
         blockraft_replica::are_transactions_known(self, transactions)
     }
 
-    /// Loads the pool that was stored with the applied position.
+    /// Loads the transaction pool as it was stored at the last applied log entry.
     fn load_stored_pool(&self) -> Result<TransactionPool, NodeError> {
         Ok(blockraft_replica::restore_pool_from_records(self, self.store.pool_records()?)?)
     }

@@ -44,7 +44,7 @@ impl MonotonicClock {
 /// One reading of the wall clock, stored as its offset from the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WallClockSample {
-    /// Unix time at tick 0, in milliseconds.
+    /// Unix time at the start of the monotonic clock, in milliseconds.
     start_unix_ms: u64,
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct WallClockSample {
 #[derive(Clone, Debug)]
 pub(crate) struct BlockTimestampClock {
     monotonic: MonotonicClock,
-    /// The adopted Unix time at tick 0, in milliseconds.
+    /// The adopted Unix time at the start of the monotonic clock, in milliseconds.
     start_unix_ms: Arc<AtomicU64>,
 }
 
@@ -94,7 +94,7 @@ impl BlockTimestampClock {
         }
     }
 
-    /// Returns the instant at which a tick is reached.
+    /// Returns the instant at which the monotonic clock reaches `tick`.
     pub(crate) fn instant_at_tick(&self, tick: MonotonicMillis) -> Instant {
         self.monotonic.started_at + Duration::from_millis(tick.0)
     }

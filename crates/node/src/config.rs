@@ -44,7 +44,7 @@ pub struct RpcServerInfo {
     pub listen_addr: SocketAddr,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
-    /// Whether a key protects the test methods.
+    /// Whether a key protects the test methods (the RPC methods that change a development chain).
     pub has_test_key: bool,
     /// Whether the Engine API is served. The chain's blocks then come from a consensus client.
     pub has_engine_api: bool,
@@ -105,12 +105,12 @@ impl FollowChainOptions {
     }
 }
 
-/// Options of a fork whose base values are kept in the log.
+/// Options of a fork of another chain that keeps the values read from its upstream in the Raft log.
 #[derive(Clone, Debug, Default)]
 pub struct PersistentForkOptions {
     /// The upstream client. Without one, this member relays its calls through the others.
     pub upstream: Option<Arc<UpstreamClient>>,
-    /// Base values that were already fetched to create the genesis.
+    /// Upstream state values that were already fetched to create the fork's genesis.
     pub genesis_base_values: Vec<ForkBaseValue>,
     /// Keys that are fetched at the start, so that value transfers between local accounts never
     /// need the upstream.
@@ -135,7 +135,8 @@ pub struct RaftOptions {
     /// Whether no earlier cluster can know this node. A single member then bootstraps its cluster
     /// without listening for one.
     pub is_standalone: bool,
-    /// See [`blockraft_raft::RaftConfig::flushes_inline`].
+    /// Whether Raft's core flushes short appends itself; see
+    /// [`blockraft_raft::RaftConfig::flushes_inline`].
     pub flushes_in_place: bool,
     /// Milliseconds between heartbeats.
     pub heartbeat_ms: u64,

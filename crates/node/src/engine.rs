@@ -44,7 +44,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use terminal_block::TerminalPowBlockFinder;
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 
-/// Maximum number of attempts when a concurrent head change invalidates a plan.
+/// Maximum number of attempts when a concurrent head change invalidates a planned Engine API
+/// operation.
 const HEAD_RACE_ATTEMPT_COUNT_MAX: usize = 5;
 
 /// The task that serves Engine API calls, one at a time.
@@ -98,8 +99,8 @@ impl EngineApiTask {
         }
     }
 
-    /// Serves calls until all senders are dropped. A call whose client has given up is skipped, and
-    /// a response may have no receiver.
+    /// Serves Engine API calls until all senders are dropped. A call whose client has given up is
+    /// skipped, and a response may have no receiver.
     pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineCall>) {
         while let Some(call) = calls.recv().await {
             match call {
@@ -347,8 +348,8 @@ impl EngineApiTask {
         Ok(built)
     }
 
-    /// Adopts a build request that was made at another member. Returns whether this member now
-    /// knows the build.
+    /// Adopts a payload build request that was made at another member. Returns whether this member
+    /// now knows the build.
     fn adopt_remote_build_request(&mut self, id: PayloadId) -> bool {
         if self.builds.get(id).is_some() {
             return true;

@@ -33,19 +33,20 @@ pub enum NodeError {
          --genesis"
     )]
     InvalidGenesisTransition {
-        /// The transition's `block`.
+        /// The block number at which the transition takes effect.
         block: u64,
         /// The height of the head.
         head: u64,
     },
-    /// A directory that was imported with another cluster's take-over cannot become a replica.
+    /// A directory that was imported with another cluster's take-over (its switch from following a
+    /// chain to building it) cannot become a replica.
     #[error(
         "cannot follow from this data directory: another cluster took over its imported chain after block {number}, so \
          following must begin at the first start, with a single member. Import into a new directory, start it with \
          --follow, and then add members; or remove --follow to continue the chain here"
     )]
     InheritedTakeOver {
-        /// The last foreign block.
+        /// The number of the last block before the take-over.
         number: u64,
     },
     /// A test key was given for a chain without test methods.
@@ -69,7 +70,7 @@ pub enum NodeError {
     /// Raft stopped while the node ran.
     #[error("the node stopped because Raft failed: {0}")]
     RaftFailed(#[source] std::sync::Arc<blockraft_raft::RaftError>),
-    /// A node was started in a retired generation.
+    /// A node was started in a retired generation, a replaced database that was set aside.
     #[error(
         "a node cannot run on this directory because it holds a retired generation (an abandoned chain): back it up \
          with `blockraft db retired save`, and restore the backup into a new directory"
@@ -101,7 +102,7 @@ pub enum NodeError {
     /// The machine belongs to another cluster than the one that this node has bootstrapped.
     #[error("this node bootstrapped a separate chain instead of joining its existing cluster")]
     SplitBrain {
-        /// The mark up to which no client has used that chain.
+        /// The activity counters up to which no client has used this node's chain.
         unused_at: ClientActivityCounters,
     },
     /// A majority has continued with different blocks, for example after a member's disk was
@@ -192,7 +193,7 @@ pub enum NodeError {
         /// The minimum history length, in blocks.
         expected: u64,
     },
-    /// The scrub found damaged state, and no other member can lead.
+    /// The background state check found damaged state, and no other member can lead.
     #[error("the state on disk is damaged: {0}: run `blockraft db repair`")]
     StateDamaged(String),
     /// The port for other nodes cannot be opened.
@@ -217,7 +218,8 @@ pub enum NodeError {
         /// The decoding error.
         source: std::io::Error,
     },
-    /// An entry of a retired log would remove blocks, and may never have been committed.
+    /// An entry of a retired (set aside) database's Raft log would remove blocks, and may never
+    /// have been committed.
     #[error(
         "Raft log entry {index} was not applied, because it would remove blocks and is not known to be committed"
     )]

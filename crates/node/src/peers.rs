@@ -2,7 +2,8 @@
 //!
 //! A request is a type that implements [`TypedPeerRequest`], next to the service that responds to
 //! it. It names its [`PeerMessageKind`], which `services/peer_handler.rs` dispatches on.
-//! [`Peers::request`] sends it to one member, [`Peers::request_from_leader`] to the current leader.
+//! [`PeerClient::request`] sends it to one member, [`PeerClient::request_from_leader`] to the
+//! current leader.
 
 mod client;
 pub(crate) mod deadline;

@@ -134,7 +134,7 @@ impl NodeServices {
         &self.spawner
     }
 
-    /// Returns whether the chain is served read-only; see [`crate::is_read_only`].
+    /// Returns whether the chain is served read-only; see [`crate::is_read_only_chain`].
     pub fn is_read_only(&self) -> bool {
         self.tasks.mode == ChainMode::ReadOnly
     }

@@ -143,7 +143,7 @@ impl SettingsService {
         response
     }
 
-    /// Sends a change to the leader, and waits until this member has applied it.
+    /// Sends a settings change to the leader, and waits until this member has applied it.
     async fn change_and_wait(&self, change: &SettingsChange) -> SettingsCommandResponse {
         let response = self.send_to_leader(change).await;
         if matches!(response, SettingsCommandResponse::Done(_)) {
@@ -250,7 +250,7 @@ impl SettingsService {
         missing.map(SettingsEntryContent::Version).collect()
     }
 
-    /// Validates a change and appends it to the log, if this node leads.
+    /// Validates a settings change and appends it to the log, if this node leads.
     async fn change_as_leader(&self, request: &SettingsChange) -> SettingsCommandResponse {
         if !self.peers.raft.status().borrow().is_leader() {
             return SettingsCommandResponse::NotLeader;
@@ -309,8 +309,8 @@ impl SettingsService {
                 .any(|response| matches!(response, Err(error) if error.is_unsupported()))
     }
 
-    /// Validates a request against the current settings and proposes it. It tries again if another
-    /// entry changes them first.
+    /// Validates a settings request against the current settings and proposes it. It tries again if
+    /// another entry changes them first.
     async fn validate_and_propose(
         &self,
         request: &SettingsChange,
@@ -413,8 +413,8 @@ impl SettingsService {
         self.write_entry(SettingsEntryContent::Source(change)).await
     }
 
-    /// Proposes an entry that every member can apply, and waits until it is applied or this member
-    /// has lost the lead.
+    /// Proposes a settings entry that every member can apply, and waits until it is applied or this
+    /// member has lost the lead.
     pub(crate) async fn write_entry(
         &self,
         content: SettingsEntryContent,
@@ -426,9 +426,10 @@ impl SettingsService {
         }
     }
 
-    /// Refuses an entry that a member's release may not be able to run. An unresponsive member is
-    /// assumed to support the features that the log already requires, since it would otherwise be
-    /// excluded, and after the first settings entry also every feature of the previous release.
+    /// Refuses a settings entry that a member's release may not be able to run. An unresponsive
+    /// member is assumed to support the features that the log already requires, since it would
+    /// otherwise be excluded, and after the first settings entry also every feature of the previous
+    /// release.
     fn check_member_releases(
         &self,
         members: &[ProbedMember],

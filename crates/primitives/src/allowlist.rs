@@ -29,7 +29,7 @@ pub struct Allowlists {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub enum AllowlistChange {
-    /// Removes the list, so that every account is allowed.
+    /// Removes the allowlist, so that every account is allowed.
     Any,
     /// Replaces the whole allowlist. The leader writes the difference to the Raft log as an
     /// [`Self::Edit`].
@@ -51,10 +51,10 @@ pub enum AllowlistError {
     /// The allowlist to edit does not exist.
     #[error("Account allowlist has not been enabled")]
     NotEnabled,
-    /// The edit neither adds nor removes an account.
+    /// The allowlist edit neither adds nor removes an account.
     #[error("Request contains an empty list of accounts")]
     Empty,
-    /// The edit contains this account twice.
+    /// The allowlist edit contains this account twice.
     #[error("Request contains duplicate accounts")]
     Duplicate(Address),
     /// The account to add is already in the allowlist.
@@ -111,8 +111,8 @@ impl Allowlists {
 }
 
 impl AllowlistChange {
-    /// Validates a requested change against the current `list`, and returns the change to write to
-    /// the Raft log.
+    /// Validates a requested allowlist change against the current `list`, and returns the change to
+    /// write to the Raft log.
     ///
     /// # Errors
     /// An edit needs a list, and each of its accounts must change that list.

@@ -14,7 +14,8 @@ use std::sync::Arc;
 /// Gas used by a value transfer that runs no code.
 const VALUE_TRANSFER_GAS: u64 = 21_000;
 
-/// A decoded transaction with its recovered sender. Sender recovery happens once, at the gateway.
+/// A decoded transaction with its recovered sender. Sender recovery happens once, on the member
+/// that receives the transaction from a client.
 pub type Transaction = Arc<Recovered<TxEnvelope>>;
 
 /// Returns the transaction without its blob sidecar (EIP-4844), as blocks store it. The hash is

@@ -9,7 +9,8 @@ use alloy_consensus::Header;
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 
-/// The source of a chain's next blocks, as the replicated settings record it.
+/// Whether the cluster imports its blocks from another chain's node or builds them, as the
+/// replicated settings record it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RecordedBlockSource {
@@ -18,25 +19,28 @@ pub enum RecordedBlockSource {
     Unrecorded,
     /// Blocks come from another chain's node, and the cluster builds none.
     Following,
-    /// The cluster has taken the chain over, and builds the blocks above this one.
+    /// The cluster has stopped following another chain, and builds the blocks above this one
+    /// itself.
     TakenOver(TakeOverBlock),
 }
 
-/// The last block received from a followed chain, after which the cluster takes the chain over.
+/// The last block that the cluster imported from another chain's node before it began to build that
+/// chain's blocks itself (the take-over).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TakeOverBlock {
-    /// The block's height.
+    /// The height of the last block imported from the followed chain.
     pub number: u64,
-    /// The block's hash.
+    /// The hash of the last block imported from the followed chain.
     pub hash: B256,
 }
 
-/// A settings change that concerns following another chain or taking it over.
+/// A settings change that concerns importing another chain's blocks (following), or switching to
+/// building them (take-over).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BlockSourceChange {
-    /// Starts following another chain. It has no effect after a take-over.
+    /// Starts importing blocks from another chain's node. It has no effect after a take-over.
     Follow,
     /// Replaces the settings with those of the followed BlockRaFT chain.
     Adopt {
@@ -44,13 +48,15 @@ pub enum BlockSourceChange {
         genesis: Option<Box<ClusterOptions>>,
         /// The followed chain's settings changes.
         changes: Vec<SettingsChange>,
-        /// The height of the last block that the followed chain has itself taken over, if any.
+        /// The height after which the followed cluster began to build its own blocks, if it once
+        /// followed a chain itself.
         taken_over_at: Option<u64>,
     },
-    /// Stops following and takes the chain over. It has no effect unless this block is the head.
+    /// Stops importing blocks, so that the cluster builds those after this one. It has no effect
+    /// unless this block is the head.
     TakeOver(TakeOverBlock),
-    /// Sets the client variant with which proof-of-authority blocks are executed from this height
-    /// on.
+    /// Sets which deviations of Besu or GoQuorum apply to the execution of proof-of-authority
+    /// blocks from this height on.
     Variant(u64, PoaClientVariant),
     /// Adds proof-of-authority transitions to those of the genesis. It has no effect if one of them
     /// is already active.
@@ -58,12 +64,14 @@ pub enum BlockSourceChange {
 }
 
 impl RecordedBlockSource {
-    /// Returns whether this is the default, which is omitted when serialized.
+    /// Returns whether the log records no block source, which is the default and is omitted when
+    /// serialized.
     pub fn is_unrecorded(&self) -> bool {
         *self == Self::Unrecorded
     }
 
-    /// Returns the height of the last block before the take-over, if the chain was taken over.
+    /// Returns the height of the last block imported from a followed chain, if the cluster has
+    /// since taken over building its blocks.
     pub(crate) fn taken_over_at(&self) -> Option<u64> {
         match self {
             Self::TakenOver(last) => Some(last.number),
@@ -73,8 +81,8 @@ impl RecordedBlockSource {
 }
 
 impl SettingsRecord {
-    /// Returns the height above which blocks are those of a BlockRaFT cluster: this one, or one
-    /// that it has followed.
+    /// Returns the height above which a BlockRaFT cluster built the chain's blocks: this cluster,
+    /// or one whose blocks it has imported.
     pub fn first_take_over_height(&self) -> Option<u64> {
         self.adopted_take_over.or_else(|| self.source.taken_over_at())
     }
@@ -90,8 +98,8 @@ impl ReplicatedSettings {
 }
 
 impl BlockSourceChange {
-    /// Applies the change to `record` on the block `head`. The caller compares the head's hash with
-    /// that of a take-over.
+    /// Applies this change of the block source to the settings `record`, on top of the block
+    /// `head`. The caller compares the head's hash with that of a take-over.
     pub(crate) fn apply(
         &self,
         record: &mut SettingsRecord,

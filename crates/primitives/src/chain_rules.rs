@@ -9,7 +9,8 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The rules that follow from a chain's options. The default is a production chain's.
+/// The transaction and block rules in which chains differ regardless of hardfork, derived from a
+/// chain's options. The default is a production chain's.
 ///
 /// Most of them decide replicated outcomes, so the rules of an existing set of options must never
 /// change.
@@ -48,7 +49,7 @@ pub struct ChainRules {
     /// Whether the chain's clock follows the head's timestamp: back after a rollback, and forward
     /// when a fixed timestamp interval is removed.
     pub clock_follows_head: bool,
-    /// Whether reverting to a snapshot also restores the block gas limit.
+    /// Whether reverting to an `evm_snapshot` also restores the block gas limit.
     pub revert_restores_gas_limit: bool,
     /// Whether the blocks that the cluster builds on a proof-of-authority chain follow post-merge
     /// rules. Chains of earlier releases pay proof-of-work rewards instead.
@@ -58,8 +59,8 @@ pub struct ChainRules {
     pub safe_block_depth: Option<u64>,
 }
 
-/// The order in which executable transactions are selected for a block. A test method chooses
-/// between the two orders of a variant.
+/// The order in which executable transactions are selected for a block. Each variant has two
+/// orders, between which a development RPC method chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxSelectionOrder {
     /// Orders transactions by admission time, or by effective tip.
@@ -136,7 +137,7 @@ pub enum ClientDialect {
     Anvil(AnvilOptions),
 }
 
-/// The flags of anvil that change its responses.
+/// The command-line options of Foundry's anvil that change its RPC responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AnvilOptions {

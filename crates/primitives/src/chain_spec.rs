@@ -67,14 +67,15 @@ pub struct ChainSpec {
     code_size_limits: Vec<(u64, u64)>,
     /// The numbers of the blocks that install missing system contracts.
     contract_install_blocks: Vec<u64>,
-    /// The number of the chain's first block; 0 on a fork, whose first block is the other chain's.
+    /// The number of the chain's first block; 0 on a chain forked from a remote one, whose first
+    /// block is the remote chain's.
     first_block: u64,
     /// The rules of proof-of-authority (PoA) blocks, on a chain that began under Clique, IBFT or
     /// QBFT.
     poa_schedule: Option<PoaSchedule>,
     recorded_poa_rules: RecordedPoaRules,
-    /// The height of the last block before the cluster took the chain over, if a take-over is
-    /// recorded.
+    /// The height of the last block imported from a followed chain, if the cluster has since taken
+    /// over building its blocks.
     taken_over_at: Option<u64>,
 }
 
@@ -104,12 +105,14 @@ impl ChainSpec {
         })
     }
 
-    /// Returns this specification for a chain that was taken over after the given block.
+    /// Returns this specification for a chain whose blocks the cluster builds after the given one,
+    /// having imported those up to it.
     pub(crate) fn with_take_over(&self, taken_over_at: Option<u64>) -> Self {
         Self { taken_over_at, ..self.clone() }
     }
 
-    /// Returns this specification with the recorded client variants and transitions of PoA blocks.
+    /// Returns this specification with the proof-of-authority rules that the replicated settings
+    /// add: client deviations and later transitions.
     pub(crate) fn with_recorded_poa_rules(self, recorded_poa_rules: RecordedPoaRules) -> Self {
         Self {
             poa_schedule: PoaSchedule::from_config_and_transitions(
@@ -125,12 +128,14 @@ impl ChainSpec {
         &self.recorded_poa_rules
     }
 
-    /// Returns the schedule of PoA rules, if the chain began under Clique, IBFT or QBFT.
+    /// Returns the schedule of proof-of-authority rules, if the chain began under Clique, IBFT or
+    /// QBFT.
     pub fn poa_schedule(&self) -> Option<&PoaSchedule> {
         self.poa_schedule.as_ref()
     }
 
-    /// Returns the PoA rules that apply to a header, or `None` if it is not a PoA block's.
+    /// Returns the proof-of-authority (PoA) rules that apply to a header, or `None` if it is not a
+    /// PoA block's.
     pub fn poa_rules(&self, header: &Header) -> Option<PoaBlockRules> {
         let poa_schedule = self.poa_schedule.as_ref()?;
         let mut rules = *poa_schedule.rules_for_header(header)?;
@@ -145,7 +150,8 @@ impl ChainSpec {
         Some(rules)
     }
 
-    /// Returns the PoA engine that produced a header, or `None` if it is not a PoA block's.
+    /// Returns the proof-of-authority (PoA) engine that produced a header, or `None` if it is not a
+    /// PoA block's.
     pub fn poa_engine(&self, header: &Header) -> Option<PoaEngine> {
         Some(self.poa_schedule.as_ref()?.rules_for_header(header)?.engine)
     }
@@ -235,7 +241,8 @@ impl ChainSpec {
         Self { first_block, ..self }
     }
 
-    /// Returns this specification with the rules that follow from the chain's options.
+    /// Returns this specification with the hardfork-independent rules that follow from the genesis
+    /// file's `config.blockraft` options.
     pub(crate) fn with_rules_from_options(self, options: &ClusterOptions) -> Self {
         Self { rules: ChainRules::from_options(options), ..self }
     }
@@ -274,8 +281,8 @@ impl ChainSpec {
     }
 
     /// Returns the chain rules that do not depend on the hardfork. Only the specification from
-    /// [`Settings::spec`](crate::ReplicatedSettings::spec) has the chain's actual rules; any other
-    /// has those of a production chain.
+    /// [`ReplicatedSettings::spec`](crate::ReplicatedSettings::spec) has the chain's actual rules;
+    /// any other has those of a production chain.
     pub fn rules(&self) -> ChainRules {
         self.rules
     }

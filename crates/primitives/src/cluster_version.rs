@@ -11,15 +11,17 @@ pub enum ClusterVersion {
     /// The initial version, which applies until the log records another.
     #[default]
     V1,
-    /// The pool accepts nonces at any distance, tracks the nonces of a sender's own authorizations,
-    /// gives a replacement its predecessor's position, and expires transactions behind a nonce gap.
+    /// From this version on, the transaction pool accepts nonces at any distance, tracks the nonces
+    /// of a sender's own authorizations, gives a replacement its predecessor's position, and
+    /// expires transactions behind a nonce gap.
     V2,
-    /// A batch of transactions and its block may share one log entry.
+    /// From this version on, a batch of transactions and its block may share one log entry.
     V3,
-    /// Transactions without blobs may fill the nonce gap before a blob transaction.
+    /// From this version on, transactions without blobs may fill the nonce gap before a blob
+    /// transaction.
     V4,
-    /// Every leader logs a random leadership id, and members return execution outcomes in which the
-    /// transactions of one sender commute.
+    /// From this version on, every leader logs a random id for its term, and members execute a
+    /// sender's transactions for the leader without depending on their order.
     V5,
 }
 

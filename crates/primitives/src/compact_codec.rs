@@ -7,9 +7,11 @@
 use crate::LogEntryDecodeError;
 use alloy_primitives::{Address, B256, U256, map::B256Map};
 
-/// The tag of a word that is already in the dictionary. Its dictionary index follows.
+/// The tag byte of a 32-byte word that was already written to the same log entry, and so is in its
+/// dictionary. Its dictionary index follows.
 const REPEATED_WORD_TAG: u8 = 0xff;
-/// Minimum number of significant bytes for a word to enter the dictionary.
+/// Minimum number of significant bytes for an EVM word to enter the dictionary that encodes its
+/// repetitions.
 const DICTIONARY_WORD_BYTES_MIN: usize = 5;
 
 /// An encoder that appends values in the compact log entry encoding.
@@ -79,7 +81,7 @@ impl CompactWriter {
         self.bytes.extend_from_slice(&word[32 - significant..]);
     }
 
-    /// Writes a word that is likely to repeat, using the dictionary.
+    /// Writes a 32-byte word, as a dictionary index if it has been entered there before.
     pub(crate) fn write_word(&mut self, word: &B256) {
         if significant_byte_count(&word.0) < DICTIONARY_WORD_BYTES_MIN {
             return self.write_trimmed_word(&word.0);

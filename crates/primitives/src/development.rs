@@ -32,17 +32,18 @@ use std::{
     sync::Arc,
 };
 
-/// A Raft log entry that carries a test method's command to a development chain.
+/// A Raft log entry that carries the command of a development RPC method, such as `evm_mine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DevelopmentEntry {
     /// The leader's clock when it proposed the entry, as Unix time in milliseconds.
     pub now_ms: u64,
-    /// The client's command.
+    /// The client's command to the development chain.
     pub command: DevelopmentCommand,
 }
 
-/// A client's command to a development chain.
+/// A command of a development RPC method, such as `evm_mine`, that changes a development chain's
+/// accounts, clock or blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DevelopmentCommand {
@@ -66,15 +67,17 @@ pub enum DevelopmentCommand {
         /// The number of blocks to unwind.
         depth: u64,
     },
-    /// Resets the chain to block 0, and restores the initial controls and clock.
+    /// Resets the chain to block 0, and restores the initial mining and impersonation settings and
+    /// the clock.
     Reset,
     /// Resets the chain to block 0, but keeps the mining settings and impersonated accounts.
     ResetChain,
-    /// Records the current controls and clock as those that a reset restores.
+    /// Records the current mining and impersonation settings and the clock as those that a reset of
+    /// the chain restores.
     MarkStart,
-    /// Wraps a command that unwinds blocks with the leader's history window, so that all members
-    /// reject the same unwinds as too deep. A leader adds it only if its history is shorter than
-    /// such a command may request.
+    /// Wraps a command that unwinds blocks with the range of blocks whose state the leader retains,
+    /// so that all members reject the same unwinds as too deep. A leader adds it only if its
+    /// history is shorter than such a command may request.
     WithHistory {
         /// The number of blocks below the head whose state the leader retains.
         blocks: u64,
@@ -91,7 +94,8 @@ pub enum DevelopmentCommand {
     SetChainId(u64),
     /// Appends blocks from a saved state without executing them.
     Restore(Vec<SavedStateBlock>),
-    /// Replaces a temporary chain or a persistent fork with the chain of this genesis file.
+    /// Replaces a temporary development chain, or a persistent one that was forked from a remote
+    /// chain, with the chain of this genesis file.
     Restart(String),
 }
 
@@ -121,12 +125,12 @@ impl DevelopmentCommand {
         edits.iter().chain(blocks.iter().flat_map(|block| &block.edits))
     }
 
-    /// Returns whether the command unwinds blocks.
+    /// Returns whether the development command removes blocks from the chain's head.
     pub fn unwinds_blocks(&self) -> bool {
         matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
     }
 
-    /// Returns the command that [`Self::WithHistory`] wraps, or else this one.
+    /// Returns the development command without its [`Self::WithHistory`] wrapper, if it has one.
     pub fn without_history_window(&self) -> &Self {
         match self {
             Self::WithHistory { command, .. } => command.without_history_window(),
@@ -135,7 +139,7 @@ impl DevelopmentCommand {
     }
 }
 
-/// New values of one account; absent fields are left unchanged.
+/// New values that a development RPC method sets for one account; absent fields are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AccountEdit {
@@ -157,7 +161,7 @@ pub struct AccountEdit {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub storage: Vec<(U256, U256)>,
     /// Whether the account is preserved even if it becomes empty, because it may have storage on
-    /// the upstream. Only temporary forks set this.
+    /// the remote chain that was forked. Only temporary forks set this.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_storage: bool,
 }
@@ -166,7 +170,7 @@ pub struct AccountEdit {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DevelopmentCommandOutcome {
-    /// The command succeeded and has no other result.
+    /// The development command succeeded and has no other result.
     Done,
     /// A snapshot was taken with this id.
     Snapshot(u64),
@@ -179,7 +183,7 @@ pub enum DevelopmentCommandOutcome {
     },
     /// The transactions with these hashes were removed from the pool.
     Dropped(Vec<B256>),
-    /// The command was refused, for this reason.
+    /// The development command was refused, for this reason.
     Refused(String),
 }
 
@@ -188,7 +192,7 @@ pub enum DevelopmentCommandOutcome {
 pub struct DevelopmentCommandResponse {
     /// The Raft log index of the command's entry.
     pub index: u64,
-    /// The outcome of the command.
+    /// The outcome of the development command.
     pub outcome: DevelopmentCommandOutcome,
 }
 
@@ -205,39 +209,41 @@ pub struct DevelopmentSnapshot {
     time_ms: i64,
 }
 
-/// The controls and the clock that a reset restores.
+/// The mining and impersonation settings and the clock that a reset of a development chain
+/// restores.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct InitialDevelopmentControls {
     controls: DevelopmentControls,
-    /// The chain's clock when the controls were recorded, as Unix time in milliseconds.
+    /// The chain's clock when the settings for a reset were recorded, as Unix time in milliseconds.
     time_ms: i64,
 }
 
-/// The replicated state that test methods control: mining controls, account edits and snapshots. It
-/// is empty on a production chain.
+/// The replicated state that development RPC methods control: mining controls, account edits and
+/// snapshots. It is empty on a production chain.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DevelopmentChainState {
-    /// The Raft log index of the last entry that changed this state; 0 if none did. A block that
-    /// was built before it is rejected.
+    /// The Raft log index of the last entry that changed the development chain's controls, edits or
+    /// snapshots; 0 if none did. A block that was built before it is rejected.
     pub log_index: u64,
-    /// The controls for mining, time and impersonation.
+    /// The settings for mining, time and impersonation that development RPC methods have made.
     pub controls: DevelopmentControls,
     /// The oldest block that the chain can be unwound to, as of the last unwind. Lowering the head
     /// does not restore pruned state.
     pub oldest_unwindable_block: u64,
-    /// The Raft log index of the last reset; 0 if there was none.
+    /// The Raft log index of the development chain's last reset; 0 if there was none.
     pub reset_log_index: u64,
     initial_controls: Option<InitialDevelopmentControls>,
     edits: StateEditsByBlock,
-    /// The snapshots by id. The map is shared, so that only a snapshot or an unwind copies it.
+    /// The chain's `evm_snapshot` snapshots by id. The map is shared, so that only a snapshot or an
+    /// unwind copies it.
     snapshots: Arc<BTreeMap<u64, Arc<DevelopmentSnapshot>>>,
     next_snapshot_id: u64,
 }
 
 impl DevelopmentChainState {
-    /// Returns the state before the first command. The clock of a fork continues from the forked
-    /// block's time.
+    /// Returns a development chain's state before any development RPC method is called. The clock
+    /// of a fork continues from the forked block's time.
     pub fn from_genesis(genesis: &ClusterGenesis) -> Self {
         let forked_at_ms = genesis.options.fork.as_ref().and_then(|forked| forked.forked_at_ms);
         forked_at_ms.map_or_else(Self::default, |now_ms| {
@@ -245,33 +251,38 @@ impl DevelopmentChainState {
         })
     }
 
-    /// Returns whether a block built at log index `pool_index` is still valid for this state.
+    /// Returns whether a block built at log index `pool_index` is still valid, because no
+    /// development command has changed the chain since.
     pub fn accepts_block_built_at(&self, pool_index: u64) -> bool {
         pool_index >= self.log_index
     }
 
-    /// Returns the account edits that apply on top of `block`, if there are any.
+    /// Returns the account edits that development RPC methods have made on top of `block`, if there
+    /// are any.
     pub fn edits_on_block(&self, block: u64) -> Option<&DevelopmentStateEdits> {
         self.edits.get(block)
     }
 
-    /// Returns the state after a new block, or `None` if it is unchanged.
+    /// Returns the development chain's state after a new block, or `None` if it is unchanged.
     pub fn after_block(&self) -> Option<Self> {
         let controls = self.controls.after_block();
         (controls != self.controls).then(|| Self { controls, ..self.clone() })
     }
 
-    /// Returns the state after the entry at `log_index` has edited accounts on top of block `head`.
+    /// Returns the development chain's state after the entry at `log_index` has edited accounts on
+    /// top of block `head`.
     pub fn with_edits(&self, log_index: u64, head: u64, diff: &StateDiff) -> Self {
         Self { log_index, edits: self.edits.with_diff(head, diff), ..self.clone() }
     }
 
-    /// Returns the state after the entry at `log_index` has changed the controls.
+    /// Returns the development chain's state after the entry at `log_index` has changed its mining,
+    /// time or impersonation settings.
     pub fn with_controls(&self, log_index: u64, controls: DevelopmentControls) -> Self {
         Self { log_index, controls, ..self.clone() }
     }
 
-    /// Takes a snapshot at `head_block`, and returns the new state and the snapshot's id.
+    /// Takes a snapshot of the development chain at `head_block`, and returns the new state and the
+    /// snapshot's id.
     pub fn take_snapshot(
         &self,
         log_index: u64,
@@ -303,18 +314,18 @@ impl DevelopmentChainState {
         )
     }
 
-    /// Returns the snapshot with this id.
+    /// Returns the development chain's snapshot with this id.
     pub fn snapshot(&self, id: u64) -> Option<&Arc<DevelopmentSnapshot>> {
         self.snapshots.get(&id)
     }
 
-    /// Returns all snapshots, ordered by id.
+    /// Returns all of the development chain's snapshots, ordered by id.
     pub fn snapshots(&self) -> impl Iterator<Item = (u64, &DevelopmentSnapshot)> {
         self.snapshots.iter().map(|(id, snapshot)| (*id, &**snapshot))
     }
 
-    /// Returns the state after a revert to a snapshot, which is deleted with all later ones.
-    /// Session settings are kept: the mining mode and the impersonated accounts.
+    /// Returns the development chain's state after a revert to a snapshot, which is deleted with
+    /// all later ones. Session settings are kept: the mining mode and the impersonated accounts.
     pub fn after_revert(
         &self,
         log_index: u64,
@@ -338,8 +349,8 @@ impl DevelopmentChainState {
         development
     }
 
-    /// Returns the state after the entry at `log_index` has recorded the current controls and clock
-    /// for later resets.
+    /// Returns the development chain's state after the entry at `log_index` has recorded the
+    /// current controls and clock for later resets.
     pub fn with_initial_controls_recorded(&self, log_index: u64, now_ms: u64) -> Self {
         let controls = DevelopmentControls {
             next: NextBlockOverrides::default(),
@@ -351,7 +362,8 @@ impl DevelopmentChainState {
         Self { log_index, initial_controls: Some(initial), ..self.clone() }
     }
 
-    /// Returns the entry for a command of a leader whose clock reads `now_ms`.
+    /// Returns the Raft log entry for a development command, dated by a leader whose clock reads
+    /// `now_ms`.
     ///
     /// A command that restores a recorded time is never dated before the record. A leader whose
     /// clock is behind would otherwise store the difference as the chain's offset, and the next
@@ -372,8 +384,8 @@ impl DevelopmentChainState {
         DevelopmentEntry { now_ms: now_ms.max(recorded_ms), command }
     }
 
-    /// Returns the state after a reset. If no initial controls were recorded, it has the default
-    /// controls and the leader's clock.
+    /// Returns the development chain's state after a reset. If no initial controls were recorded,
+    /// it has the default controls and the leader's clock.
     pub fn after_reset(&self, log_index: u64, now_ms: u64) -> Self {
         let controls =
             self.initial_controls.as_ref().map_or_else(DevelopmentControls::default, |initial| {
@@ -388,8 +400,8 @@ impl DevelopmentChainState {
         }
     }
 
-    /// Returns the state after a reset that keeps the current controls, except the clock and the
-    /// overrides for the next blocks.
+    /// Returns the development chain's state after a reset that keeps the current controls, except
+    /// the clock and the overrides for the next blocks.
     pub fn after_chain_reset(&self, log_index: u64, now_ms: u64) -> Self {
         let reset = self.after_reset(log_index, now_ms);
         let DevelopmentControls { time_offset_ms, next, requested, .. } = reset.controls;
@@ -399,8 +411,8 @@ impl DevelopmentChainState {
         )
     }
 
-    /// Returns the state for a new chain that begins with `genesis`. It has the initial controls
-    /// and the genesis block's time.
+    /// Returns the development state for a replacement chain that begins with `genesis`. It has the
+    /// initial controls and the genesis block's time.
     pub fn after_restart(&self, log_index: u64, now_ms: u64, genesis: &Header) -> Self {
         let mut controls = self.after_reset(log_index, now_ms).controls;
         let behind_ms = (genesis.timestamp as i64)
@@ -412,7 +424,7 @@ impl DevelopmentChainState {
             .with_initial_controls_recorded(log_index, now_ms)
     }
 
-    /// Returns the state after the blocks above `head` were unwound.
+    /// Returns the development chain's state after the blocks above `head` were unwound.
     pub fn after_unwind(&self, log_index: u64, head: u64) -> Self {
         let edits = self.edits.iter().filter(|(number, _)| *number <= head).collect();
         let is_at_or_below_head = |snapshot: &DevelopmentSnapshot| snapshot.head_block.0 <= head;
@@ -421,7 +433,7 @@ impl DevelopmentChainState {
         Self { log_index, edits, snapshots, ..self.clone() }
     }
 
-    /// Encodes the state for storage.
+    /// Encodes the development chain's controls, account edits and snapshots for storage.
     pub fn to_bytes(&self) -> Vec<u8> {
         let edits = |edits: &DevelopmentStateEdits| encode_state_diff(&edits.merged_diff());
         let stored = StoredDevelopmentChainState {
@@ -452,7 +464,7 @@ impl DevelopmentChainState {
         serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
     }
 
-    /// Decodes the output of [`Self::to_bytes`].
+    /// Decodes a development chain's state from the output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
         let stored: StoredDevelopmentChainState = serde_json::from_slice(bytes)
             .map_err(|error| LogEntryDecodeError::MalformedDevelopmentCommand(error.to_string()))?;
@@ -515,8 +527,8 @@ struct StoredDevelopmentSnapshot {
     time_ms: i64,
 }
 
-/// Converts edits into a state diff on `state`. An account that becomes empty is treated as
-/// nonexistent.
+/// Converts the account edits of development RPC methods into a state diff on `state`. An account
+/// that becomes empty is treated as nonexistent.
 pub fn account_edits_to_diff(
     state: &impl StateReader,
     edits: &[AccountEdit],

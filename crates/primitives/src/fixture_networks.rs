@@ -4,7 +4,8 @@ use crate::{Hardfork, HardforkKind};
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
 
-/// The activation point of the second hardfork of a transition network.
+/// The point at which a test fixture's network, such as `BerlinToLondonAt5`, switches to its second
+/// hardfork.
 #[derive(Clone, Copy, Debug)]
 enum HardforkActivationPoint {
     Block(u64),

@@ -13,20 +13,20 @@ use alloy_rlp::{RlpDecodable, RlpEncodable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The reserved account whose storage holds a fork's tombstones, which hide upstream values that
-/// were deleted locally. Slot 0 holds the state root of the forked block.
+/// The reserved account in which a chain forked from a remote one stores tombstones: markers that
+/// hide remote values that were deleted locally. Slot 0 holds the state root of the forked block.
 pub const FORK_TOMBSTONE_ADDRESS: Address = address!("0xffffffffffffffffffffffffffffff666f726b73");
 
-/// The block of another chain at which a fork begins. Its number, time and fees are in the genesis
-/// file's own fields.
+/// The block of a remote chain from which a local development chain is forked. Its number, time and
+/// fees are in the genesis file's own fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ForkedBlock {
-    /// The upstream chain's id. The fork may use a different one.
+    /// The id of the remote chain that was forked. The fork may use a different one.
     pub chain_id: u64,
     /// The block's hash on the upstream chain, which is the parent hash of the first local block.
     pub hash: B256,
-    /// The block's gas used, which determines the next base fee.
+    /// The gas used by the forked block, which determines the first local base fee.
     pub gas_used: u64,
     /// PREVRANDAO of every local block, for chains on which that opcode still gives the difficulty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,27 +38,28 @@ pub struct ForkedBlock {
     /// block.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_number: Option<u64>,
-    /// The hashes of the first genesis' block and rules, if the fork has been reset. The cluster's
-    /// id is still derived from them.
+    /// The block hash and the rules hash of the original genesis, if the forked chain has been
+    /// reset. The cluster's id is still derived from them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_hashes: Option<[B256; 2]>,
 }
 
-/// A value fetched from a fork's upstream, as the log and the store hold it. The upstream crate
-/// defines the encoding of key and bytes.
+/// A state value that a forked chain has fetched from the remote chain's node, as the Raft log and
+/// the store hold it. The upstream crate defines the encoding of key and bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, RlpEncodable, RlpDecodable)]
 pub struct ForkBaseValue {
-    /// The key that identifies the value.
+    /// The key that identifies the value fetched from the remote chain.
     pub key: B256,
-    /// The encoded value.
+    /// The encoded value fetched from the remote chain.
     pub bytes: Bytes,
 }
 
-/// A fork's state: local changes over the upstream's state. A read returns the local value if there
-/// is one, zero if there is a tombstone, and otherwise the base value.
+/// The state of a chain that was forked from a remote one: local changes over the remote (base)
+/// state. A read returns the local value if there is one, zero if there is a tombstone, and
+/// otherwise the base value.
 #[derive(Debug)]
 pub struct ForkedState<L, B> {
-    /// The local changes, with their tombstones.
+    /// The local state changes, with the tombstones that hide deleted remote values.
     pub local: L,
     /// The upstream chain's state after the forked block.
     pub base: B,
@@ -92,7 +93,8 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
         self.local.has_storage(address)
     }
 
-    /// Reads the base first, because the local state reports unknown code as corruption.
+    /// Returns contract code, from the remote chain's state first, because the local state reports
+    /// unknown code as corruption.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.base.code(code_hash).or_else(|_| self.local.code(code_hash))
     }
@@ -146,7 +148,8 @@ pub fn to_fork_local_diff(
     Ok(diff.followed_by(&StateDiff { accounts: vec![tombstones], codes: Vec::new() }))
 }
 
-/// Returns the slot of the tombstone that hides a base account and all its storage.
+/// Returns the storage slot of the deletion marker that hides a remote chain's account and all its
+/// storage.
 fn account_tombstone(address: Address) -> U256 {
     keccak256(address).into()
 }

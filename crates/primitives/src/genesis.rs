@@ -39,9 +39,9 @@ use std::{
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
 const MAINNET_TERMINAL_TOTAL_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
 
-/// The top-level key of a stored genesis that records [`ClusterGenesis::has_poa_rules`]. It is
-/// outside `config`, which the cluster id covers, so that a new member can join a cluster of an
-/// earlier release with the original file.
+/// The top-level key of a stored genesis that marks a proof-of-authority chain
+/// ([`ClusterGenesis::has_poa_rules`]). It is outside `config`, which the cluster id covers, so
+/// that a new member can join a cluster of an earlier release with the original file.
 const POA_RULES_KEY: &str = "signersRules";
 
 /// A parsed and validated genesis file, with its chain specification, cluster options and block 0.
@@ -61,7 +61,7 @@ pub struct ClusterGenesis {
     /// reward. It is false in a data directory of an earlier release. The first leader writes it to
     /// the log as [`ClusterOptions::signers`], and from then on that value holds for all members.
     pub has_poa_rules: bool,
-    /// Messages about the hardforks that were added or removed when the file was read.
+    /// Messages about the hardforks that were added or removed when the genesis file was read.
     pub hardfork_notes: Vec<String>,
 }
 
@@ -109,8 +109,8 @@ pub struct ClusterOptions {
     /// The accounts that may deploy contracts; every account when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployers: Option<Allowlist>,
-    /// Whether the chain began with the rules of a PoA chain. Only the log sets it, never a genesis
-    /// file.
+    /// Whether the chain began with the rules of a proof-of-authority chain. Only the log sets it,
+    /// never a genesis file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub signers: bool,
     /// Whether block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`.
@@ -174,9 +174,9 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Returns these options with the values that a following cluster adopts from a BlockRaFT
-    /// upstream. The rules of development chains, the allowlists and the options of the data
-    /// directory are unchanged.
+    /// Returns these options with the values that a cluster adopts from the BlockRaFT cluster whose
+    /// blocks it imports. The rules of development chains, the allowlists and the options of the
+    /// data directory are unchanged.
     pub fn with_upstream_values(self, upstream: &Self) -> Self {
         // There is no `..`, so that a new option must be classified here.
         Self {
@@ -263,7 +263,7 @@ struct RequiredGenesisKeys {
 /// An error in reading or validating a genesis file.
 #[derive(Debug, thiserror::Error)]
 pub enum GenesisError {
-    /// The file is not JSON, or not a genesis.
+    /// The genesis file is not JSON, or lacks the structure of a genesis.
     #[error("invalid genesis file: {0}")]
     Json(#[from] serde_json::Error),
     /// The hardforks are scheduled out of order.
@@ -282,30 +282,30 @@ pub enum GenesisError {
     /// `config.blockraft.shards` is invalid.
     #[error("config.blockraft.shards must be 1, 2, 4, 8 or 16, got {got}")]
     InvalidShardCount {
-        /// The shard count in the file.
+        /// The invalid number of state database shards in the genesis file.
         got: u8,
     },
-    /// The file is not valid text.
+    /// The genesis file is not valid text.
     #[error("invalid genesis file: {0}")]
     Text(#[from] TextDecodeError),
-    /// The file cannot be read to its end.
+    /// The genesis file cannot be read to its end.
     #[error("cannot read the genesis file: {0}")]
     Io(#[source] io::Error),
-    /// A required key is missing.
+    /// A required key is missing from the genesis file.
     #[error("invalid genesis file: `{key}` is missing")]
     MissingKey {
-        /// The missing key.
+        /// The genesis key that is missing.
         key: &'static str,
     },
-    /// A key appears twice, in different spellings.
+    /// A genesis key appears twice, in different spellings.
     #[error("invalid genesis file: `{first}` and `{second}` are the same key: keep one of them")]
     DuplicateKey {
-        /// The first spelling.
+        /// The first spelling of the duplicated genesis key.
         first: String,
-        /// The second spelling.
+        /// The second spelling of the duplicated genesis key.
         second: String,
     },
-    /// A value has the wrong type for its key.
+    /// A value has the wrong type for its genesis key.
     #[error("invalid genesis file: `{key}` cannot be {got}")]
     InvalidValue {
         /// The path of the key that has the invalid value.
@@ -367,8 +367,8 @@ impl ClusterGenesis {
         Ok(Self { hardfork_notes, ..Self::from_parts(genesis, accounts.state_root(), accounts)? })
     }
 
-    /// Parses a genesis in the form that this program writes. Keys in another letter case, which a
-    /// data directory of an earlier release may have, are ignored.
+    /// Parses a genesis from the JSON that a node writes to its data directory. Keys in another
+    /// letter case, which a data directory of an earlier release may have, are ignored.
     pub fn from_json(text: &str) -> Result<Self, GenesisError> {
         let _: RequiredGenesisKeys = serde_json::from_str(text)?;
         Self::new(serde_json::from_str(text)?)
@@ -467,16 +467,17 @@ impl ClusterGenesis {
     }
 
     /// Returns this stored genesis as the current release would read its file, without the
-    /// accounts. Earlier releases did not add the implied hardforks of a PoA chain, so block 0 and
-    /// the config may differ.
+    /// accounts. Earlier releases did not add the implied hardforks of a proof-of-authority chain,
+    /// so block 0 and the config may differ.
     pub fn as_read_by_current_release(&self) -> Result<Self, GenesisError> {
         let mut genesis = self.genesis.clone();
         implied_hardforks::add_implied_hardforks(&mut genesis);
         Self::from_parts(genesis, self.header.state_root, GenesisAllocation::default())
     }
 
-    /// Returns this genesis as release 850412d built it if Amsterdam is active from block 0: that
-    /// header lacks Amsterdam's fields. Returns `None` if there is no difference.
+    /// Returns this genesis as the first release (commit 850412d) built it if Amsterdam is active
+    /// from block 0: that header lacks Amsterdam's fields. Returns `None` if there is no
+    /// difference.
     pub fn as_built_by_first_release(&self) -> Option<Self> {
         let header = self.header.inner();
         header.block_access_list_hash.filter(|_| {
@@ -497,8 +498,8 @@ impl ClusterGenesis {
         self.options.gas_limit.unwrap_or(self.genesis.gas_limit)
     }
 
-    /// Returns the options with the effective gas limit filled in, as a leader writes them to the
-    /// log.
+    /// Returns the genesis file's cluster options with the effective gas limit filled in, as a
+    /// leader writes them to the log.
     pub fn replicated_options(&self) -> ClusterOptions {
         let local = &self.options;
         // There is no `..`, so that a new option must be classified as replicated or local.
@@ -525,7 +526,7 @@ impl ClusterGenesis {
         }
     }
 
-    /// Returns the file's content including its accounts, as the basis of another genesis.
+    /// Returns the genesis file's content including its accounts, as the basis of another genesis.
     pub fn to_genesis(&self) -> Genesis {
         Genesis { alloc: self.accounts.iter().collect(), ..self.genesis.clone() }
     }

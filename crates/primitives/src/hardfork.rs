@@ -12,7 +12,8 @@ use alloy_genesis::ChainConfig;
 use alloy_hardforks::EthereumHardfork;
 use std::fmt;
 
-/// Declares [`Hardfork`] from its rows. A variant has the name of its counterpart in alloy.
+/// Declares the [`Hardfork`] enum from a table with one row per hardfork. A variant has the name of
+/// its counterpart in alloy.
 macro_rules! hardforks {
     ($($fork:ident: $kind:ident, $names:expr, [$($key:literal => $field:ident),*], $blobs:expr;)*) => {
         /// A hardfork that this release runs. Variants are in the order of activation.
@@ -79,13 +80,13 @@ hardforks! {
 /// The kind of change that a hardfork makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HardforkKind {
-    /// Changes the rules of blocks or of the EVM. Every later hardfork requires it.
+    /// The hardfork changes the rules of blocks or of the EVM. Every later hardfork requires it.
     Rules,
-    /// Changes mainnet's state once (EIP-779).
+    /// The hardfork changes mainnet's state once, as the DAO fork does (EIP-779).
     StateChange,
-    /// Only delays the difficulty bomb.
+    /// The hardfork only delays the difficulty bomb.
     DifficultyBomb,
-    /// Only changes the number and the price of blobs (EIP-7892).
+    /// The hardfork only changes the number and the price of blobs (EIP-7892).
     BlobLimits,
 }
 
@@ -98,7 +99,7 @@ pub struct HardforkActivationKey {
     set: fn(&mut ChainConfig, Option<u64>),
 }
 
-/// A row of the hardfork table.
+/// The static properties of one hardfork, such as its name and genesis keys.
 struct HardforkDefinition {
     alloy_hardfork: EthereumHardfork,
     kind: HardforkKind,
@@ -108,7 +109,7 @@ struct HardforkDefinition {
 }
 
 impl HardforkActivationKey {
-    /// Returns the key's value in a config.
+    /// Returns the activation height or timestamp that a chain config has under this genesis key.
     pub fn value(&self, config: &ChainConfig) -> Option<u64> {
         (self.get)(config)
     }
@@ -187,7 +188,7 @@ impl Hardfork {
         !matches!(self, Self::Frontier | Self::Dao | Self::Paris)
     }
 
-    /// Returns the blob limits that the public networks have under this hardfork, if any do.
+    /// Returns the blob parameters that the public networks have under this hardfork, if any do.
     pub fn blob_params(self) -> Option<BlobParams> {
         self.definition().blob_params
     }

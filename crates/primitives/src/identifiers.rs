@@ -7,9 +7,10 @@ use std::fmt;
 /// gets a new one ([`generate_raft_id`]). Users identify a member by its [`node_number`].
 pub type NodeId = u64;
 
-/// The flag bit of every id that [`generate_raft_id`] generates.
+/// The bit that marks a Raft id as created by [`generate_raft_id`], as opposed to a plain node
+/// number.
 const GENERATED_ID_FLAG: u64 = 1 << 63;
-/// Number of low bits of a generated id that hold the node number.
+/// Number of low bits of a generated Raft id that hold the operator's `--node-id`.
 const NODE_NUMBER_BITS: u32 = 32;
 
 /// Returns the Raft id for a new log on the node with this number, or `None` if the number exceeds
@@ -27,8 +28,8 @@ pub const fn node_number(id: NodeId) -> u64 {
     if id & GENERATED_ID_FLAG == 0 { id } else { id & ((1 << NODE_NUMBER_BITS) - 1) }
 }
 
-/// A transaction's cluster-wide admission sequence number, starting at 0. It is the same on every
-/// node, because it is assigned when a log entry is applied.
+/// The cluster-wide sequence number that a transaction gets when it enters the pool, starting at 0.
+/// It is the same on every node, because it is assigned when a log entry is applied.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -62,15 +63,16 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The position of the replicated state machine. It is written to disk in the same MDBX transaction
-/// as the data it belongs to.
+/// The last Raft log entry that the state machine has applied, with the membership and the pool's
+/// next sequence number at that point. It is written to disk in the same MDBX transaction as the
+/// data it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AppliedPosition {
     /// The position of the last applied log entry; `None` before the first.
     pub position: Option<LogPosition>,
     /// Raft's stored membership, opaque here (the raft crate encodes and decodes it).
     pub membership: Vec<u8>,
-    /// The admission id that the next admitted transaction gets.
+    /// The sequence number that the next transaction to enter the pool gets.
     pub next_admission: AdmissionId,
 }
 

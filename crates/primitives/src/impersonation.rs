@@ -6,10 +6,12 @@
 
 use alloy_primitives::{Address, B256, Signature, U256};
 
-/// The prefix of the `r` value of an impersonated signature. The sender's address follows it.
+/// The prefix of the `r` value of the placeholder signature that impersonates a sender on a
+/// development chain. The sender's address follows it.
 const IMPERSONATION_R_PREFIX: [u8; 12] = *b"impersonated";
-/// The `s` value of an impersonated signature. No valid signature has it, because it is above half
-/// of the curve's order (EIP-2). Client libraries still accept it, because it is below 2^255.
+/// The `s` value of the placeholder signature that impersonates a sender on a development chain. No
+/// valid signature has it, because it is above half of the curve's order (EIP-2). Client libraries
+/// still accept it, because it is below 2^255.
 const IMPERSONATION_S_VALUE: U256 = U256::MAX.wrapping_shr(1);
 
 /// Returns the placeholder signature that marks a transaction as impersonating `sender`.

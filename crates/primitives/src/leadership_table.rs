@@ -14,8 +14,8 @@ use crate::{LogPosition, limits::LEADERSHIP_COUNT_MAX};
 use alloy_primitives::keccak256;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of wrong-root rejections that a leadership records. Members compare the
-/// lists, so it must never change.
+/// Maximum number of blocks rejected for a wrong state root that are recorded for one leader's
+/// term. Members compare the lists, so it must never change.
 const WRONG_ROOT_COUNT_MAX: usize = 64;
 
 /// The record of one leadership: the range of log entries that one leader wrote in one term, with
@@ -25,16 +25,18 @@ const WRONG_ROOT_COUNT_MAX: usize = 64;
 pub struct LeadershipRecord {
     /// The Raft term of the leadership.
     pub term: u64,
-    /// The random id that the leader has written to the log.
+    /// The random id that the leader has written to the Raft log, which tells apart two leaders of
+    /// one term after disks were rolled back.
     pub id: u64,
-    /// The log index of the entry that holds the leadership's id.
+    /// The Raft log index of the entry in which the leader recorded its random id.
     pub first_index: u64,
     /// The index of the term's last entry. It is known only if the next leader's first entry holds
     /// an id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_index: Option<u64>,
-    /// The checksum of the state at `first_index`, which includes all earlier checksums. It is
-    /// absent for the first leadership of a log, and for one that is not applied yet.
+    /// The checksum of the replicated state at log index `first_index`, which includes all earlier
+    /// checksums. It is absent for the first leadership of a log, and for one that is not applied
+    /// yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksum: Option<u64>,
     /// The checksum of the settings entries that were applied since `first_index`, if there are
@@ -48,27 +50,28 @@ pub struct LeadershipRecord {
 }
 
 impl LeadershipRecord {
-    /// Returns whether two records have the same leadership id, and do not have conflicting state
-    /// checksums.
+    /// Returns whether two records of a Raft term have the same random leader id, and do not have
+    /// conflicting state checksums.
     pub fn is_consistent_with(&self, other: &Self) -> bool {
         self.id == other.id
             && self.checksum.zip(other.checksum).is_none_or(|(left, right)| left == right)
     }
 
-    /// Returns the part of [`Self::wrong_roots`] up to and including `index`.
+    /// Returns the log indexes, up to and including `index`, of the blocks that were rejected for a
+    /// wrong state root.
     pub fn wrong_roots_up_to(&self, index: u64) -> &[u64] {
         &self.wrong_roots[..self.wrong_roots.partition_point(|it| *it <= index)]
     }
 }
 
-/// The most recent leaderships of a log, by ascending term. The table outlives log cuts and
-/// pruning.
+/// The records of a Raft log's most recent leaders, by ascending term. The table outlives log cuts
+/// and pruning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeadershipTable(Vec<LeadershipRecord>);
 
 impl LeadershipTable {
-    /// Records the leadership id from the entry at `position`, which follows the entry `previous`.
-    /// Only the first id of a term is recorded.
+    /// Records a new leader's random id from the log entry at `position`, which follows the entry
+    /// `previous`. Only the first id of a term is recorded.
     pub fn record_leadership(
         &mut self,
         previous: Option<LogPosition>,
@@ -96,8 +99,9 @@ impl LeadershipTable {
         });
     }
 
-    /// Sets the checksum of the leadership that started with the entry at `index`, if there is one.
-    /// `replicated_state_checksum` is the caller's checksum of its replicated state.
+    /// Sets the state checksum in the record of the leader whose term started with the log entry at
+    /// `index`, if there is one. `replicated_state_checksum` is the caller's checksum of its
+    /// replicated state.
     pub fn record_state_checksum(&mut self, index: u64, state_checksum: u64) {
         if let [.., previous, last] = self.0.as_mut_slice()
             && last.first_index == index
@@ -130,17 +134,17 @@ impl LeadershipTable {
         }
     }
 
-    /// Returns the oldest leadership.
+    /// Returns the record of the oldest Raft term in the table.
     pub fn first(&self) -> Option<&LeadershipRecord> {
         self.0.first()
     }
 
-    /// Returns the most recent leadership.
+    /// Returns the record of the most recent Raft term in the table.
     pub fn last(&self) -> Option<&LeadershipRecord> {
         self.0.last()
     }
 
-    /// Returns the leadership of a term, if it is recorded.
+    /// Returns the record of a Raft term's leader, if there is one.
     pub fn get_by_term(&self, term: u64) -> Option<&LeadershipRecord> {
         self.0.binary_search_by_key(&term, |it| it.term).ok().map(|position| &self.0[position])
     }
@@ -157,7 +161,8 @@ impl LeadershipTable {
     }
 }
 
-/// Extends a checksum. Members compare the results, so the function must never change.
+/// Returns the running checksum extended by further data. Members compare the results, so the
+/// function must never change.
 fn extend_checksum(checksum: Option<u64>, number: u64, bytes: &[u8]) -> u64 {
     let checksum = checksum.unwrap_or_default().to_be_bytes();
     let hash = keccak256([&checksum[..], &number.to_be_bytes(), bytes].concat());

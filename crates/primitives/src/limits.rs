@@ -42,28 +42,29 @@ pub const POOL_BLOB_PRICE_BUMP_PERCENT: u128 = 100;
 
 // Raft log.
 
-/// Maximum number of transactions in one `Admit` log entry.
+/// Maximum number of transactions in one Raft log entry that adds them to the pool.
 pub const ADMIT_ENTRY_TX_COUNT_MAX: usize = 2_000;
-/// Maximum total size of the raw transactions in one `Admit` log entry, in bytes.
+/// Maximum total size of the raw transactions in one Raft log entry that adds them to the pool, in
+/// bytes.
 pub const ADMIT_ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum number of transactions in an instant block, which shares one log entry with its batch. A
-/// larger batch uses separate entries.
+/// Maximum number of transactions in an instant block, which shares one Raft log entry with the
+/// transactions that triggered it. A larger batch uses separate entries.
 pub const INSTANT_BLOCK_TX_COUNT_MAX: usize = 32;
-/// Maximum sum of the transactions' gas limits in an instant block, unless it has a single
-/// transaction. A larger batch uses separate log entries.
+/// Maximum sum of the transactions' gas limits in a block that shares one Raft log entry with its
+/// transactions, unless it has a single transaction. A larger batch uses separate log entries.
 pub const INSTANT_BLOCK_GAS_MAX: u64 = 4_000_000;
-/// Time that submissions wait for an instant block to be built, in milliseconds. After that,
-/// separate log entries are used.
+/// Time that submitted transactions wait for a block that shares their Raft log entry to be built,
+/// in milliseconds. After that, separate log entries are used.
 pub const INSTANT_BLOCK_BUILD_TIMEOUT_MS: u64 = 20;
 /// Maximum number of blobs per block that a setting may allow.
 pub const BLOCK_BLOB_COUNT_MAX: u64 = 4096;
 /// Maximum number of transactions in one block.
 pub const BLOCK_TX_COUNT_MAX: usize = 65_536;
-/// Maximum size of the log entry of a block that a leader proposes, in bytes. It fits into a frame,
-/// and arrives before an election starts.
+/// Maximum size of the log entry of a block that a leader proposes, in bytes. It fits into a peer
+/// message frame, and arrives before an election starts.
 pub const BLOCK_ENTRY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX / 2;
-/// Maximum size of the log entry of a consensus client's payload, in bytes: a frame, less room for
-/// its headers.
+/// Maximum size of the log entry of a consensus client's payload, in bytes: a peer message frame,
+/// less room for its headers.
 pub const PAYLOAD_ENTRY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - 1024 * 1024;
 /// Maximum execution time of one transaction during block building, in seconds; up to one more
 /// second may pass. Gas limits it to far less, unless the executor is at fault.
@@ -89,7 +90,8 @@ pub const TIMELINE_BLOCK_COUNT_MAX: usize = 256;
 pub const TIMELINE_TX_COUNT_MAX: usize = 200_000;
 /// Maximum number of leader changes that a node remembers.
 pub const ELECTION_HISTORY_LEN_MAX: usize = 32;
-/// Maximum number of transactions whose timings are sampled for a node's report.
+/// Maximum number of transactions whose timings are sampled for a node's part of the cluster status
+/// report.
 pub const REPORT_SAMPLED_TX_COUNT_MAX: usize = 1_024;
 /// Maximum offset of a leader's clock from those of the other voters, in milliseconds.
 pub const CLOCK_OFFSET_MS_MAX: u64 = 60_000;
@@ -104,7 +106,8 @@ pub const STATE_TRANSFER_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum size of the data in one state transfer response, in bytes. A larger part takes several
 /// responses.
 pub const STATE_TRANSFER_CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// How long log and history are retained for a member that has fallen silent, in milliseconds.
+/// How long the Raft log and historical state are retained for a member that has fallen silent
+/// during a state transfer, in milliseconds.
 pub const STATE_TRANSFER_RETENTION_MS: u64 = 60_000;
 /// Size at which the Raft log is purged to half that size, in bytes; at most a twentieth of its
 /// disk.
@@ -116,59 +119,65 @@ pub const RAFT_LOG_RETAINED_ENTRY_COUNT: u64 = 10_000;
 
 // Distributed execution.
 
-/// Maximum time to wait for an executor beyond the estimate for its work unit, in microseconds. The
-/// work unit then goes to another executor, which is given the same time.
+/// Maximum time to wait beyond the estimate for a member that executes part of a block (a work
+/// unit), in microseconds. The work unit then goes to another executor, which is given the same
+/// time.
 pub const WORK_UNIT_HEDGE_DELAY_US_MAX: u64 = 250_000;
-/// Maximum estimated execution time of a work unit that a leader waits for, in microseconds.
+/// Maximum estimated execution time that a leader waits for when another member executes part of a
+/// block, in microseconds.
 pub const WORK_UNIT_ESTIMATE_US_MAX: u64 = 2_000_000;
-/// Minimum time to wait for an executor beyond the estimate for its work unit, in microseconds.
+/// Minimum time to wait beyond the estimate for a member that executes part of a block (a work
+/// unit), in microseconds.
 pub const WORK_UNIT_HEDGE_DELAY_US_MIN: u64 = 5_000;
-/// Timeout for an executor to apply the parent of a work unit's block, and for a leader to see the
-/// work unit start, in milliseconds.
+/// Timeout for a member that is to execute part of a block to apply the block's parent, and for the
+/// leader to see that execution start, in milliseconds.
 pub const WORK_UNIT_PARENT_TIMEOUT_MS: u64 = 2_000;
-/// Timeout for the result of a work unit, in milliseconds. Late results are compared, but not used.
+/// Timeout for the result of a member that executes part of a block (a work unit), in milliseconds.
+/// Late results are compared, but not used.
 pub const WORK_UNIT_TIMEOUT_MS: u64 = 10_000;
-/// Maximum number of work units queued at one executor, and assigned to it by a leader at a time.
+/// Maximum number of requests to execute part of a block that are queued at one member, and
+/// assigned to it by a leader at a time.
 pub const WORK_UNIT_QUEUE_LEN_MAX: usize = 64;
-/// Maximum number of closed scheduler jobs whose late results are still compared.
+/// Maximum number of finished distributed block executions whose late results are still compared.
 pub const CLOSED_JOB_COUNT_MAX: usize = 16;
 /// Maximum number of files that a node retains as evidence of errors in its local state.
 pub const EVIDENCE_FILE_COUNT_MAX: usize = 16;
 /// Maximum total size of the evidence files with transactions from discarded log entries, in bytes.
 /// The oldest files are evicted first.
 pub const LOG_TAIL_EVIDENCE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of recorded leaderships, across which a returning member can prove that the
+/// Maximum number of recorded Raft leader terms, across which a returning member can prove that the
 /// cluster continues its state. After more elections, it compares heads.
 pub const LEADERSHIP_COUNT_MAX: usize = 10_000;
-/// Maximum number of retired database generations in a data directory. A member that would need
-/// another one stays unready.
+/// Maximum number of replaced copies of the database (retired generations) that a data directory
+/// retains. A member that would need another one stays unready.
 pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
-/// Maximum number of retained records of disagreements between executors.
+/// Maximum number of retained records of disagreements between members that executed the same
+/// transactions.
 pub const WORK_UNIT_EVIDENCE_COUNT_MAX: usize = 8;
 /// Maximum number of transaction kinds (callee and selector) whose execution costs are remembered.
 pub const COST_PREDICTION_COUNT_MAX: usize = 4_096;
-/// Maximum memory of the planner's table of the state locations that calls write, in bytes.
+/// Maximum memory of the table that predicts which accounts and slots calls write, in bytes.
 pub const WRITE_HINT_TABLE_BYTES_MAX: usize = 16 << 20;
 
 // Gateway.
 
-/// Maximum number of sender recovery batches that a gateway has in flight to one peer. Continues.
+/// Maximum number of sender recovery batches that a member has in flight to one peer. Continues.
 pub const SENDER_RECOVERY_IN_FLIGHT_MAX: usize = 2;
-/// Timeout for a peer to return recovered senders, in milliseconds. The gateway then recovers them
-/// locally. Continues.
+/// Timeout for a peer to return recovered senders, in milliseconds. The requesting member then
+/// recovers them locally. Continues.
 pub const SENDER_RECOVERY_TIMEOUT_MS: u64 = 500;
 /// Initial backoff from a peer that did not recover a batch's senders in time, in microseconds.
 /// Continues.
 pub const SENDER_RECOVERY_BACKOFF_US: u64 = 1_000_000;
 
-/// Maximum number of submitted transactions that wait at one node for their admission result.
-/// Refuses.
+/// Maximum number of submitted transactions that wait at one node to be accepted into the pool or
+/// refused. Refuses.
 pub const SUBMISSION_QUEUE_LEN_MAX: usize = 32_768;
 /// How long a write waits for a leader before it fails, in milliseconds. Refuses.
 pub const NO_LEADER_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for a peer's response to a probe of its clock and chain, in milliseconds. Continues.
 pub const PEER_PROBE_TIMEOUT_MS: u64 = 500;
-/// Timeout for a peer's part of a cluster report, in milliseconds. Continues.
+/// Timeout for a peer's part of a cluster status report, in milliseconds. Continues.
 pub const PEER_REPORT_TIMEOUT_MS: u64 = 250;
 /// Maximum number of connections that a node accepts from other nodes. Refuses.
 pub const PEER_CONNECTION_COUNT_MAX: usize = 256;
@@ -177,7 +186,8 @@ pub const PEER_CONNECTION_COUNT_MAX: usize = 256;
 
 /// Maximum number of operator commands that a running node executes at a time.
 pub const OPERATOR_REQUEST_COUNT_MAX: usize = 16;
-/// Maximum number of nodes without a Raft log whose introductions a member remembers.
+/// Maximum number of new nodes, still without a Raft log, that a member remembers after they have
+/// introduced themselves.
 pub const JOINING_NODE_COUNT_MAX: usize = 64;
 /// Maximum size of an operator's command to a running node, in bytes. Two full allowlists fit.
 /// Refuses.
@@ -191,18 +201,18 @@ pub const PROMOTION_LAG_ENTRY_COUNT_MAX: u64 = 256;
 /// Maximum number of blocks that are visible but not yet persisted. Beyond it, applying entries
 /// waits for the disk.
 pub const OVERLAY_BLOCK_COUNT_MAX: usize = 256;
-/// Maximum number of changed keys in blocks that are visible but not yet persisted.
+/// Maximum number of changed accounts and slots in blocks that are visible but not yet persisted.
 pub const OVERLAY_KEY_COUNT_MAX: usize = 2_000_000;
 /// Default number of recent blocks whose historical state can be read.
 pub const HISTORY_BLOCK_COUNT_DEFAULT: u64 = 100_000;
 /// Number of recent blocks whose block access lists are retained: 14,299 epochs (EIP-7928).
 pub const BAL_RETENTION_BLOCK_COUNT: u64 = 14_299 * 32;
-/// Target size of a block segment before compression, in bytes. A segment ends with the first block
-/// that brings it to this size.
+/// Target size of a segment, an immutable file of old blocks, before compression, in bytes. A
+/// segment ends with the first block that brings it to this size.
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
-/// Maximum number of blocks in one segment file.
+/// Maximum number of blocks in one segment, an immutable file of old blocks.
 pub const SEGMENT_BLOCK_COUNT_MAX: u64 = 8_192;
-/// Maximum number of segment files that are open at a time. Evicts.
+/// Maximum number of segments (immutable files of old blocks) that are open at a time. Evicts.
 pub const OPEN_SEGMENT_COUNT_MAX: usize = 16;
 /// Maximum memory of each cache of stored blocks (decoded blocks, frames of segments, and slices of
 /// other blocks), in bytes. Evicts.
@@ -212,8 +222,8 @@ pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const INDEX_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum memory of the most recently persisted blocks, which stay decoded for clients, in bytes.
 pub const RECENT_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Maximum number of damaged blocks that a store remembers until they are repaired; the scrub finds
-/// the others again.
+/// Maximum number of damaged blocks that a store remembers until they are repaired; the background
+/// check of stored data finds the others again.
 pub const DAMAGED_BLOCK_COUNT_MAX: usize = 65_536;
 /// Maximum size of the blocks in one response to a member that repairs or completes its chain, in
 /// bytes. A larger block is sent by itself.
@@ -242,7 +252,7 @@ pub const IMPORT_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub const IMPORT_BATCH_QUEUE_LEN_MAX: usize = 2;
 /// Number of imported blocks that triggers a write to disk.
 pub const IMPORT_WRITE_BLOCK_COUNT: usize = 1024;
-/// Number of keys changed by imported blocks that triggers a write to disk.
+/// Number of accounts and slots changed by imported blocks that triggers a write to disk.
 pub const IMPORT_WRITE_KEY_COUNT: usize = 250_000;
 /// Number of pending writes at which an import waits for the disk.
 pub const IMPORT_WRITE_QUEUE_LEN_MAX: usize = 3;
@@ -251,7 +261,7 @@ pub const IMPORT_WRITE_QUEUE_LEN_MAX: usize = 3;
 pub const IMPORT_REORG_BLOCK_COUNT_MAX: u64 = 4096;
 /// Maximum number of valid side-branch blocks that an import remembers.
 pub const IMPORT_SIDE_BLOCK_COUNT_MAX: usize = 8192;
-/// Maximum number of changed keys in the side-branch blocks that an import remembers.
+/// Maximum number of changed accounts and slots in the side-branch blocks that an import remembers.
 pub const IMPORT_SIDE_KEY_COUNT_MAX: usize = 4_000_000;
 
 // Settings.
@@ -272,8 +282,8 @@ pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;
 
 /// Maximum number of `evm_snapshot` snapshots; the oldest are evicted first. Evicts.
 pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
-/// Maximum number of blocks whose account edits by test methods are retained; the oldest blocks are
-/// then read without their edits. Evicts.
+/// Maximum number of blocks whose account edits by development RPC methods are retained; the oldest
+/// blocks are then read without their edits. Evicts.
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
 /// Maximum number of blocks that a client may mine with one request. Refuses.
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
@@ -292,56 +302,57 @@ pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
 pub const DEVELOPMENT_BLOB_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Maximum depth below the head at which a saved state still includes empty blocks. Clamps.
 pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;
-/// Size of the code and storage in one development log entry, in bytes; further accounts go into
-/// the next entry. Continues.
+/// Size of the code and storage in one Raft log entry of account edits, in bytes; further accounts
+/// go into the next entry. Continues.
 pub const DEVELOPMENT_EDIT_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum number of blocks that a test method may unwind. Refuses.
+/// Maximum number of blocks that a development RPC method may unwind. Refuses.
 pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = HISTORY_BLOCK_COUNT_DEFAULT;
 
 // Forks.
 
-/// Maximum number of concurrent requests to a fork's upstream. Waits.
+/// Maximum number of concurrent requests to the remote node (upstream) from which a forked chain
+/// reads. Waits.
 pub const UPSTREAM_REQUEST_COUNT_MAX: usize = 32;
-/// Maximum number of calls in one batch to the upstream; further calls go into further batches.
-/// Continues.
+/// Maximum number of JSON-RPC calls in one batch to another chain's node; further calls go into
+/// further batches. Continues.
 pub const UPSTREAM_BATCH_LEN_MAX: usize = 100;
-/// Maximum size of one response from the upstream, in bytes. Refuses.
+/// Maximum size of one response from another chain's node, in bytes. Refuses.
 pub const UPSTREAM_RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Maximum number of missing state keys that one trial run on a fork collects; the run restarts
-/// once they are fetched. Continues.
+/// Maximum number of missing state keys that one trial execution on a forked chain collects for
+/// fetching from the remote node; the run restarts once they are fetched. Continues.
 pub const FORK_TRIAL_RUN_KEY_COUNT_MAX: usize = 4096;
-/// Maximum total size of the upstream's blocks and receipts that a fork caches, in bytes; later
-/// ones are requested each time. Continues.
+/// Maximum total size of the remote chain's blocks and receipts that a forked chain caches, in
+/// bytes; later ones are requested each time. Continues.
 pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum number of filters that can read logs from before the forked block; the oldest is evicted
 /// first. Evicts.
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
-/// How long block building waits for a fork's upstream, in milliseconds; the transactions that need
-/// it are then deferred. Continues.
+/// How long block building waits for state from a forked chain's remote node, in milliseconds; the
+/// transactions that need it are then deferred. Continues.
 pub const FORK_BUILD_FETCH_TIMEOUT_MS: u64 = 3_000;
-/// Maximum number of a followed chain's blocks in one head update, unless a reorg replaces more.
-/// Continues.
+/// Maximum number of blocks imported from another chain's node in one head update, unless a reorg
+/// replaces more. Continues.
 pub const FOLLOW_BATCH_BLOCK_COUNT_MAX: u64 = 64;
-/// Maximum number of recorded changes of the client variant with which a proof-of-authority chain
-/// is executed. Refuses.
+/// Maximum number of recorded changes of the set of Besu's or GoQuorum's deviations with which a
+/// proof-of-authority chain is executed. Refuses.
 pub const POA_CLIENT_VARIANT_COUNT_MAX: usize = 1024;
-/// Size at which a batch of a followed chain's blocks is complete, in bytes. One batch is fetched
-/// while another is executed. Continues.
+/// Size at which a batch of blocks imported from another chain's node is complete, in bytes. One
+/// batch is fetched while another is executed. Continues.
 pub const FOLLOW_BATCH_BYTES: usize = 1024 * 1024;
-/// Size of a fork's base values in one log entry, in bytes; further values go into further entries.
-/// Continues.
+/// Size of the state values fetched from a forked chain's remote node in one Raft log entry, in
+/// bytes; further values go into further entries. Continues.
 pub const FORK_BASE_VALUES_ENTRY_BYTES: usize = 1024 * 1024;
-/// Average number of calls per second to a fork's upstream that all clients without the test key
-/// may cause together. Refuses.
+/// Average number of calls per second to a forked chain's remote node that all clients without the
+/// key for development RPC methods may cause together. Refuses.
 pub const FORK_UNAUTHENTICATED_CALLS_PER_SECOND: u32 = 10;
-/// Maximum burst of calls to a fork's upstream that all clients without the test key may cause
-/// together. Refuses.
+/// Maximum burst of calls to a forked chain's remote node that all clients without the key for
+/// development RPC methods may cause together. Refuses.
 pub const FORK_UNAUTHENTICATED_CALL_BURST_MAX: u32 = 5_000;
-/// Maximum size of a block together with the state that it reads, for a replay on a cluster, in
-/// bytes. Refuses.
+/// Maximum size of a block together with the state that it reads, when another chain's block is
+/// replayed on a cluster, in bytes. Refuses.
 pub const REPLAY_BLOCK_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - 1024 * 1024;
-/// Maximum size of the disk cache of all forks, in bytes; the least recently used fork is evicted
-/// first. Evicts.
+/// Maximum size of the disk cache of remote state for all forked chains, in bytes; the least
+/// recently used fork is evicted first. Evicts.
 pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 
 // RPC.
@@ -390,15 +401,15 @@ pub const RPC_MISSED_BLOCK_COUNT_MAX: u64 = 1024;
 /// Gas cap of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may raise it to the
 /// block gas limit. Clamps.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
-/// Maximum number of started calls that take turns on the worker threads, of which half may be
-/// `debug_trace*`; reads have the same limit. Waits.
+/// Maximum number of started EVM calls over RPC that take turns on the worker threads, of which
+/// half may be `debug_trace*`; reads have the same limit. Waits.
 pub const RPC_CONCURRENT_CALL_COUNT_MAX: usize = 64;
-/// Total time that a call or read may wait for a worker thread, in milliseconds. Refuses.
+/// Total time that an RPC call or read may wait for a worker thread, in milliseconds. Refuses.
 pub const RPC_WORKER_QUEUE_TIMEOUT_MS: u64 = 30_000;
 /// Time that an `eth_call` may run, in milliseconds (geth: 5 s). Waiting for a thread does not
 /// count. Refuses.
 pub const RPC_EVM_TIMEOUT_MS: u64 = 5_000;
-/// Time that a read other than a call may run, in milliseconds. Refuses.
+/// Time that an RPC read that executes no EVM call may run, in milliseconds. Refuses.
 pub const RPC_READ_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of blocks that one `eth_getLogs` may span. Refuses.
 pub const RPC_LOGS_BLOCK_RANGE_MAX: u64 = 100_000;
@@ -465,21 +476,22 @@ pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT: u64 = 2_000;
 /// Maximum timeout of `eth_sendRawTransactionSync`, in milliseconds. Clamps.
 pub const RPC_SEND_SYNC_TIMEOUT_MS_MAX: u64 = 30_000;
-/// Maximum number of clients that receive the events of one node's live page. Refuses.
+/// Maximum number of clients that receive the events of one node's live status web page. Refuses.
 pub const LIVE_PAGE_CLIENT_COUNT_MAX: usize = 64;
 /// How long a request waits for the block that its `x-blockraft-min-block` header requires, in
 /// milliseconds. Refuses.
 pub const RPC_MIN_BLOCK_TIMEOUT_MS: u64 = 5_000;
-/// How long the cluster address retries a request that no member serves, in milliseconds. Refuses.
-pub const FORWARDER_RETRY_TIMEOUT_MS: u64 = 10_000;
-/// How long a request can still enter the log after the cluster address has given up on it, in
+/// How long the cluster's forwarding RPC endpoint retries a request that no member serves, in
 /// milliseconds. Refuses.
+pub const FORWARDER_RETRY_TIMEOUT_MS: u64 = 10_000;
+/// How long a request can still enter the Raft log after the cluster's forwarding RPC endpoint has
+/// given up on it, in milliseconds. Refuses.
 pub const FORWARDER_DEADLINE_MS: u64 = 3_000;
-/// Maximum number of retained head changes from which a subscription at the cluster address can
-/// resume; the oldest are evicted first. Evicts.
+/// Maximum number of retained head changes from which a subscription at the cluster's forwarding
+/// RPC endpoint can resume; the oldest are evicted first. Evicts.
 pub const HEAD_HISTORY_LEN_MAX: usize = 4096;
-/// Maximum total size of the unwound blocks retained for resuming subscriptions at the cluster
-/// address, in bytes; the oldest are evicted first. Evicts.
+/// Maximum total size of the unwound blocks retained for resuming subscriptions at the cluster's
+/// forwarding RPC endpoint, in bytes; the oldest are evicted first. Evicts.
 pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of filters installed on one node; the least recently polled is evicted first.
 /// Evicts.
@@ -511,7 +523,7 @@ pub const ENGINE_REORG_BLOCK_COUNT_MAX: u64 = 256;
 /// Maximum number of valid payloads retained in memory, whether they are on the head's branch or
 /// not. Evicts.
 pub const ENGINE_PAYLOAD_COUNT_MAX: usize = 512;
-/// Maximum number of changed keys in the valid payloads retained in memory. Evicts.
+/// Maximum number of changed accounts and slots in the valid payloads retained in memory. Evicts.
 pub const ENGINE_PAYLOAD_KEY_COUNT_MAX: usize = 4_000_000;
 /// Maximum memory of the transactions and receipts in the retained valid payloads, in bytes.
 /// Evicts.

@@ -48,8 +48,8 @@ const LEADERSHIP_TAG: LogEntryTag = [4, 11];
 const SUBMITTED_PAYLOAD_TAG: LogEntryTag = [4, 16];
 const NEW_HEAD_TAG: LogEntryTag = [4, 17];
 
-/// Initial buffer capacity per transaction in a batch, besides its input, and in a block entry. The
-/// buffer grows if needed.
+/// Initial capacity of a log entry's encoding buffer, in bytes: per transaction in a batch, besides
+/// its calldata, and in a block entry. The buffer grows if needed.
 const BATCH_CAPACITY_PER_TX_BYTES: usize = 160;
 const BLOCK_CAPACITY_PER_TX_BYTES: usize = 64;
 
@@ -60,8 +60,8 @@ pub enum LogEntry {
     Admit(AdmissionBatch),
     /// Appends a block that the leader built from pool transactions.
     Block(Box<BlockEntry>),
-    /// Appends a block together with its transactions, which were not admitted before. Written from
-    /// cluster version 3 on.
+    /// Appends a block together with its transactions, which have not passed through the pool.
+    /// Written from cluster version 3 on.
     InstantBlock(Box<InstantBlockEntry>),
     /// Appends a block that a consensus client submitted.
     Payload(Box<PayloadEntry>),
@@ -71,27 +71,28 @@ pub enum LogEntry {
     Settings(Box<SettingsEntry>),
     /// Evicts transactions from the pool to make room for others.
     EvictTransactions {
-        /// A lower bound on the `pool_index` of all blocks that are applied later.
+        /// A lower bound on the Raft log index at which the leader read the pool for any block that
+        /// is applied later.
         pool_index: u64,
     },
     /// Removes old transactions behind nonce gaps from the pool. Written from cluster version 2 on.
     ExpireTransactions {
-        /// The expiry bound: only transactions with a lower admission id have expired.
+        /// The expiry bound: only transactions with a lower pool sequence number have expired.
         below: AdmissionId,
     },
     /// Stores a payload that a consensus client submitted, which may later become the head.
     SubmittedPayload(Box<SubmittedPayload>),
     /// Sets the head as a consensus client requested, possibly on another branch.
     NewHead(Box<NewHeadEntry>),
-    /// A test method's command to a development chain.
+    /// A command of a development RPC method, such as `evm_mine`, to a development chain.
     Development(Box<DevelopmentEntry>),
-    /// Records values that a fork has fetched from its upstream. If a key appears twice, the first
-    /// value in the log wins.
+    /// Records state values that a forked chain has fetched from the remote chain's node. If a key
+    /// appears twice, the first value in the log wins.
     BaseValues(Vec<ForkBaseValue>),
-    /// Identifies the entries of this term's leader. From cluster version 5 on, it is a leader's
-    /// first entry.
+    /// Records a random id that identifies the log entries of this term's leader. From cluster
+    /// version 5 on, it is a leader's first entry.
     Leadership {
-        /// A random number that identifies the leadership.
+        /// A random number that tells this leader apart from any other of the same Raft term.
         id: u64,
     },
 }
@@ -110,7 +111,7 @@ pub struct AdmissionBatch {
 pub struct BlockEntry {
     /// The complete header, including the state root.
     pub header: Header,
-    /// The admission ids of the block's transactions, in block order.
+    /// The pool sequence numbers of the block's transactions, in block order.
     pub transactions: Vec<AdmissionId>,
     /// The pool transactions that can never execute, and that this block removes from the pool.
     pub dropped: Vec<DroppedTransaction>,
@@ -118,8 +119,9 @@ pub struct BlockEntry {
     pub receipts: Vec<Receipt>,
     /// The block's state changes.
     pub diff: Arc<StateDiff>,
-    /// Index of the last log entry that the leader's pool had applied when it cut this block.
-    /// Replaced transactions are kept until a block with a later index has been applied.
+    /// Index of the last log entry that the leader's pool had applied when it selected this block's
+    /// transactions. Replaced transactions are kept until a block with a later index has been
+    /// applied.
     pub pool_index: u64,
     /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries
     /// here with `--root-sharing`.
@@ -134,14 +136,14 @@ pub struct BlockEntry {
 pub struct InstantBlockEntry {
     /// The block's transactions, in order. The header's transactions root binds the block to them.
     pub batch: AdmissionBatch,
-    /// The block built from the batch. Its list of admission ids is empty.
+    /// The block built from the batch of transactions. Its list of admission ids is empty.
     pub block: BlockEntry,
 }
 
 /// A transaction that a block removes from the pool without executing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedTransaction {
-    /// The transaction's admission id.
+    /// The sequence number that the transaction got when it entered the pool.
     pub id: AdmissionId,
     /// The reason why the transaction is dropped.
     pub reason: TransactionDropReason,
@@ -161,28 +163,28 @@ pub enum TransactionDropReason {
 /// An error while decoding a log entry.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum LogEntryDecodeError {
-    /// The entry has no bytes.
+    /// The log entry has no bytes.
     #[error("log entry is empty")]
     Empty,
-    /// The entry has an unsupported version.
+    /// The log entry has an unsupported encoding version.
     #[error("log entry version {got} is not supported, the newest is {LOG_ENTRY_VERSION_MAX}")]
     UnsupportedVersion {
         /// The entry's version byte.
         got: u8,
     },
-    /// The entry's kind is unknown for its version.
+    /// The log entry's kind byte is unknown for its encoding version.
     #[error("unknown log entry kind {got}")]
     UnknownKind {
         /// The entry's kind byte.
         got: u8,
     },
-    /// The payload does not decode, for the given reason.
+    /// The log entry's body does not decode, for the given reason.
     #[error("malformed log entry: {0}")]
     Malformed(&'static str),
-    /// RLP in the payload does not decode.
+    /// RLP in the log entry's body does not decode.
     #[error("malformed log entry: {0}")]
     Rlp(#[from] alloy_rlp::Error),
-    /// The settings do not decode.
+    /// The settings in the log entry do not decode.
     #[error("malformed settings in log entry: {0}")]
     MalformedSettings(String),
     /// A development command does not decode.
@@ -194,7 +196,7 @@ pub enum LogEntryDecodeError {
 }
 
 impl LogEntry {
-    /// Encodes the entry.
+    /// Encodes the entry for the Raft log.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Admit(batch) => batch.encode_entry(),
@@ -246,7 +248,7 @@ impl LogEntry {
         }
     }
 
-    /// Decodes an entry.
+    /// Decodes an entry of the Raft log.
     pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
         let (&version, rest) = bytes.split_first().ok_or(LogEntryDecodeError::Empty)?;
         if !(LOG_ENTRY_VERSION_MIN..=LOG_ENTRY_VERSION_MAX).contains(&version) {
@@ -320,7 +322,7 @@ pub fn is_new_head_entry(bytes: &[u8]) -> bool {
 }
 
 impl AdmissionBatch {
-    /// Encodes the batch as a `LogEntry::Admit`.
+    /// Encodes the transaction batch as a `LogEntry::Admit` for the Raft log.
     pub fn encode_entry(&self) -> Bytes {
         let mut out = self.new_writer();
         out.write_raw(&ADMIT_TAG);
@@ -328,14 +330,15 @@ impl AdmissionBatch {
         out.finish().into()
     }
 
-    /// Encodes the batch without an entry tag, as a gateway sends it to the leader.
+    /// Encodes the transaction batch without a log entry tag, as the member that received it
+    /// forwards it to the leader.
     pub fn encode(&self) -> Bytes {
         let mut out = self.new_writer();
         compact_encoding::write_batch(self, &mut out);
         out.finish().into()
     }
 
-    /// Decodes the output of [`Self::encode`].
+    /// Decodes a transaction batch from the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
         let mut input = CompactReader::new(bytes);
         let batch = compact_encoding::read_batch(&mut input)?;
@@ -375,7 +378,8 @@ impl BlockEntry {
 }
 
 impl InstantBlockEntry {
-    /// Encodes the tag, the batch, and then the block as a whole `Block` entry.
+    /// Encodes a block with its new transactions for the Raft log: the tag, the batch, and then a
+    /// whole `Block` entry.
     fn encode_entry(&self) -> Bytes {
         let mut out = self.batch.new_writer();
         out.write_raw(&INSTANT_BLOCK_TAG);

@@ -3,14 +3,15 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A set of state partitions, stored as a 256-bit bitmap.
+/// A set of state partitions, each the accounts whose hashed addresses share their first byte,
+/// stored as a 256-bit bitmap.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionSet([u64; 4]);
 
 impl PartitionSet {
-    /// The empty set.
+    /// The set that contains no state partition.
     pub const EMPTY: Self = Self([0; 4]);
-    /// The set of all 256 partitions.
+    /// The set of all 256 state partitions.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
     /// Returns whether the set contains `partition`.
@@ -18,7 +19,7 @@ impl PartitionSet {
         self.0[(partition >> 6) as usize] & (1 << (partition & 63)) != 0
     }
 
-    /// Adds a partition.
+    /// Adds a state partition to the set.
     pub const fn insert(&mut self, partition: u8) {
         self.0[(partition >> 6) as usize] |= 1 << (partition & 63);
     }

@@ -129,7 +129,8 @@ pub(crate) struct RlpNewHeadEntry {
     build_request: Vec<RlpPayloadBuildRequest>,
 }
 
-/// The RLP form of a build request. Optional fields are lists of zero or one item.
+/// The RLP form of a consensus client's request to build a payload. Optional fields are lists of
+/// zero or one item.
 #[derive(RlpEncodable, RlpDecodable)]
 struct RlpPayloadBuildRequest {
     parent: B256,

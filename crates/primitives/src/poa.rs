@@ -43,11 +43,13 @@ pub enum PoaEngine {
 /// The schedule of a chain's proof-of-authority (PoA) rules, by block height.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoaSchedule {
-    /// The rules of each stage, ordered by first block. The first stage starts at block 0.
+    /// The proof-of-authority rules of each range of blocks, ordered by first block. The first
+    /// range starts at block 0.
     stages: Vec<PoaBlockRules>,
-    /// Whether the genesis is GoQuorum's.
+    /// Whether the genesis file is written for GoQuorum.
     is_quorum: bool,
-    /// The genesis keys that cannot be honoured, each with the reason.
+    /// The genesis keys whose proof-of-authority settings this client cannot implement, each with
+    /// the reason.
     refused_keys: Vec<(String, &'static str)>,
 }
 
@@ -74,14 +76,14 @@ pub struct PoaBlockRules {
 }
 
 impl PoaSchedule {
-    /// Returns the rules of a PoA block at this height.
+    /// Returns the rules of a proof-of-authority block at this height.
     pub fn rules_at_height(&self, number: u64) -> &PoaBlockRules {
         let current = self.stages.iter().rfind(|stage| stage.first_block <= number);
         current.expect("the first stage begins at block 0")
     }
 
-    /// Returns the rules of a PoA block when transitions from Shanghai on are read as timestamps.
-    /// The engine depends on the height alone.
+    /// Returns the rules of a proof-of-authority block when the genesis file's `transitions` from
+    /// Shanghai on are read as timestamps. The engine depends on the height alone.
     pub fn rules_at_timestamp(&self, number: u64, timestamp: u64) -> PoaBlockRules {
         let has_started = |stage: &&PoaBlockRules| {
             stage.first_block <= if stage.starts_at_timestamp { timestamp } else { number }
@@ -103,19 +105,19 @@ impl PoaSchedule {
         })
     }
 
-    /// Returns whether the genesis is GoQuorum's.
+    /// Returns whether the genesis file is written for GoQuorum.
     pub fn is_quorum(&self) -> bool {
         self.is_quorum
     }
 
-    /// Returns whether a PoA transition is scheduled after this block.
+    /// Returns whether a change of proof-of-authority rules is scheduled after this block.
     pub fn has_transition_after(&self, head: &Header) -> bool {
         self.rules_at_timestamp(head.number + 1, head.timestamp).first_block
             < self.rules_at_height(u64::MAX).first_block
     }
 
-    /// Returns the rules for a header if it is a PoA block's. Block 0 comes from the genesis file,
-    /// and is not a PoA block.
+    /// Returns the proof-of-authority (PoA) rules of a header, or `None` if it is not a PoA
+    /// block's. Block 0 comes from the genesis file, and is not a PoA block.
     pub fn rules_for_header(&self, header: &Header) -> Option<&PoaBlockRules> {
         let is_foreign = header.number > 0
             && !header.difficulty.is_zero()
@@ -123,7 +125,8 @@ impl PoaSchedule {
         is_foreign.then(|| self.rules_at_height(header.number))
     }
 
-    /// Returns the genesis keys that cannot be honoured, each with the reason.
+    /// Returns the genesis keys whose proof-of-authority settings this client cannot implement,
+    /// each with the reason.
     pub(crate) fn refused_keys(&self) -> &[(String, &'static str)] {
         &self.refused_keys
     }

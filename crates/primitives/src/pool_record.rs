@@ -9,7 +9,7 @@ use alloy_rlp::{Decodable, RlpDecodable, RlpEncodable};
 /// The stored record of a transaction in the replicated pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolTransactionRecord {
-    /// The transaction's admission sequence number.
+    /// The sequence number that the transaction got when it entered the pool.
     pub id: AdmissionId,
     /// The log index of the `Admit` entry that admitted the transaction.
     pub admitted_at_index: u64,
@@ -19,15 +19,15 @@ pub struct PoolTransactionRecord {
     pub replaced_at_index: Option<u64>,
     /// The pooled transaction, with its sender.
     pub transaction: Transaction,
-    /// The ordering position that a replacement inherited, from cluster version 2 on. If `None`,
-    /// the position is `id`.
+    /// The position in the block selection order that a replacement inherited from the transaction
+    /// that it replaced, from cluster version 2 on. If `None`, the position is `id`.
     pub inherited_position: Option<AdmissionId>,
 }
 
 /// A change that an applied log entry makes to the stored transaction pool.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StoredPoolChange {
-    /// Inserts or updates a record.
+    /// Inserts or updates the stored record of a pooled transaction.
     Put(PoolTransactionRecord),
     /// Removes the record of a transaction that was included, dropped or stale.
     Remove(AdmissionId),
@@ -38,17 +38,17 @@ pub enum StoredPoolChange {
 struct RlpPoolTransactionRecord {
     id: AdmissionId,
     admitted_at_index: u64,
-    /// The index of the replacing entry, or zero for none. Log index 0 holds the first membership,
-    /// so it is never an `Admit` entry.
+    /// The Raft log index of the entry that replaced the transaction, or zero for none. Log index 0
+    /// holds the first membership, so it is never an `Admit` entry.
     replaced_at_index: u64,
     transaction: RlpTransactionWithSender,
-    /// The ordering position plus one, because RLP cannot distinguish a trailing zero from an
-    /// absent value.
+    /// The transaction's inherited position in the block selection order plus one, because RLP
+    /// cannot distinguish a trailing zero from an absent value.
     inherited_position: Option<u64>,
 }
 
 impl PoolTransactionRecord {
-    /// Encodes the record for storage.
+    /// Encodes the pooled transaction's record for storage.
     pub fn encode(&self) -> Vec<u8> {
         alloy_rlp::encode(RlpPoolTransactionRecord {
             id: self.id,
@@ -59,7 +59,7 @@ impl PoolTransactionRecord {
         })
     }
 
-    /// Decodes the output of [`Self::encode`].
+    /// Decodes a pooled transaction's record from the output of [`Self::encode`].
     pub fn decode(mut bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
         let rlp = RlpPoolTransactionRecord::decode(&mut bytes)?;
         Ok(Self {

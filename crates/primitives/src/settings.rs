@@ -29,7 +29,7 @@ pub struct SettingsEntry {
     /// Log index of the previous settings entry, or 0 if there is none. If the current settings
     /// have another index, this entry has no effect.
     pub after: u64,
-    /// The change that the entry makes.
+    /// The change of the replicated settings that this log entry makes.
     pub content: SettingsEntryContent,
 }
 
@@ -43,41 +43,47 @@ pub enum SettingsEntryContent {
     Genesis(ClusterOptions),
     /// A change of settings that an operator requested.
     Change(SettingsChange),
-    /// A cluster version that every member's binary supports.
+    /// Raises the version of the replicated protocol to one that every member's binary supports.
     Version(ClusterVersion),
-    /// A change of the source of blocks.
+    /// Starts or stops importing blocks from another chain's node, or changes how they are
+    /// executed.
     Source(BlockSourceChange),
 }
 
-/// The stored form of the settings: the result of all entries that took effect.
+/// The stored form of the cluster's replicated settings: the result of all settings entries in the
+/// Raft log that took effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SettingsRecord {
     /// The log index of the last settings entry that took effect; 0 if there was none.
     pub index: u64,
-    /// The genesis options that the first entry recorded.
+    /// The genesis options that the first settings entry in the Raft log recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub genesis: Option<ClusterOptions>,
-    /// Later changes, in the order in which they take effect. Each has its first block.
+    /// The settings changes after genesis, in the order in which they take effect. Each has its
+    /// first block.
     pub changes: Vec<SettingsChange>,
-    /// The highest cluster version that any entry has set.
+    /// The highest version of the replicated protocol that any settings entry has set.
     #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
     pub version: ClusterVersion,
-    /// Whether the cluster follows another chain or has taken one over.
+    /// Whether the cluster imports blocks from another chain's node, or has taken over building
+    /// that chain's blocks.
     #[serde(default, skip_serializing_if = "RecordedBlockSource::is_unrecorded")]
     pub source: RecordedBlockSource,
-    /// The height at which a followed BlockRaFT chain had itself taken over another chain. Later
-    /// blocks follow post-merge rules.
+    /// The height after which a followed BlockRaFT cluster began to build its own blocks, if it
+    /// once followed a chain itself. Later blocks follow post-merge rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_take_over: Option<u64>,
-    /// The recorded client variants and added transitions of a proof-of-authority chain.
+    /// The client deviations and later transitions that are recorded for a proof-of-authority
+    /// chain.
     #[serde(default, skip_serializing_if = "RecordedPoaRules::is_empty")]
     pub foreign: RecordedPoaRules,
-    /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
+    /// The allowlists of senders and deployers that the Raft log records. Neither `genesis` nor
+    /// `changes` repeats them.
     #[serde(default, skip_serializing_if = "Allowlists::allows_all_accounts")]
     pub allowlists: Allowlists,
-    /// The table of recent leaderships. It is not a setting, but is stored and transferred with the
-    /// settings.
+    /// The records of recent Raft leaders and their terms. They are not a setting, but are stored
+    /// and transferred with the settings.
     #[serde(default, skip_serializing_if = "LeadershipTable::is_empty")]
     pub leaderships: LeadershipTable,
 }
@@ -95,29 +101,31 @@ pub struct ReplicatedSettings {
 /// The reason why a settings change is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// The change sets no value.
+    /// The settings change sets no value.
     #[error("nothing to set: specify at least one setting to change")]
     EmptyChange,
-    /// The change is outdated, because another settings entry was applied first.
+    /// The settings change is outdated, because another settings entry was applied first.
     #[error("the settings have been changed meanwhile: look at them and ask again")]
     Outdated,
-    /// The chain was taken over, which is final.
+    /// The cluster has already taken over building the blocks of the chain that it followed, which
+    /// is final.
     #[error("the chain was taken over after block {number}")]
     AlreadyTakenOver {
-        /// The number of the last block before the take-over.
+        /// The number of the last block imported from the followed chain.
         number: u64,
     },
-    /// A take-over names a block that is not the head.
+    /// A request to take over building a followed chain's blocks names a block that is not the
+    /// head.
     #[error("cannot take over the chain: the requested block is not the current head")]
     TakeOverNotAtHead,
-    /// The requested first block has already been built.
+    /// The block from which the settings change should apply has already been built.
     #[error(
         "cannot schedule the change: block {from_block} has already been built, and the next block is {next}"
     )]
     BlockAlreadyBuilt {
-        /// The requested first block.
+        /// The block from which the settings change should apply.
         from_block: u64,
-        /// The earliest block that may be requested.
+        /// The earliest block from which a settings change may apply.
         next: u64,
     },
     /// The chain has passed the hardfork's old or new activation point.
@@ -139,14 +147,14 @@ pub enum SettingsError {
         /// The unknown genesis key.
         key: String,
     },
-    /// A value is out of range.
+    /// A setting's value is out of range.
     #[error("`{key}` must be {expected}, got {got}")]
     OutOfRange {
         /// The name of the setting.
         key: &'static str,
-        /// The requested value.
+        /// The value that was requested for the setting.
         got: u64,
-        /// The allowed range.
+        /// The setting's allowed range.
         expected: &'static str,
     },
     /// The hardfork has no blob parameters of its own.
@@ -161,10 +169,10 @@ pub enum SettingsError {
         /// The name of the hardfork that lacks blob limits.
         fork: String,
     },
-    /// Too many changes are pending.
+    /// Too many settings changes are scheduled for future blocks.
     #[error("{got} changes wait for their blocks already")]
     TooManyPendingChanges {
-        /// The number of pending changes.
+        /// The number of settings changes that are scheduled for future blocks.
         got: usize,
     },
     /// An allowlist change is invalid for the current allowlist.
@@ -252,7 +260,8 @@ impl ReplicatedSettings {
         self.record.source == RecordedBlockSource::Following
     }
 
-    /// Returns the height of the last block before the take-over, if the chain was taken over.
+    /// Returns the height of the last block imported from a followed chain, if the cluster has
+    /// since taken over building its blocks.
     pub fn taken_over_at(&self) -> Option<u64> {
         self.record.source.taken_over_at()
     }
@@ -298,7 +307,7 @@ impl ReplicatedSettings {
         &self.spec
     }
 
-    /// Returns the merged operator changes that are in effect at `block`.
+    /// Returns the merged operator changes of settings that are in effect at `block`.
     pub fn merged_changes_at(&self, block: u64) -> SettingsChange {
         let is_in_effect =
             |change: &&SettingsChange| change.from_block.is_none_or(|from| from <= block);
@@ -306,7 +315,7 @@ impl ReplicatedSettings {
         changes.fold(SettingsChange::default(), |before, change| change.merge_over(before))
     }
 
-    /// Returns all options in effect at `block`. The gas limit is always present.
+    /// Returns all cluster options in effect at `block`. The gas limit is always present.
     pub fn options_at(&self, block: u64) -> ClusterOptions {
         // There is no `..`, so that a new setting must be classified here.
         let SettingsChange {
@@ -367,8 +376,8 @@ impl ReplicatedSettings {
         pending.map(|(key, _)| key).collect()
     }
 
-    /// Returns whether a block cut at log index `pool_index` was built with these settings. A block
-    /// built with earlier settings is rejected, and its leader builds it again.
+    /// Returns whether a block built at Raft log index `pool_index` was built with these settings.
+    /// A block built with earlier settings is rejected, and its leader builds it again.
     pub fn accepts_block_built_at(&self, pool_index: u64) -> bool {
         pool_index >= self.record.index
     }
@@ -389,7 +398,8 @@ impl ReplicatedSettings {
             .map(|(key, _)| key.as_str())
     }
 
-    /// Validates an operator's request, and returns the change that the leader proposes for it.
+    /// Validates an operator's request to change settings, and returns the change that the leader
+    /// proposes for it.
     pub fn prepare_change(
         &self,
         request: &SettingsChange,
@@ -409,7 +419,7 @@ impl ReplicatedSettings {
         Ok(change)
     }
 
-    /// Validates a change before the leader proposes it, including the checks that
+    /// Validates a settings change before the leader proposes it, including the checks that
     /// [`Self::apply_entry`] omits.
     pub fn validate_change(
         &self,
@@ -464,8 +474,8 @@ impl ReplicatedSettings {
         Ok(())
     }
 
-    /// Returns the settings after applying the entry at log index `index` on top of the block
-    /// `head`.
+    /// Returns the settings after applying the settings entry at log index `index` on top of the
+    /// block `head`.
     pub fn apply_entry(
         &self,
         entry: &SettingsEntry,
@@ -508,7 +518,7 @@ impl ReplicatedSettings {
         Ok(Self::build(self.genesis_spec.clone(), self.default_options.clone(), record)?)
     }
 
-    /// Validates the `hardfork` and `free_gas` fields of a change.
+    /// Validates the `hardfork` and `free_gas` fields of a settings change.
     fn validate_upgrade_and_free_gas(
         &self,
         change: &SettingsChange,
@@ -602,7 +612,8 @@ impl SettingsRecord {
         Ok(())
     }
 
-    /// Inserts a change in the order in which changes take effect. Its `from_block` must be set.
+    /// Inserts a settings change in the order in which changes take effect. Its `from_block` must
+    /// be set.
     pub fn insert_change(&mut self, change: SettingsChange) {
         let position = self.changes.partition_point(|other| other.from_block <= change.from_block);
         self.changes.insert(position, change);

@@ -41,7 +41,7 @@ pub struct SlotChange {
 /// The change to an account's nonce, balance and code hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccountChange {
-    /// Only the storage changed.
+    /// The account's nonce, balance and code hash are unchanged; only its storage changed.
     Unchanged,
     /// The account was deleted, along with its storage.
     Deleted,

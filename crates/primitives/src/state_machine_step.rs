@@ -12,11 +12,12 @@ pub struct StateMachineStep {
     pub applied_position: AppliedPosition,
     /// The block that this step appends, if any. Its number is the head's plus one.
     pub block: Option<CommittedBlock>,
-    /// Changes to the stored pool, in order.
+    /// Changes to the transaction pool's records on disk, in order.
     pub pool_changes: Vec<StoredPoolChange>,
     /// The complete settings record, if this step changes a setting.
     pub settings: Option<Arc<SettingsRecord>>,
-    /// The development state, if this step changes it.
+    /// The development chain's mining controls, account edits and snapshots, if this step changes
+    /// them.
     pub development: Option<Arc<DevelopmentChainState>>,
 }
 

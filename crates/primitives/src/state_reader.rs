@@ -24,8 +24,8 @@ pub enum StateReadError {
     /// The database failed. This error stops the node.
     #[error("state database: {0}")]
     Database(String),
-    /// A value of the chain that a fork continues could not be fetched. Never fatal: the read may
-    /// succeed later.
+    /// A state value could not be fetched from the remote chain that this one was forked from.
+    /// Never fatal: the read may succeed later.
     #[error("{0}")]
     Remote(String),
     /// The stored data is corrupt.
@@ -150,13 +150,13 @@ impl StateDiffIndex {
         Self { accounts, codes, below: None }
     }
 
-    /// Builds the index of a diff that follows those of `below`. The cost depends only on the new
-    /// diff.
+    /// Builds the lookup index of a state diff, stacked on the index `below` of earlier diffs. The
+    /// cost depends only on the new diff.
     pub fn stacked_on(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
         Self { below, ..Self::new(diff) }
     }
 
-    /// Returns this index and those below it, the newest first.
+    /// Returns this state diff index and the earlier ones that it is stacked on, the newest first.
     fn newest_first(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |index| index.below.as_deref())
     }

@@ -12,7 +12,7 @@ use std::any::Any;
 pub trait RaftApplication: Send + Sync + 'static {
     /// Returns the position of the last applied entry. After a restart it is that of the state on
     /// disk, and the entries after it are applied again. The application keeps
-    /// [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or those of
+    /// [`AppliedPosition::membership`]: the bytes of the last [`CommittedPayload::Membership`], or those of
     /// the installed snapshot.
     fn applied_position(&self) -> AppliedPosition;
 
@@ -69,7 +69,7 @@ pub struct CommittedEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommittedPayload {
     /// The empty first entry of a new leader, if the application has no
-    /// [`Application::first_entry_as_leader`]. It only advances the applied position.
+    /// [`RaftApplication::first_entry_as_leader`]. It only advances the applied position.
     Blank,
     /// A membership change. The application stores these bytes as [`AppliedPosition::membership`].
     Membership(Vec<u8>),

@@ -15,13 +15,13 @@
 //! - One thread writes to the log device, in the order in which Raft issued the writes; a
 //!   vote never overtakes an append.
 //! - The application sees each entry once per process, in log order, on one worker thread. After a
-//!   restart the entries after [`Application::applied_position`] are applied again.
+//!   restart the entries after [`RaftApplication::applied_position`] are applied again.
 //! - A Raft id belongs to one log. A member whose log is new or has lost entries starts under a new
 //!   id ([`needs_new_raft_id`]), so that no vote and no acknowledgement of an id is ever forgotten.
 //! - A member whose committed entries a leader contradicts neither acknowledges nor votes until a
 //!   majority confirms its log ([`RaftStatus::is_quarantined`]).
-//! - The log is purged only up to [`Application::persisted_position`], and never past the position
-//!   of a member that is catching up ([`StateTransferHandle`]).
+//! - The log is purged only up to [`RaftApplication::persisted_position`], and never past the
+//!   position of a member that is catching up ([`StateTransferHandle`]).
 //! - The first failed write to the log device, and the first failed apply, stop the node:
 //!   [`RaftNode::wait_for_failure`] resolves, and nothing is acknowledged afterwards.
 //! - Votes and heartbeats, log replication, snapshots, the data plane and work units use

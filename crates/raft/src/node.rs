@@ -255,8 +255,8 @@ impl RaftNode {
     }
 
     /// Reports the application's comparison of its state with that of each responding member. A
-    /// member whose state differs gets no vote, and puts this one in quarantine if it leads. Only
-    /// members that are listed here can end a quarantine.
+    /// member whose state differs gets no vote, and puts this one in quarantine (no voting, no
+    /// acknowledgements) if it leads. Only members that are listed here can end a quarantine.
     pub fn set_state_relations(&self, relations: BTreeMap<NodeId, PeerStateRelation>) {
         self.quarantine.set_relations(relations);
     }

@@ -22,7 +22,8 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The quarantine state of this member.
+/// Tracks whether this member is quarantined: it neither votes nor acknowledges entries, because a
+/// leader has contradicted its committed entries.
 #[derive(Debug)]
 pub(crate) struct SharedQuarantine {
     log_cache: Arc<Mutex<LogCache>>,
@@ -98,7 +99,8 @@ impl SharedQuarantine {
     }
 }
 
-/// The error for a request that the quarantine refuses.
+/// The error for a request that is refused because this member is quarantined (a leader has
+/// contradicted its committed entries).
 pub(crate) fn quarantine_error() -> PeerHandlerError {
     PeerHandlerError("its committed entries contradict a leader's log".to_owned())
 }

@@ -32,11 +32,11 @@ pub(crate) enum SnapshotData {
     /// A snapshot without content: the database is the snapshot, and any of these members can serve
     /// it.
     Position { members: Vec<(NodeId, String)> },
-    /// State that this member has pulled.
+    /// State that this member has downloaded from another member.
     Pulled(PulledState),
 }
 
-/// Adapts an [`RaftApplication`] to openraft's state machine trait.
+/// Adapts a [`RaftApplication`] to openraft's state machine trait.
 pub(crate) struct StateMachineAdapter {
     application: Arc<dyn RaftApplication>,
     log: Arc<dyn LogDevice>,
@@ -116,7 +116,7 @@ struct StateMachineWorker {
 }
 
 impl StateMachineWorker {
-    /// Performs one job. Returns `Break` after a failure.
+    /// Performs one job of the state machine's worker thread. Returns `Break` after a failure.
     fn step(&self, work: StateMachineJob) -> ControlFlow<()> {
         // The job is performed even if the caller has dropped its receiver.
         let failed = match work {

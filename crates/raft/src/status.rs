@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-/// Silence after which contact counts as lost. It exceeds the delay of an election or a slow disk.
+/// The time without messages after which contact with the cluster counts as lost. It exceeds the
+/// delay of an election or a slow disk.
 const CONTACT_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member's view of the cluster, published whenever it changes.
@@ -49,7 +50,8 @@ pub struct RaftStatus {
     /// Whether a leader has contradicted this node's committed entries, and no majority has
     /// confirmed them since. The node then neither acknowledges entries nor votes.
     pub is_quarantined: bool,
-    /// The voters that contradicted this node in the last review of its quarantine.
+    /// The voters whose logs contradicted this node's when it last checked whether it may leave
+    /// quarantine.
     pub contradicted_by: BTreeSet<NodeId>,
     /// Why Raft stopped, if it did.
     pub stop_reason: Option<String>,

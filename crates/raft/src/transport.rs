@@ -49,7 +49,7 @@ pub struct TaskSpawner {
 
 impl TaskSpawner {
     /// Spawns a task that must run until the node stops. If it exits earlier, by a panic or
-    /// otherwise, [`Self::ended`] completes.
+    /// otherwise, [`Self::wait_for_critical_exit`] completes.
     pub fn spawn_critical(
         &self,
         name: &'static str,
@@ -69,7 +69,7 @@ impl TaskSpawner {
     }
 
     /// Returns a guard to hold during work that others wait for. If the work panics,
-    /// [`Self::ended`] completes.
+    /// [`Self::wait_for_critical_exit`] completes.
     pub fn panic_guard(&self, name: &'static str) -> TaskExitGuard {
         TaskExitGuard { name, is_critical: false, spawner: self.clone() }
     }
@@ -82,7 +82,7 @@ impl TaskSpawner {
     }
 }
 
-/// A drop guard that reports a task's panic or premature exit. See [`Spawner::panic_guard`].
+/// A drop guard that reports a task's panic or premature exit. See [`TaskSpawner::panic_guard`].
 #[derive(Debug)]
 pub struct TaskExitGuard {
     name: &'static str,

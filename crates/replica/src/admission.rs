@@ -25,8 +25,8 @@ pub fn restore_pool_from_records(
     })
 }
 
-/// Separates the transactions that the pool would certainly refuse from those that the leader
-/// proposes.
+/// Checks a submitted batch on the leader: separates the transactions that the pool would certainly
+/// refuse from those that the leader proposes.
 pub fn precheck_transactions(
     chain: &impl ChainView,
     transactions: Vec<Transaction>,

@@ -9,7 +9,7 @@ use blockraft_txpool::{PoolError, TxBatchRefusal};
 pub enum TxSubmissionFailure {
     /// The pool refused the transaction.
     Refused(PoolError),
-    /// The leader's queue is full.
+    /// The leader's queue of submitted transactions is full.
     Busy,
     /// The leader could not read the sender's account.
     StateReadFailed,
@@ -19,18 +19,18 @@ pub enum TxSubmissionFailure {
     OutcomeUnknown,
 }
 
-/// The retry state of a transaction batch that a gateway forwards to the leader. Sending a batch
-/// again is safe, because the pool recognizes its transactions.
+/// The retry state of a transaction batch that a member's RPC gateway forwards to the leader.
+/// Sending a batch again is safe, because the pool recognizes its transactions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BatchForwardingState {
-    /// Whether an earlier attempt may have reached the log.
+    /// Whether an earlier attempt to forward the batch may have reached the Raft log.
     maybe_proposed: bool,
 }
 
 impl BatchForwardingState {
-    /// Handles the response to an attempt. Returns one result for each transaction, or `None` if
-    /// the batch is to be sent again. `is_late` means that the clients cannot wait for another
-    /// attempt.
+    /// Handles the leader's response to one attempt to forward a transaction batch. Returns one
+    /// result for each transaction, or `None` if the batch is to be sent again. `is_late` means
+    /// that the clients cannot wait for another attempt.
     pub fn on_response(
         &mut self,
         chain: &impl ChainView,

@@ -10,7 +10,8 @@ use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{BlockEntry, ClusterVersion, LogPosition, ReplicatedSettings};
 
-/// Returns the step that appends or rejects the block.
+/// Validates a committed `Block` log entry, and returns the state machine step that appends or
+/// rejects its block.
 pub(crate) fn block_entry_step(
     chain: &impl ChainView,
     position: LogPosition,
@@ -28,7 +29,7 @@ pub(crate) fn block_entry_step(
     })))
 }
 
-/// Returns the reason to reject the block, if there is one.
+/// Returns the reason to reject the block of a committed log entry, if there is one.
 pub(crate) fn validate_block_entry(
     chain: &impl ChainView,
     entry: &BlockEntry,
@@ -74,7 +75,8 @@ pub(crate) fn is_child_header(header: &Header, parent: &Sealed<Header>) -> bool 
     header.parent_hash == parent.hash() && header.number == parent.number + 1
 }
 
-/// Returns the first header field that violates the settings or the hardfork's rules.
+/// Returns the first header field that violates the cluster's replicated settings or the hardfork's
+/// rules.
 fn first_invalid_header_field(
     settings: &ReplicatedSettings,
     parent: &Sealed<Header>,

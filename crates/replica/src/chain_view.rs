@@ -13,22 +13,23 @@ use std::{ops::Deref, sync::Arc};
 /// each.
 #[derive(Clone, Copy, Debug)]
 pub enum PoolLockStage {
-    /// The leader checks a batch before it proposes it.
+    /// The leader checks a transaction batch against the pool before it proposes the batch.
     Precheck,
-    /// An entry without a block is applied.
+    /// A log entry without a block, such as a transaction batch, is applied to the pool.
     Admit,
-    /// The leader selects the candidates of a block.
+    /// The leader selects a block's candidate transactions from the pool.
     SelectCandidates,
     /// A block is checked against the pool, or applied.
     IncludeBlock,
 }
 
-/// Read access to a member's chain, as of the last step that it has stored.
+/// Read access to a member's chain, as of the last state machine step that it has stored.
 pub trait ChainView {
     /// A reader of the state after one block.
     type State: StateReader;
 
-    /// Returns the position of the last applied log entry, and the next admission id.
+    /// Returns the position of the last applied log entry, and the sequence number of the next
+    /// transaction that enters the pool.
     fn applied_position(&self) -> AppliedPosition;
 
     /// Returns the index of the last applied entry.
@@ -39,10 +40,11 @@ pub trait ChainView {
     /// Returns the genesis. Its accounts may be omitted.
     fn genesis(&self) -> Arc<ClusterGenesis>;
 
-    /// Returns the replicated settings.
+    /// Returns the cluster-wide settings, which are replicated through the Raft log.
     fn settings(&self) -> Arc<ReplicatedSettings>;
 
-    /// Returns the state that test methods have set. It is empty on a production chain.
+    /// Returns the state that test RPC methods (such as `anvil_*`) have set. It is empty on a
+    /// production chain.
     fn development_state(&self) -> Arc<DevelopmentChainState>;
 
     /// Returns the header of the last block.
@@ -61,7 +63,7 @@ pub trait ChainView {
     /// account, whatever the chain's rules.
     ///
     /// # Errors
-    /// [`StateError::Pruned`] if this member no longer has that state.
+    /// [`StateReadError::Pruned`] if this member no longer has that state.
     fn state_at(
         &self,
         number: u64,
@@ -93,7 +95,8 @@ pub(crate) fn applied_index_or_zero(chain: &impl ChainView) -> u64 {
     chain.applied_index().unwrap_or(0)
 }
 
-/// Returns the state after the head, with the edits of test methods.
+/// Returns the state after the head, with the account edits of test RPC methods (such as
+/// `anvil_*`).
 pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateReadError> {
     let number = chain.head().number;
     chain.state_at(
@@ -103,7 +106,7 @@ pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateReadE
 }
 
 /// Converts a block's changes to the form that the chain stores. A forked chain adds tombstones for
-/// the keys that hide a base value.
+/// the keys that hide a value of the upstream chain's state.
 pub(crate) fn to_stored_diff(
     chain: &impl ChainView,
     diff: StateDiff,

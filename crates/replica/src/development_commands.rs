@@ -24,13 +24,13 @@ pub struct ChainTipSnapshot {
     pub header: Arc<Sealed<Header>>,
     /// The number of blocks that clients have requested to be mined immediately.
     pub requested_block_count: u64,
-    /// The log index of the last command of a test method. It increases even if the head returns to
-    /// the same block.
+    /// The log index of the last test RPC command (such as `anvil_*`). It increases even if the
+    /// head returns to the same block.
     pub last_command_index: u64,
 }
 
 impl ChainTipSnapshot {
-    /// Reads the tip of a chain.
+    /// Reads a chain's head and its pending mining request.
     pub fn read(chain: &impl ChainView) -> Self {
         // Without the lock, the old count could be paired with the new head, and one block too many
         // would be mined.
@@ -74,7 +74,8 @@ pub fn unwind_refusal_reason(
     })
 }
 
-/// Unwraps a command, and returns it with the oldest block that it may unwind to.
+/// Strips the history window from a development chain's command, and returns the inner command with
+/// the oldest block that it may unwind to.
 fn unwrap_history_window<'a>(
     chain: &impl ChainView,
     mut command: &'a DevelopmentCommand,
@@ -89,15 +90,17 @@ fn unwrap_history_window<'a>(
     (command, oldest_target)
 }
 
-/// The steps of a `Development` entry.
+/// The state machine steps that apply a `Development` log entry, which holds a test RPC command.
 pub(crate) enum DevelopmentEntrySteps {
-    /// The entry is applied in one step.
+    /// The log entry is applied in one atomic step.
     Single(LogEntryStep),
-    /// Each block of a saved state becomes a step once its parent is the head.
+    /// Each block of a development chain's state dump is appended in a step of its own, once its
+    /// parent is the head.
     RestoreSavedBlocks(Vec<SavedStateBlock>),
 }
 
-/// Decides the steps of a `Development` entry.
+/// Decides the state machine steps that apply a `Development` log entry, which holds a test RPC
+/// command.
 pub(crate) fn development_entry_steps(
     chain: &impl ChainView,
     position: LogPosition,

@@ -11,7 +11,8 @@ use blockraft_primitives::{
 };
 use std::sync::Arc;
 
-/// Returns the steps that reorganize the chain to the tip of a branch.
+/// Returns the state machine steps that reorganize the chain to the tip of a branch of Engine API
+/// payloads.
 ///
 /// After a crash the head may be the ancestor or a block of the branch. The entry then continues
 /// from there.
@@ -66,7 +67,8 @@ pub(crate) fn new_head_entry_steps(
     Ok(steps)
 }
 
-/// Returns the step of a `Payload` entry, which only logs of earlier releases contain.
+/// Returns the state machine step that applies a `Payload` log entry, which only logs of earlier
+/// releases contain.
 pub(crate) fn legacy_payload_entry_step(
     chain: &impl ChainView,
     position: LogPosition,
@@ -85,8 +87,8 @@ pub(crate) fn legacy_payload_entry_step(
     }))
 }
 
-/// Returns the steps of a `Forkchoice` entry, which only logs of earlier releases contain. It is a
-/// new head without a branch.
+/// Returns the state machine steps that apply a `Forkchoice` log entry, which only logs of earlier
+/// releases contain. It is a new head without a branch.
 pub(crate) fn legacy_forkchoice_entry_steps(
     chain: &impl ChainView,
     position: LogPosition,

@@ -13,12 +13,12 @@ use std::sync::Arc;
 /// The result of applying a log entry, which is returned to its proposer.
 #[derive(Debug)]
 pub enum AppliedEntryResult {
-    /// The entry took effect.
+    /// The log entry was applied and took effect.
     Accepted {
         /// The entry's log index.
         index: u64,
     },
-    /// The entry changed nothing.
+    /// The committed log entry was rejected and changed nothing.
     Rejected(EntryRejection),
     /// The pool's verdict on each transaction of an `Admit` entry.
     Admitted(Vec<Result<(), PoolError>>),
@@ -29,12 +29,13 @@ pub enum AppliedEntryResult {
         /// The reason why the block was rejected.
         rejection: EntryRejection,
     },
-    /// The outcome of a test method's command.
+    /// The outcome of a test RPC command (such as `anvil_*`) on a development chain.
     Development(DevelopmentCommandResponse),
 }
 
 impl AppliedEntryResult {
-    /// Returns whether this is [`Self::Accepted`].
+    /// Returns whether the log entry took effect, that is, whether the result is
+    /// [`Self::Accepted`].
     pub fn is_accepted(&self) -> bool {
         matches!(self, Self::Accepted { .. })
     }
@@ -49,7 +50,8 @@ impl AppliedEntryResult {
         }
     }
 
-    /// Returns the result of an entry whose batch was offered to the pool.
+    /// Adds the pool's verdict on each transaction to the result of a log entry whose batch was
+    /// offered to the pool.
     pub(crate) fn with_verdicts(self, verdicts: Vec<Result<(), PoolError>>) -> Self {
         match self {
             Self::Rejected(rejection) => Self::AdmittedWithoutBlock { verdicts, rejection },
@@ -62,11 +64,11 @@ impl AppliedEntryResult {
 /// members reject the same entries.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryRejection {
-    /// No release can decode the entry.
+    /// The log entry is malformed, so that neither this release nor a newer one can decode it.
     #[error("rejected an unreadable log entry: {0}")]
     Malformed(LogEntryDecodeError),
-    /// The block was built before a test method or a change of settings was applied. Its leader
-    /// builds it again.
+    /// The block was built before a test RPC command or a change of settings was applied. Its
+    /// leader builds it again.
     #[error(
         "skipped a stale block: it was built before a settings change or a client command changed the chain"
     )]
@@ -86,13 +88,13 @@ pub enum EntryRejection {
     #[error("skipped a payload or forkchoice update because the head has changed")]
     HeadChanged,
     /// The entry holds a local block while the cluster follows an upstream, or an upstream block
-    /// after a take-over.
+    /// after the cluster has taken over block production.
     #[error(
         "skipped a block from the wrong source: the cluster accepts only upstream blocks while it follows a chain, and \
          only its own after a take-over"
     )]
     WrongBlockSource,
-    /// The settings are outdated or invalid.
+    /// The entry's cluster-wide settings are outdated or invalid.
     #[error("ignored a settings change in the Raft log: {0}")]
     InvalidSettings(SettingsError),
 }
@@ -106,7 +108,7 @@ impl EntryRejection {
 /// A rule that a leader's block breaks.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidBlockReason {
-    /// The block includes a transaction that does not fit the pool.
+    /// The block includes a transaction that does not match the contents of the replicated pool.
     #[error(transparent)]
     PoolMismatch(BlockInclusionError),
     /// The block of an `InstantBlock` entry does not consist of the entry's batch.
@@ -128,7 +130,7 @@ pub enum InvalidBlockReason {
 /// A change that subscribers, logs and metrics are notified of after it has been stored.
 #[derive(Debug)]
 pub enum ChainEvent {
-    /// An `Admit` entry was applied.
+    /// A committed transaction batch (an `Admit` log entry) was applied to the pool.
     TransactionsAdmitted {
         /// The transactions that entered the pool.
         entered: Vec<Transaction>,
@@ -136,7 +138,8 @@ pub enum ChainEvent {
         /// closed.
         executable: Vec<Transaction>,
     },
-    /// A `MakeRoom` entry retired or removed this number of pool records.
+    /// A pool eviction (a `MakeRoom` log entry) marked or removed this number of pooled
+    /// transactions.
     TransactionsEvicted(usize),
     /// A block became the head.
     BlockAdded(Arc<SealedBlock>),
@@ -145,6 +148,6 @@ pub enum ChainEvent {
     InstantBlockAdded(Arc<SealedBlock>),
     /// Blocks were unwound. They are listed oldest first.
     BlocksRemoved(Vec<Arc<SealedBlock>>),
-    /// The settings changed.
+    /// The cluster's replicated settings changed.
     SettingsChanged(Box<SettingsEntryContent>),
 }

@@ -25,13 +25,14 @@ use std::sync::Arc;
 pub enum LogEntryStep {
     /// Change the pool, the settings or the development state, and keep the head.
     Update(Box<StateUpdateStep>),
-    /// Move the trie to a new block, then append the block.
+    /// Apply a new block's changes to the state trie, then append the block.
     AppendBlock(Box<AppendBlockStep>),
-    /// Compute the state root of a block of a saved state, then append the block.
+    /// Compute the state root of a block from a development chain's state dump, then append the
+    /// block.
     RestoreBlock(Box<RestoreBlockStep>),
-    /// Move the trie back to an ancestor, then unwind the chain to it.
+    /// Revert the state trie to an ancestor block, then unwind the chain to it.
     Unwind(Box<UnwindChainStep>),
-    /// Replace the whole chain.
+    /// Replace the whole development chain by a new one with its own genesis.
     ReplaceChain(Box<ReplaceChainStep>),
     /// Store values that were fetched from a forked chain. A key's first value is never
     /// overwritten.
@@ -62,7 +63,8 @@ pub struct AppliedStepEffects {
     pub result: Option<AppliedEntryResult>,
 }
 
-/// The last step of an entry that does not move the head.
+/// A log entry's last state machine step if it changes the pool, the settings or the development
+/// state, but not the head.
 #[derive(Debug)]
 pub struct StateUpdateStep {
     pub(crate) position: LogPosition,
@@ -70,7 +72,7 @@ pub struct StateUpdateStep {
     pub(crate) settings: Option<Arc<SettingsRecord>>,
     pub(crate) development: Option<DevelopmentChainState>,
     pub(crate) event: Option<ChainEvent>,
-    /// The entry's result, unless the pool determines it.
+    /// The result for the log entry's proposer, unless the pool's verdicts replace it.
     pub(crate) result: AppliedEntryResult,
 }
 
@@ -78,7 +80,8 @@ pub struct StateUpdateStep {
 #[derive(Debug)]
 pub(crate) enum TxPoolUpdate {
     None,
-    /// Admits a batch. `accounts` holds every sender, so that no state is read under the lock.
+    /// Admits a transaction batch to the pool. `accounts` holds every sender, so that no state is
+    /// read under the lock.
     Admit {
         batch: AdmissionBatch,
         accounts: AddressMap<Account>,
@@ -92,9 +95,10 @@ pub(crate) enum TxPoolUpdate {
     },
     /// Removes the transactions that the allowlists do not allow.
     RemoveUnauthorized(Allowlists),
-    /// Updates the senders whose accounts a test method has edited.
+    /// Updates the senders whose accounts a test RPC method (such as `anvil_setBalance`) has
+    /// edited.
     ApplyAccountEdits(StateDiff),
-    /// Removes the transactions that match both filters.
+    /// Removes the pooled transactions that match both of this variant's filters.
     Drop {
         hash: Option<B256>,
         sender: Option<Address>,
@@ -102,7 +106,7 @@ pub(crate) enum TxPoolUpdate {
 }
 
 impl StateUpdateStep {
-    /// Creates the step of an entry that takes effect, with no changes yet.
+    /// Creates the state machine step of an accepted log entry, with no changes yet.
     pub(crate) fn accepted(position: LogPosition) -> Self {
         Self::with_result(position, AppliedEntryResult::Accepted { index: position.index })
     }
@@ -111,7 +115,7 @@ impl StateUpdateStep {
         Self::with_result(position, AppliedEntryResult::Rejected(rejection))
     }
 
-    /// Creates the step of a test method's command, with no changes yet.
+    /// Creates the state machine step of a test RPC command, with no changes yet.
     pub(crate) fn for_development_command(
         position: LogPosition,
         outcome: DevelopmentCommandOutcome,
@@ -124,7 +128,7 @@ impl StateUpdateStep {
         Self { position, pool_update, settings: None, development: None, event: None, result }
     }
 
-    /// Applies the step to the pool.
+    /// Applies this state machine step's changes to the transaction pool.
     pub fn apply(self, chain: &impl ChainView, pool: &mut TransactionPool) -> AppliedStepEffects {
         let Self { position, settings, development, mut event, mut result, .. } = self;
         let index = position.index;
@@ -175,11 +179,11 @@ impl StateUpdateStep {
     }
 }
 
-/// A step that appends a block to the head.
+/// A state machine step that appends a block to the chain's head.
 #[derive(Debug)]
 pub struct AppendBlockStep {
     pub(crate) position: LogPosition,
-    /// Whether this is the entry's last step.
+    /// Whether this step completes the application of its log entry.
     pub(crate) is_last_step: bool,
     pub(crate) hash: B256,
     pub(crate) content: AppendedBlockContent,
@@ -190,11 +194,12 @@ pub struct AppendBlockStep {
 pub(crate) enum AppendedBlockContent {
     /// A block that the leader built from the pool.
     FromPool(Box<BlockEntry>),
-    /// A block that the leader built from the batch in the same entry.
+    /// A block that the leader built from the transaction batch in the same log entry, bypassing
+    /// the pool.
     Instant(Box<InstantBlockEntry>),
     /// A block of a consensus client, which the leader has validated.
     Payload(PayloadEntry),
-    /// A block of a saved state. Subscribers are not notified of it.
+    /// A block from a development chain's state dump. Subscribers are not notified of it.
     Restored(PayloadEntry),
 }
 
@@ -226,7 +231,7 @@ impl AppendBlockStep {
         }
     }
 
-    /// Applies the block to the pool.
+    /// Updates the transaction pool for the appended block.
     ///
     /// # Panics
     /// If the head or the pool has changed since the step was decided.
@@ -305,7 +310,8 @@ fn committed_payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
     CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
 }
 
-/// A step that restores a block from a saved state. The block's state root is not known yet.
+/// A state machine step that restores a block from a development chain's state dump. The block's
+/// state root is not known yet.
 #[derive(Debug)]
 pub struct RestoreBlockStep {
     pub(crate) position: LogPosition,
@@ -333,7 +339,8 @@ impl RestoreBlockStep {
     }
 }
 
-/// A step that makes an ancestor, or the head itself, the new head.
+/// A state machine step that unwinds the chain: it makes an ancestor, or the head itself, the new
+/// head.
 #[derive(Debug)]
 pub struct UnwindChainStep {
     /// The header of the block that becomes the head.
@@ -341,18 +348,19 @@ pub struct UnwindChainStep {
     position: LogPosition,
     /// The blocks above the target, oldest first.
     removed_blocks: Vec<Arc<SealedBlock>>,
-    /// The development state and the pool that a test method restores. Without them, the
-    /// transactions of the removed blocks return to the pool.
+    /// The development state and the pool that a test RPC method (such as `evm_revert`) restores.
+    /// Without them, the transactions of the removed blocks return to the pool.
     pub(crate) restored_state: Option<(DevelopmentChainState, Vec<Transaction>)>,
-    /// The entry's result, if this is its last step.
+    /// The result for the log entry's proposer, if this step completes the entry.
     pub(crate) result: Option<AppliedEntryResult>,
 }
 
 impl UnwindChainStep {
-    /// Reads the blocks above `target`.
+    /// Creates the step that unwinds the chain to `target`, and reads the blocks above that block.
     ///
     /// # Errors
-    /// [`StateError::Pruned`] if this member no longer has the target's state or one of the blocks.
+    /// [`StateReadError::Pruned`] if this member no longer has the target's state or one of the
+    /// blocks.
     pub(crate) fn new(
         chain: &impl ChainView,
         position: LogPosition,
@@ -365,7 +373,7 @@ impl UnwindChainStep {
         Ok(Self { target, position, removed_blocks, restored_state: None, result: None })
     }
 
-    /// Rebuilds the pool for the target's state.
+    /// Rebuilds the transaction pool for the state of the block that the chain is unwound to.
     pub fn apply(
         self,
         chain: &impl ChainView,
@@ -413,7 +421,7 @@ impl UnwindChainStep {
 pub struct ReplaceChainStep {
     /// The genesis of the new chain.
     pub genesis: ClusterGenesis,
-    /// The first step of the new chain.
+    /// The first state machine step that is applied to the new chain.
     pub update: StateUpdateStep,
 }
 
@@ -435,8 +443,8 @@ pub(crate) fn development_command_result(
     AppliedEntryResult::Development(DevelopmentCommandResponse { index: position.index, outcome })
 }
 
-/// Returns the position to store with a step. `completed` is the entry's position if the step is
-/// its last.
+/// Returns the applied log position to store with a state machine step. `completed` is the entry's
+/// position if the step is its last.
 fn applied_position_after(
     chain: &impl ChainView,
     pool: &TransactionPool,

@@ -20,14 +20,14 @@ use std::{collections::VecDeque, sync::Arc};
 pub struct LogEntryTransition {
     position: LogPosition,
     steps: VecDeque<LogEntryStep>,
-    /// Blocks of a saved state. Each becomes a step only when its parent is the head, because its
-    /// changes depend on that state.
+    /// Blocks from a development chain's state dump. Each becomes a step only when its parent is
+    /// the head, because its changes depend on that state.
     saved_blocks: VecDeque<SavedStateBlock>,
     finality: Option<FinalityHashes>,
 }
 
 impl LogEntryTransition {
-    /// Returns the transition of an entry that failed to decode.
+    /// Returns the state transition that rejects a committed log entry which failed to decode.
     ///
     /// # Errors
     /// [`ReplicaError::UndecodableEntry`] if a newer release may be able to decode the entry.
@@ -47,7 +47,7 @@ impl LogEntryTransition {
         }
     }
 
-    /// Decides the steps of the entry at `position`. Changes nothing.
+    /// Decides the state machine steps that apply the log entry at `position`. Changes nothing.
     ///
     /// # Errors
     /// This member cannot read what the entry needs, or does not support the block's hardfork.
@@ -143,7 +143,7 @@ impl LogEntryTransition {
         Self { position, steps, saved_blocks: VecDeque::new(), finality }
     }
 
-    /// Creates the transition that appends the blocks of a saved state.
+    /// Creates the transition that appends the blocks of a development chain's state dump.
     fn for_saved_blocks(position: LogPosition, blocks: Vec<SavedStateBlock>) -> Self {
         Self { position, steps: VecDeque::new(), saved_blocks: blocks.into(), finality: None }
     }
@@ -176,7 +176,7 @@ impl LogEntryTransition {
         self.finality
     }
 
-    /// Returns the next step. `chain` must show all earlier steps.
+    /// Returns the log entry's next state machine step. `chain` must show all earlier steps.
     pub fn next_step(&mut self, chain: &impl ChainView) -> Result<LogEntryStep, ReplicaError> {
         match self.steps.pop_front() {
             Some(step) => Ok(step),
@@ -187,8 +187,8 @@ impl LogEntryTransition {
     }
 }
 
-/// Returns a checksum of the pool and of the position of the last test method. Members compare it,
-/// so it must never change.
+/// Returns a checksum of the pool and of the position of the last test RPC command. Members compare
+/// it, so it must never change.
 ///
 /// It omits what precedes the oldest recorded leadership, because earlier releases may have applied
 /// that.
@@ -204,7 +204,8 @@ fn replicated_state_checksum(chain: &impl ChainView) -> u64 {
     })
 }
 
-/// Returns whether an entry may change a chain with this source of blocks.
+/// Returns whether a log entry is allowed, given whether the chain's blocks are built locally or
+/// imported from an upstream.
 fn is_allowed_by_block_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
     match entry {
         LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following_upstream(),

@@ -19,7 +19,8 @@ pub enum ReplicaError {
         /// The hardfork's key in a genesis file.
         fork: String,
     },
-    /// A batch cannot form an instant block. The leader admits it to the pool instead.
+    /// A transaction batch cannot be built into a block directly, bypassing the pool. The leader
+    /// admits it to the pool instead.
     #[error("the transaction batch cannot be mined immediately and must go through the pool")]
     BatchNeedsPool,
     /// The parent of a new block is neither the head nor a descendant of it.

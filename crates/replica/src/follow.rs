@@ -1,9 +1,10 @@
 //! The decisions of a leader that follows another chain: which URL to use, which blocks to fetch,
 //! and where the two chains diverge.
 //!
-//! The caller reports each URL's head with [`Follower::on_head`], takes one command from
-//! [`Follower::next_command`], performs it, and reports the result with [`Follower::on_outcome`]. A
-//! *source* is one URL of the upstream, identified by its index.
+//! The caller reports each URL's head with [`UpstreamFollower::on_head`], takes one command from
+//! [`UpstreamFollower::next_command`], performs it, and reports the result with
+//! [`UpstreamFollower::on_outcome`]. A *source* is one URL of the upstream, identified by its
+//! index.
 //!
 //! **Invariants**: no import replaces the finalized block, or more than
 //! [`ENGINE_REORG_BLOCK_COUNT_MAX`] blocks. A source whose head is on the local chain, or at a
@@ -56,7 +57,7 @@ pub trait FollowerChainView {
 /// A request that the caller sends to one upstream URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamSyncCommand {
-    /// Fetch the hash of a block, and report [`FollowOutcome::BlockHash`].
+    /// Fetch the hash of a block, and report [`UpstreamSyncOutcome::BlockHash`].
     FetchBlockHash {
         /// The index of the upstream URL to query.
         source: usize,
@@ -158,7 +159,7 @@ impl LocalChainRelation {
 #[derive(Clone, Debug, Default)]
 struct UpstreamSourceState {
     has_reported: bool,
-    /// `None` while the source does not respond.
+    /// The head block that this upstream URL last reported; `None` while it does not respond.
     head: Option<BlockNumHash>,
     fault: Option<UpstreamSourceFault>,
     failure_count: u32,
@@ -166,7 +167,8 @@ struct UpstreamSourceState {
 }
 
 impl UpstreamSourceState {
-    /// Updates the fault from the relation of the head to the local chain.
+    /// Updates the reason why this upstream URL cannot be followed, by comparing its head with the
+    /// local chain.
     fn update_fault_from_head(&mut self, chain: &impl FollowerChainView) {
         let Some(head) = self.head else { return };
         self.fault.take_if(|fault| matches!(fault, UpstreamSourceFault::Unverifiable { .. }));
@@ -180,21 +182,21 @@ impl UpstreamSourceState {
     }
 }
 
-/// A binary search for the last block that a source shares with the local chain.
+/// A binary search for the last block that an upstream node shares with the local chain.
 #[derive(Clone, Copy, Debug)]
 struct CommonAncestorSearch {
     source: usize,
-    /// The highest block that is known to be shared.
+    /// The highest block that the upstream and the local chain are known to share.
     highest_shared: Option<u64>,
-    /// The lowest height that is known not to be shared.
+    /// The lowest height at which the upstream and the local chain are known to differ.
     lowest_differing: u64,
 }
 
-/// The state machine that follows an upstream during one term.
+/// The leader's state machine for importing blocks from an upstream chain during one Raft term.
 #[derive(Clone, Debug)]
 pub struct UpstreamFollower {
     sources: Vec<UpstreamSourceState>,
-    /// The source of the last import.
+    /// The index of the upstream URL from which blocks were last imported.
     current_source: Option<usize>,
     ancestor_search: Option<CommonAncestorSearch>,
 }
@@ -209,15 +211,15 @@ impl UpstreamFollower {
         }
     }
 
-    /// Records a source's head, or `None` if the source does not respond.
+    /// Records the head block at an upstream URL, or `None` if the URL does not respond.
     pub fn on_head(&mut self, source: usize, head: Option<BlockNumHash>) {
         let source = &mut self.sources[source];
         source.has_reported = true;
         source.head = head;
     }
 
-    /// Returns the next command, or `None` if nothing is to be done before a head changes or a
-    /// backoff ends.
+    /// Returns the next request to send to the upstream, or `None` if nothing is to be done before
+    /// a head changes or a backoff ends.
     pub fn next_command(
         &mut self,
         now: MonotonicMillis,
@@ -264,7 +266,7 @@ impl UpstreamFollower {
         Some(UpstreamSyncCommand::FetchBlockHash { source: search.source, number })
     }
 
-    /// Records the result of the last command.
+    /// Records the result of the last request to the upstream.
     pub fn on_outcome(
         &mut self,
         now: MonotonicMillis,
@@ -303,7 +305,8 @@ impl UpstreamFollower {
         }
     }
 
-    /// Returns the responding source without a fault that has the highest head.
+    /// Returns the upstream URL with the highest head, among those that respond and can be
+    /// followed.
     pub fn best_source(&self) -> Option<usize> {
         let healthy =
             self.responding_sources().filter(|(index, _)| self.sources[*index].fault.is_none());
@@ -312,8 +315,8 @@ impl UpstreamFollower {
             .map(|(index, _)| index)
     }
 
-    /// Returns a source and its fault if every responding source has a fault, so that the chain
-    /// cannot advance.
+    /// Returns an upstream URL and the reason why it cannot be followed, if every responding URL
+    /// has such a fault, so that the chain cannot advance.
     pub fn halting_fault(&self) -> Option<(usize, &UpstreamSourceFault)> {
         let (index, _) =
             self.responding_sources().next().filter(|_| self.best_source().is_none())?;
@@ -325,7 +328,7 @@ impl UpstreamFollower {
         self.sources[source].fault.as_ref()
     }
 
-    /// Returns the number of a source's requests that have failed since its last import.
+    /// Returns the number of an upstream URL's requests that have failed since its last import.
     pub fn failure_count(&self, source: usize) -> u32 {
         self.sources[source].failure_count
     }
@@ -334,14 +337,14 @@ impl UpstreamFollower {
         self.sources.iter().enumerate().filter_map(|(index, source)| Some((index, source.head?)))
     }
 
-    /// Orders sources by preference: no fault, then the highest head, then the one in use, then the
-    /// first one.
+    /// Orders upstream URLs by preference: no fault, then the highest head, then the one in use,
+    /// then the first one.
     fn source_preference(&self, index: usize, head: BlockNumHash) -> impl Ord + use<> {
         let is_healthy = self.sources[index].fault.is_none();
         (is_healthy, head.number, self.current_source == Some(index), std::cmp::Reverse(index))
     }
 
-    /// Returns the preferred source among those that have blocks for the local chain.
+    /// Returns the preferred upstream URL among those that have blocks for the local chain.
     fn choose_source(
         &self,
         now: MonotonicMillis,
@@ -357,7 +360,7 @@ impl UpstreamFollower {
             .max_by_key(|(index, head)| self.source_preference(*index, *head))
     }
 
-    /// Returns whether a source's head that is not above the local head indicates a reorg. A
+    /// Returns whether an upstream URL's head that is not above the local head indicates a reorg. A
     /// lagging source may still show a branch that the chain has left, so only the source in use
     /// counts, and only if no other source supports the local chain up to that height. A head that
     /// contradicts a final block always counts, because its search ends in a fault.

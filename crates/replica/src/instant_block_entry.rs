@@ -10,7 +10,8 @@ use crate::{
 use alloy_consensus::proofs::calculate_transaction_root;
 use blockraft_primitives::{AdmissionBatch, InstantBlockEntry, LogPosition};
 
-/// Returns the step that appends the block or admits the batch.
+/// Returns the step for a log entry that holds a transaction batch and its block. It appends the
+/// block or, if that is rejected, admits the batch to the pool.
 pub(crate) fn instant_block_entry_step(
     chain: &impl ChainView,
     position: LogPosition,
@@ -35,7 +36,8 @@ pub(crate) fn instant_block_entry_step(
     })))
 }
 
-/// Returns the step that admits the batch of a rejected block.
+/// Returns the step that admits a log entry's transaction batch to the pool after the entry's block
+/// was rejected.
 pub(crate) fn admit_batch_without_block(
     chain: &impl ChainView,
     position: LogPosition,
@@ -46,7 +48,7 @@ pub(crate) fn admit_batch_without_block(
     Ok(StateUpdateStep { pool_update, ..StateUpdateStep::rejected(position, rejection) })
 }
 
-/// Rejects a block whose transactions are not exactly the batch.
+/// Rejects a block whose transactions are not exactly the transaction batch in the same log entry.
 fn validate_block_matches_batch(
     InstantBlockEntry { batch, block }: &InstantBlockEntry,
 ) -> Option<EntryRejection> {

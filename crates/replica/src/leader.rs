@@ -4,7 +4,7 @@
 //! # How the producer drives it
 //!
 //! The [`BlockProducer`](crate::BlockProducer) reports each change by calling one method of the
-//! [`LeaderStateMachine`]. It then calls [`Leader::advance`], and performs the returned
+//! [`LeaderStateMachine`]. It then calls [`LeaderStateMachine::advance`], and performs the returned
 //! [`LeaderCommand`]s in their order. The result of a command is reported later, through the method
 //! that the command's description names.
 //!
@@ -18,8 +18,8 @@
 //! is used only in the term of the proposal; the verdict of an applied entry is always used. One
 //! block is built at a time, and is proposed after its parent. In one term there are no two blocks
 //! on one parent, unless the log has rejected the first or a development command has invalidated it
-//! ([`Leader::on_development_command`]). No block is built and no verdict is given before the
-//! barrier.
+//! ([`LeaderStateMachine::on_development_command`]). No block is built and no verdict is given
+//! before the barrier.
 
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::B256;
@@ -55,7 +55,7 @@ const POOL_EVICTION_INTERVAL_MS: u64 = 250;
 /// Identifies a submitted transaction batch. It is unique among the batches pending on this node.
 pub type SubmissionId = u64;
 
-/// The current time, which the caller reads just before a step.
+/// The current time, which the caller reads just before it advances the leader's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     /// Monotonic time, for intervals.
@@ -93,7 +93,7 @@ pub struct BlockBuildId {
     pub seq: u64,
 }
 
-/// The outcome of a proposal that was not applied.
+/// The outcome of a Raft proposal that is not known to have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalFailure {
     /// The proposal never entered the log.
@@ -108,14 +108,14 @@ pub enum ProposalFailure {
 /// An instruction from the [`LeaderStateMachine`] to the block producer that drives it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LeaderCommand {
-    /// Wait until all previously committed entries are applied. Then call [`Leader::on_caught_up`]
-    /// or [`Leader::on_barrier_failed`].
+    /// Wait until all previously committed entries are applied. Then call
+    /// [`LeaderStateMachine::on_caught_up`] or [`LeaderStateMachine::on_barrier_failed`].
     AwaitBarrier {
         /// The term in which this node was elected.
         term: u64,
     },
-    /// Propose a batch to the log. Then call [`Leader::on_admission_applied`] or
-    /// [`Leader::on_admission_failed`].
+    /// Propose a transaction batch to the Raft log. Then call
+    /// [`LeaderStateMachine::on_admission_applied`] or [`LeaderStateMachine::on_admission_failed`].
     ProposeAdmission {
         /// The batch's id in later reports.
         proposal_id: AdmissionProposalId,
@@ -123,7 +123,7 @@ pub enum LeaderCommand {
         batch: AdmissionBatch,
     },
     /// Build a block from the pool, without the transactions of proposed blocks. Then call
-    /// [`Leader::on_block_built`] or [`Leader::on_build_failed`].
+    /// [`LeaderStateMachine::on_block_built`] or [`LeaderStateMachine::on_build_failed`].
     BuildBlock {
         /// The build's id in later reports.
         build_id: BlockBuildId,
@@ -132,13 +132,14 @@ pub enum LeaderCommand {
         /// The block's timestamp, seconds since 1970.
         timestamp: u64,
     },
-    /// Propose a built block to the log. Then call [`Leader::on_block_applied`] or
-    /// [`Leader::on_block_proposal_failed`].
+    /// Propose a built block to the log. Then call [`LeaderStateMachine::on_block_applied`] or
+    /// [`LeaderStateMachine::on_block_proposal_failed`].
     ProposeBlock {
         /// The build's id.
         build_id: BlockBuildId,
     },
-    /// Build a block that consists of a whole submission, and report it like any other build.
+    /// Build a block directly from a whole submitted transaction batch, bypassing the pool, and
+    /// report it like any other build.
     BuildInstantBlock {
         /// The build's id in later reports.
         build_id: BlockBuildId,
@@ -156,7 +157,7 @@ pub enum LeaderCommand {
         proposal_id: AdmissionProposalId,
         /// The block's transactions.
         batch: AdmissionBatch,
-        /// The block's id.
+        /// The id of the block's build.
         build_id: BlockBuildId,
     },
     /// Discard a built block, which will not be part of the chain.
@@ -164,23 +165,23 @@ pub enum LeaderCommand {
         /// The build's id.
         build_id: BlockBuildId,
     },
-    /// Respond to a submission whose batch is committed and applied.
+    /// Respond to the sender of a transaction batch that is committed and applied.
     Respond {
-        /// The submission's id.
+        /// The id of the submitted transaction batch.
         submission_id: SubmissionId,
         /// One verdict for each transaction.
         verdicts: Vec<Result<(), PoolError>>,
     },
-    /// Refuse submissions.
+    /// Refuse submitted transaction batches.
     Refuse {
-        /// The submissions' ids.
+        /// The ids of the refused transaction batches.
         submission_ids: Vec<SubmissionId>,
         /// The reason for the refusal.
         refusal: TxBatchRefusal,
     },
-    /// Call [`Leader::on_timer`] at the given tick, replacing any earlier timer.
+    /// Call [`LeaderStateMachine::on_timer`] at the given tick, replacing any earlier timer.
     SetTimer {
-        /// The tick at which the timer fires.
+        /// The monotonic time at which the timer fires, in milliseconds.
         at: MonotonicMillis,
     },
     /// Propose an entry that evicts transactions from the pool.
@@ -191,7 +192,7 @@ pub enum LeaderCommand {
     },
     /// Transfer leadership, because this node cannot make progress.
     StepDown {
-        /// The term to give up.
+        /// The Raft term whose leadership this node gives up.
         term: u64,
     },
 }
@@ -223,7 +224,7 @@ pub struct LeaderStateMachine {
     submissions: TxSubmissionQueue,
     pipeline: InFlightBlockPipeline,
     schedule: BlockProductionSchedule,
-    /// The last build of an instant block, until its result arrives.
+    /// The last build of a block directly from a submitted batch, until its result arrives.
     instant_build: Option<InstantBlockBuild>,
     /// Whether the pool has had an executable transaction since the last build started.
     has_executable_txs: bool,
@@ -231,7 +232,7 @@ pub struct LeaderStateMachine {
     build_failure_count: u32,
     timer_at: Option<MonotonicMillis>,
     is_fit: bool,
-    /// Earliest time of the next eviction.
+    /// Earliest time of the next eviction of transactions from the pool.
     next_eviction_at: MonotonicMillis,
     /// When `StepDown` is repeated if the outcome of a block is still unknown.
     step_down_retry_at: MonotonicMillis,
@@ -287,8 +288,8 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Starts the work that is due at `now`. Returns the commands caused by the last reported
-    /// event, followed by those of that work.
+    /// Starts the batch proposals and block builds that are due at `now`. Returns the commands
+    /// caused by the last reported event, followed by those of that work.
     #[must_use]
     pub fn advance(&mut self, now: ClockReading) -> Vec<LeaderCommand> {
         if let Some(term) = self.leading_term()
@@ -320,7 +321,8 @@ impl LeaderStateMachine {
         self.pending_commands.push(LeaderCommand::AwaitBarrier { term });
     }
 
-    /// Reports that the barrier of `term` is passed. [`Self::set_fitness`] must precede it.
+    /// Reports that this leader of `term` has applied all entries committed in earlier terms.
+    /// [`Self::set_fitness`] must precede it.
     pub fn on_caught_up(&mut self, term: u64, now: ClockReading) {
         if self.phase == (LeadershipPhase::CatchingUp { term }) {
             self.phase = LeadershipPhase::Leading { term };
@@ -331,8 +333,8 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Reports that `term` ended before its barrier was passed. This node may lead in a later term
-    /// by now.
+    /// Reports that `term` ended before this node had applied the entries committed in earlier
+    /// terms. This node may lead in a later term by now.
     pub fn on_barrier_failed(&mut self, term: u64, leader: Option<NodeId>) {
         if self.phase == (LeadershipPhase::CatchingUp { term }) {
             self.on_deposed(leader);
@@ -364,7 +366,7 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Reports that the timer of the last [`Command::SetTimer`] has fired.
+    /// Reports that the timer of the last [`LeaderCommand::SetTimer`] has fired.
     pub fn on_timer(&mut self) {
         self.timer_at = None;
     }
@@ -380,8 +382,8 @@ impl LeaderStateMachine {
         self.requested_block_count = blocks;
     }
 
-    /// Queues prechecked transactions, whose order is preserved. The response carries
-    /// `submission_id`.
+    /// Queues transactions that have passed the leader's check against the pool, whose order is
+    /// preserved. The response carries `submission_id`.
     pub fn on_submitted(&mut self, submission_id: SubmissionId, transactions: Vec<Transaction>) {
         let leader = match self.phase {
             LeadershipPhase::Leading { .. } if self.is_fit => {
@@ -401,7 +403,8 @@ impl LeaderStateMachine {
             .push(LeaderCommand::Refuse { submission_ids: vec![submission_id], refusal });
     }
 
-    /// Reports that a proposed batch is applied, with one verdict for each transaction.
+    /// Reports that a proposed transaction batch is applied to the pool, with one verdict for each
+    /// transaction.
     pub fn on_admission_applied(
         &mut self,
         proposal_id: AdmissionProposalId,
@@ -410,7 +413,7 @@ impl LeaderStateMachine {
         self.submissions.on_applied(proposal_id, verdicts, &mut self.pending_commands);
     }
 
-    /// Reports that a proposed batch was not applied, as far as is known.
+    /// Reports that a proposed transaction batch was not applied, as far as is known.
     pub fn on_admission_failed(
         &mut self,
         proposal_id: AdmissionProposalId,
@@ -444,7 +447,7 @@ impl LeaderStateMachine {
         self.has_executable_txs = true;
     }
 
-    /// Reports that the pool needs eviction.
+    /// Reports that transactions must be evicted from the pool.
     pub fn on_pool_needs_eviction(&mut self, now: ClockReading) {
         let leads = self.leading_term().is_some() && self.is_fit;
         if leads && now.monotonic >= self.next_eviction_at {
@@ -585,7 +588,7 @@ impl LeaderStateMachine {
         (build_id, parent, self.schedule.next_block_timestamp(now, parent))
     }
 
-    /// Returns whether more immediate blocks are requested than are already proposed.
+    /// Returns whether more blocks are requested to be mined immediately than are already proposed.
     fn has_requested_blocks(&self) -> bool {
         self.requested_block_count > self.pipeline.proposed_count()
     }

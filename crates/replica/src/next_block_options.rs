@@ -14,16 +14,16 @@ use blockraft_primitives::{
 };
 use blockraft_txpool::AdmissionRules;
 
-/// The prefix of the extra data of a cluster's own blocks.
+/// The prefix of `extraData` in the header of every block that a cluster's leader builds.
 const CLUSTER_EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
 
 /// The block options that a member's command-line flags may set. They affect only the blocks that
 /// it proposes, never how an entry is applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalBlockOptions {
-    /// Milliseconds between blocks, unless the settings specify them.
+    /// Milliseconds between blocks, unless the cluster's replicated settings specify a block time.
     pub block_time_ms: Option<u64>,
-    /// The recipient of priority fees, unless the settings specify one.
+    /// The recipient of priority fees, unless the cluster's replicated settings specify one.
     pub fee_recipient: Option<Address>,
 }
 
@@ -47,7 +47,8 @@ impl LocalBlockOptions {
     }
 }
 
-/// The options of the block that follows the head.
+/// The production options (gas limit, fee recipient, timing and fees) of the block that follows the
+/// head.
 #[derive(Clone, Debug)]
 pub struct NextBlockOptions {
     /// The gas limit, fee recipient, block time and fees.
@@ -129,7 +130,7 @@ impl BlockProposer {
         Some(Self { term: u64::from_be_bytes(*term), member_number })
     }
 
-    /// Returns whether a header's extra data marks it as a cluster's own block.
+    /// Returns whether a header's extra data marks the block as built by a BlockRaFT leader.
     pub fn is_cluster_block(header: &Header) -> bool {
         header.extra_data.starts_with(CLUSTER_EXTRA_DATA_PREFIX)
     }
@@ -142,8 +143,9 @@ impl BlockProposer {
     }
 }
 
-/// Returns the attributes of a cluster's own block on `parent`, without the one-time overrides of
-/// test methods. Its prevRandao is the hash of the parent's hash and the block number.
+/// Returns the attributes of a block that the leader builds on `parent`, without the one-time
+/// overrides of test RPC methods. Its prevRandao is the hash of the parent's hash and the block
+/// number.
 pub fn cluster_block_attributes(
     chain: &impl ChainView,
     local: &LocalBlockOptions,

@@ -6,8 +6,8 @@
 //! payload. It is retained when it becomes the head, so that the chain can switch back to an
 //! abandoned branch.
 //!
-//! **Invariants**: a branch returned by [`Payloads::branch_to`] is connected from a committed block
-//! to the tip; the numbers of payloads, keys and bytes never exceed their limits.
+//! **Invariants**: a branch returned by [`PayloadTree::branch_to`] is connected from a committed
+//! block to the tip; the numbers of payloads, keys and bytes never exceed their limits.
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, map::B256Map};
@@ -30,7 +30,7 @@ pub struct ValidatedPayload {
     pub header: Sealed<Header>,
     /// The log entry that makes the payload the head.
     pub entry: Arc<PayloadEntry>,
-    /// An index of the entry's diff, for state reads.
+    /// An index of the payload's state diff, for state reads.
     pub diff_index: Arc<StateDiffIndex>,
 }
 
@@ -43,7 +43,7 @@ pub struct InvalidPayload {
     pub reason: String,
 }
 
-/// A path from a committed block to a payload.
+/// A branch of validated Engine API payloads that starts at a block of the committed chain.
 #[derive(Clone, Debug)]
 pub struct PayloadBranch {
     /// Height and hash of the committed block.
@@ -56,15 +56,15 @@ pub struct PayloadBranch {
 #[derive(Debug, Default)]
 pub struct PayloadTree {
     valid: B256Map<ValidatedPayload>,
-    /// The key count and the bytes of each valid payload, by height, so that the lowest is evicted
-    /// first.
+    /// The number of changed state keys and the size in bytes of each valid payload, by height, so
+    /// that the lowest is evicted first.
     by_number: BTreeMap<(u64, B256), (usize, usize)>,
     /// Total number of changed keys in all valid payloads.
     total_key_count: usize,
     /// Total memory of the transactions and receipts of all valid payloads, in bytes.
     total_bytes: usize,
     invalid: B256Map<InvalidPayload>,
-    /// Hashes in `invalid`, oldest first.
+    /// The block hashes of the known invalid payloads, oldest first.
     invalid_order: VecDeque<B256>,
 }
 
@@ -85,7 +85,7 @@ pub enum ForkchoicePlan {
     InconsistentFinality {
         /// The block tag that is inconsistent: `safe` or `finalized`.
         tag: &'static str,
-        /// The hash that the client gave for that tag.
+        /// The block hash that the consensus client gave for the inconsistent tag.
         hash: B256,
     },
     /// Unwind any blocks above `ancestor` and apply these payloads, oldest first.

@@ -2,7 +2,7 @@
 //!
 //! The caller creates a [`BlockBuildPlan`], executes its candidates, completes the diff, computes
 //! the state root and seals the block. It repeats this with a smaller [`TxSelectionLimit`] while
-//! [`BlockLimits::reduced_selection_limit`] returns one.
+//! [`BlockSizeLimits::reduced_selection_limit`] returns one.
 
 mod instant_block;
 
@@ -36,7 +36,7 @@ use std::{
 pub struct BlockBuildRequest {
     /// The hash of the head, or of the last of `unapplied_blocks`.
     pub parent_hash: B256,
-    /// The block's timestamp, unless test methods control the clock.
+    /// The block's timestamp, unless test RPC methods control the chain's clock.
     pub timestamp: u64,
     /// The leader's clock, in milliseconds since 1970.
     pub now_ms: u64,
@@ -48,19 +48,19 @@ pub struct BlockBuildRequest {
     pub unapplied_blocks: Vec<Arc<UnappliedBlock>>,
     /// The sender nonces that the unapplied blocks use.
     pub in_flight_nonces: Arc<InFlightNonces>,
-    /// The execution time after which no further candidate starts. `None` fills the block
-    /// regardless of time.
+    /// The execution time after which no further candidate transaction starts. `None` fills the
+    /// block regardless of time.
     pub execution_time_max: Option<Duration>,
-    /// The log index of the last test method that the leader had seen.
+    /// The log index of the last test RPC command (such as `anvil_*`) that the leader had seen.
     pub last_command_index: u64,
     /// The transactions of an instant block, which are not in the pool. See
-    /// [`BlockPlan::select_instant_batch`].
+    /// [`BlockBuildPlan::select_instant_batch`].
     pub instant_batch: Option<Vec<Transaction>>,
 }
 
 impl BlockBuildRequest {
-    /// Returns whether a test method has changed the chain since this request was made. The build
-    /// is then expected to fail.
+    /// Returns whether a test RPC method (such as `anvil_*`) has changed the chain since this
+    /// request was made. The build is then expected to fail.
     pub fn is_superseded(&self, tip: &ChainTipSnapshot) -> bool {
         // Restoring a saved state moves the head before its last step records the command's index.
         tip.last_command_index != self.last_command_index
@@ -73,8 +73,8 @@ impl BlockBuildRequest {
 pub enum TxSelectionLimit {
     /// At most this number of transactions.
     First(usize),
-    /// No transactions. The block drops the given one, which exceeds the limits even when it is
-    /// alone in a block.
+    /// Select no transactions, and drop the given one from the pool, which exceeds the limits even
+    /// when it is alone in a block.
     Without(AdmissionId),
 }
 
@@ -111,7 +111,7 @@ pub struct BlockBuildPlan<'a> {
     parent: Sealed<Header>,
     attributes: BlockAttributes,
     overrides: DevelopmentBlockOverrides,
-    /// The admission id of each candidate.
+    /// The pool's sequence number of each candidate transaction.
     admission_ids: Vec<AdmissionId>,
     candidates: Vec<Transaction>,
     /// Transactions that the block drops without executing them.
@@ -121,7 +121,8 @@ pub struct BlockBuildPlan<'a> {
 }
 
 impl<'a> BlockBuildPlan<'a> {
-    /// Selects the candidates and the attributes of the block.
+    /// Plans a new block: selects its candidate transactions from the pool, and its header
+    /// attributes.
     pub fn new(
         chain: &impl ChainView,
         request: &'a BlockBuildRequest,
@@ -183,19 +184,19 @@ impl<'a> BlockBuildPlan<'a> {
         BlockBuildInput { spec: settings.spec(), parent, attributes, candidates }
     }
 
-    /// Returns the admission id of each candidate.
+    /// Returns the pool's sequence number of each candidate transaction.
     pub fn admission_ids(&self) -> &[AdmissionId] {
         &self.admission_ids
     }
 
-    /// Returns whether test methods have overridden anything but the timestamp. Other members
-    /// cannot execute such a block.
+    /// Returns whether test RPC methods have overridden anything in the block but its timestamp.
+    /// Other members cannot execute such a block.
     pub fn has_overrides(&self) -> bool {
         self.overrides.edits.is_some() || !self.overrides.controls.has_no_header_overrides()
     }
 
-    /// Removes candidates before execution. With a `reason` the block drops them; otherwise they
-    /// stay in the pool.
+    /// Removes candidate transactions from the planned block before execution. With a `reason` the
+    /// block drops them; otherwise they stay in the pool.
     pub fn exclude_candidates(
         &mut self,
         is_excluded: impl Fn(&Transaction) -> bool,
@@ -288,7 +289,7 @@ impl<'a> BlockBuildPlan<'a> {
     }
 }
 
-/// The overrides that test methods have set for one block.
+/// The overrides that test RPC methods (such as `anvil_*`) have set for one block.
 #[derive(Debug)]
 struct DevelopmentBlockOverrides {
     controls: DevelopmentControls,

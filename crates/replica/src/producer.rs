@@ -29,7 +29,7 @@ use blockraft_scheduler::DistributionPolicy;
 use blockraft_txpool::{InFlightNonces, PoolError, PoolExpiryTracker, PrecheckedBatch};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The pool's verdicts on a proposed batch, or the reason why there are none.
+/// The pool's verdicts on a proposed transaction batch, or the reason why there are none.
 type AdmissionProposalOutcome = Result<Vec<Result<(), PoolError>>, ProposalFailure>;
 
 /// The state machine that admits transactions and produces blocks while its member leads.
@@ -41,9 +41,10 @@ pub struct BlockProducer<C> {
     local_options: LocalBlockOptions,
     /// Whether this member is configured to follow another chain.
     has_upstream: bool,
-    /// Whether a block may be built from a batch that is not admitted yet.
+    /// Whether a block may be built directly from a transaction batch that has not entered the
+    /// pool.
     allows_instant_blocks: bool,
-    /// The wall clock at the start, in milliseconds since 1970.
+    /// The wall clock when the block producer started, in milliseconds since 1970.
     started_at_unix_ms: u64,
     /// The term in which this member leads, according to Raft.
     term: Option<u64>,
@@ -72,7 +73,7 @@ struct LastReportedChainState {
     timing: Option<BlockTiming>,
 }
 
-/// The chain, the time and the collected actions of one [`Producer::step`].
+/// The chain, the time and the collected actions of one [`BlockProducer::step`].
 struct ProducerStepContext<'a, V, C> {
     chain: &'a V,
     now: ClockReading,
@@ -117,19 +118,20 @@ impl<C> BlockProducer<C> {
     }
 
     /// Sets whether this member is configured to follow another chain. It then builds no block
-    /// before a take-over.
+    /// until the cluster takes over block production.
     pub fn with_upstream(self, has_upstream: bool) -> Self {
         Self { has_upstream, ..self }
     }
 
     /// Sets how this member shares the execution of blocks. The owners of partitions take
-    /// transactions from their own pools, so with [`Distribution::Always`] every batch is admitted
-    /// before its block is built.
+    /// transactions from their own pools, so with [`DistributionPolicy::Always`] every batch is
+    /// admitted before its block is built.
     pub fn with_distribution(self, distribution: DistributionPolicy) -> Self {
         Self { allows_instant_blocks: distribution != DistributionPolicy::Always, ..self }
     }
 
-    /// Returns the term in which this member leads and has passed its barrier.
+    /// Returns the term in which this member leads and has applied all entries committed in earlier
+    /// terms.
     pub fn leading_term(&self) -> Option<u64> {
         self.leader.leading_term()
     }
@@ -139,8 +141,8 @@ impl<C> BlockProducer<C> {
         self.proposed_blocks.len()
     }
 
-    /// Removes the batches of expired gateways that have not been proposed yet, and returns those
-    /// gateways.
+    /// Removes the unproposed transaction batches whose submitters have timed out, and returns
+    /// those submitters.
     pub fn withdraw_expired(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
         let withdrawn = self.pending_submissions.extract_if(.., |submission_id, (client, _)| {
             is_expired(client) && self.leader.withdraw_submission(*submission_id)
@@ -148,7 +150,7 @@ impl<C> BlockProducer<C> {
         withdrawn.map(|(_, (client, _))| client).collect()
     }
 
-    /// Handles one input, and returns the actions that follow from it.
+    /// Advances the block producer by one input event, and returns the actions that follow from it.
     pub fn step(
         &mut self,
         chain: &impl ChainView,
@@ -347,8 +349,9 @@ impl<C> BlockProducer<C> {
         hardforks.map(|(_, at)| at).max().filter(is_automatic)
     }
 
-    /// Reports a new command of a test method before the result of a build or a proposal. A block
-    /// that the command has made stale must be neither proposed nor counted as a failure.
+    /// Reports a newly applied test RPC command to the leader's state machine, before the result of
+    /// a build or a proposal. A block that the command has made stale must be neither proposed nor
+    /// counted as a failure.
     fn report_development_commands<V: ChainView>(
         &mut self,
         cx: &mut ProducerStepContext<'_, V, C>,
@@ -422,8 +425,8 @@ impl<C> BlockProducer<C> {
         }
     }
 
-    /// Turns the leader's commands into actions. It must be called after every event that is
-    /// reported to the leader.
+    /// Turns the commands of the leader's state machine into the block producer's actions. It must
+    /// be called after every event that is reported to the leader.
     fn advance_leader<V: ChainView>(&mut self, cx: &mut ProducerStepContext<'_, V, C>) {
         for command in self.leader.advance(cx.now) {
             match command {

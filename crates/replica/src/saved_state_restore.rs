@@ -12,8 +12,8 @@ use blockraft_primitives::{
 };
 use std::collections::VecDeque;
 
-/// Returns the step for the first of `blocks` that is above the head. After the last block, or at
-/// an invalid one, returns the entry's last step.
+/// Returns the step that restores the next block of a state dump: the first of `blocks` that is
+/// above the head. After the last block, or at an invalid one, returns the entry's last step.
 pub(crate) fn next_restore_step(
     chain: &impl ChainView,
     position: LogPosition,
@@ -51,8 +51,8 @@ pub(crate) fn next_restore_step(
     Ok(LogEntryStep::RestoreBlock(Box::new(RestoreBlockStep { position, block })))
 }
 
-/// Validates the fields that storage and RPC responses rely on, and returns the block without its
-/// changes.
+/// Decodes a block of a state dump, without its state changes, and validates the fields that
+/// storage and RPC responses rely on.
 fn decode_saved_block(
     block: &SavedStateBlock,
     parent: &Header,

@@ -6,7 +6,8 @@ use blockraft_primitives::{
 };
 use std::sync::Arc;
 
-/// Returns the step of a `Settings` entry.
+/// Returns the state machine step that applies a `Settings` log entry, which changes the
+/// cluster-wide settings.
 pub(crate) fn settings_entry_step(
     chain: &impl ChainView,
     position: LogPosition,

@@ -8,7 +8,7 @@ use alloy_primitives::B256;
 use std::sync::Arc;
 
 impl AppendBlockStep {
-    /// Returns the step that replaces this one if the changes produce `root` instead of the
+    /// Returns the step that rejects the block if its state changes produce `root` instead of the
     /// header's root. The caller must have verified the parent's root, so that every member with a
     /// correct state rejects the block.
     ///

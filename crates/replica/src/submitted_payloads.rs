@@ -16,15 +16,16 @@ use std::{
     sync::Arc,
 };
 
-/// The payloads and build requests from the log, bounded in number and bytes.
+/// The Engine API payloads and build requests that were replicated through the Raft log, bounded in
+/// number and bytes.
 #[derive(Debug, Default)]
 pub struct SubmittedPayloadStore {
     payloads: B256Map<Arc<SubmittedPayload>>,
     /// The payloads by height, so that the lowest is evicted first.
     by_number: BTreeSet<(u64, B256)>,
-    /// Total size of the payloads.
+    /// Total size of the stored Engine API payloads, in bytes.
     total_bytes: usize,
-    /// The build requests, oldest first.
+    /// The consensus client's payload build requests, oldest first.
     build_requests: VecDeque<PayloadBuildRequest>,
 }
 
@@ -63,7 +64,7 @@ impl SubmittedPayloadStore {
         self.payloads.get(hash)
     }
 
-    /// Returns the payloads that lead to `tip` from a block for which `is_transaction_known` holds,
+    /// Returns the payloads that lead to `tip` from a block for which `is_known` holds,
     /// oldest first. If there is a gap, the inner error is the missing hash.
     pub fn path_to<E>(
         &self,
@@ -81,7 +82,7 @@ impl SubmittedPayloadStore {
         Ok(Ok(path))
     }
 
-    /// Stores a build request, unless it is known.
+    /// Stores a consensus client's payload build request, unless it is already stored.
     pub fn insert_build_request(&mut self, build: PayloadBuildRequest) {
         if self.build_requests.contains(&build) {
             return;

@@ -66,16 +66,17 @@ pub struct RpcConfig {
     pub test_key: Option<crate::TestKey>,
     /// The configuration of the `perm_` methods; `None` disables them.
     pub admin: Option<AdminConfig>,
-    /// A program that runs [`run_script_host`](crate::run_script_host) when its first argument is
-    /// `host-scripts`. JavaScript tracers are not available without it.
+    /// The program that hosts JavaScript tracers: it runs
+    /// [`run_script_host`](crate::run_script_host) when its first argument is `host-scripts`.
+    /// JavaScript tracers are not available without it.
     pub script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
     /// Receives a line for each transaction and block, see
-    /// [`RunningRpc::report_activity`](crate::RpcServerHandle::report_activity).
+    /// [`RpcServerHandle::report_activity`](crate::RpcServerHandle::report_activity).
     pub activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
     /// Whether the public port delays serving clients until the call of
-    /// [`RunningRpc::start_serving`](crate::RpcServerHandle::start_serving).
+    /// [`RpcServerHandle::start_serving`](crate::RpcServerHandle::start_serving).
     pub delays_serving: bool,
     /// The configuration of the Engine API, which has a separate port; `None` disables it.
     pub engine: Option<EngineConfig>,
@@ -119,7 +120,7 @@ impl RpcConfig {
     }
 }
 
-/// The configuration of the `perm_` methods.
+/// The configuration of the `perm_` methods, which manage the sender allowlist.
 #[derive(Clone)]
 pub struct AdminConfig {
     /// The key that clients must send to call `perm_` methods.
@@ -170,7 +171,7 @@ pub struct EngineConfig {
     pub secret: JwtSecret,
     /// Host names that clients may use in addition to the local ones. `*` allows any.
     pub allowed_hosts: Vec<String>,
-    /// The clock against which the age of a token is checked.
+    /// The clock against which the age of a JWT is checked.
     pub clock: Arc<UnixClock>,
     /// Receives the Engine API calls in their order of arrival.
     pub calls: mpsc::Sender<EngineCall>,

@@ -43,7 +43,7 @@ use read_permits::ReadPermitLayer;
 use request_ids::into_response_text;
 use std::{sync::Arc, time::Duration};
 
-/// A call, a notification, or an invalid request.
+/// One entry of a JSON-RPC request: a call, a notification, or an invalid request.
 type RequestEntry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
 /// A middleware layer or service below [`BatchLayer`]. Its `batch` gets calls that may run
@@ -60,7 +60,7 @@ trait InnerRpcService:
 {
 }
 
-/// The methods of one port, behind their middleware.
+/// Dispatches a port's JSON-RPC requests through its middleware to its methods.
 pub(crate) struct RpcDispatcher {
     service: BatchLayer<MetricsLayer<ReadPermitLayer<ForkRoutingLayer<MethodService>>>>,
     api: Arc<RpcApi>,

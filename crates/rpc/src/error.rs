@@ -15,7 +15,7 @@ use jsonrpsee::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The result of a method.
+/// The result of an RPC method.
 pub(crate) type RpcResult<T> = Result<T, RpcError>;
 
 /// geth's default error code, for errors that have no specific one.
@@ -75,8 +75,8 @@ pub(crate) const SEND_SYNC_TIMEOUT_CODE: i32 = 4;
 /// EIP-7966: the transaction cannot be included now; `data` is the hash.
 pub(crate) const SEND_SYNC_NOT_READY_CODE: i32 = 5;
 
-/// A method's error: its cause, and geth's code, text and data for it. `methods/anvil/errors.rs`
-/// renders the cause as anvil does.
+/// The error of an RPC method: its cause, and geth's code, text and data for it.
+/// `methods/anvil/errors.rs` renders the cause as anvil does.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct RpcError {
@@ -198,8 +198,8 @@ impl RpcError {
         &self.kind
     }
 
-    /// Returns geth's response. Its extensions carry the kind, so that an outer layer can render it
-    /// differently.
+    /// Converts the error to a JSON-RPC response in geth's form. Its extensions carry the error's
+    /// kind, so that an outer layer can render it differently.
     pub(crate) fn into_response(self, id: Id<'_>) -> MethodResponse {
         let mut response = MethodResponse::error(id, self.object);
         response.extensions_mut().insert(self.kind);

@@ -37,7 +37,7 @@ pub(crate) enum RpcErrorKind {
     /// A call's gas limit is below the calldata floor (EIP-7623).
     CallGasBelowFloor,
     GasAboveBlockLimit,
-    /// An estimate succeeds only with more gas than a block has.
+    /// Gas estimation found that the transaction needs more gas than the block gas limit.
     EstimateAboveBlockLimit,
     /// The gas limit exceeds the cap for one transaction (EIP-7825).
     GasAboveTxCap,
@@ -46,7 +46,7 @@ pub(crate) enum RpcErrorKind {
     UnknownBlockHash,
     /// This timestamp, requested for the next block, is below its parent's.
     TimestampTooLow(u64),
-    /// A development command is committed, but this node has not applied it in time.
+    /// A test method's command is committed in Raft, but this node has not applied it in time.
     CommandNotApplied,
 }
 

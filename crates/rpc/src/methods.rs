@@ -46,12 +46,12 @@ pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
     module.methods
 });
 
-/// A method that some kind of node serves.
+/// The name and properties of an RPC method that at least one kind of node serves.
 #[derive(Clone, Copy, Debug)]
 pub struct DeclaredMethod {
-    /// The name by which clients call it.
+    /// The name by which clients call the method.
     pub name: &'static str,
-    /// The method's declared properties.
+    /// The method's access, routing and size-limit properties.
     pub declaration: MethodDeclaration,
     /// The Rust type of the method's parameters, as the compiler prints it.
     pub params_type: &'static str,

@@ -184,7 +184,7 @@ impl RpcServer {
     }
 }
 
-/// The configuration of one port.
+/// The configuration of one listening RPC port.
 struct PortConfig {
     listen: SocketAddr,
     filter: HttpFilter,
@@ -311,7 +311,8 @@ impl RpcServerHandle {
         self.public.member_call_handler.clone()
     }
 
-    /// Returns a handle that saves and loads states without the limits of a request.
+    /// Returns a handle that saves and loads a development chain's state, without the size and time
+    /// limits of an RPC request.
     pub fn saved_states(&self) -> StateFileHandle {
         StateFileHandle::new(self.api.clone())
     }

@@ -71,10 +71,10 @@ impl MonotonicMicros {
 /// Metric counters of distributed execution since the node started, by label.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecutionJobCounters {
-    /// Number of work units by event: `sent`, `answered`, `late`, `hedged`, `refused`, `lost`,
-    /// `stray`, `given_up`, `alarm`, `probed`, `probe_answered`.
+    /// Number of requests for remote execution by event: `sent`, `answered`, `late`, `hedged`,
+    /// `refused`, `lost`, `stray`, `given_up`, `alarm`, `probed`, `probe_answered`.
     pub work_units: BTreeMap<&'static str, u64>,
-    /// Number of refused work units by reason.
+    /// Number of refused requests for remote execution, by reason.
     pub refusals: BTreeMap<&'static str, u64>,
     /// Number of blocks by decision: `distributed`, or the reason for local execution.
     pub decisions: BTreeMap<&'static str, u64>,
@@ -94,12 +94,12 @@ impl ExecutionJobCounters {
     }
 }
 
-/// An event for the job tracker.
+/// An input event of the state machine that distributes block execution across members.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobEvent {
-    /// The members or the leadership have changed.
+    /// The cluster's members or its Raft leader have changed.
     RoleChanged {
-        /// The term in which this node leads, if it does.
+        /// The Raft term in which this node leads, if it does.
         leader_term: Option<u64>,
         /// All members except this node.
         peers: Vec<NodeId>,
@@ -112,70 +112,72 @@ pub enum JobEvent {
         /// The height of the applied block.
         height: u64,
     },
-    /// This node has finished executing a share.
+    /// This node has finished executing one share of a block's transactions.
     LocalShareDone {
-        /// The job that the share belongs to.
+        /// The distributed block execution that these transactions belong to.
         job: ExecutionJobId,
-        /// Index of the share within the job.
+        /// Index of this share of transactions among those that the block was split into.
         share: u32,
-        /// Execution time of the share, in microseconds.
+        /// The time that this node took to execute the transactions, in microseconds.
         elapsed_us: u64,
     },
-    /// A member has returned the result of a work unit.
+    /// A member has returned the result of executing some of a block's transactions.
     ResultReceived(WorkUnitResult),
-    /// A member has refused a work unit.
+    /// A member has refused to execute some of a block's transactions.
     WorkUnitRefused(RefusedWorkUnit),
-    /// A work unit or its response was lost in transit.
+    /// A request for remote execution, or its response, was lost in transit.
     WorkUnitLost {
-        /// The member that the work unit was sent to.
+        /// The member that the lost execution request was sent to.
         to: NodeId,
-        /// The id of the lost work unit.
+        /// The id of the lost execution request.
         unit: WorkUnitId,
     },
     /// The timer of the last [`JobCommand::SetTimer`] has fired.
     Timer,
 }
 
-/// A command of the job tracker to its node.
+/// An action that the state machine for distributed block execution requests from its node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobCommand {
     /// Execute the whole block on this node.
     ExecuteLocally {
-        /// Why the block is not distributed.
+        /// Why the block is executed without other members.
         reason: LocalExecutionReason,
     },
-    /// Send a work unit to another member.
+    /// Send another member a request to execute some of the block's transactions.
     SendWorkUnit {
-        /// The member that is to execute the work unit.
+        /// The member that is to execute the transactions.
         to: NodeId,
-        /// The work unit to send.
+        /// The execution request to send.
         unit: WorkUnit,
     },
-    /// Execute a share of the block on this node. The first such command opens the job.
+    /// Execute a share of the block's transactions on this node. The first such command opens the
+    /// job.
     RunLocalShare {
-        /// The job that the share belongs to.
+        /// The distributed block execution that these transactions belong to.
         job: ExecutionJobId,
-        /// Index of the share within the job.
+        /// Index of this share of transactions among those that the block was split into.
         share: u32,
-        /// Indices of the share's transactions in the block; may be empty.
+        /// Indices in the block of the transactions to execute; may be empty.
         indices: Vec<usize>,
     },
-    /// Store the result of a share that another member executed.
+    /// Store the result of the transactions that another member executed.
     StoreResult {
-        /// The job that the share belongs to.
+        /// The distributed block execution that these transactions belong to.
         job: ExecutionJobId,
-        /// Index of the share within the job.
+        /// Index of this share of transactions among those that the block was split into.
         share: u32,
-        /// Indices of the share's transactions in the block.
+        /// Indices in the block of the transactions that the member executed.
         indices: Vec<usize>,
-        /// The result as the member encoded it.
+        /// The transactions' execution result, as the remote member encoded it.
         result: Bytes,
     },
-    /// Drop the stored result of a share, because another result contradicts it.
+    /// Drop the stored execution result of some transactions, because another result for them
+    /// contradicts it.
     DiscardResult {
-        /// The job that the share belongs to.
+        /// The distributed block execution that these transactions belong to.
         job: ExecutionJobId,
-        /// Index of the share within the job.
+        /// Index of this share of transactions among those that the block was split into.
         share: u32,
     },
     /// Schedule a [`JobEvent::Timer`], replacing the one that was scheduled before.
@@ -183,27 +185,27 @@ pub enum JobCommand {
         /// The time at which the timer fires.
         at: MonotonicMicros,
     },
-    /// Stop waiting for a job: no more results will be delivered.
+    /// Stop waiting for a block's distributed execution: no more results will be delivered.
     CloseJob {
-        /// The job to close.
+        /// The distributed block execution to stop waiting for.
         job: ExecutionJobId,
     },
-    /// Notify the operator that two results for the same transactions differ.
+    /// Notify the operator that two execution results for the same transactions differ.
     ReportMismatch(Box<MismatchEvidence>),
 }
 
-/// Evidence that two executions of the same share of a block returned different results.
+/// Evidence that two executions of the same transactions of a block returned different results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MismatchEvidence {
-    /// The block and the leadership that the work units belonged to.
+    /// The block, the leader and the Raft term that the conflicting executions belonged to.
     pub fence: WorkUnitFence,
     /// Hashes of the executed transactions.
     pub tx_hashes: Vec<B256>,
-    /// Each of the two results, with the member that returned it.
+    /// Each of the two differing execution results, with the member that returned it.
     pub results: [(NodeId, Bytes); 2],
 }
 
-/// The block that a job works on.
+/// The block whose execution is being distributed across members.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JobTargetBlock {
     pub(crate) term: u64,
@@ -216,36 +218,40 @@ pub(crate) struct JobTargetBlock {
 #[derive(Debug)]
 pub struct JobTracker {
     planner: ExecutionPlanner,
-    /// The group of each transaction in the latest block; empty if no plan was made for it.
+    /// The conflict group of each transaction in the latest block; empty if no plan was made for
+    /// it.
     groups: Vec<Option<TxGroupSummary>>,
     /// Number of execution threads on each member.
     threads: usize,
     node: NodeId,
     cluster: B256,
     distribution: DistributionPolicy,
-    /// Number of shares that a member executes concurrently.
+    /// Number of shares of a block's transactions that a member executes concurrently.
     concurrent_shares: usize,
-    /// The term in which this node leads.
+    /// The Raft term in which this node leads, if it does.
     leader_term: Option<u64>,
     members: Vec<NodeId>,
-    /// The partition map of the current term, created with the first job.
+    /// The assignment of account partitions to members in the current Raft term, created with the
+    /// first distributed block.
     partition_map: Option<PartitionMap>,
     workers: WorkerTable,
     open_job: Option<ExecutionJob>,
-    /// Closed jobs for which responses may still arrive.
+    /// Finished distributed block executions for which members' responses may still arrive.
     closed_jobs: VecDeque<ExecutionJob>,
     next_job: u64,
     speeds: WorkerSpeedSamples,
     /// Height of the last block that this node has applied.
     applied_height: u64,
-    /// Mean time that a job waited for this node to apply the block's parent, in microseconds.
+    /// Mean time that distributed execution waited for this node to apply the block's parent, in
+    /// microseconds.
     parent_wait_us: u64,
     mismatch_evidence: VecDeque<MismatchEvidence>,
     counters: ExecutionJobCounters,
 }
 
 impl JobTracker {
-    /// Creates the tracker of a node that does not lead yet and runs blocks on `threads` threads.
+    /// Creates the distributed execution state machine of a node that does not lead yet and runs
+    /// blocks on `threads` threads.
     pub fn new(
         node: NodeId,
         cluster: B256,
@@ -281,7 +287,8 @@ impl JobTracker {
         }
     }
 
-    /// Takes one event and returns the commands that follow, in order.
+    /// Processes one event of distributed block execution, and returns the resulting commands in
+    /// order.
     pub fn step(&mut self, now: MonotonicMicros, event: JobEvent) -> Vec<JobCommand> {
         let mut commands = Vec::new();
         match event {
@@ -305,7 +312,8 @@ impl JobTracker {
         commands
     }
 
-    /// Returns the metric counters, which count from the start of the node.
+    /// Returns the metric counters of distributed execution, which count from the start of the
+    /// node.
     pub const fn counters(&self) -> &ExecutionJobCounters {
         &self.counters
     }
@@ -316,12 +324,14 @@ impl JobTracker {
         self.mismatch_evidence.iter()
     }
 
-    /// Returns the partition map of the current term, once a block has been distributed.
+    /// Returns the assignment of account partitions to members in the current Raft term, once a
+    /// block has been distributed.
     pub const fn partition_map(&self) -> Option<&PartitionMap> {
         self.partition_map.as_ref()
     }
 
-    /// Returns the reason why no block can be distributed, whatever it contains, if there is one.
+    /// Returns the reason why this node must execute every block without other members, whatever it
+    /// contains, if there is one.
     const fn reason_to_stay_local(&self) -> Option<LocalExecutionReason> {
         match (self.distribution, self.members.len()) {
             (DistributionPolicy::Off, _) => Some(LocalExecutionReason::DistributionOff),
@@ -353,7 +363,7 @@ impl JobTracker {
         self.workers.retain(&self.members);
     }
 
-    /// Starts the deadlines of work units whose parent is this block. The other members have
+    /// Starts the deadlines for the remote execution of this block's child. The other members have
     /// applied it too, or are about to.
     fn on_block_applied(
         &mut self,
@@ -377,9 +387,9 @@ impl JobTracker {
         self.applied_height.saturating_add(1) < height
     }
 
-    /// Returns the members that may get work on a block now, this node first. `term` is `None` for
-    /// a payload, which any member may distribute. Until the parent is applied the other members
-    /// cannot start, which adds to their overhead.
+    /// Returns the members that may execute part of a block now, this node first. `term` is `None`
+    /// for a payload, which any member may distribute. Until the parent is applied the other
+    /// members cannot start, which adds to their overhead.
     fn available_workers(
         &mut self,
         term: Option<u64>,
@@ -408,8 +418,9 @@ impl JobTracker {
         }
     }
 
-    /// Opens a job. Each share comes with its planned member and its predicted cost on this node in
-    /// microseconds; at least one share, possibly empty, is for this node. The caller then calls
+    /// Starts the distributed execution of a block that was split into shares of transactions. Each
+    /// share comes with its planned member and its predicted cost on this node in microseconds; at
+    /// least one share, possibly empty, is for this node. The caller then calls
     /// [`Self::close_or_set_timer`].
     fn start_job(
         &mut self,
@@ -439,8 +450,9 @@ impl JobTracker {
         self.start_local_shares(commands);
     }
 
-    /// Sends a small probe to members that have had no work unit for a while, without waiting for
-    /// it. The response shows whether a member that was stopped or slow is fast again.
+    /// Sends a few transactions as a speed probe to members that have had nothing to execute for a
+    /// while, without waiting for the result. The response shows whether a member that was stopped
+    /// or slow is fast again.
     fn send_probes(
         &mut self,
         now: MonotonicMicros,
@@ -576,7 +588,8 @@ impl JobTracker {
         }
     }
 
-    /// Closes the job if no share is awaited, and otherwise sets the timer for the next deadline.
+    /// Ends the block's distributed execution if no result is awaited, and otherwise sets the timer
+    /// for the next deadline.
     fn close_or_set_timer(&mut self, commands: &mut Vec<JobCommand>) {
         match &self.open_job {
             Some(open) if open.is_complete() => self.close_job(commands),
@@ -606,7 +619,7 @@ impl JobTracker {
         self.open_job.as_ref().is_some_and(|open| open.id() == unit.job)
     }
 
-    /// Returns whether a work unit was sent to this member and has had no response yet.
+    /// Returns whether an execution request was sent to this member and has had no response yet.
     fn is_awaited(&mut self, unit: &WorkUnitId, member: NodeId) -> bool {
         self.find_attempt(unit, member).is_some_and(|attempt| attempt.is_first_response)
     }

@@ -1,6 +1,6 @@
 //! Decides which member and which thread executes each transaction of a block.
 //!
-//! **Public API**: a [`ExecutionPlanner`] groups transactions by their predicted conflicts and
+//! **Public API**: an [`ExecutionPlanner`] groups transactions by their predicted conflicts and
 //! assigns the groups by the [`PartitionMap`]. A [`JobTracker`] sends them to other members, where
 //! a [`WorkUnitGuard`] decides which work units may run. A [`SenderRecoveryBalancer`] chooses the
 //! members that recover a gateway's senders. Members exchange this work in [`PeerRequest`]s and

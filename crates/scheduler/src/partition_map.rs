@@ -21,27 +21,28 @@ impl PartitionId {
     }
 }
 
-/// The owner of every partition, as one leader sees it.
+/// The assignment of each of the 256 account partitions to the member that executes its
+/// transactions, as one leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionMap {
     epoch: u64,
-    /// The owner of each of the [`PARTITION_COUNT`] partitions.
+    /// The member that is assigned each of the [`PARTITION_COUNT`] account partitions.
     owners: Vec<NodeId>,
 }
 
 impl PartitionMap {
-    /// Creates the first map of a term, in which each member owns an equal range of consecutive
-    /// partitions. `members` must not be empty.
+    /// Creates the first assignment of a Raft term, in which each member owns an equal range of
+    /// consecutive account partitions. `members` must not be empty.
     pub fn split_evenly(members: &[NodeId]) -> Self {
         let members = sort_members(members);
         let owner = |partition: usize| members[partition * members.len() / PARTITION_COUNT];
         Self { epoch: 1, owners: (0..PARTITION_COUNT).map(owner).collect() }
     }
 
-    /// Returns the map that follows this one when only the `ready` members can take work: the even
-    /// split among all `members`, with the range of each other member divided among the ready ones.
-    /// A member that returns gets its range back. The epoch changes only with the owners. Neither
-    /// list is empty.
+    /// Returns the assignment of account partitions that follows this one when only the `ready`
+    /// members can take work: the even split among all `members`, with the range of each other
+    /// member divided among the ready ones. A member that returns gets its range back. The epoch
+    /// changes only with the owners. Neither list is empty.
     pub fn reassign(&self, members: &[NodeId], ready: &[NodeId]) -> Self {
         let ready = sort_members(ready);
         let mut owners = Self::split_evenly(members).owners;
@@ -54,29 +55,30 @@ impl PartitionMap {
         Self { epoch: self.epoch + u64::from(owners != self.owners), owners }
     }
 
-    /// The owners of all partitions, in the order of the partitions.
+    /// Returns the member that is assigned each account partition, in partition order.
     pub fn owners(&self) -> &[NodeId] {
         &self.owners
     }
 
-    /// Returns the map's epoch, which counts up from 1 in each term.
+    /// Returns the version of this assignment of account partitions, which counts up from 1 in each
+    /// Raft term.
     pub const fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The owner of a partition.
+    /// Returns the member that is assigned an account partition.
     pub fn owner(&self, partition: PartitionId) -> NodeId {
         self.owners[usize::from(partition.0)]
     }
 
-    /// Returns the partitions that a member owns, in ascending order.
+    /// Returns the account partitions that a member owns, in ascending order.
     pub fn partitions_of(&self, node: NodeId) -> Vec<PartitionId> {
         let owned = self.owners.iter().enumerate().filter(|(_, owner)| **owner == node);
         owned.map(|(partition, _)| PartitionId(partition as u8)).collect()
     }
 }
 
-/// Sorts by the numbers that operators see, so that node 1 owns the first range.
+/// Sorts members by their `--node-id`, so that node 1 owns the first range of account partitions.
 fn sort_members(members: &[NodeId]) -> Vec<NodeId> {
     let mut members = members.to_vec();
     members.sort_unstable_by_key(|id| (node_number(*id), *id));

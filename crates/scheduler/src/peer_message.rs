@@ -1,9 +1,9 @@
 //! The messages that members exchange outside Raft, and their encoding.
 //!
 //! A message is `version, kind, payload`. Transactions travel as in the log
-//! ([`AdmitBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered again.
-//! Headers are RLP, everything else is postcard. The transport adds framing, deadlines and the
-//! identity of the peer.
+//! ([`AdmissionBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered
+//! again. Headers are RLP, everything else is postcard. The transport adds framing, deadlines and
+//! the identity of the peer.
 
 use crate::{
     PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit,
@@ -49,14 +49,14 @@ const KIND_PAYLOAD: u8 = 51;
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerRequest {
     /// Admit these transactions to the pool. Only the leader serves this; another member responds
-    /// with [`Response::Refused`].
+    /// with [`PeerResponse::Refused`].
     SubmitTransactions(AdmissionBatch),
     /// Report the node's id, its Raft state and its head block.
     Status,
     /// Propose this encoded log entry on behalf of a consensus client. Only the leader serves this.
     /// The entry is decoded first, because an undecodable committed entry would stop every member.
     ProposeEntry(Bytes),
-    /// Execute a share of a block's transactions.
+    /// Execute some of a block's transactions on the parent's state, and return their outcomes.
     ExecuteWorkUnit(WorkUnit),
     /// Recover the signers of these hashes.
     RecoverSenders(Vec<SignedHash>),
@@ -70,32 +70,33 @@ pub enum PeerRequest {
 /// A member's response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerResponse {
-    /// The batch is committed and applied: one verdict per transaction, in batch order.
+    /// The transaction batch is committed and applied: one verdict per transaction, in batch order.
     AdmissionVerdicts(Vec<Result<(), PoolError>>),
-    /// The batch was not checked, or its outcome is unknown.
+    /// The transaction batch was not checked, or its outcome is unknown.
     Refused(TxBatchRefusal),
-    /// The response to [`Request::Status`].
+    /// The response to [`PeerRequest::Status`].
     Status(PeerNodeStatus),
-    /// The entry is committed and applied.
+    /// The proposed Raft log entry is committed and applied.
     Proposed {
-        /// Whether the entry was valid on the current chain.
+        /// Whether the proposed log entry was valid on the current chain.
         accepted: bool,
     },
-    /// The response to [`Request::ExecuteWorkUnit`] when the transactions were executed.
+    /// The response to [`PeerRequest::ExecuteWorkUnit`] when the transactions were executed.
     WorkUnitExecuted(WorkUnitResult),
-    /// The response to [`Request::ExecuteWorkUnit`] when the subtries were hashed.
+    /// The response to [`PeerRequest::ExecuteWorkUnit`] when the subtries were hashed.
     SubtriesHashed(WorkUnitResult),
-    /// The response to [`Request::ExecuteWorkUnit`] when the member refused the work unit.
+    /// The response to [`PeerRequest::ExecuteWorkUnit`] when the member refused the work unit.
     WorkUnitRefused(RefusedWorkUnit),
-    /// The response to [`Request::RecoverSenders`]: the sender of each signature, or `None` if it
-    /// is invalid.
+    /// The response to [`PeerRequest::RecoverSenders`]: the sender of each signature, or `None` if
+    /// it is invalid.
     RecoveredSenders(Vec<Option<Address>>),
-    /// The response to [`Request::ReadIndex`].
+    /// The response to [`PeerRequest::ReadIndex`].
     ReadIndex {
         /// The log index that a member must apply before it serves the read.
         index: u64,
     },
-    /// The response to [`Request::FetchPayload`]; `None` if the member does not have the payload.
+    /// The response to [`PeerRequest::FetchPayload`]; `None` if the member does not have the
+    /// payload.
     Payload(Option<SubmittedPayload>),
 }
 
@@ -104,7 +105,7 @@ pub enum PeerResponse {
 pub struct PeerNodeStatus {
     /// The id of the responding node.
     pub node: NodeId,
-    /// Raft term.
+    /// The responding node's current Raft term.
     pub term: u64,
     /// The leader, if the node knows it.
     pub leader: Option<NodeId>,
@@ -116,7 +117,7 @@ pub struct PeerNodeStatus {
     pub head_hash: B256,
 }
 
-/// An error while decoding a message.
+/// An error while decoding a message from another member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerMessageError {
     /// The message is shorter than its version and kind bytes.
@@ -128,16 +129,16 @@ pub enum PeerMessageError {
         /// The message's version byte.
         got: u8,
     },
-    /// A message kind that is not valid in this direction.
+    /// The message's kind byte is not valid in this direction (request or response).
     #[error("unexpected message kind {got}")]
     UnexpectedKind {
         /// The message's kind byte.
         got: u8,
     },
-    /// The payload does not decode.
+    /// The peer message's body does not decode.
     #[error("malformed message: {0}")]
     MalformedPayload(#[from] postcard::Error),
-    /// The payload has trailing bytes.
+    /// The peer message's body has trailing bytes.
     #[error("malformed message: {count} bytes left over")]
     TrailingBytes {
         /// The number of trailing bytes.
@@ -149,10 +150,11 @@ pub enum PeerMessageError {
     /// A header or a payload does not decode.
     #[error("malformed header or payload: {0}")]
     MalformedRlp(#[from] alloy_rlp::Error),
-    /// The length is not a multiple of the size of a signature or sender.
+    /// The length of a sender recovery message is not a multiple of the size of a signature or
+    /// sender.
     #[error("malformed list of signatures or senders")]
     MalformedSenderRecovery,
-    /// The entry is of a kind that only the leader itself may propose.
+    /// The proposed log entry is of a kind that only the leader itself may propose.
     #[error("only entries of a consensus client can be proposed from another node")]
     ForbiddenEntry,
 }
@@ -164,7 +166,7 @@ impl From<LogEntryDecodeError> for PeerMessageError {
 }
 
 impl PeerRequest {
-    /// Encodes the request.
+    /// Encodes the request for sending to another member.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::SubmitTransactions(batch) => frame_message(KIND_SUBMIT, &batch.encode()),
@@ -195,7 +197,7 @@ impl PeerRequest {
         }
     }
 
-    /// Decodes a request.
+    /// Decodes a request from another member.
     pub fn decode(bytes: &[u8]) -> Result<Self, PeerMessageError> {
         match unframe_message(bytes)? {
             (KIND_SUBMIT, payload) => {
@@ -251,7 +253,7 @@ impl PeerRequest {
 }
 
 impl PeerResponse {
-    /// Encodes the response.
+    /// Encodes the response for sending to another member.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::AdmissionVerdicts(verdicts) => {
@@ -280,7 +282,7 @@ impl PeerResponse {
         }
     }
 
-    /// Decodes a response.
+    /// Decodes a response from another member.
     pub fn decode(bytes: &[u8]) -> Result<Self, PeerMessageError> {
         match unframe_message(bytes)? {
             (KIND_VERDICTS, payload) => from_postcard(payload).map(Self::AdmissionVerdicts),
@@ -311,7 +313,8 @@ impl PeerResponse {
     }
 }
 
-/// Encodes a work unit's result: id, member and duration as postcard, followed by the raw result.
+/// Encodes the result of a remote execution: id, member and duration as postcard, followed by the
+/// raw result.
 fn encode_work_unit_result(kind: u8, response: &WorkUnitResult) -> Bytes {
     let header = to_postcard(&(response.unit_id, response.executor, response.run_us));
     [&[PEER_MESSAGE_VERSION, kind], &header[..], &response.result].concat().into()

@@ -26,9 +26,11 @@ use group_anchors::{GroupAnchorResolver, repeated_senders};
 use placement::{GroupPlacer, TimedPlacement};
 use write_prediction::WritePredictor;
 
-/// Minimum predicted work for distributing a block, in nanoseconds.
+/// Minimum predicted run time of a block whose execution is distributed across members, in
+/// nanoseconds.
 const DISTRIBUTED_WORK_NS_MIN: u64 = 1_000_000;
-/// Minimum CPU time of a call that is worth planning, in nanoseconds.
+/// Minimum CPU time of a call for which predicting conflicts and distributing it is worthwhile, in
+/// nanoseconds.
 const HEAVY_CALL_NS_MIN: u64 = 20_000;
 /// The leader's time to receive, decode and validate the outcome of a transaction that another
 /// member executed, in nanoseconds.
@@ -36,22 +38,23 @@ const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
 /// The leader's time per transaction besides executing it (admission, log, trie), in nanoseconds.
 /// Other members cannot take this work over.
 const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
-/// If a block must be distributed, the leader's other work counts as at most 1 /
-/// `LEADER_OVERHEAD_DIVISOR` of the block's.
+/// When a block's execution must be distributed, the leader's other duties count as at most 1 /
+/// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
 const LEADER_OVERHEAD_DIVISOR: u64 = 32;
-/// Minimum time saving for distributing a block or cutting a group, in percent.
+/// Minimum time saving for distributing a block's execution or splitting a group of conflicting
+/// transactions, in percent.
 const TIME_SAVING_PERCENT_MIN: u64 = 10;
 /// Maximum critical path of a distributed block, in percent of its execution time on the leader.
 /// The rest pays for recording reads and writes, which the leader alone would not do.
 const CRITICAL_PATH_PERCENT_MAX: u64 = 80;
-/// Minimum number of transactions for each thread of a local plan. The engine starts no thread for
-/// fewer.
+/// Minimum number of transactions for each thread when a block is executed locally. The engine
+/// starts no thread for fewer.
 const TXS_PER_THREAD_MIN: usize = 16;
 /// Local execution time that must pass for each transaction whose writes were recorded, which
 /// bounds the overhead of learning.
 const WRITE_RECORDING_INTERVAL_NS: u64 = 100_000;
 
-/// A member that may get work.
+/// A cluster member that is available to execute transactions, with its speed and round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AvailableWorker {
     /// The member's node id.
@@ -69,32 +72,32 @@ impl AvailableWorker {
     }
 }
 
-/// A part of a block that one thread runs.
+/// A subset of a block's transactions that one thread of one member executes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecutionShare {
-    /// The member that the share is assigned to.
+    /// The member that is to execute these transactions.
     pub node: NodeId,
-    /// Indices of the share's transactions in the block, ascending.
+    /// Indices in the block of the transactions to execute, ascending.
     pub indices: Vec<usize>,
     /// Predicted run time on this node, in nanoseconds.
     pub cost_ns: u64,
 }
 
-/// The policy for distributing blocks across members.
+/// The policy for distributing the execution of a block's transactions across members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DistributionPolicy {
     /// Never distribute execution.
     Off,
-    /// Distribute a block if that is predicted to save time.
+    /// Distribute a block's execution if that is predicted to save time.
     #[default]
     Auto,
-    /// Distribute whenever another member is available. Each group of pool transactions goes to the
-    /// owner of its anchor's partition.
+    /// Distribute execution whenever another member is available. Each group of conflicting pool
+    /// transactions goes to a member that is assigned one of its accounts.
     Always,
 }
 
 impl DistributionPolicy {
-    /// Returns the value as flags and configuration files spell it.
+    /// Returns the distribution policy's name as flags and configuration files spell it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Off => "off",
@@ -107,17 +110,19 @@ impl DistributionPolicy {
 /// The reason why a node executes a block without other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalExecutionReason {
-    /// Distribution is switched off.
+    /// Distributed execution is switched off.
     DistributionOff,
     /// No other member is available and fast enough.
     NoPeerAvailable,
     /// The block has too little work to be worth distributing.
     TooLittleWork,
-    /// The shares would conflict too much, or the round trips are too long.
+    /// Distributed execution would not be faster: the transactions conflict too much, or the round
+    /// trips are too long.
     NoSpeedup,
     /// This node does not lead in the term that the block is built in.
     NotLeader,
-    /// Every group of transactions is anchored in a partition that this node owns.
+    /// Every group of conflicting transactions belongs to an account partition that is assigned to
+    /// this node.
     AllPartitionsLocal,
 }
 
@@ -145,74 +150,86 @@ impl LocalExecutionReason {
     }
 }
 
-/// The rule by which a block is distributed.
+/// The rule by which a block's groups of conflicting transactions are assigned to members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacementMode {
-    /// Every group goes to the owner of its anchor's partition.
+    /// Every group of conflicting transactions goes to a member that is assigned the partition of
+    /// one of its accounts.
     ByPartition,
-    /// A group goes to another worker if its owners are much busier.
+    /// A group of conflicting transactions goes to another member if those that are assigned its
+    /// accounts are much busier.
     Balanced,
-    /// As [`Self::Balanced`], but only if distributing the block is predicted to save time.
+    /// Transactions are assigned as with [`Self::Balanced`], but only if distributing the block is
+    /// predicted to save time.
     IfFaster,
 }
 
-/// The inputs for planning a block: the available members, and the rules for using them.
+/// The inputs for planning a block's distributed execution: the available members, and the rules
+/// for using them.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannerOptions<'a> {
-    /// The owners of the partitions.
+    /// The assignment of account partitions to members.
     pub partition_map: &'a PartitionMap,
     /// The available members, beginning with this node.
     pub workers: &'a [AvailableWorker],
     /// Number of threads on each member.
     pub threads: usize,
-    /// The rule for distributing the block.
+    /// The rule by which the block's transactions are assigned to members.
     pub mode: PlacementMode,
-    /// The cluster version, which selects the outcomes that the members return.
+    /// The version of the replicated protocol, which selects the format of the members' execution
+    /// results.
     pub version: ClusterVersion,
 }
 
-/// Returns whether members return outcomes in the format of release 0.3 under a cluster version.
+/// Returns whether members return execution results in the format of release 0.3 under a cluster
+/// version.
 pub(crate) fn has_legacy_outcomes(version: ClusterVersion) -> bool {
     version < ClusterVersion::V5
 }
 
-/// The kind of outcomes that a plan's workers return.
+/// The format of the speculative execution results that members return for a block's transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OutcomeFormat {
-    /// A sender's nonce and funds are assumed, so its transactions commute.
+    /// Execution assumes that a sender's nonce and funds are valid, so its transactions can run in
+    /// any order.
     Current,
-    /// Every sender's account is read exactly.
+    /// The format of release 0.3, in which a transaction's result depends on its sender's exact
+    /// nonce and balance.
     Legacy { fee_recipient: Address },
 }
 
-/// The distribution of a block across members. With legacy outcomes, the fee recipient's
-/// transactions are in no share and no group.
+/// The assignment of a block's transactions to the members that execute them. With legacy outcomes,
+/// the fee recipient's transactions are in no share and no group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DistributionPlan {
-    /// Non-empty shares, in the order of the workers.
+    /// The non-empty sets of transactions that one thread each executes, in the order of the
+    /// members.
     pub shares: Vec<ExecutionShare>,
-    /// The group of each transaction.
+    /// The conflict group of each transaction.
     pub groups: Vec<Option<TxGroupSummary>>,
 }
 
-/// The group that a transaction was planned in.
+/// The group of conflicting transactions that a transaction was scheduled in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxGroupSummary {
-    /// Number of transactions in the group.
+    /// Number of transactions in the conflict group.
     pub size: u32,
-    /// The partition that determined the group's member; `None` if the group was placed on a member
-    /// that owns none of its accounts.
+    /// The account partition that determined which member executes the transactions; `None` if the
+    /// group was placed on a member that owns none of its accounts.
     pub anchor_partition: Option<PartitionId>,
 }
 
-/// Instructions for this node's execution engine.
+/// The assignment of a block's transactions to this node's threads, for execution without other
+/// members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalExecutionPlan {
-    /// The thread of each transaction. The engine chooses one for a transaction without an entry.
+    /// The thread that is to execute each transaction. The engine chooses one for a transaction
+    /// without an entry.
     pub thread_by_tx: Vec<Option<usize>>,
     /// Whether the block is one chain of conflicts, so that further threads would only repeat work.
     pub is_serial: bool,
-    /// Whether the planner needs [`BlockFeedback::writes`].
+    /// Whether execution must record the transactions' writes, from which conflicts are predicted
+    /// ([`ExecutionFeedback::writes`]).
     pub record_writes: bool,
 }
 
@@ -220,7 +237,7 @@ pub struct LocalExecutionPlan {
 /// the account itself.
 pub type ObservedWrite = (usize, Address, Option<U256>);
 
-/// The duration of an execution.
+/// The elapsed time and CPU usage of executing some transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecutionTime {
     /// Elapsed time, in nanoseconds.
@@ -237,24 +254,26 @@ pub struct ExecutionFeedback {
     pub gas_used: Vec<(usize, u64)>,
     /// The writes of the successful transactions in block order, if they were recorded.
     pub writes: Vec<ObservedWrite>,
-    /// The shares that this node ran, and how long each took one thread.
+    /// The sets of transactions that this node ran, and how long each took one thread.
     pub local_runs: Vec<(Vec<usize>, ExecutionTime)>,
-    /// The transactions that ran in shares, and whether each outcome passed validation. Empty for a
-    /// local block.
+    /// The transactions that were executed speculatively in a distributed block, and whether each
+    /// result passed validation. Empty for a local block.
     pub outcomes: Vec<(usize, bool)>,
 }
 
-/// Plans blocks and learns from their execution.
+/// Assigns a block's transactions to members and threads, by costs and conflicts that it learns
+/// from earlier blocks.
 #[derive(Clone, Debug, Default)]
 pub struct ExecutionPlanner {
     costs: TxCostModel,
     writes: WritePredictor,
-    /// Local execution time that remains until writes are recorded again.
+    /// Local execution time that remains until transactions' writes are recorded again for conflict
+    /// prediction, in nanoseconds.
     recording_delay_ns: u64,
 }
 
 impl ExecutionPlanner {
-    /// Distributes a block across members, or returns the reason to run it locally.
+    /// Assigns a block's transactions to members, or returns the reason to execute it locally.
     pub fn plan(
         &self,
         transactions: &[Transaction],
@@ -381,12 +400,13 @@ impl ExecutionPlanner {
         Some(assigned)
     }
 
-    /// Returns the predicted cost of a transaction, in nanoseconds.
+    /// Returns the predicted run time of a transaction, in nanoseconds.
     pub(crate) fn cost_ns(&self, tx: &Transaction) -> u64 {
         self.costs.predict(tx).run_ns
     }
 
-    /// Updates the predictions with an executed block.
+    /// Updates the predictions of transaction costs and conflicts with the measurements of an
+    /// executed block.
     pub fn learn_from_block(&mut self, transactions: &[Transaction], feedback: &ExecutionFeedback) {
         let ExecutionFeedback { gas_used, writes, local_runs, outcomes } = feedback;
         // This precedes the creation of new kinds' profiles: a first block says nothing about the
@@ -410,23 +430,25 @@ impl ExecutionPlanner {
     }
 }
 
-/// Returns whether `duration_ns` is sufficiently shorter than `baseline_ns`.
+/// Returns whether `duration_ns` is shorter than `baseline_ns` by at least
+/// [`TIME_SAVING_PERCENT_MIN`] percent.
 const fn saves_enough_time(duration_ns: u64, baseline_ns: u64) -> bool {
     duration_ns <= baseline_ns / 100 * (100 - TIME_SAVING_PERCENT_MIN)
 }
 
-/// Predicted times of a block, in nanoseconds.
+/// Predicted execution times of a block, in nanoseconds.
 struct BlockTimeEstimate {
-    /// One thread's time to run everything.
+    /// The time that one thread needs to execute all of the block's transactions.
     work_ns: u64,
-    /// The leader's work besides running transactions.
+    /// The leader's time for the block besides executing its transactions.
     leader_overhead_ns: u64,
     /// The leader's time if it executes the whole block locally.
     local_ns: u64,
-    /// The leader's gain if other members ran all heavy calls, at no cost but its own work on their
-    /// outcomes.
+    /// The most time that the leader could save if other members executed all expensive calls,
+    /// leaving it only the processing of their results.
     saved_ns_max: u64,
-    /// The expected re-execution time, judging by recent distributed blocks.
+    /// The expected time to re-execute transactions after conflicts, judging by recent distributed
+    /// blocks.
     stale_ns: u64,
 }
 
@@ -442,7 +464,8 @@ impl BlockTimeEstimate {
         Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
     }
 
-    /// Rejects a block that no placement could make faster, before its conflicts are predicted.
+    /// Declines to distribute a block that no assignment to members could make faster, before its
+    /// conflicts are predicted.
     const fn check_speedup_possible(&self) -> Result<(), LocalExecutionReason> {
         if self.work_ns < DISTRIBUTED_WORK_NS_MIN {
             Err(LocalExecutionReason::TooLittleWork)
@@ -453,7 +476,8 @@ impl BlockTimeEstimate {
         }
     }
 
-    /// Returns whether a placement is sufficiently faster than running the block on `leader` alone.
+    /// Returns whether an assignment of transactions to members is sufficiently faster than running
+    /// the block on `leader` alone.
     fn is_improved_by(&self, placement: &TimedPlacement, leader: NodeId) -> bool {
         let TimedPlacement {
             plan: DistributionPlan { shares, .. },

@@ -1,6 +1,6 @@
 //! Chooses the member that recovers the senders of a batch. Sender recovery is most of the work of
 //! a value transfer and needs only hash and signature, so a leader leaves it to the other members
-//! ([`RecoveryPolicy::Auto`]).
+//! ([`SenderRecoveryPolicy::Auto`]).
 
 use crate::MonotonicMicros;
 use alloy_consensus::TxEnvelope;
@@ -13,8 +13,8 @@ use blockraft_primitives::{
 use blockraft_txpool::{AdmissionRules, PoolError, allowed_impersonated_sender, rejects_high_s};
 use std::collections::BTreeMap;
 
-/// Minimum size of a batch whose sender recovery is delegated. For a smaller one, the round trip to
-/// another member would take longer than recovering locally.
+/// Minimum number of transactions in a batch whose sender recovery is delegated to another member.
+/// For a smaller one, the round trip to another member would take longer than recovering locally.
 const DELEGATED_BATCH_LEN_MIN: usize = 16;
 /// Encoded size of a [`SignedHash`] in a peer message, in bytes.
 const SIGNED_HASH_BYTES: usize = 32 + 65;
@@ -26,7 +26,8 @@ const ENCODED_SENDER_BYTES: usize = 1 + 20;
 /// Maximum number of times that a peer's backoff doubles after repeated failures.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
-/// Which member recovers senders.
+/// The policy for which member recovers the senders of submitted transactions from their
+/// signatures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SenderRecoveryPolicy {
     /// The member that received the transactions recovers their senders, but a leader delegates to
@@ -106,18 +107,18 @@ pub struct SenderRecoveryBalancer {
 
 #[derive(Clone, Debug, Default)]
 struct SenderRecoveryPeer {
-    /// Number of batches sent to the peer that have had no response.
+    /// Number of sender recovery batches sent to the peer that have had no response.
     in_flight: usize,
-    /// Sequence number of the last batch that was sent to the peer.
+    /// Sequence number of the last sender recovery batch that was sent to the peer.
     last_batch: u64,
-    /// Number of consecutive failures.
+    /// Number of consecutive sender recovery requests that the peer has failed.
     failures: u32,
-    /// The end of the backoff after the last failure.
+    /// The time until which the peer gets no sender recovery requests, after its last failure.
     backoff_until: MonotonicMicros,
 }
 
 impl SenderRecoveryBalancer {
-    /// Creates a balancer with no batches in flight.
+    /// Creates a balancer with no sender recovery requests in flight.
     pub fn new(policy: SenderRecoveryPolicy) -> Self {
         Self { policy, ..Self::default() }
     }
@@ -155,7 +156,7 @@ impl SenderRecoveryBalancer {
         Some(chosen)
     }
 
-    /// Records that a peer has recovered a batch, or failed to.
+    /// Records that a peer has recovered the senders of a batch, or failed to.
     pub fn record_result(&mut self, now: MonotonicMicros, peer: NodeId, recovered: bool) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         peer.in_flight = peer.in_flight.saturating_sub(1);

@@ -16,51 +16,56 @@ use blockraft_primitives::{AdmissionId, NodeId, PartitionSet, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A work unit's fencing token: the cluster, the leadership and the block that it belongs to.
+/// The fencing token of a request for remote execution (a work unit): the cluster, the leader, its
+/// term and the block that the request belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WorkUnitFence {
     /// The cluster id.
     pub cluster: B256,
-    /// The term of the leader that sent the work unit; 0 for a share of a payload.
+    /// The Raft term of the leader that requested the execution; 0 for a consensus client's
+    /// payload.
     pub term: u64,
-    /// The member that sent the work unit.
+    /// The member that requested the execution.
     pub leader: NodeId,
     /// Height of the block.
     pub height: u64,
     /// Hash of the parent block.
     pub parent: B256,
-    /// Epoch of the partition map that the work was placed by.
+    /// The version of the leader's assignment of account partitions to members, by which the
+    /// transactions were distributed.
     pub epoch: u64,
 }
 
-/// Identifies a work unit: one attempt to execute one share of a block.
+/// Identifies a work unit: one attempt to execute some of a block's transactions on another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WorkUnitId {
-    /// The cluster, the leadership and the block that the work unit belongs to.
+    /// The fencing token: the cluster, the leader, its term and the block that the execution
+    /// request belongs to.
     pub fence: WorkUnitFence,
-    /// The job's id, which is unique within the sending process.
+    /// The id of the block's distributed execution, which is unique within the sending process.
     pub job: ExecutionJobId,
-    /// Index of the share within the job.
+    /// Index of this share of transactions among those that the block was split into.
     pub share: u32,
     /// The attempt number: 1, or 2 for the only retry.
     pub attempt: u32,
 }
 
-/// A request to execute a share of a block on the state of the block's parent.
+/// A request to another member to execute some of a block's transactions on the state of the
+/// block's parent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WorkUnit {
-    /// The work unit's id, which the response echoes.
+    /// The execution request's id, which the response echoes.
     pub id: WorkUnitId,
-    /// The work to perform.
+    /// The transactions to execute, with their block's parameters.
     pub task: WorkUnitTask,
 }
 
-/// The task that a work unit requests from a member.
+/// The transactions that one member requests another to execute, with their block's parameters.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WorkUnitTask {
-    /// Execute a share of a block that a leader builds from the pool.
+    /// Execute some transactions of a block that a leader builds from the pool.
     Pool(PoolExecutionTask),
-    /// Execute a share of a consensus client's payload.
+    /// Execute some transactions of a consensus client's payload.
     Payload(PayloadExecutionTask),
     /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always
     /// refused.
@@ -96,71 +101,72 @@ pub struct PoolExecutionTask {
     pub fee_recipient: Address,
     /// The block gas limit.
     pub gas_limit: u64,
-    /// Index of a log entry after which the pool holds the transactions.
+    /// Index of a Raft log entry after which every member's pool holds the transactions to execute.
     pub pool_index: u64,
-    /// Admission ids of the transactions, in block order. Their bytes and senders are in every
-    /// member's pool.
+    /// The pool sequence numbers of the transactions, in block order. Their bytes and senders are
+    /// in every member's pool.
     pub transactions: Vec<AdmissionId>,
 }
 
 /// A task to hash subtries of the state trie. Only leaders of earlier releases send it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubtrieHashTask {
-    /// The partitions whose subtries are to be hashed.
+    /// The account partitions whose subtries of the state trie are to be hashed.
     pub partitions: PartitionSet,
     /// The block's state changes in these subtries, encoded by the primitives crate.
     pub changes: Bytes,
 }
 
-/// A member's response to a work unit that it has executed.
+/// A member's response after it has executed some of a block's transactions for another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkUnitResult {
-    /// The id of the executed work unit.
+    /// The id of the execution request that this result belongs to.
     pub unit_id: WorkUnitId,
-    /// The member that executed the work unit.
+    /// The member that executed the transactions.
     pub executor: NodeId,
     /// Execution time without any waiting, in microseconds.
     pub run_us: u64,
-    /// The transactions' outcomes by index in the work unit, encoded by the execution crate.
+    /// The transactions' execution outcomes by their index in the request, encoded by the execution
+    /// crate.
     pub result: Bytes,
 }
 
-/// A member's response to a work unit that it has refused.
+/// A member's response when it refuses to execute transactions for another member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedWorkUnit {
-    /// The id of the refused work unit.
+    /// The id of the refused execution request.
     pub echo: WorkUnitId,
-    /// The member that refused the work unit.
+    /// The member that refused to execute the transactions.
     pub executor: NodeId,
-    /// The reason for the refusal.
+    /// The reason why the member refused to execute the transactions.
     pub refusal: WorkUnitRefusal,
 }
 
-/// The reason why a member refuses to execute a work unit.
+/// The reason why a member refuses to execute some of a block's transactions for another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum WorkUnitRefusal {
-    /// The work unit is for another cluster.
+    /// The execution request is for another cluster.
     #[error("the request is for a different cluster: this member's cluster id is {expected}")]
     Cluster {
         /// The refusing member's cluster id.
         expected: B256,
     },
-    /// The sender's term is over.
+    /// The Raft term of the member that requested the execution is over.
     #[error("the request has a stale term: the current term is {known}")]
     Term {
         /// The latest term that the refusing member knows.
         known: u64,
     },
-    /// The sender is not the leader of the work unit's term.
+    /// The member that requested the execution is not the leader of the request's Raft term.
     #[error("the request is not from the leader of its term, node {known}")]
     Leader {
-        /// The actual leader of the work unit's term.
+        /// The actual leader of the execution request's Raft term.
         known: NodeId,
     },
-    /// The partition map was replaced.
+    /// The leader has reassigned the account partitions since it sent the execution request.
     #[error("the request uses a different partition map: the current epoch is {known}")]
     Epoch {
-        /// The epoch of the newer partition map.
+        /// The version of the newer assignment of account partitions to members.
         known: u64,
     },
     /// The member did not apply the block's parent, or the log entries that admit its transactions,
@@ -172,25 +178,25 @@ pub enum WorkUnitRefusal {
         /// Index of the last log entry that the member has applied.
         applied: u64,
     },
-    /// The member has already applied a block at the work unit's height.
+    /// The member has already applied a block at the height that it is asked to execute.
     #[error("the request is stale: this member is already at block {height}")]
     Passed {
         /// The height of the member's head block.
         height: u64,
     },
-    /// The chain has another block in the parent's place.
+    /// The member's chain has a different block at the height of the requested parent.
     #[error("parent block mismatch: this member has {got}")]
     Parent {
-        /// The hash of the block in the parent's place.
+        /// The hash of the member's block at the height of the requested parent.
         got: B256,
     },
-    /// The pool does not hold a transaction.
+    /// The member's pool lacks one of the transactions to execute.
     #[error("transaction {id} is not in the pool")]
     Transaction {
-        /// The admission id of the first missing transaction.
+        /// The pool sequence number of the first missing transaction.
         id: AdmissionId,
     },
-    /// Too many work units are queued already, or this one is too large.
+    /// Too many execution requests are queued already, or this one is too large.
     #[error("busy")]
     Busy,
     /// The state could not be read, or the kind of work is not supported.
@@ -216,49 +222,53 @@ impl WorkUnitRefusal {
     }
 }
 
-/// A member's view of leadership, chain and log when a work unit arrives.
+/// A member's Raft term, leader, head block and applied index when it is asked to execute
+/// transactions for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecutorSyncState {
-    /// The executor's cluster id.
+    /// The cluster id of the member that is asked to execute transactions.
     pub cluster: B256,
-    /// The latest Raft term that the executor knows.
+    /// The latest Raft term that the executing member knows.
     pub term: u64,
     /// The leader of the latest term, if known.
     pub leader: Option<NodeId>,
-    /// Height of the last block that the executor has applied.
+    /// Height of the last block that the executing member has applied.
     pub height: u64,
-    /// Hash of the last block that the executor has applied.
+    /// Hash of the last block that the executing member has applied.
     pub head_hash: B256,
-    /// Index of the last log entry that the executor has applied.
+    /// Index of the last log entry that the executing member has applied.
     pub applied_index: u64,
 }
 
 impl ExecutorSyncState {
-    /// Returns the refusal for a work unit that has waited too long for this member to catch up.
+    /// Returns the refusal for an execution request that has waited too long for this member to
+    /// catch up.
     pub const fn lag_refusal(&self) -> WorkUnitRefusal {
         WorkUnitRefusal::Lagging { height: self.height, applied: self.applied_index }
     }
 }
 
-/// A member's decision on whether to execute a work unit.
+/// A member's decision on whether to execute the transactions that another member has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkUnitDecision {
-    /// Execute the work unit now, on the state of the block's parent.
+    /// Execute the transactions now, on the state of the block's parent.
     Run,
-    /// Check again when more has been applied. After a timeout, the member responds with
-    /// [`ExecutorPosition::lag_refusal`].
+    /// Check the execution request again once more of the Raft log is applied. After a timeout, the
+    /// member responds with [`ExecutorSyncState::lag_refusal`].
     Wait,
-    /// Refuse the work unit permanently.
+    /// Refuse the execution request permanently.
     Refuse(WorkUnitRefusal),
 }
 
-/// Decides whether work units may run, and remembers the newest leadership that it has seen.
+/// Decides whether other members' execution requests may run, and fences off those of outdated
+/// leaders.
 #[derive(Clone, Debug, Default)]
 pub struct WorkUnitGuard {
     newest_leadership: ObservedLeadership,
 }
 
-/// The term, the leader and the partition map epoch under which a work unit was sent.
+/// The Raft term, the leader and the version of its account assignment under which an execution
+/// request was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ObservedLeadership {
     term: u64,
@@ -267,9 +277,10 @@ struct ObservedLeadership {
 }
 
 impl WorkUnitGuard {
-    /// Decides whether a work unit may run. The newest leadership seen is remembered, and older
-    /// work units are refused from then on. Any member may distribute a payload: only cluster and
-    /// parent must match, and the parent may lie below the head.
+    /// Decides whether another member's execution request (work unit) may run. The newest
+    /// leadership seen is remembered, and older work units are refused from then on. Any member may
+    /// distribute a payload: only cluster and parent must match, and the parent may lie below the
+    /// head.
     pub fn check(&mut self, unit: &WorkUnit, position: &ExecutorSyncState) -> WorkUnitDecision {
         let fence = &unit.id.fence;
         let pool_index = match &unit.task {
@@ -301,7 +312,8 @@ impl WorkUnitGuard {
     }
 }
 
-/// Returns the reason to refuse a work unit for its cluster, leadership or partition map.
+/// Returns the reason to refuse an execution request from another cluster, an outdated leader or an
+/// outdated assignment of accounts.
 fn fence_refusal(
     newest: ObservedLeadership,
     fence: &WorkUnitFence,

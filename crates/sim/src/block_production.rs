@@ -18,7 +18,8 @@ use blockraft_replica::{
 use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 
-/// The gateway, local or on a peer, that waits for the admission verdicts of a batch.
+/// The submitter of a transaction batch, this node or a peer, that waits for the leader's admission
+/// results.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SubmittingGateway {
     Local { attempt: u64 },
@@ -26,7 +27,7 @@ pub(crate) enum SubmittingGateway {
 }
 
 impl SimulatedNode {
-    /// Returns the member's clocks at the true time `now`.
+    /// Returns the member's monotonic and wall clocks at the simulation time `now`.
     pub(crate) fn clock_reading(&self, now: u64) -> ClockReading {
         let unix_ms =
             (SIMULATION_START_UNIX_MS + now).saturating_add_signed(self.clock.timestamp_offset_ms);

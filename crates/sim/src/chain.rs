@@ -126,7 +126,7 @@ impl SimulatedChain {
         self.apply_write(SimulatedStorageWrite { unwind_to: None, step })
     }
 
-    /// Applies a committed entry, and returns its result and its notifications.
+    /// Applies a committed log entry, and returns its result and its notifications.
     pub(crate) fn apply_entry(
         &mut self,
         position: LogPosition,

@@ -35,9 +35,10 @@ use std::{
 
 /// The simulated time at which fault injection stops.
 const FAULT_PHASE_END_MS: u64 = 5_000;
-/// The simulated time by which the cluster must have settled.
+/// The simulated time by which the cluster must have processed all transactions and emptied its
+/// pools.
 const SETTLE_DEADLINE_MS: u64 = 40_000;
-/// The capacity of a pool that the workload overflows.
+/// The pool capacity in runs that are meant to overflow the transaction pool.
 const SMALL_POOL_CAPACITY: usize = 32;
 
 #[derive(Debug)]
@@ -69,11 +70,12 @@ enum ChainSimulationEvent {
     DeliverClientResponse(ClientTxResponse),
     InjectFault,
     StopFaults,
-    /// Checks whether the cluster has settled.
+    /// Checks whether all clients have final responses and all pools are empty, so that the run can
+    /// end.
     CheckSettled,
 }
 
-/// A client's record of its transaction.
+/// A simulated client's record of a transaction that it has sent.
 #[derive(Debug)]
 struct ClientTxRecord {
     tx: EncodedClientTransaction,
@@ -513,7 +515,7 @@ impl ChainSimulation {
     }
 
     /// Returns whether a majority of voters' clocks stay right, in every node's view of the
-    /// membership, if this machine's is set to `ms`.
+    /// membership, if this machine's clock is offset by `ms`.
     fn can_shift_clock_safely(&self, machine: NodeId, ms: i64) -> bool {
         let has_three_voters = |node: &SimulatedNode| {
             let voters = &node.raft.members().voters;

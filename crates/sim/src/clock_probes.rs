@@ -16,23 +16,26 @@ use std::{
     time::Duration,
 };
 
-/// The interval between periodic rounds of clock probes.
+/// The interval between periodic rounds in which a member compares its clock with the other
+/// voters'.
 const CLOCK_PROBE_INTERVAL_MS: u64 = 1000;
-/// The delay before a new leader repeats a round of clock probes that gave no verdict.
+/// The delay before a new leader repeats an inconclusive comparison of its clock with the other
+/// voters'.
 const CLOCK_PROBE_RETRY_DELAY_MS: u64 = 50;
 
-/// A machine's clock, and the state of its member's probes. Clocks are offsets from the true time,
-/// in milliseconds.
+/// A simulated machine's clock, and the state of its comparisons with other members' clocks. Clocks
+/// are offsets from the true time, in milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct SimulatedClock {
     /// The offset of the wall clock from the true time.
     pub(crate) wall_offset_ms: i64,
     /// The offset used for block timestamps: that of the wall clock when it was last found correct.
     pub(crate) timestamp_offset_ms: i64,
-    /// How far the clock is ahead, if the probes have found it wrong.
+    /// How far the clock is ahead in milliseconds, if comparison with other members has found it
+    /// wrong.
     error_ms: Option<i64>,
     probes: PeerClockSamples<Duration>,
-    /// The probe rounds that wait for responses, by number.
+    /// The rounds of clock probes that wait for responses, by number.
     rounds: BTreeMap<u64, ClockProbeRound>,
     round_count: u64,
 }
@@ -41,9 +44,9 @@ pub(crate) struct SimulatedClock {
 #[derive(Debug)]
 struct ClockProbeRound {
     sent_at: Duration,
-    /// The voters that have not responded.
+    /// The voters that have not responded to this round's clock probe.
     pending_voters: BTreeSet<NodeId>,
-    /// The term of a new leader that waits for the verdict.
+    /// The term of a new leader that waits for this round to confirm its clock.
     new_leader_term: Option<u64>,
 }
 
@@ -178,7 +181,8 @@ impl SimulatedNode {
         }
     }
 
-    /// Ends a probe round, and reports its verdict on the local clock to the block producer.
+    /// Ends a round of clock probes, and reports whether the local clock is correct to the block
+    /// producer.
     fn finish_clock_round(&mut self, round: u64, ctx: &mut NodeEventContext<'_>) {
         let Some(ClockProbeRound { sent_at, new_leader_term, .. }) =
             self.clock.rounds.remove(&round)

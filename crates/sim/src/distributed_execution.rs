@@ -32,7 +32,8 @@ use blockraft_scheduler::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// How long a work unit waits for its parent block to be applied.
+/// How long a work unit (transactions that the leader sent to another member to execute) waits for
+/// its parent block to be applied.
 pub(crate) const WORK_UNIT_PARENT_TIMEOUT_MS: u64 = 200;
 
 /// A simulated node's state in distributed execution, both as a leader and as an executor.
@@ -51,9 +52,9 @@ struct DistributedBlockJob {
     id: ExecutionJobId,
     build_id: BlockBuildId,
     inputs: BlockExecutionInputs,
-    /// The result of the serial executor.
+    /// The same block as the serial executor built it, for comparison.
     serial_proposal: BlockProposal,
-    /// The outcomes of each share, by their index in the block.
+    /// The speculative results of each member's share, with the transactions' indexes in the block.
     outcomes: BTreeMap<u32, Vec<(usize, SpeculativeTxOutcome)>>,
 }
 
@@ -104,8 +105,8 @@ impl BlockExecutionInputs {
 }
 
 impl SimulatedNode {
-    /// Offers a block to the job tracker for distributed execution. Returns the proposal if the
-    /// block is executed only locally.
+    /// Offers a block for execution across several members. Returns the proposal if the block is
+    /// executed only locally.
     pub(crate) fn distribute_block(
         &mut self,
         build_id: BlockBuildId,
@@ -166,7 +167,8 @@ impl SimulatedNode {
         local_proposal
     }
 
-    /// Reports the role, the voters and the head to the job tracker.
+    /// Reports the role, the voters and the head to the state machine that tracks distributed
+    /// execution.
     pub(crate) fn update_job_tracker(&mut self, ctx: &mut NodeEventContext<'_>) {
         if self.distributed_execution.distribution != DistributionPolicy::Off {
             let members = self.raft.members();
@@ -275,7 +277,8 @@ impl SimulatedNode {
         );
     }
 
-    /// Builds the block from the job's outcomes, and compares it with the serial one.
+    /// Builds the block from the members' speculative results, and compares it with the serially
+    /// executed one.
     fn verify_job_outcomes(&mut self, job: &mut DistributedBlockJob) -> Result<(), FatalNodeError> {
         let BlockExecutionInputs {
             settings,
@@ -311,7 +314,8 @@ impl SimulatedNode {
         }
     }
 
-    /// Executes another member's work unit, or waits for its parent block until `deadline`.
+    /// Executes the transactions that the leader has sent, or waits for their parent block until
+    /// `deadline`.
     pub(crate) fn on_work_unit(
         &mut self,
         unit: Box<WorkUnit>,
@@ -355,7 +359,7 @@ impl SimulatedNode {
     }
 }
 
-/// Executes a work unit on the head, and returns the encoded outcomes.
+/// Executes a work unit's transactions on the head, and returns their encoded results.
 fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>, WorkUnitRefusal> {
     let WorkUnitTask::Pool(work) = &unit.task else { return Err(WorkUnitRefusal::Failed) };
     let find = |&id| chain.pool().get_by_id(id).cloned().ok_or(WorkUnitRefusal::Transaction { id });

@@ -17,7 +17,7 @@ pub(crate) enum SimulatedFault {
     Wipe { node: NodeId, down_ms: u64 },
     /// These nodes are cut off from the others.
     Partition { nodes: Vec<NodeId> },
-    /// One direction between a node and all others is cut.
+    /// All traffic from a node, or all traffic to it, is dropped.
     OneWay { node: NodeId, outbound: bool },
     /// The network drops `permille` of every 1,000 packets.
     Loss { permille: u64 },

@@ -30,28 +30,28 @@ use std::{collections::BTreeMap, sync::Arc};
 use upstream::SimulatedUpstreamChain;
 
 const MEMBER_COUNT: usize = 3;
-/// The simulated time of one step, in milliseconds.
+/// The simulated duration of one step of the chain-following simulator, in milliseconds.
 const STEP_DURATION_MS: u64 = 250;
 /// The number of simulation steps in which faults are injected.
 const FAULT_STEP_COUNT: u64 = 150;
 /// The number of steps within which the cluster must reach the upstream's head after the faults.
 const SETTLE_STEP_COUNT: u64 = 100;
 
-/// Event counts of one run of a cluster that follows an upstream.
+/// Event counts of one simulation of a cluster that follows an upstream chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FollowSimulationSummary {
     /// The height of the last block that was imported from the upstream.
     pub followed_block_count: u64,
-    /// Reorganisations that members have applied.
+    /// Number of reorgs that members have applied.
     pub reorg_count: u64,
-    /// Invalid blocks that leaders have found.
+    /// Number of invalid upstream blocks that leaders have found.
     pub invalid_block_count: u64,
-    /// Entries of deposed leaders that were appended late.
+    /// Number of deposed leaders' log entries that were appended late.
     pub late_entry_count: u64,
 }
 
-/// Simulates, from one seed, a cluster that follows an upstream and then takes it over. The error
-/// describes the first violated invariant.
+/// Simulates, from one seed, a cluster that follows an upstream chain and then continues it with
+/// its own blocks. The error describes the first violated invariant.
 pub fn run_follow_simulation(seed: u64) -> Result<FollowSimulationSummary, String> {
     let run = || -> Result<_, FatalNodeError> {
         let mut cluster = FollowingClusterSimulation::new(seed)?;
@@ -139,8 +139,8 @@ impl FollowingClusterSimulation {
         Ok(())
     }
 
-    /// Takes the chain over while a deposed leader's entry with the upstream's next block is still
-    /// in flight.
+    /// Switches the cluster from following the upstream to building its own blocks, while a deposed
+    /// leader's entry with the upstream's next block is still in flight.
     fn take_over(&mut self) -> Result<(), FatalNodeError> {
         let last = FollowerChainView::head(&self.members[0]);
         self.upstream.mine_block(&mut self.rng)?;

@@ -18,14 +18,14 @@ use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::{TxBatchRefusal, decode_raw_transaction};
 use std::collections::BTreeMap;
 
-/// How long a forwarded batch waits for a response.
+/// How long a transaction batch that was forwarded to the leader waits for a response.
 const FORWARD_ATTEMPT_TIMEOUT_MS: u64 = 800;
 
 /// The response to a client for one transaction.
 #[derive(Debug)]
 pub(crate) struct ClientTxResponse {
     pub(crate) hash: B256,
-    /// When the request reached the gateway.
+    /// The simulated time at which the client's request reached the node.
     pub(crate) requested_at: u64,
     pub(crate) result: Result<(), TxSubmissionFailure>,
 }
@@ -33,16 +33,17 @@ pub(crate) struct ClientTxResponse {
 #[derive(Debug, Default)]
 pub(crate) struct SimulatedGateway {
     batches: BTreeMap<u64, PendingGatewayBatch>,
-    /// The batch id of each pending forwarding attempt, by attempt id.
+    /// The batch id of each pending attempt to forward transactions to the leader, by attempt id.
     attempts: BTreeMap<u64, u64>,
     next_batch_id: u64,
-    /// The next attempt id. Ids are never reused, so that a response meant for an earlier process
-    /// is recognised.
+    /// The id of the next attempt to forward a batch to the leader. Ids are never reused, so that a
+    /// response meant for an earlier process is recognised.
     next_attempt_id: u64,
 }
 
 impl SimulatedGateway {
-    /// Returns the empty gateway of the restarted process, which continues the attempt ids.
+    /// Returns the transaction gateway of a restarted process: it has no batches, and continues the
+    /// attempt ids.
     pub(crate) fn after_restart(&self) -> Self {
         Self { next_attempt_id: self.next_attempt_id, ..Self::default() }
     }
@@ -94,7 +95,7 @@ impl SimulatedNode {
         self.process_raft_outputs(ctx);
     }
 
-    /// Sends the batch once to the leader that this node knows of.
+    /// Sends a transaction batch once to the leader that this node knows of.
     pub(crate) fn forward_batch(&mut self, batch: u64, ctx: &mut NodeEventContext<'_>) {
         let Some(PendingGatewayBatch { transactions, .. }) = self.gateway.batches.get(&batch)
         else {

@@ -13,19 +13,20 @@ use blockraft_replica::{AppliedEntryResult, BlockProposer, ChainEvent, ChainView
 use blockraft_txpool::PoolRemovalReason;
 use std::collections::BTreeSet;
 
-/// Checks the observations of a run against the invariants, and records its trace and its event
-/// counts.
+/// Checks the observations of a simulation run against the invariants, and records its trace and
+/// its event counts.
 #[derive(Debug)]
 pub(crate) struct InvariantObserver {
     invariants: SimulationInvariantSet,
     pub(crate) trace: SimulationTrace,
     /// Number of blocks built on a parent that was not applied yet.
     pub(crate) pipelined_block_count: u64,
-    /// Number of transaction outcomes that followers computed for a leader.
+    /// Number of transaction execution results that followers computed for a leader.
     pub(crate) remote_outcome_count: u64,
     /// The log indexes at which each block was applied.
     pub(crate) applied_block_indexes: BTreeSet<(B256, u64)>,
-    /// The hashes of the instant blocks that leaders have built.
+    /// The hashes of the instant blocks that leaders have built, each directly from a submitted
+    /// batch.
     pub(crate) instant_block_hashes: BTreeSet<B256>,
     pub(crate) instant_block_counts: InstantCounts,
     /// The highest log index that any member has applied.
@@ -36,14 +37,14 @@ pub(crate) struct InvariantObserver {
     pub(crate) evicted_txs: BTreeSet<B256>,
     /// Transactions that a change of an allowlist has removed from the pool.
     pub(crate) denied_txs: BTreeSet<B256>,
-    /// Transactions that an eviction, a denial or a revert has removed, and that their clients must
-    /// send again.
+    /// Transactions that an eviction, an allowlist change or a revert has removed, and that their
+    /// clients must send again.
     pub(crate) txs_to_resend: BTreeSet<B256>,
     /// The first violation: the invariant's name, and the problem.
     pub(crate) violation: Option<(&'static str, String)>,
 }
 
-/// An entry that a member has just applied.
+/// A Raft log entry that a simulated member has just applied.
 pub(crate) struct ObservedLogEntry<'a> {
     pub(crate) node: NodeId,
     pub(crate) bytes: &'a [u8],
@@ -82,7 +83,7 @@ impl InvariantObserver {
         self.violation.get_or_insert((name, problem));
     }
 
-    /// Observes a member's position, pool and head.
+    /// Checks the invariants against a member's applied log index, pool and head.
     pub(crate) fn observe_position(&mut self, node: NodeId, chain: &SimulatedChain) {
         let head = chain.ledger.head();
         self.observe(&SimulationObservation::LogIndexReached {
@@ -94,7 +95,8 @@ impl InvariantObserver {
         });
     }
 
-    /// Observes the effects of an entry. `chain` is the state after it.
+    /// Checks the invariants against the effects of an applied log entry. `chain` is the state
+    /// after it.
     pub(crate) fn observe_entry(
         &mut self,
         now: u64,

@@ -24,7 +24,7 @@ mod time_holds;
 
 pub(crate) use pools_equal::Fingerprint;
 
-/// An observation from a run, which invariants check.
+/// An event of a simulation run, which is checked against the invariants.
 #[derive(Debug)]
 pub(crate) enum SimulationObservation<'a> {
     LeaderElected {
@@ -32,7 +32,7 @@ pub(crate) enum SimulationObservation<'a> {
         term: u64,
         at: u64,
     },
-    /// A leader sent verdicts that refuse a transaction.
+    /// A leader sent admission results that refuse a transaction.
     RefusalSent {
         term: u64,
         decided_at: u64,
@@ -45,7 +45,7 @@ pub(crate) enum SimulationObservation<'a> {
     /// A client was notified that its transaction is refused.
     TransactionRefused {
         hash: B256,
-        /// When the refused request reached a gateway.
+        /// The simulated time at which the refused request reached a node.
         requested_at: u64,
         error: String,
     },
@@ -55,7 +55,7 @@ pub(crate) enum SimulationObservation<'a> {
         node: NodeId,
         index: u64,
         pool: Fingerprint,
-        /// The log index of the last development command.
+        /// The log index of the last test method command, such as a revert.
         command_index: u64,
         head: (u64, B256),
     },
@@ -80,8 +80,8 @@ pub(crate) enum SimulationObservation<'a> {
         /// The true time at which the block was applied.
         unix_ms: u64,
     },
-    /// A committed block was skipped because it was built with earlier settings, or cut before a
-    /// revert. Its leader may build the same block again.
+    /// A committed block was skipped because it was built with earlier settings, or its
+    /// transactions were selected before a revert. Its leader may build the same block again.
     BlockOutdated {
         hash: B256,
     },
@@ -132,7 +132,7 @@ pub(crate) enum SimulationObservation<'a> {
 pub(crate) struct FinalClusterState<'a> {
     pub(crate) genesis: &'a ClusterGenesis,
     pub(crate) chains: Vec<&'a SimulatedChain>,
-    /// The number of blocks that had been appended when the faults stopped.
+    /// The number of blocks that had been appended when fault injection stopped.
     pub(crate) block_count_at_faults_end: u64,
     /// Number of transactions whose clients are still retrying.
     pub(crate) pending_tx_count: usize,

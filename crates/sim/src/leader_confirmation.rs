@@ -15,11 +15,12 @@ use blockraft_replica::UnmergedAdmissionVerdicts;
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long admission verdicts wait for a quorum to confirm the leader's term.
+/// How long a leader holds back its responses to submitted transactions until a quorum confirms its
+/// term.
 const LEADER_CONFIRMATION_TIMEOUT_MS: u64 = 200;
 
-/// The admission verdicts that wait for a confirmation of the leader's term, by an id that is never
-/// reused.
+/// The responses to submitted transactions that wait for a confirmation of the leader's term, by an
+/// id that is never reused.
 #[derive(Debug, Default)]
 pub(crate) struct PendingLeaderConfirmations {
     pub(crate) waiting: BTreeMap<u64, UnconfirmedAdmissionVerdicts>,
@@ -36,8 +37,8 @@ pub(crate) struct UnconfirmedAdmissionVerdicts {
 }
 
 impl SimulatedNode {
-    /// Sends admission verdicts to their submitter. If they depend on this member still leading, a
-    /// quorum confirms its term first.
+    /// Sends the admission results of transactions to their submitter. If they depend on this
+    /// member still leading, a quorum confirms its term first.
     pub(crate) fn send_verdicts(
         &mut self,
         submitter: SubmittingGateway,
@@ -73,7 +74,8 @@ impl SimulatedNode {
         self.on_term_response(self.id, id, term, ctx);
     }
 
-    /// Handles a member's term, in response to the confirmation `id`.
+    /// Handles the term that a member reports in response to the leadership confirmation request
+    /// `id`.
     pub(crate) fn on_term_response(
         &mut self,
         from: NodeId,

@@ -57,7 +57,7 @@ const SIMULATION_START_UNIX_MS: u64 = 1_800_000_000_000;
 /// The options of one run of the chain simulator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ChainSimulationOptions {
-    /// The bug to plant.
+    /// The deliberate bug to plant, to show that the invariants detect it.
     pub mutant: Option<ChainSimulationMutant>,
     /// Whether to retain every line of the trace, instead of only the last ones.
     pub retains_whole_trace: bool,
@@ -84,7 +84,7 @@ pub struct Summary {
     pub refused: usize,
     /// Counts of instant blocks, which are built from a batch of transactions before its admission.
     pub instant: InstantCounts,
-    /// Number of transaction outcomes that followers computed for a leader.
+    /// Number of transaction execution results that followers computed for a leader.
     pub remote_outcomes: u64,
     /// The last Raft term.
     pub terms: u64,
@@ -96,16 +96,20 @@ pub struct Summary {
     pub virtual_ms: u64,
 }
 
-/// Counts of the builds of instant blocks, by their outcome.
+/// Counts of instant blocks, which are built directly from a submitted batch of transactions, by
+/// their outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InstantCounts {
-    /// Instant blocks that were appended in one log entry with their batch.
+    /// Number of instant blocks that were appended in the same log entry as the transaction batch
+    /// that they were built from.
     pub added: u64,
-    /// Instant blocks that were rejected, while the batch in their entry was admitted to the pool.
+    /// Number of instant blocks that were rejected, while their transaction batch was admitted to
+    /// the pool.
     pub rejected: u64,
-    /// Instant blocks that were appended in a separate log entry, because their build was overdue.
+    /// Number of instant blocks that were appended in a separate log entry, because their build was
+    /// overdue.
     pub overdue: u64,
-    /// Batches from which no instant block could be built.
+    /// Number of submitted transaction batches from which no block could be built directly.
     pub failed: u64,
 }
 
@@ -116,7 +120,7 @@ pub struct ChainSimulationOutcome {
     pub violation: Option<(&'static str, String)>,
     /// Hash of the whole trace: equal for equal runs.
     pub trace_hash: u64,
-    /// The last lines of the trace, or all of them if the options request that.
+    /// The last lines of the simulation's event trace, or all of them if the options request that.
     pub trace: Vec<String>,
     /// Counts of the run's blocks, transactions and faults.
     pub summary: Summary,

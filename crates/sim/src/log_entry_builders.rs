@@ -14,8 +14,8 @@ use blockraft_replica::{BlockBuildRequest, BlockProposer, ChainView, LocalBlockO
 use std::sync::Arc;
 
 impl SimulatedChain {
-    /// Returns the entry of a block from the pool, or of an instant block of `batch`. This chain
-    /// will accept the block unchecked.
+    /// Builds a block from the pool, or directly from `instant_batch`, and returns its log entry.
+    /// This chain will accept the block unchecked.
     pub(crate) fn block_entry(
         &mut self,
         proposer: BlockProposer,
@@ -51,7 +51,7 @@ impl SimulatedChain {
         ))
     }
 
-    /// Returns the entry that loads `count` empty blocks of a saved state.
+    /// Returns the log entry that loads `count` empty blocks of a state dump.
     pub(crate) fn saved_state_entry(&self, count: u64) -> LogEntry {
         let head = self.head();
         let block = |offset| SavedStateBlock {

@@ -29,12 +29,12 @@ pub enum ChainSimulationMutant {
     /// A leader builds blocks with the options of its own genesis file, instead of the replicated
     /// settings.
     OwnSettings,
-    /// The producer compares only heads, and misses a revert that restores the head that it saw
-    /// last.
+    /// The block producer compares only heads, and misses a revert that restores the head that it
+    /// saw last.
     RevertsIgnored,
     /// A leader builds blocks although the other members contradict its clock.
     FitnessIgnored,
-    /// The header of a `Block` entry is not checked against the settings.
+    /// The header of a `Block` entry is not checked against the cluster's replicated settings.
     HeadersUnchecked,
     /// An eviction changes the pool in memory, but not its stored records.
     EvictionNotStored,
@@ -42,6 +42,6 @@ pub enum ChainSimulationMutant {
     DeniedStayPooled,
     /// A leader refuses transactions without confirming that it still leads.
     RefusalUnconfirmed,
-    /// A leader's job tracker waits for late work units without a deadline.
+    /// A leader waits without a deadline for other members' late execution results.
     LateUnitsAwaited,
 }

@@ -37,12 +37,12 @@ pub(crate) enum SimulatedNodeEvent {
     LogSynced,
     ApplyEntries,
     PersistWrites,
-    /// The producer checks the role and the head. As with the real node's watch channels, it sees
-    /// only the latest values.
+    /// The block producer checks the node's Raft role and head. As with the real node's watch
+    /// channels, it sees only the latest values.
     RoleChanged,
     EntriesApplied,
     ProducerInput(BlockProducerInput<SubmittingGateway>),
-    /// The producer's periodic checks are due.
+    /// The block producer's periodic checks are due.
     ProducerTick,
     BuildBlock {
         build: BlockBuildId,
@@ -53,7 +53,8 @@ pub(crate) enum SimulatedNodeEvent {
         term: u64,
     },
     JobTrackerInput(JobEvent),
-    /// A work unit checks again whether its parent is applied.
+    /// Transactions received from the leader for execution check again whether their parent block
+    /// is applied.
     RetryWorkUnit {
         unit: Box<WorkUnit>,
         deadline: u64,
@@ -131,8 +132,8 @@ pub(crate) struct NodeEventContext<'a> {
     pub(crate) observer: &'a mut InvariantObserver,
     /// Whether faults are still being injected.
     pub(crate) is_injecting_faults: bool,
-    /// Whether the cluster has settled. No more blocks are built, so that all nodes reach the same
-    /// log index.
+    /// Whether the cluster has processed all transactions after the faults. No more blocks are
+    /// built, so that all nodes reach the same log index.
     pub(crate) has_settled: bool,
     pub(crate) effects: Vec<SimulatedNodeEffect>,
 }
@@ -151,14 +152,16 @@ impl NodeEventContext<'_> {
 #[derive(Debug)]
 pub(crate) struct SimulatedNode {
     pub(crate) id: NodeId,
-    /// Number of entries retained in the log before the persisted position.
+    /// Number of log entries that compaction retains below the index that is persisted in the
+    /// database.
     retained_entry_count: u64,
     pub(crate) raft: SimulatedRaft,
     pub(crate) chain: SimulatedChain,
     pub(crate) producer: MutatedBlockProducer,
     /// The time at which the block producer's timer fires.
     pub(crate) producer_timer_at: Option<MonotonicMillis>,
-    /// The term and the settings index at the last proposed change of settings.
+    /// The Raft term and the log index of the settings when this node last proposed a change of
+    /// settings.
     pub(crate) last_settings_proposal: Option<(u64, u64)>,
     pub(crate) gateway: SimulatedGateway,
     pub(crate) distributed_execution: DistributedExecutionState,
@@ -529,7 +532,7 @@ impl SimulatedNode {
         }
     }
 
-    /// Fails the proposals whose entries were overwritten, or are covered by a snapshot.
+    /// Fails the Raft proposals whose log entries were overwritten, or are covered by a snapshot.
     fn fail_lost_proposals(&mut self, ctx: &mut NodeEventContext<'_>) {
         let applied = self.chain.applied_index();
         let is_lost = |index: u64, term: u64| {
@@ -579,7 +582,7 @@ impl SimulatedNode {
     }
 }
 
-/// Reports the outcome of a proposal to the producer. Without a result, it is unknown.
+/// Reports the outcome of a Raft proposal to the block producer. Without a result, it is unknown.
 fn report_proposal_outcome(
     id: ProposedEntryId,
     result: Option<AppliedEntryResult>,

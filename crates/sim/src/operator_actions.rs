@@ -27,8 +27,9 @@ impl SimulatedNode {
         }
     }
 
-    /// Returns the change that is due: first the options of this member's genesis, the latest
-    /// cluster version after five blocks, and another fee recipient every ten blocks.
+    /// Returns the change of the cluster's settings that is due: first the options of this member's
+    /// genesis, the latest cluster version after five blocks, and another fee recipient every ten
+    /// blocks.
     fn next_settings_change(&self) -> Option<SettingsEntryContent> {
         let record = &self.chain.ledger.settings;
         let number = self.chain.ledger.head().number;

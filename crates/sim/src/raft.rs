@@ -54,7 +54,7 @@ pub(crate) enum SimulatedRaftMessage {
         matches: bool,
         index: u64,
     },
-    /// The leader's log is compacted up to `index`, so the follower must pull the state.
+    /// The leader's log is compacted up to `index`, so the follower needs a state transfer.
     StateTransferOffer {
         index: u64,
         term: u64,
@@ -101,7 +101,7 @@ pub(crate) struct SimulatedRaft {
     entries: VecDeque<SimulatedRaftEntry>,
     synced_index: u64,
     // Volatile.
-    /// Index and content of the last membership in the log, committed or not.
+    /// The log index and the members of the last membership entry in the log, committed or not.
     members: (u64, Rc<Members>),
     role: SimulatedRaftRole,
     leader: Option<NodeId>,
@@ -118,7 +118,7 @@ pub(crate) struct SimulatedRaft {
     pub(crate) outputs: Vec<SimulatedRaftOutput>,
     /// The payload of this member's first entry as a leader.
     pub(crate) first_leader_payload: Bytes,
-    /// The entries that conflicts have removed from the log.
+    /// The entries that Raft has truncated because they conflicted with a leader's log.
     pub(crate) truncated_entries: Vec<SimulatedRaftEntry>,
 }
 

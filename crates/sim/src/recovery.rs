@@ -27,23 +27,25 @@ use simulation_loop::ClusterRecoverySimulation;
 pub enum FaultOutsideRaftModel {
     /// A member loses its disk.
     Wipe,
-    /// A leader applies its own block, which has a wrong state root.
+    /// A leader applies a block that it built with a wrong state root.
     WrongRoot,
-    /// A disk returns to an older image, so that a majority lacks committed entries.
+    /// A disk is rolled back to an older image, so that a majority lacks committed entries.
     Rollback,
     /// A backup is restored on a member, under the cluster's name.
     Restore,
 }
 
-/// A way to preserve discarded state. A run can omit one, to show that the invariants notice.
+/// A mechanism that preserves data which a member discards during recovery. A run can omit one, to
+/// show that the invariants notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLossSafeguard {
-    /// Log entries that Raft truncates are saved as evidence.
+    /// Log entries that Raft truncates are saved to a file for the operator.
     TruncatedTail,
-    /// Log entries that a state transfer purges are saved as evidence.
+    /// Log entries that a state transfer purges are saved to a file for the operator.
     PurgedTail,
-    /// The retirement of a database that a state transfer does not continue. Without it only the
-    /// blocks are saved, and those cannot be imported if their branch has changed a setting.
+    /// A database that a state transfer does not continue is set aside instead of deleted. Without
+    /// it only the blocks are saved, and those cannot be imported if their branch has changed a
+    /// setting.
     Retirement,
 }
 
@@ -52,8 +54,8 @@ pub enum DataLossSafeguard {
 pub struct RecoverySummary {
     /// The fault outside Raft's model that was injected, if any.
     pub mistake: Option<FaultOutsideRaftModel>,
-    /// Number of chains that members abandoned after an inquiry found that they diverge from the
-    /// cluster's.
+    /// Number of chains that members abandoned after querying their peers showed that they diverge
+    /// from the cluster's.
     pub condemned: u64,
     /// Number of single-member clusters that gave up a chain without client activity, to join the
     /// other cluster.
@@ -65,29 +67,33 @@ pub struct RecoverySummary {
     pub half_applied: u64,
     /// Number of state transfers that were installed.
     pub transfers: u64,
-    /// State transfers whose donor had pruned the member's head.
+    /// Number of state transfers whose sender had already pruned the receiver's head block.
     pub pruned_heads: u64,
     /// Number of times that a leader's disk was rolled back to an older image.
     pub rolled_back_leaders: u64,
     /// Whether members have applied the entries of two leaders of one term.
     pub has_reused_term: bool,
-    /// Retired databases that differed from the cluster's state only in the pool.
+    /// Number of databases that were set aside and differed from the cluster's state only in the
+    /// pool.
     pub pool_differences: u64,
-    /// Retired databases that differed from the cluster's state only in the settings.
+    /// Number of databases that were set aside and differed from the cluster's state only in the
+    /// settings.
     pub settings_differences: u64,
-    /// Transactions that were saved from truncated log entries.
+    /// Number of transactions that were saved from truncated log entries.
     pub truncated_transactions: u64,
-    /// Transactions that were saved from the log entries that a state transfer purged.
+    /// Number of transactions that were saved from the log entries that a state transfer purged.
     pub purged_transactions: u64,
-    /// State transfers that retired the replaced database.
+    /// Number of state transfers that set the replaced database aside instead of deleting it.
     pub retired_by_transfers: u64,
-    /// State transfers that deleted a database which they did not continue.
+    /// Number of state transfers that deleted a database whose history they did not continue.
     pub lost_states: u64,
-    /// State transfers that were refused because of a wrong root below their head.
+    /// Number of state transfers that were refused because a block below their head has a wrong
+    /// state root.
     pub refused_transfers: u64,
     /// Whether a bare majority had to elect a leader and commit an entry.
     pub ran_bare_majority: bool,
-    /// Whether no majority had one chain at the end, so that the members wait for an operator.
+    /// Whether no majority of the members shared one chain at the end, so that the members wait for
+    /// an operator.
     pub is_undecidable: bool,
 }
 

@@ -11,10 +11,10 @@ use blockraft_primitives::{
 use blockraft_trie::StateTrie;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// One atomic change of the storage.
+/// One atomic write to a simulated member's storage.
 #[derive(Debug)]
 pub(crate) struct SimulatedStorageWrite {
-    /// The height to which the chain is unwound before the step.
+    /// The height to which the chain is unwound before this write is applied.
     pub(crate) unwind_to: Option<u64>,
     pub(crate) step: StateMachineStep,
 }
@@ -27,7 +27,7 @@ pub(crate) enum NonBlockChange {
     Settings(B256),
 }
 
-/// The blocks, the state and the settings of a simulated chain, as of one applied step.
+/// The blocks, the state and the settings of a simulated chain, as of one storage write.
 #[derive(Clone, Debug)]
 pub(crate) struct InMemoryLedger {
     genesis: Sealed<Header>,
@@ -45,7 +45,7 @@ pub(crate) struct InMemoryLedger {
     pub(crate) appended_block_count: u64,
     /// The head after each log entry, from the first one on.
     pub(crate) head_history: Vec<HeadAtLogIndex>,
-    /// Every admission and every change of the settings, in order.
+    /// Every admission to the pool and every change of the settings, in order.
     pub(crate) non_block_changes: Vec<NonBlockChange>,
 }
 
@@ -88,7 +88,7 @@ impl InMemoryLedger {
         self.blocks.last().map_or(&self.genesis, |block| &block.header)
     }
 
-    /// Returns whether this ledger has applied the entries of `earlier`, from the same leaders.
+    /// Returns whether this ledger has applied the log entries of `earlier`, from the same leaders.
     pub(crate) fn continues_history_of(&self, earlier: &Self) -> bool {
         let last_term = earlier.settings.leaderships.last().map_or(0, |it| it.term);
         let id = |ledger: &Self, term| {
@@ -98,7 +98,8 @@ impl InMemoryLedger {
             && (0..=last_term).all(|term| id(self, term) == id(earlier, term))
     }
 
-    /// Returns the admissions and settings changes after the longest prefix that `other` shares.
+    /// Returns the pool admissions and settings changes after the longest prefix that `other`
+    /// shares.
     pub(crate) fn changes_missing_in(&self, other: &Self) -> &[NonBlockChange] {
         let pairs = self.non_block_changes.iter().zip(&other.non_block_changes);
         &self.non_block_changes[pairs.take_while(|(local, other)| local == other).count()..]
@@ -178,7 +179,7 @@ impl InMemoryLedger {
 #[derive(Clone, Debug)]
 pub(crate) struct SimulatedDisk {
     pub(crate) ledger: InMemoryLedger,
-    /// The encoded pool records.
+    /// The encoded transactions of the pool, by admission id.
     pub(crate) pool_records: BTreeMap<AdmissionId, Vec<u8>>,
 }
 

@@ -14,7 +14,8 @@ use std::{collections::BTreeMap, rc::Rc};
 
 /// How long a member retains its log after a request to hold it for a state transfer.
 const LOG_HOLD_DURATION_MS: u64 = 800;
-/// How long a member waits for a donor's state before it requests it again.
+/// How long a member waits for another member's state in a state transfer before it requests it
+/// again.
 const STATE_PULL_TIMEOUT_MS: u64 = 100;
 
 /// A message of a state transfer. The leader's offer, which starts the transfer, is a Raft message.
@@ -29,13 +30,15 @@ pub(crate) enum SimulatedStateTransferMessage {
     HoldLog(u64),
 }
 
-/// A simulated node's download of another member's state, and the log holds that it has granted.
+/// A simulated node's download of another member's state, and its promises to retain its own log
+/// for others' downloads.
 #[derive(Debug, Default)]
 pub(crate) struct SimulatedStateTransfer {
     /// The download in progress, which survives a crash.
     download: Option<SimulatedStateDownload>,
     next_pull_at: u64,
-    /// Log holds by member, as index and expiry time. They are lost in a crash.
+    /// This node's promises not to compact its log, by requesting member, as log index and expiry
+    /// time. They are lost in a crash.
     log_holds: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -43,12 +46,12 @@ pub(crate) struct SimulatedStateTransfer {
 struct SimulatedStateDownload {
     disk: Rc<SimulatedDisk>,
     members: Rc<Members>,
-    /// The time at which the download is complete and verified.
+    /// The time at which the state download is complete and verified.
     ready_at: u64,
 }
 
 impl SimulatedStateTransfer {
-    /// Drops the volatile state.
+    /// Simulates a crash, which drops the part of the state transfer that is only in memory.
     pub(crate) fn crash(&mut self) {
         self.log_holds.clear();
     }
@@ -137,7 +140,8 @@ impl SimulatedNode {
         }
     }
 
-    /// Compacts the log up to `target_index`, but not past an active hold.
+    /// Compacts the log up to `target_index`, but not past an index that is retained for a state
+    /// transfer.
     pub(crate) fn compact_log(&mut self, target_index: u64, ctx: &mut NodeEventContext<'_>) {
         let holds =
             self.state_transfer.log_holds.values().filter(|(_, expires_at)| *expires_at > ctx.now);

@@ -27,7 +27,7 @@ const COUNTER_CONTRACT_CODE: [u8; 43] = hex!(
 const REVERTING_CONTRACT_CODE: [u8; 3] = hex!("5f5ffd");
 /// The genesis file of the repository's development cluster, to which a run adds its accounts.
 const DEV_GENESIS_JSON: &str = include_str!("../../../genesis/dev.json");
-/// The highest number of senders in a run.
+/// The maximum number of transaction senders in a simulation run.
 pub(crate) const SENDER_COUNT_MAX: u64 = 6;
 const GWEI: u128 = 1_000_000_000;
 

@@ -108,7 +108,7 @@ impl ChainDatabase {
             .map_err(|error| StorageError::corrupt("settings", error.to_string()))
     }
 
-    /// Reads the development state, which is empty on a production chain.
+    /// Reads the state that test RPC methods have set, which is empty on a production chain.
     pub(crate) fn read_development(&self) -> Result<DevelopmentChainState, StorageError> {
         let tx = self.env.begin_read()?;
         let Some(bytes) = tx.get(CHAIN_META, DEVELOPMENT_KEY)? else {

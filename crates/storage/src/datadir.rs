@@ -60,16 +60,17 @@ pub(crate) const LOCK_FILE: &str = "LOCK";
 const GENESIS_FILE: &str = "genesis.json";
 const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
 const IDENTITY_FILE: &str = "identity";
-/// The file that holds the number of the generation in use.
+/// The file that holds the number of the database generation in use. Each state transfer or restore
+/// creates a new generation.
 const CURRENT_GENERATION_FILE: &str = "CURRENT";
-/// The file of a retired generation that holds its [`RetiredChainInfo`](crate::RetiredChainInfo).
-/// It is written after all data has been moved.
+/// The file of a retired generation (a database that was set aside) that holds its
+/// [`RetiredChainInfo`](crate::RetiredChainInfo). It is written after all data has been moved.
 pub(crate) const RETIRED_INFO_FILE: &str = "retired.json";
 /// The data file of an MDBX environment.
 pub(crate) const MDBX_DATA_FILE: &str = "mdbx.dat";
 const INIT_FOLDER: &str = "init.tmp";
-/// The file that records the progress of a state transfer, in the generation that is being
-/// downloaded.
+/// The file that records the progress of a state transfer, in the folder of the database that is
+/// being downloaded.
 pub(crate) const DOWNLOAD_CURSOR_FILE: &str = "download";
 /// The suffix of the names of unfinished files.
 pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
@@ -187,15 +188,15 @@ impl DataDir {
         Ok(Some(self.without_neutral_edits(genesis)))
     }
 
-    /// Returns the genesis file in the generation in use. It exists only while a reset replaces
-    /// the chain.
+    /// Returns the path of a new genesis file that is staged in the current database's folder. It
+    /// exists only while a reset replaces the chain.
     fn staged_genesis_path(&self) -> Option<PathBuf> {
         let current = self.current_generation().ok().filter(|current| current.number > 0)?;
         Some(current.root.join(GENESIS_FILE)).filter(|path| path.exists())
     }
 
-    /// Finishes a reset by moving the new chain's genesis file into its place. The caller holds the
-    /// lock.
+    /// Finishes the reset of a development chain by moving the new chain's genesis file into its
+    /// place. The caller holds the lock.
     pub(crate) fn install_staged_genesis(&self) -> Result<(), StorageError> {
         let Some(path) = self.staged_genesis_path() else { return Ok(()) };
         let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised_error())?;

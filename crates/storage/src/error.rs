@@ -37,8 +37,8 @@ pub enum StorageError {
         /// The underlying MDBX error.
         source: signet_libmdbx::MdbxError,
     },
-    /// An environment has reached the maximum size that it was opened with. Unwritten data stays
-    /// queued.
+    /// An MDBX environment has reached the maximum size that it was opened with. Unwritten data
+    /// stays queued.
     #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
     MapFull {
         /// The path of the MDBX environment.
@@ -70,15 +70,15 @@ pub enum StorageError {
     MigrationOutOfSpace {
         /// The error of the write, or of the check before it.
         cause: Box<Self>,
-        /// An estimate of the space that the rest of the step takes, in bytes.
+        /// An estimate of the disk space that the rest of the migration step takes, in bytes.
         needed: u64,
     },
-    /// The directory has the maximum number of retired generations.
+    /// The directory has the maximum number of retired generations (databases that were set aside).
     #[error(
         "the data directory already has {count} retired generations (abandoned chains), which is the limit"
     )]
     TooManyRetiredGenerations {
-        /// The number of retired generations.
+        /// The number of databases that have been set aside in `retired/`.
         count: usize,
     },
     /// Another process has the directory open.
@@ -95,7 +95,7 @@ pub enum StorageError {
         /// The name of the missing file.
         missing: &'static str,
     },
-    /// The directory holds another chain.
+    /// The data directory holds a chain with another genesis.
     #[error("data directory {} belongs to the chain with genesis hash {got}, not {expected}", datadir.display())]
     GenesisMismatch {
         /// The data directory.
@@ -138,7 +138,7 @@ pub enum StorageError {
         "the backup belongs to a chain with other rules than the given genesis file: it has {differences}"
     )]
     BackupRulesMismatch {
-        /// The differing keys, each with the backup's value and the given one.
+        /// The differing genesis keys, each with the backup's value and the given one.
         differences: String,
     },
     /// A file of a backup cannot be opened or read.
@@ -181,7 +181,7 @@ pub enum StorageError {
     GenesisEdited {
         /// The path of the genesis file.
         path: PathBuf,
-        /// The changed keys, each with its new and its original value.
+        /// The changed genesis keys, each with its new and its original value.
         changes: String,
     },
     /// The data has a format version that this release does not support.
@@ -194,7 +194,7 @@ pub enum StorageError {
         location: String,
         /// The format version that was found.
         got: u32,
-        /// The version this program writes.
+        /// The format version that this release writes.
         expected: u32,
     },
     /// Stored data is corrupt.
@@ -238,8 +238,8 @@ pub enum StorageError {
         /// The first stored block after the genesis block.
         first: u64,
     },
-    /// Part of the index is being rebuilt, or older blocks have not been fetched yet. The message
-    /// is geth's.
+    /// Part of the transaction and log index is being rebuilt, or older blocks have not been
+    /// fetched yet. The message is geth's.
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The target of an unwind is outside the retained state history.
@@ -267,7 +267,7 @@ pub enum StorageError {
         /// The index of the last entry in the database.
         applied: u64,
     },
-    /// Entries must be appended without gaps.
+    /// An appended entry would leave a gap in the Raft log.
     #[error("cannot append log entry {got}: the next index must be {expected}")]
     LogGap {
         /// The index of the entry that was submitted.

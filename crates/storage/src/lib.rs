@@ -3,8 +3,8 @@
 //! **Public API**: [`init_datadir`] creates a data directory, [`Store`] is an open one, [`RaftLog`]
 //! is its log, and [`StateView`] is the state at one block. All calls are synchronous: reads take
 //! microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and the calls of
-//! [`state_transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards
-//! are written in parallel on the caller's rayon pool.
+//! [`state_transfer`] may block for a long time. This crate starts no thread and reads no clock.
+//! Shards are written in parallel on the caller's rayon pool.
 //!
 //! **Invariants**
 //! - A write to [`RaftLog`] is on disk when the call returns. Everything else can be rebuilt from

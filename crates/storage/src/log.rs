@@ -49,7 +49,8 @@ struct RaftLogInner {
     /// The write lock. A writer holds it from reading `index` until its write is applied to
     /// `index`.
     writer: Mutex<LogWriteState>,
-    /// The index of the entries on disk. This lock is never held during I/O.
+    /// The in-memory table of the file positions of the log's entries. This lock is never held
+    /// during I/O.
     index: RwLock<LogEntryIndex>,
     /// The committed log id, which may be newer than the one on disk.
     committed: Mutex<Option<Bytes>>,
@@ -65,7 +66,7 @@ struct RaftLogInner {
 #[derive(Debug)]
 struct LogWriteState {
     appender: LogFileAppender,
-    /// Whether a frame has been written since the log was opened.
+    /// Whether anything has been written since the log was opened.
     has_written: bool,
 }
 
@@ -85,7 +86,7 @@ impl RaftLog {
         )
     }
 
-    /// Opens the log, or creates an empty one.
+    /// Opens the Raft log, or creates an empty one.
     pub(crate) fn open(
         path: &Path,
         options: StoreOptions,
@@ -347,7 +348,7 @@ impl RaftLog {
 }
 
 impl RaftLogInner {
-    /// Returns the metadata for the next frame, with the latest committed log id.
+    /// Returns the metadata for the next write to the log file, with the latest committed log id.
     fn next_metadata(&self) -> RaftLogMetadata {
         let committed = self.committed.lock().clone();
         RaftLogMetadata { committed, ..self.index.read().metadata.clone() }
@@ -369,8 +370,8 @@ impl RaftLogInner {
 }
 
 impl Drop for RaftLogInner {
-    /// Writes a last frame, so that damage in the one before it is never taken for an interrupted
-    /// write.
+    /// Appends a closing frame (write record) to the log file, so that damage in the one before it
+    /// is never taken for an interrupted write.
     fn drop(&mut self) {
         let frame =
             LogFrame { marks: self.index.get_mut().metadata.clone(), ..LogFrame::default() };
@@ -448,7 +449,7 @@ impl LogEntryReader<'_> {
     }
 }
 
-/// Describes the log's folder at `path`.
+/// Returns a handle to the Raft log's folder at `path`, with the store's options.
 pub(crate) fn new_log_folder(path: &Path, options: StoreOptions) -> RaftLogFolder {
     RaftLogFolder {
         path: path.to_owned(),

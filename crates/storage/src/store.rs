@@ -128,7 +128,7 @@ pub fn read_stored_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, Sto
 
 /// A handle to an open data directory, with its Raft log, blocks and state. Clones share one store.
 /// Methods may be called from any thread, except that only the state machine's thread may call
-/// [`Self::apply`] and [`Self::install`].
+/// [`Self::apply`] and [`Self::install_generation`].
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<StoreInner>,
@@ -143,10 +143,10 @@ pub(crate) struct StoreInner {
     identity: NodeIdentity,
     options: StoreOptions,
     log: RaftLog,
-    /// The state machine's current settings.
+    /// The cluster's replicated settings, as of the last applied log entry.
     settings: RwLock<Arc<ReplicatedSettings>>,
     development: RwLock<Arc<DevelopmentChainState>>,
-    /// The database of the generation in use. [`Store::install_generation`] replaces it.
+    /// The chain and state database in use. [`Store::install_generation`] replaces it.
     database: RwLock<Arc<GenerationDatabase>>,
     dir_lock: Arc<DataDirLock>,
     head_change_lock: HeadChangeSeqLock,
@@ -226,8 +226,8 @@ impl Store {
         self.inner.settings.read().clone()
     }
 
-    /// Returns the state that test methods have set on a development chain, as of
-    /// [`Self::applied_position`]. It is empty on a production chain.
+    /// Returns the state that test RPC methods (such as `anvil_*`) have set on a development chain,
+    /// as of [`Self::applied_position`]. It is empty on a production chain.
     pub fn development_state(&self) -> Arc<DevelopmentChainState> {
         self.inner.development.read().clone()
     }
@@ -313,8 +313,8 @@ impl Store {
     /// Unwinds to block `to`, deleting all data that refers to later blocks, and then applies
     /// `step`, which has no block. The result is visible immediately. If any unwound block was
     /// persisted, the result is also on disk when this returns. Only the thread that calls
-    /// [`Self::apply`] may call this. Views of unwound blocks return [`StateError::UnknownBlock`]
-    /// afterwards.
+    /// [`Self::apply`] may call this. Views of unwound blocks return
+    /// [`StateReadError::UnknownBlock`] afterwards.
     ///
     /// # Errors
     /// [`StorageError::UnwindOutOfRange`] if block `to` does not exist or is older than the
@@ -332,9 +332,9 @@ impl Store {
         self.database().live_state.read().backlog
     }
 
-    /// Persists a bounded batch of queued steps. Call it again while [`Self::unpersisted_backlog`]
-    /// is not empty. After an error the steps stay queued, and the call may be retried if
-    /// [`StorageError::is_out_of_space`] is true.
+    /// Writes a bounded batch of applied state machine steps to disk. Call it again while
+    /// [`Self::unpersisted_backlog`] is not empty. After an error the steps stay queued, and the
+    /// call may be retried if [`StorageError::is_out_of_space`] is true.
     pub fn persist(&self) -> Result<PersistReport, StorageError> {
         self.database().persist()
     }
@@ -416,7 +416,8 @@ impl Store {
     /// Returns the state at a block, including the edits that clients made on a development chain.
     ///
     /// # Errors
-    /// [`StateError::UnknownBlock`] above the head, [`StateError::Pruned`] below the history.
+    /// [`StateReadError::UnknownBlock`] above the head, [`StateReadError::Pruned`] below the
+    /// history.
     pub fn state_view(&self, number: u64) -> Result<StateView, StateReadError> {
         let edits = self
             .inner
@@ -452,7 +453,7 @@ impl Store {
     /// Returns a block with its transactions and receipts, or `None` above the head.
     ///
     /// # Errors
-    /// [`StorageError::BlockPruned`] below [`Self::first_block`].
+    /// [`StorageError::BlockPruned`] below [`Self::first_available_block`].
     pub fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
         self.database().block(number)
     }
@@ -487,7 +488,7 @@ impl Store {
     /// changed.
     ///
     /// # Errors
-    /// [`StateError::Pruned`] if the block is older than the retained history or is not yet
+    /// [`StateReadError::Pruned`] if the block is older than the retained history or is not yet
     /// persisted.
     pub fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateReadError> {
         self.database().reverse_diff(number)
@@ -520,7 +521,7 @@ impl Store {
     /// starting at `from`.
     ///
     /// # Errors
-    /// [`StateError::Pruned`] below the history.
+    /// [`StateReadError::Pruned`] below the history.
     pub fn slots_at(
         &self,
         address: &Address,
@@ -601,8 +602,8 @@ impl Store {
         self.inner.database.read().clone()
     }
 
-    /// Returns the database for a step of the state machine, tied to the log that the step comes
-    /// from.
+    /// Returns the current database, linked to the Raft log so that no applied entry is persisted
+    /// before it is durable in the log.
     fn database_with_log(&self) -> Arc<GenerationDatabase> {
         let database = self.database();
         database.raft_log.get_or_init(|| self.raft_log());

@@ -11,7 +11,8 @@
 
 use serde::Serialize;
 
-/// The version in the chain's `state` record and in each shard's marker, which snapshots carry too.
+/// The disk format version in the chain's `state` record and in each shard's marker, which
+/// snapshots carry too.
 pub(crate) const FORMAT_VERSION: u32 = 3;
 
 /// The number of records and the size of one table.
@@ -44,7 +45,7 @@ pub(crate) const LOG_ENTRIES: TableDefinition = TableDefinition { name: "entries
 /// log's marks: `vote`, `committed`, `purged`, `needed`.
 pub(crate) const LOG_META: TableDefinition = TableDefinition { name: "meta", index: 1 };
 
-/// Tables of the log environment.
+/// The tables of the MDBX environment in the Raft log's folder.
 pub(crate) const LOG_TABLES: &[TableDefinition] = &[LOG_ENTRIES, LOG_META];
 
 // The chain. The first six tables are those of format 3, which only `migrate/` reads and then
@@ -91,11 +92,11 @@ pub(crate) const SEGMENTS: TableDefinition = TableDefinition { name: "segment_li
 /// the index; `head` -> a copy of the last header. Each with a checksum, see `catalog.rs`.
 pub(crate) const BLOCK_META: TableDefinition = TableDefinition { name: "block_meta", index: 11 };
 
-/// A fork's base values that were replicated through the log: `key (32)` ->
+/// A fork's upstream values that were replicated through the log: `key (32)` ->
 /// `bytes, crc32c of key and bytes (4)`. See `base_values.rs`.
 pub(crate) const BASE_VALUES: TableDefinition = TableDefinition { name: "base_values", index: 12 };
 
-/// Tables of the chain environment.
+/// The tables of the MDBX environment that holds the chain.
 pub(crate) const CHAIN_TABLES: &[TableDefinition] = &[
     HEADERS,
     BODIES,

@@ -62,7 +62,8 @@ pub struct PersistReport {
     pub applied: AppliedPosition,
     /// The number of blocks that this call wrote.
     pub block_count: usize,
-    /// The number of accounts and slots that the written blocks changed, before coalescing.
+    /// The number of accounts and slots that the written blocks changed, counted separately for
+    /// each block.
     pub key_count: usize,
 }
 

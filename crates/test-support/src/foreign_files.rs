@@ -6,7 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// File names that resemble those that the node creates.
+/// File names that resemble the node's own, with which tests check that it leaves other files
+/// alone.
 const FOREIGN_FILE_NAMES: [&str; 10] = [
     "notes.tmp",
     "1.wal",
@@ -27,7 +28,7 @@ const FOREIGN_FILE_CONTENT: &str = "not written by the node";
 pub struct ForeignFileCanaries(Vec<PathBuf>);
 
 impl ForeignFileCanaries {
-    /// Plants files and folders in `root` and in every folder below it, also behind links.
+    /// Creates decoy files and folders in `root` and in every folder below it, also behind links.
     pub fn plant(root: &Path) -> Self {
         let root = root.canonicalize().unwrap();
         let mut planted = Vec::new();
@@ -47,7 +48,7 @@ impl ForeignFileCanaries {
         Self(planted)
     }
 
-    /// Fails if a file was deleted, moved or changed.
+    /// Fails if one of the planted files was deleted, moved or changed.
     pub fn verify_intact(&self) -> Result<(), String> {
         let lost = self
             .0

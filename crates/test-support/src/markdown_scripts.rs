@@ -8,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The time limit of a script, in multiples of [`crate::WAIT_TIMEOUT`].
+/// The time limit of a documentation page's shell script, in multiples of [`crate::WAIT_TIMEOUT`].
 const SCRIPT_TIMEOUT_FACTOR: usize = 4;
 
 /// Returns the lines of a page's `sh` blocks, with continuation lines joined.

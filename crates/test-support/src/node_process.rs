@@ -10,8 +10,8 @@ use std::{
 };
 use tempfile::NamedTempFile;
 
-/// The process of a node or a devnet. Its output is captured, and printed if the test fails. Every
-/// wait ends as soon as the process exits.
+/// A node or devnet process that a test has spawned. Its output is captured, and printed if the
+/// test fails. Every wait ends as soon as the process exits.
 #[derive(Debug)]
 pub struct NodeProcess {
     process: ChildProcessGuard,
@@ -43,8 +43,8 @@ impl NodeProcess {
         })
     }
 
-    /// Waits for the banner that `-o json` prints. Fails like [`Self::wait_until`], and panics if
-    /// the output is not JSON.
+    /// Waits for the startup banner that the node prints with `-o json`. Fails like
+    /// [`Self::wait_until`], and panics if the output is not JSON.
     #[track_caller]
     pub fn wait_for_banner(&mut self) -> Result<Value, String> {
         self.wait_until(|node| match Deserializer::from_str(&node.stdout()).into_iter().next()? {
@@ -62,12 +62,12 @@ impl NodeProcess {
         client
     }
 
-    /// Returns the standard output so far.
+    /// Returns what the node has written to standard output so far.
     pub fn stdout(&self) -> String {
         read_captured_output(&self.stdout)
     }
 
-    /// Returns the standard error so far.
+    /// Returns what the node has written to standard error so far.
     pub fn stderr(&self) -> String {
         read_captured_output(&self.stderr)
     }

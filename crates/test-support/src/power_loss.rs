@@ -20,8 +20,8 @@ pub struct PowerLossDisk {
 }
 
 impl PowerLossDisk {
-    /// Mounts a new image, and checks that a cut drops its unflushed writes. Reports the test as
-    /// skipped and returns `None` where this process may not mount it.
+    /// Mounts a new image, and checks that a simulated power cut drops its unflushed writes.
+    /// Reports the test as skipped and returns `None` where this process may not mount it.
     pub fn mount() -> Option<Self> {
         let dir = TempDir::new().unwrap();
         let disk = Self { mount_point: dir.path().join("mount"), dir };
@@ -50,7 +50,8 @@ impl PowerLossDisk {
         self.cut_power_retaining("nothing", 0);
     }
 
-    /// Cuts the power, but keeps all names and sizes and a random half of the unflushed pages.
+    /// Simulates a power cut that keeps all file names and sizes and a random half of the unflushed
+    /// pages.
     pub fn cut_power_during_write_back(&self, seed: u64) {
         self.cut_power_retaining("pages", seed);
     }

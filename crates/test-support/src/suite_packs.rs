@@ -14,8 +14,8 @@ use std::{
 
 const SUITE_MANIFEST: &str = include_str!("../../../tests/suites/manifest.toml");
 
-/// The size limit for a file in a checkout. Larger files are skipped, as `fetch.py` omits them from
-/// a pack.
+/// The size limit for a file in a test suite's Git checkout. Larger files are skipped, as
+/// `fetch.py` omits them from a pack.
 const CHECKOUT_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The first bytes of the placeholder that Git LFS leaves for a file that it has not downloaded.
@@ -24,13 +24,13 @@ const LFS_POINTER_PREFIX: &[u8] = b"version https://git-lfs";
 /// The location of a public test suite on this machine.
 #[derive(Debug)]
 pub enum TestSuiteSource {
-    /// A `.tar.zst` file.
+    /// A pack: the suite's files in a `.tar.zst` archive.
     Archive(PathBuf),
-    /// A checkout of the upstream repository.
+    /// A Git checkout of the test suite's repository.
     Checkout {
         /// The location of the checkout.
         path: PathBuf,
-        /// The top folder of the equivalent pack.
+        /// The top folder that the same files have in the suite's archive.
         root: &'static str,
         /// The folders that are read, as if they were below `root`.
         folders: Vec<&'static str>,
@@ -38,8 +38,8 @@ pub enum TestSuiteSource {
 }
 
 impl TestSuiteSource {
-    /// Looks in `folder` for the pack, and then for a checkout with the name of the suite's
-    /// repository.
+    /// Looks in `folder` for a test suite's archive `pack`, and then for a Git checkout with the
+    /// name of the suite's repository.
     pub fn find_in(folder: &Path, pack: &str) -> Option<Self> {
         if folder.join(pack).exists() {
             return Some(Self::Archive(folder.join(pack)));
@@ -52,7 +52,7 @@ impl TestSuiteSource {
         (!folders.is_empty()).then_some(Self::Checkout { path, root, folders })
     }
 
-    /// Calls `visit` with the path in the pack and the content of each regular file.
+    /// Calls `visit` with the path within the test suite and the content of each regular file.
     pub fn visit_files(&self, visit: &mut SuiteFileVisitor<'_>) -> io::Result<()> {
         match self {
             Self::Archive(path) => visit_pack(path, visit),
@@ -66,11 +66,11 @@ impl TestSuiteSource {
 /// A callback that takes the path and the content of a file.
 pub type SuiteFileVisitor<'a> = dyn FnMut(String, &mut dyn io::Read) -> io::Result<()> + 'a;
 
-/// The path of a file within its pack, and its content.
+/// The path of a file within its test suite, and its content.
 pub type TestSuiteFile = (String, Vec<u8>);
 
-/// Streams the files of a pack whose paths satisfy `is_wanted`, in archive order. Reports a skip
-/// and returns `None` if the pack is missing.
+/// Streams the files of a test suite archive (a pack) whose paths satisfy `is_wanted`, in archive
+/// order. Reports a skip and returns `None` if the pack is missing.
 pub fn stream_suite_files<F: Fn(&str) -> bool + Send + 'static>(
     pack: &str,
     is_wanted: F,
@@ -85,8 +85,9 @@ pub fn stream_suite_files<F: Fn(&str) -> bool + Send + 'static>(
     Some(files.into_iter().map(|file| file.expect("the pack is readable")))
 }
 
-/// Unpacks the files of a pack whose paths satisfy `is_wanted` into `target`, and returns their
-/// paths there, sorted. Reports a skip and returns `None` if the pack is missing.
+/// Unpacks the files of a test suite archive (a pack) whose paths satisfy `is_wanted` into
+/// `target`, and returns their paths there, sorted. Reports a skip and returns `None` if the pack
+/// is missing.
 pub fn unpack_suite_files(
     pack: &str,
     target: &Path,
@@ -114,7 +115,7 @@ pub fn read_json(path: &Path) -> Value {
         .expect("the file is JSON")
 }
 
-/// Sends the wanted files of a pack, until the receiver is dropped.
+/// Sends the selected files of a test suite to a channel, until the receiver is dropped.
 fn send_files(
     source: &TestSuiteSource,
     is_wanted: impl Fn(&str) -> bool,
@@ -130,7 +131,7 @@ fn send_files(
     })
 }
 
-/// Visits the regular files of a pack.
+/// Visits the regular files of a test suite's `.tar.zst` archive.
 fn visit_pack(pack: &Path, visit: &mut SuiteFileVisitor<'_>) -> io::Result<()> {
     for entry in tar::Archive::new(zstd::Decoder::new(File::open(pack)?)?).entries()? {
         let mut entry = entry?;
@@ -161,8 +162,8 @@ fn visit_folder(folder: &Path, prefix: &Path, visit: &mut SuiteFileVisitor<'_>) 
     Ok(())
 }
 
-/// Returns the strings of a key in the manifest's section for a pack, or `None` if the pack is not
-/// public.
+/// Returns the strings of a key in the test suite manifest's section for `pack`, or `None` if the
+/// pack is not public.
 fn manifest_values(pack: &str, key: &str) -> Option<Vec<&'static str>> {
     let (_, section) =
         SUITE_MANIFEST.split_once(&format!("[{}]", pack.trim_end_matches(".tar.zst")))?;
@@ -170,7 +171,8 @@ fn manifest_values(pack: &str, key: &str) -> Option<Vec<&'static str>> {
     Some(value.split('"').skip(1).step_by(2).collect())
 }
 
-/// Returns the source of a pack's files. Reports a skip and returns `None` if there is none.
+/// Returns the archive or checkout that holds a test suite's files. Reports a skip and returns
+/// `None` if there is none.
 fn find_suite(pack: &str) -> Option<TestSuiteSource> {
     let folder =
         env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from).or_else(|| test_cache_path("suites"));

@@ -14,8 +14,8 @@ use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_primitives::Account;
 
-/// An account leaf. Rarely used fields are stored in a side table, so that a leaf fits in one cache
-/// line.
+/// An account's leaf in the state trie. Rarely used fields are stored in a side table, so that a
+/// leaf fits in one cache line.
 #[derive(Clone, Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct AccountLeaf {
@@ -26,7 +26,8 @@ pub(crate) struct AccountLeaf {
     extra_index: SideTableIndex,
 }
 
-/// One-based index of an account's extra fields in its subtrie's side table. Zero means none.
+/// One-based index into the table that holds the rarely used fields of a subtrie's account leaves.
+/// Zero means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SideTableIndex(u32);
 
@@ -36,7 +37,7 @@ pub(crate) struct AccountExtraFields {
     code_hash: B256,
     balance_high: [u64; 2],
     pub(crate) storage: Option<Box<StorageTrie>>,
-    /// The tick of the account's last change.
+    /// The logical time of the account's last change in the trie.
     changed_at: TrieTick,
     /// The storage root as of the last hashing.
     pub(crate) storage_root: B256,
@@ -57,12 +58,12 @@ impl Default for AccountExtraFields {
     }
 }
 
-/// The side table of extra account fields for one subtrie.
+/// The rarely used fields of one subtrie's accounts, stored apart from their leaves.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AccountSideTable {
     entries: Vec<AccountExtraFields>,
     free_indices: Vec<SideTableIndex>,
-    /// Entries whose storage root must be recomputed. May contain duplicates.
+    /// The indices of the accounts whose storage root must be recomputed. May contain duplicates.
     pub(crate) dirty_indices: Vec<SideTableIndex>,
 }
 
@@ -150,7 +151,7 @@ impl AccountLeaf {
         extra.storage.get_or_insert_default()
     }
 
-    /// Records the tick of a change to the account or its storage.
+    /// Records the logical time of a change to the account or its storage.
     pub(crate) fn record_change(&self, side_table: &mut AccountSideTable, clock: TrieTick) {
         if let Some(extra) = self.extra_fields_mut(side_table) {
             extra.changed_at = clock;
@@ -172,7 +173,7 @@ impl AccountLeaf {
         extra.storage_root = root;
     }
 
-    /// Clears the storage. Returns whether there was any.
+    /// Clears the account's storage trie. Returns whether there was any.
     pub(crate) fn wipe_storage(&mut self, side_table: &mut AccountSideTable) -> bool {
         let had_storage = self.has_storage(side_table);
         if had_storage {
@@ -209,7 +210,8 @@ impl AccountLeaf {
         side_table.get_mut(self.extra_index)
     }
 
-    /// Frees the account's side table entry. Call it before dropping the leaf.
+    /// Frees the entry that holds the account's rarely used fields. Call it before dropping the
+    /// leaf.
     pub(crate) fn free_extra_fields(&mut self, side_table: &mut AccountSideTable) {
         side_table.remove(self.extra_index);
         self.extra_index = SideTableIndex(0);

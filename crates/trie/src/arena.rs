@@ -8,24 +8,24 @@
 use crate::{branch_record::NodeWeight, leaf::TrieLeaf, node_rlp::NodeRef, tick::TrieTick};
 use alloy_primitives::B256;
 
-/// A handle to a node in an arena: empty, a leaf, a branch or a stub.
+/// A handle to a trie node in an arena: empty, a leaf, a branch, or a stub for an evicted node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeHandle(u32);
 
-/// A decoded [`NodeHandle`].
+/// The kind and arena index of a trie node, decoded from its [`NodeHandle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeKind {
     Empty,
     Leaf(u32),
     Branch(u32),
-    /// An evicted node, including all its descendants.
+    /// A trie node that was evicted from memory, including all its descendants.
     Stub(u32),
 }
 
 impl NodeHandle {
     pub(crate) const EMPTY: Self = Self(u32::MAX);
     const LEAF_BIT: u32 = 1 << 31;
-    /// The bit of a handle that marks it as a stub.
+    /// The bit of a trie node handle that marks the node as evicted from memory.
     const STUB_BIT: u32 = 1 << 30;
 
     pub(crate) const fn leaf(index: u32) -> Self {
@@ -54,30 +54,33 @@ impl NodeHandle {
     }
 }
 
-/// The fixed-size part of a branch node; its children are in the arena's run. Each mask has one bit
-/// per nibble.
+/// The fixed-size part of a trie branch node; its children are in a contiguous range (run) of the
+/// arena. Each mask has one bit per nibble.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BranchHeader {
-    /// Start of the branch's run. In a freed header, the index of the next freed header.
+    /// The arena position of the branch's first child. In a freed header, the index of the next
+    /// freed header.
     pub(crate) run_start: u32,
-    /// Mask of the existing children, of which there are at least two.
+    /// Bit mask, by nibble, of the trie branch's children, of which there are at least two.
     pub(crate) child_mask: u16,
-    /// Mask of the children whose reference must be recomputed. If a bit is set here, the bits on
-    /// the path to this branch are set in all ancestors.
+    /// Bit mask of the trie branch's children whose hash or inline RLP must be recomputed. If a bit
+    /// is set here, the bits on the path to this branch are set in all ancestors.
     pub(crate) dirty_mask: u16,
-    /// Mask of the children whose reference is their inline RLP instead of a hash.
+    /// Bit mask of the trie branch's children that are referenced by their inline RLP instead of a
+    /// hash.
     pub(crate) inline_mask: u16,
-    /// Index of the key nibble that selects the child.
+    /// Index of the key nibble that selects among the trie branch's children.
     pub(crate) depth: u8,
     /// The cached number of accounts and slots below the branch. Zero until it is computed, and
     /// reset by a change.
     pub(crate) weight: NodeWeight,
-    /// The tick of the last change below this branch.
+    /// The logical time of the last change below this trie branch.
     pub(crate) changed_at: TrieTick,
 }
 
 impl BranchHeader {
-    /// Records a change below this branch and invalidates its cached weight.
+    /// Records a change below this trie branch, and invalidates its cached count of accounts and
+    /// slots.
     #[inline]
     pub(crate) const fn record_change(&mut self, clock: TrieTick) {
         self.weight = NodeWeight::ZERO;
@@ -100,8 +103,8 @@ impl BranchHeader {
     }
 }
 
-/// A placeholder for an evicted node. It covers all keys that start with the first `depth` nibbles
-/// of `key`.
+/// A placeholder for a trie node that was evicted from memory. It covers all keys that start with
+/// the first `depth` nibbles of `key`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct NodeStub {
     pub(crate) key: B256,
@@ -119,13 +122,13 @@ pub(crate) struct NodeArena<L: TrieLeaf> {
     pub(crate) child_refs: Vec<[u8; 32]>,
     pub(crate) leaves: Vec<L>,
     pub(crate) stubs: Vec<NodeStub>,
-    /// The tick of the change that is being made.
+    /// The logical time of the trie change that is being made.
     pub(crate) clock: TrieTick,
     free_stubs: Vec<u32>,
     free_leaves: Vec<u32>,
     free_branch: u32,
-    /// Heads of the free lists of runs, for lengths 2 to 16. The first child of a freed run links
-    /// to the next run.
+    /// Heads of the free lists of runs, the contiguous ranges that hold a branch's 2 to 16
+    /// children, by length. The first child of a freed run links to the next run.
     free_runs: [u32; 15],
 }
 
@@ -184,7 +187,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         std::mem::take(&mut self.leaves[index as usize])
     }
 
-    /// Inserts a branch at `depth` with `children` in nibble order, all marked dirty.
+    /// Inserts a trie branch at `depth` with `children` in nibble order, all marked dirty.
     pub(crate) fn insert_branch(
         &mut self,
         depth: usize,
@@ -203,8 +206,8 @@ impl<L: TrieLeaf> NodeArena<L> {
         self.insert_branch_copy(&branch, children, &[])
     }
 
-    /// Inserts a copy of another arena's branch. `children` are already in this arena, and `refs`
-    /// are their references.
+    /// Inserts a copy of a trie branch from another arena. `children` are already in this arena,
+    /// and `refs` are their references.
     pub(crate) fn insert_branch_copy(
         &mut self,
         branch: &BranchHeader,
@@ -226,7 +229,8 @@ impl<L: TrieLeaf> NodeArena<L> {
         NodeHandle::branch(index)
     }
 
-    /// Returns the reference to the child at `nibble`, which must exist and not be dirty.
+    /// Returns the hash or inline RLP of a trie branch's child at `nibble`, which must exist and
+    /// not be dirty.
     pub(crate) fn child_ref(&self, branch: &BranchHeader, nibble: usize) -> NodeRef {
         NodeRef::from_stored(
             &self.child_refs[branch.child_position(nibble)],
@@ -234,7 +238,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         )
     }
 
-    /// Sets the references to all children of a new branch.
+    /// Sets the hashes or inline RLP of all children of a new trie branch.
     pub(crate) fn set_child_refs(&mut self, index: u32, refs: &[NodeRef]) {
         let branch = &mut self.branches[index as usize];
         let mask = branch.child_mask;
@@ -245,7 +249,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         branch.dirty_mask = 0;
     }
 
-    /// Adds a child to the branch and marks it dirty.
+    /// Adds a child to the trie branch and marks it dirty.
     pub(crate) fn add_child(&mut self, index: u32, nibble: usize, child: NodeHandle) {
         let branch = self.branches[index as usize];
         let old = branch.run_start as usize;
@@ -263,7 +267,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         branch.record_change(self.clock);
     }
 
-    /// Removes a child from a branch that has at least three.
+    /// Removes a child from a trie branch that has at least three.
     pub(crate) fn remove_child(&mut self, index: u32, nibble: usize) {
         let branch = self.branches[index as usize];
         let old = branch.run_start as usize;
@@ -281,7 +285,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         branch.record_change(self.clock);
     }
 
-    /// Frees a branch's header and run, but not its children.
+    /// Frees a trie branch's header and child slots, but not the child nodes.
     pub(crate) fn remove_branch(&mut self, index: u32) {
         let branch = self.branches[index as usize];
         self.free_run(branch.run_start as usize, branch.child_count());
@@ -290,7 +294,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         self.free_branch = index;
     }
 
-    /// Reserves capacity for exactly this many more branches and child entries.
+    /// Reserves capacity for exactly this many more trie branches and child entries.
     pub(crate) fn reserve_exact(&mut self, branches: usize, entries: usize) {
         self.branches.reserve_exact(branches);
         self.children.reserve_exact(entries);

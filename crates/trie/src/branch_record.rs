@@ -13,22 +13,24 @@ use crate::{
     source::{KeyPrefixRange, TriePath},
 };
 
-/// Maximum weight of a light node, which bounds the flat state reads needed to reload one. A higher
-/// value would shrink the table but slow down access to cold keys.
+/// Maximum number of accounts and slots below a trie node that is not stored on disk (a light
+/// node), which bounds the flat state reads needed to recompute one. A higher value would shrink
+/// the table but slow down access to cold keys.
 const LIGHT_WEIGHT_MAX: u8 = 64;
 const RECORD_CHILD_BYTES: usize = 1 + 32;
 
-/// A replacement of all records in the on-disk branch table below one trie path.
+/// A replacement of all trie branches that are stored on disk below one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BranchTableUpdate {
-    /// The path prefix whose records are replaced.
+    /// The trie path prefix whose stored branches are replaced.
     pub prefix: TriePath,
-    /// The new records, sorted by path. `None` keeps the existing records that start with that
-    /// path.
+    /// The new encoded trie branches, sorted by path. `None` keeps the existing records that start
+    /// with that path.
     pub records: Vec<(TriePath, Option<Vec<u8>>)>,
 }
 
-/// The number of accounts and slots below a node, saturating at the smallest heavy value.
+/// The number of accounts and slots below a trie node, saturating at the count from which a branch
+/// is stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeWeight(u8);
 
@@ -45,7 +47,8 @@ impl NodeWeight {
     }
 }
 
-/// A heavy branch as stored on disk: the reference and weight of each child, indexed by nibble.
+/// A trie branch with many keys below it, as stored on disk: each child's hash or inline RLP and
+/// its key count, indexed by nibble.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BranchRecord(pub(crate) [Option<(NodeRef, NodeWeight)>; 16]);
 
@@ -67,7 +70,7 @@ impl BranchRecord {
         out
     }
 
-    /// Decodes a record, or returns `None` if the bytes are malformed.
+    /// Decodes a stored trie branch, or returns `None` if the bytes are malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mask, rest) = bytes.split_first_chunk()?;
         let (inline, mut rest) = rest.split_first_chunk()?;
@@ -104,7 +107,8 @@ impl BranchTableUpdate {
         self.records.push((span.path(), None));
     }
 
-    /// Adds a record if it has at least two children and their total weight is heavy.
+    /// Adds a trie branch to the update if it has at least two children, and enough keys below it
+    /// to be stored on disk.
     pub(crate) fn push_if_heavy(&mut self, span: &KeyPrefixRange, record: &BranchRecord) {
         if record.0.iter().flatten().count() >= 2 && record.weight().is_heavy() {
             self.records.push((span.path(), Some(record.encode())));

@@ -87,8 +87,9 @@ impl SubtrieBuilder {
 }
 
 impl BuiltSubtrie {
-    /// Loads a partition on the rayon pool of the caller. The branch table is up to date once the
-    /// updates passed to `sink`, and then the result of [`Self::records`], have been written.
+    /// Loads a partition of the state trie from disk on the rayon pool of the caller. The branch
+    /// table is up to date once the updates passed to `sink`, and then the result of
+    /// [`Self::branch_records`], have been written.
     ///
     /// # Errors
     /// Fails if the source or the sink fails, or if the flat state is out of order.
@@ -104,7 +105,7 @@ impl BuiltSubtrie {
         Ok(Self { prefix, subtrie: trie, top })
     }
 
-    /// Returns the branch records of the partition's in-memory nodes.
+    /// Returns the on-disk form of the trie partition's in-memory branches.
     pub fn branch_records(&mut self) -> BranchTableUpdate {
         let mut update = BranchTableUpdate::new(&KeyPrefixRange::partition(self.prefix));
         self.subtrie.collect_records(None, TrieTick::ZERO, &mut update);

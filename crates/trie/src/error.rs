@@ -16,19 +16,21 @@ pub enum TrieError {
     /// A leaf was supplied out of key order, twice, or to the wrong subtrie.
     #[error("leaf {key} is out of order in subtrie {prefix:#04x}")]
     LeafOutOfOrder {
-        /// The subtrie that was being built.
+        /// The first key byte of the subtrie that was being built.
         prefix: u8,
         /// The hashed address or slot.
         key: B256,
     },
-    /// Reading from the disk source or writing branch records failed. If this happened during an
-    /// update, the trie must be discarded.
+    /// Reading trie data from disk or writing trie branches to it failed. If this happened during
+    /// an update, the trie must be discarded.
     #[error("{0}")]
     SourceFailed(String),
-    /// The flat state below a stub does not hash to its reference. The trie must be discarded.
+    /// The accounts or slots on disk below an evicted trie node do not hash to that node's
+    /// reference. The trie must be discarded.
     #[error("flat state below the first {nibbles} nibbles of {key} is not the trie's")]
     FlatStateMismatch {
-        /// A hashed address or slot.
+        /// A hashed address or slot whose leading nibbles are the path of the mismatching trie
+        /// node.
         key: B256,
         /// The number of significant nibbles in `key`.
         nibbles: usize,

@@ -8,17 +8,18 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// The result of [`StateTrie::evict`].
+/// The result of one step of evicting trie nodes from memory ([`StateTrie::evict`]).
 #[derive(Clone, Copy, Debug)]
 pub struct EvictionStep {
-    /// The number of bytes of memory that this step freed.
+    /// The number of bytes of memory that this step of trie eviction freed.
     pub freed_bytes: usize,
-    /// The partition that this step completed, if any.
+    /// The partition of the state trie whose eviction this step completed, if any.
     pub finished_partition: Option<u8>,
 }
 
 impl StateTrie {
-    /// Creates a trie of loaded partitions; the others are empty. Stubs are reloaded from `source`.
+    /// Creates a state trie from loaded partitions; the others are empty. Evicted nodes are
+    /// reloaded from `source`.
     pub fn open(
         partitions: impl IntoIterator<Item = BuiltSubtrie>,
         source: Arc<dyn TrieSource>,
@@ -33,27 +34,27 @@ impl StateTrie {
         self.touched_key_count
     }
 
-    /// Hashes pending changes and advances the clock. The returned tick is at least that of every
-    /// change so far, and below that of every later one.
+    /// Hashes pending changes and advances the trie's logical clock. The returned tick is at least
+    /// that of every change so far, and below that of every later one.
     pub fn advance_clock(&mut self) -> TrieTick {
         self.root();
         let next = self.clock.0.checked_add(1).expect("a tick stands for many keys");
         std::mem::replace(&mut self.clock, TrieTick(next))
     }
 
-    /// Returns the changes to a partition's records between the tick `since` and the last
-    /// [`Self::advance_clock`]. They also apply to records of any later tick. The trie must not
-    /// have changed since the last tick.
+    /// Returns the changes to a trie partition's stored branches between the logical time `since`
+    /// and the last [`Self::advance_clock`]. They also apply to records of any later tick. The trie
+    /// must not have changed since the last tick.
     pub fn branch_records_since(&mut self, prefix: u8, since: TrieTick) -> BranchTableUpdate {
         let mut update = BranchTableUpdate::new(&KeyPrefixRange::partition(prefix));
         self.accounts.subtrie_mut(prefix).collect_records(None, since, &mut update);
         update
     }
 
-    /// Evicts the nodes of the next partition, round-robin. A partition with large contracts takes
-    /// 16 steps. The source's flat state must have all changes up to `persisted`, and its table
-    /// those up to each partition's entry in `flushed`; nodes with later changes stay in memory.
-    /// The root and all proofs are unaffected.
+    /// Evicts the nodes of the state trie's next partition from memory, round-robin. A partition
+    /// with large contracts takes 16 steps. The source's flat state must have all changes up to
+    /// `persisted`, and its table those up to each partition's entry in `flushed`; nodes with later
+    /// changes stay in memory. The root and all proofs are unaffected.
     pub fn evict(&mut self, persisted: TrieTick, flushed: &[TrieTick; 256]) -> EvictionStep {
         self.root();
         let EvictionCursor { prefix, row } = self.eviction_cursor;

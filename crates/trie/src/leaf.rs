@@ -13,15 +13,17 @@ pub(crate) trait TrieLeaf: Clone + Default + std::fmt::Debug + Send + Sync {
     type SideTable: Clone + Default + std::fmt::Debug + Send + Sync;
     /// The hashed address or slot.
     fn key(&self) -> &B256;
-    /// Returns the leaf's weight: one, plus the weight of its storage.
+    /// Returns the number of accounts and slots that the leaf stands for: one, plus those of its
+    /// storage.
     fn weight(&self, _side_table: &mut Self::SideTable) -> NodeWeight {
         NodeWeight::ONE
     }
-    /// The tick of the last change, if the leaf has storage.
+    /// Returns the logical time of the leaf's last change, if it has storage.
     fn last_change(&self, _side_table: &Self::SideTable) -> Option<TrieTick> {
         None
     }
-    /// Adds the records of the leaf's storage trie that changed after `since` to `out`.
+    /// Adds the on-disk form of the branches in the leaf's storage trie that changed after `since`
+    /// to `out`.
     fn collect_storage_records(
         &self,
         _side_table: &mut Self::SideTable,
@@ -33,7 +35,7 @@ pub(crate) trait TrieLeaf: Clone + Default + std::fmt::Debug + Send + Sync {
     fn move_to(&self, _from: &mut Self::SideTable, _to: &mut Self::SideTable) -> Self {
         self.clone()
     }
-    /// Writes the value as the trie stores it, overwriting `out`.
+    /// Writes the leaf's value as the trie stores it, overwriting `out`.
     fn encode_value(&self, side_table: &Self::SideTable, out: &mut Vec<u8>);
 }
 

@@ -20,7 +20,7 @@ use alloy_primitives::{B256, U256};
 use rayon::prelude::*;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
-/// Maximum number of leaves that are read and hashed in one piece.
+/// Maximum number of trie leaves that are read from the flat state and hashed in one piece.
 const LOAD_BATCH_LEAVES_MAX: usize = 1024;
 
 /// The remaining bytes of memory for loaded trie nodes, shared by the partitions of one trie.
@@ -28,22 +28,23 @@ const LOAD_BATCH_LEAVES_MAX: usize = 1024;
 pub struct TrieMemoryBudget(AtomicIsize);
 
 impl TrieMemoryBudget {
-    /// Creates a budget. With zero bytes only the roots of partitions stay in memory.
+    /// Creates a memory budget for trie nodes. With zero bytes only the roots of partitions stay in
+    /// memory.
     pub fn new(bytes: usize) -> Self {
         Self(AtomicIsize::new(bytes.try_into().unwrap_or(isize::MAX)))
     }
 
-    /// Deducts `bytes` from the budget, and returns whether it covered them.
+    /// Deducts `bytes` from the trie's memory budget, and returns whether it covered them.
     fn deduct(&self, bytes: usize) -> bool {
         self.0.fetch_sub(bytes as isize, Ordering::Relaxed) >= bytes as isize
     }
 }
 
-/// Receives the records of nodes that leave memory during a load. Updates must reach the table in
-/// the order of the calls.
+/// A callback that stores the trie branches that are evicted from memory while a trie is loaded.
+/// Updates must reach the table in the order of the calls.
 pub type BranchRecordSink<'a> = dyn Fn(BranchTableUpdate) -> Result<(), TrieError> + Sync + 'a;
 
-/// A leaf type that can be loaded from the flat state.
+/// A type of trie leaf that can be loaded from the flat state.
 pub(crate) trait FlatStateLeaf: TrieLeaf {
     /// The leaf's value in the flat state.
     type Value: Send + Sync;
@@ -92,12 +93,12 @@ impl FlatStateLeaf for SlotLeaf {
     }
 }
 
-/// Loads trie nodes from a source within a memory budget.
+/// Loads trie nodes from disk within a memory budget.
 pub(crate) struct TrieLoader<'a> {
     pub(crate) source: &'a dyn TrieSource,
     pub(crate) budget: &'a TrieMemoryBudget,
     pub(crate) sink: Option<&'a BranchRecordSink<'a>>,
-    /// The tick that every loaded node gets as its last change.
+    /// The logical time that every loaded trie node gets as its last change.
     pub(crate) tick: TrieTick,
 }
 
@@ -105,12 +106,12 @@ pub(crate) struct TrieLoader<'a> {
 pub(crate) struct LoadedSubtrie<L: TrieLeaf> {
     pub(crate) trie: Subtrie<L>,
     pub(crate) top: SubtrieTopNode,
-    /// Whether the subtrie was evicted down to its root because it exceeded the budget. The sink
-    /// then has its records.
+    /// Whether the subtrie was evicted down to its root because it exceeded the memory budget. The
+    /// sink then has its records.
     is_evicted: bool,
 }
 
-/// A child of a branch that is being loaded.
+/// A child of a trie branch that is being loaded from disk.
 enum LoadedBranchChild<L: TrieLeaf> {
     Empty,
     Stub(NodeRef, NodeWeight),
@@ -137,8 +138,8 @@ impl TrieLoader<'_> {
         }
     }
 
-    /// Returns the record of the highest branch in a key range, and the extension nibbles that lead
-    /// to it. A malformed record counts as none.
+    /// Returns the highest trie branch that is stored on disk for a key range, and the extension
+    /// nibbles that lead to it. A malformed record counts as none.
     fn highest_record(
         &self,
         span: &KeyPrefixRange,
@@ -282,8 +283,8 @@ impl TrieLoader<'_> {
         )
     }
 
-    /// Hashes a loaded subtrie, and evicts it down to its root if the budget has no room for its
-    /// `new_bytes`.
+    /// Hashes a loaded subtrie, and evicts it down to its root if the memory budget has no room for
+    /// its `new_bytes`.
     fn hash_within_budget<L: TrieLeaf>(
         &self,
         span: &KeyPrefixRange,
@@ -304,7 +305,8 @@ impl TrieLoader<'_> {
     }
 }
 
-/// Moves a child into the arena of its parent; returns its node there and its reference.
+/// Moves a loaded child subtrie into its parent's node arena, and returns its handle there and its
+/// hash or inline RLP.
 fn move_child_into_parent<L: TrieLeaf>(
     parent: &mut Subtrie<L>,
     span: &KeyPrefixRange,

@@ -7,7 +7,7 @@
 
 use alloy_primitives::{B256, Bytes, keccak256};
 
-/// Number of nibbles in a key.
+/// Number of nibbles in a trie key.
 pub(crate) const KEY_NIBBLES: usize = 64;
 /// RLP of the empty string, which encodes an absent child or value.
 const RLP_EMPTY_STRING: u8 = 0x80;
@@ -41,12 +41,12 @@ pub(crate) fn truncate_key(key: &B256, nibbles: usize) -> B256 {
     out
 }
 
-/// A parent's reference to a child: its hash, or its RLP if that is shorter than 32 bytes.
+/// A trie node's reference to a child: its hash, or its RLP if that is shorter than 32 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeRef {
     bytes: [u8; 32],
-    /// Length of the reference: 32 for a hash, less for inline RLP. RLP of 32 bytes or more is
-    /// always hashed.
+    /// Length of the trie node reference in bytes: 32 for a hash, less for inline RLP. RLP of 32
+    /// bytes or more is always hashed.
     len: u8,
 }
 
@@ -68,8 +68,8 @@ impl NodeRef {
         Self { bytes, len: rlp.len() as u8 }
     }
 
-    /// Creates a reference from the form that a parent stores: 32 bytes, and whether they hold
-    /// inline RLP.
+    /// Creates a trie node reference from the form that a parent stores: 32 bytes, and whether they
+    /// hold inline RLP.
     pub(crate) fn from_stored(bytes: &[u8; 32], inline: bool) -> Self {
         // A node shorter than 32 bytes is a list with a one-byte header.
         let len = if inline { bytes[0] - 0xc0 + 1 } else { 32 };

@@ -18,16 +18,16 @@ use rayon::prelude::*;
 
 /// Number of subtries in a partitioned trie: one for each first byte of a key.
 pub(crate) const SUBTRIE_COUNT: usize = 256;
-/// Number of subtries in a row, whose keys share their first nibble.
+/// Number of the trie's 256 subtries whose keys share their first nibble, which form one row.
 pub(crate) const SUBTRIES_PER_ROW: usize = 16;
-/// Minimum number of keys that are updated in parallel.
+/// Minimum number of changed keys for which a trie is updated on several threads.
 const PARALLEL_UPDATE_KEYS_MIN: usize = 128;
 /// Minimum number of dirty subtries that are hashed in parallel.
 const PARALLEL_HASH_SUBTRIES_MIN: usize = 8;
 /// Target number of changes in a group of subtries that are hashed together.
 const HASH_GROUP_DIRTY_TARGET: usize = 320;
-/// Number of operations whose paths are prefetched together. The touched nodes must fit in the CPU
-/// cache.
+/// Number of trie updates whose paths are prefetched together. The touched nodes must fit in the
+/// CPU cache.
 const PREFETCH_BATCH_KEYS: usize = 128;
 
 /// A trie that is split into 256 subtries by the first byte of the key.
@@ -36,11 +36,13 @@ pub(crate) struct PartitionedTrie<L: TrieLeaf> {
     subtries: Vec<Subtrie<L>>,
     /// The root node of each subtrie as of the last hashing.
     subtrie_tops: Vec<SubtrieTopNode>,
-    /// The root node of each row of 16 subtries as of the last hashing.
+    /// The root node of each row (16 subtries that share their first nibble) as of the last
+    /// hashing.
     row_tops: Vec<SubtrieTopNode>,
     /// The root node of the whole trie as of the last hashing.
     root_top: SubtrieTopNode,
-    /// Bit mask of the rows in which a subtrie's top has changed since the row was last joined.
+    /// Bit mask of the rows of 16 subtries in which a subtrie's root has changed since the row was
+    /// last hashed.
     dirty_row_mask: u16,
 }
 
@@ -147,7 +149,7 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
         self.root_top.root_hash()
     }
 
-    /// Hashes the pending changes of the `wanted` subtries, without joining them.
+    /// Hashes the pending changes of the `wanted` subtries, without computing the root above them.
     pub(crate) fn hash_subtries(
         &mut self,
         wanted: impl Fn(u8) -> bool,
@@ -244,7 +246,7 @@ fn split_into_hash_groups<'g, 'f, L: TrieLeaf>(
     groups
 }
 
-/// Computes the state root from the tops of a [`PartitionedTrie`]'s 256 subtries.
+/// Computes the state root from the root nodes of a [`PartitionedTrie`]'s 256 subtries.
 pub(crate) fn root_from_tops(tops: &[SubtrieTopNode]) -> B256 {
     let rows: Vec<SubtrieTopNode> =
         tops.chunks(SUBTRIES_PER_ROW).map(|row| join_siblings(row, 1)).collect();
@@ -274,7 +276,7 @@ fn encode_joining_branch(tops: &[SubtrieTopNode], depth: usize, rlp: &mut Vec<u8
 }
 
 /// Appends the proof nodes that [`join_siblings`] produces for `tops`, and returns the index of the
-/// top to descend into.
+/// sibling node to descend into.
 fn prove_joining_branch(
     tops: &[SubtrieTopNode],
     depth: usize,

@@ -19,7 +19,7 @@ impl StateTrie {
     /// pending changes first.
     ///
     /// # Errors
-    /// Fails if a stub cannot be reloaded.
+    /// Fails if an evicted node cannot be reloaded.
     pub fn prove(&mut self, address: Address, slots: &[U256]) -> Result<AccountProof, TrieError> {
         self.root();
         let key = keccak256(address);
@@ -37,13 +37,13 @@ impl StateTrie {
     /// Returns the account as of the last update, reloading evicted nodes as needed.
     ///
     /// # Errors
-    /// Fails if a stub cannot be reloaded.
+    /// Fails if an evicted node cannot be reloaded.
     pub fn read_account(&mut self, address: Address) -> Result<Option<Account>, TrieError> {
         self.reload_paths(&keccak256(address), &[])?;
         Ok(self.account(address))
     }
 
-    /// Reloads the stubs on the paths to an account and to the given hashed slots.
+    /// Reloads the evicted trie nodes on the paths to an account and to the given hashed slots.
     pub(crate) fn reload_paths(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
         self.touched_key_count += 1 + slots.len() as u64;
         let context =

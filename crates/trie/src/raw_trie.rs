@@ -8,7 +8,7 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use std::collections::BTreeMap;
 
-/// The `expect` message for operations that could fail only when reloading a stub.
+/// The `expect` message for trie operations that could fail only when reloading an evicted node.
 const NEVER_EVICTED: &str = "its nodes are never evicted";
 
 /// An in-memory Merkle-Patricia trie of arbitrary byte values under 32-byte keys.

@@ -9,8 +9,8 @@ use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 use std::fmt::Debug;
 
-/// Reads the flat state and the branch table, from which trie nodes that are not in memory are
-/// loaded. Ranges are inclusive, and visited in key order until the visitor returns `false`.
+/// Reads the flat state and the stored trie branches, from which trie nodes that are not in memory
+/// are loaded. Ranges are inclusive, and visited in key order until the visitor returns `false`.
 pub trait TrieSource: Debug + Send + Sync {
     /// Visits the accounts in a range of hashed addresses within one partition; the flag says
     /// whether the account has storage.
@@ -36,31 +36,31 @@ pub trait TrieSource: Debug + Send + Sync {
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), TrieError>;
 
-    /// Returns the path and value of the branch table's first record whose path starts with
+    /// Returns the path and value of the first trie branch on disk whose path starts with
     /// `prefix`, which has two nibbles or more.
     ///
     /// # Errors
     /// [`TrieError::SourceFailed`].
     fn first_branch_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError>;
 
-    /// Returns whether any key in a range has changed in the flat state since the branch table was
-    /// written. With `account`, the range covers that account's slots; without, it covers accounts,
-    /// including their slots.
+    /// Returns whether any key in a range has changed in the flat state since the trie's branches
+    /// were written to disk. With `account`, the range covers that account's slots; without, it
+    /// covers accounts, including their slots.
     fn has_stale_keys(&self, account: Option<B256>, from: B256, to: B256) -> bool;
 }
 
-/// The path of a node, with one nibble per byte. In a storage trie it starts with the 64 nibbles of
-/// the hashed address.
+/// The path of a trie node, with one nibble per byte. In a storage trie it starts with the 64
+/// nibbles of the hashed address.
 pub type TriePath = Vec<u8>;
 
 /// The range of all keys in one trie that share a prefix of nibbles.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyPrefixRange {
-    /// The owner of a storage trie; `None` in the account trie.
+    /// The hashed address of the account whose storage trie this is; `None` in the account trie.
     pub(crate) account: Option<B256>,
     /// The lowest key in the range: the shared prefix, padded with zeros.
     pub(crate) first_key: B256,
-    /// The number of shared nibbles.
+    /// The number of leading nibbles that all keys in the range share.
     pub(crate) depth: usize,
 }
 
@@ -69,7 +69,7 @@ impl KeyPrefixRange {
         Self { account, first_key: node_rlp::truncate_key(key, depth), depth }
     }
 
-    /// Returns the range of all accounts in one partition.
+    /// Returns the key range of all accounts whose hashed address starts with the byte `prefix`.
     pub(crate) fn partition(prefix: u8) -> Self {
         Self::new(None, &B256::right_padding_from(&[prefix]), 2)
     }

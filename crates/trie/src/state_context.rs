@@ -11,12 +11,13 @@ use crate::{
 };
 use alloy_primitives::B256;
 
-/// The current tick and the disk source for an update of the account trie or of a storage trie.
+/// The current logical time and the on-disk source of evicted nodes for an update of the account
+/// trie or of a storage trie.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateUpdateContext<'a> {
-    /// The source of evicted nodes; `None` in a trie without stubs.
+    /// The source of evicted nodes; `None` in a trie that is entirely in memory.
     pub(crate) source: Option<&'a dyn TrieSource>,
-    /// The owner of a storage trie.
+    /// The hashed address of the account whose storage trie this is; `None` in the account trie.
     pub(crate) account: Option<B256>,
     pub(crate) clock: TrieTick,
 }

@@ -26,14 +26,14 @@ pub struct StateTrie {
     pub(crate) accounts: PartitionedTrie<AccountLeaf>,
     /// The source of evicted nodes; `None` if the whole trie is in memory.
     pub(crate) source: Option<Arc<dyn TrieSource>>,
-    /// The tick that new changes get.
+    /// The logical time that new changes of the trie get.
     pub(crate) clock: TrieTick,
     pub(crate) eviction_cursor: EvictionCursor,
     pub(crate) touched_key_count: u64,
 }
 
-/// The position of the next eviction step: a partition, and one of the 16 rows of its split storage
-/// tries.
+/// The position at which evicting trie nodes from memory continues: an account partition, and one
+/// of the 16 first nibbles of its large storage tries.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EvictionCursor {
     pub(crate) prefix: u8,
@@ -46,10 +46,10 @@ impl StateTrie {
         Self::default()
     }
 
-    /// Applies `diff` to a trie without a source. See [`Self::try_update`].
+    /// Applies `diff` to a trie that is entirely in memory. See [`Self::try_update`].
     ///
     /// # Panics
-    /// Panics if a stub cannot be reloaded.
+    /// Panics if an evicted node cannot be reloaded.
     pub fn update(&mut self, diff: &StateDiff) {
         self.try_update(diff).expect("a trie without a source reads nothing");
     }
@@ -60,7 +60,7 @@ impl StateTrie {
     /// are ignored.
     ///
     /// # Errors
-    /// Fails if a stub cannot be reloaded, after which the trie must be discarded.
+    /// Fails if an evicted node cannot be reloaded, after which the trie must be discarded.
     pub fn try_update(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
         let keys = keccak256_batch(&diff.accounts, |change, out| {
             out.extend_from_slice(change.address.as_slice());
@@ -78,14 +78,14 @@ impl StateTrie {
         self.accounts.compute_root(refresh_storage_roots)
     }
 
-    /// Returns the account as of the last update. The trie must have no stubs.
+    /// Returns the account as of the last update. The trie must be entirely in memory.
     pub fn account(&self, address: Address) -> Option<Account> {
         let (key, subtrie) = self.key_and_subtrie(address);
         subtrie.get(&key).map(|leaf| leaf.account(&subtrie.side_table))
     }
 
-    /// Returns a storage slot as of the last update, or zero if it is unset. The trie must have no
-    /// stubs.
+    /// Returns a storage slot as of the last update, or zero if it is unset. The trie must be
+    /// entirely in memory.
     pub fn storage(&self, address: Address, slot: U256) -> U256 {
         let storage = self.storage_trie(&keccak256(address));
         storage.map_or(U256::ZERO, |storage| storage.get(&hash_slot(slot)))
@@ -110,7 +110,7 @@ impl StateTrie {
         self.accounts.leaf_count()
     }
 
-    /// Counts the non-zero slots by visiting every account. The trie must have no stubs.
+    /// Counts the non-zero slots by visiting every account. The trie must be entirely in memory.
     pub fn slot_count(&self) -> usize {
         self.accounts
             .subtries()

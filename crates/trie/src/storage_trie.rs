@@ -17,9 +17,10 @@ use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::SlotChange;
 use rayon::prelude::*;
 
-/// Number of in-memory slots at which a storage trie is split. It stays split if it shrinks.
+/// Number of in-memory slots at which a storage trie is split into 256 subtries for parallel
+/// updates. It stays split if it shrinks.
 const SPLIT_THRESHOLD_SLOTS: usize = 8192;
-/// Number of small tries that are hashed together.
+/// Number of small storage tries that are hashed together.
 const HASH_GROUP_TRIES: usize = 64;
 
 /// The trie of one account's storage.
@@ -47,8 +48,8 @@ impl StorageTrie {
         }
     }
 
-    /// Wraps a hashed trie that was loaded from disk. A large trie with stubs is split only at its
-    /// first change, when the stubs can be reloaded.
+    /// Creates a storage trie from a hashed trie that was loaded from disk. A large trie with stubs
+    /// is split only at its first change, when the stubs can be reloaded.
     pub(crate) fn from_loaded(mut trie: Subtrie<SlotLeaf>) -> Self {
         if trie.leaf_count() < SPLIT_THRESHOLD_SLOTS || !trie.arena.stubs.is_empty() {
             return Self::Small(trie);
@@ -58,7 +59,7 @@ impl StorageTrie {
         Self::Partitioned(partitioned)
     }
 
-    /// Applies slot changes; a zero value removes the slot. Reloads stubs as needed.
+    /// Applies slot changes; a zero value removes the slot. Reloads evicted nodes as needed.
     pub(crate) fn update(
         &mut self,
         changes: &[SlotChange],
@@ -86,7 +87,7 @@ impl StorageTrie {
         }
     }
 
-    /// Reloads the stubs on the path to a slot.
+    /// Reloads the evicted trie nodes on the path to a slot.
     pub(crate) fn reload_path(
         &mut self,
         key: &B256,
@@ -122,8 +123,8 @@ impl StorageTrie {
         leaf.map_or(U256::ZERO, |leaf| leaf.value)
     }
 
-    /// Returns the number of slots, saturating at the smallest heavy weight. The trie must be
-    /// hashed.
+    /// Returns the number of slots, saturating at the count from which a branch is stored on disk.
+    /// The trie must be hashed.
     pub(crate) fn weight(&mut self) -> NodeWeight {
         let partitioned = match self {
             Self::Small(trie) => return trie.weight(trie.root),
@@ -140,7 +141,8 @@ impl StorageTrie {
         sum
     }
 
-    /// Adds to `out` the branch records that changed after `since`. The trie must be hashed.
+    /// Adds to `out` the on-disk form of the storage trie's branches that changed after `since`.
+    /// The trie must be hashed.
     pub(crate) fn collect_records(
         &mut self,
         account: B256,
@@ -153,8 +155,8 @@ impl StorageTrie {
         }
     }
 
-    /// Evicts nodes of a hashed trie. A split trie evicts the given row; an unsplit one is evicted
-    /// entirely when `row` is 0. Returns whether the trie is split.
+    /// Evicts nodes of a hashed storage trie from memory. A split trie evicts the given row; an
+    /// unsplit one is evicted entirely when `row` is 0. Returns whether the trie is split.
     pub(crate) fn evict(&mut self, row: usize, bounds: &EvictionBounds) -> bool {
         match self {
             Self::Small(trie) if row == 0 => trie.evict(bounds),
@@ -187,8 +189,8 @@ impl StorageTrie {
 }
 
 impl PartitionedTrie<SlotLeaf> {
-    /// Adds the records of a hashed storage trie that changed after `since`, and those of its two
-    /// upper levels.
+    /// Adds the on-disk form of the branches of a hashed storage trie that changed after `since`,
+    /// and those of its two upper levels.
     pub(crate) fn collect_records(
         &mut self,
         account: B256,
@@ -260,7 +262,8 @@ pub(crate) fn hash_slot(slot: U256) -> B256 {
     keccak256(slot.to_be_bytes::<32>())
 }
 
-/// Reloads the stubs that would become roots of subtries or lie above them.
+/// Reloads the evicted nodes that would become roots of subtries, or lie above them, when a storage
+/// trie is split.
 fn reload_upper_levels(
     trie: &mut Subtrie<SlotLeaf>,
     context: &StateUpdateContext<'_>,
@@ -280,7 +283,7 @@ fn reload_upper_levels(
     Ok(())
 }
 
-/// Moves the nodes below the two upper levels into 256 separate subtries.
+/// Moves the nodes below a storage trie's two upper levels into 256 separate subtries.
 fn split_into_subtries(trie: &mut Subtrie<SlotLeaf>) -> PartitionedTrie<SlotLeaf> {
     let mut subtries = vec![Subtrie::default(); SUBTRIE_COUNT];
     let mut stack = vec![trie.root];

@@ -13,9 +13,9 @@ use crate::{
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 
-/// Maximum number of leaves that are buffered, so that their nodes are hashed in SIMD lanes.
+/// Maximum number of trie leaves that are buffered, so that their nodes are hashed in SIMD lanes.
 const BUFFERED_LEAVES_MAX: usize = 2048;
-/// Minimum number of leaves for batched hashing. A smaller subtrie is hashed node by node.
+/// Minimum number of trie leaves for batched hashing. A smaller subtrie is hashed node by node.
 const BATCHED_LEAVES_MIN: usize = 8;
 
 /// Computes the root of one state trie partition from accounts and slots that arrive in key order.
@@ -30,12 +30,12 @@ pub struct StreamingRootBuilder {
 /// Hashes a trie whose leaves arrive in key order, in bounded memory.
 #[derive(Debug, Default)]
 struct SortedLeafHasher {
-    /// The most recent leaves, which are not hashed yet.
+    /// The most recent trie leaves, which are not hashed yet.
     leaves: Vec<EncodedLeaf>,
     right_edge: UnfinishedBranches,
 }
 
-/// A leaf whose value is already RLP-encoded.
+/// A trie leaf whose value is already RLP-encoded.
 #[derive(Clone, Debug, Default)]
 struct EncodedLeaf {
     key: B256,
@@ -47,12 +47,13 @@ struct EncodedLeaf {
 struct UnfinishedBranches {
     /// The depth and the finished children of each branch above the last subtrie.
     branches: Vec<(usize, [SubtrieTopNode; 16])>,
-    /// The last subtrie, and one of its keys.
+    /// The root node of the most recently added subtrie, and one of its keys.
     last_subtrie: Option<(B256, SubtrieTopNode)>,
 }
 
 impl StreamingRootBuilder {
-    /// Starts the partition whose hashed addresses begin with `prefix`.
+    /// Creates a builder for the root of the accounts whose hashed addresses begin with the byte
+    /// `prefix`.
     pub fn new(prefix: u8) -> Self {
         Self { prefix, accounts: SortedLeafHasher::default(), slots: SortedLeafHasher::default() }
     }
@@ -78,14 +79,14 @@ impl StreamingRootBuilder {
         added.flatten().ok_or(TrieError::LeafOutOfOrder { prefix: self.prefix, key })
     }
 
-    /// Returns the partition's root over all accounts that were added.
+    /// Returns the root of the state trie partition that holds the added accounts.
     pub fn finish(mut self) -> SubtrieRoot {
         SubtrieRoot::new(self.prefix, self.accounts.finish())
     }
 }
 
 impl SortedLeafHasher {
-    /// Adds a leaf. Returns `None` if the key is out of order.
+    /// Adds the trie's next leaf. Returns `None` if the key is out of order.
     fn add(&mut self, key: B256, value: Vec<u8>) -> Option<()> {
         self.leaves.last().is_none_or(|last| last.key < key).then_some(())?;
         self.leaves.push(EncodedLeaf { key, value });
@@ -101,8 +102,9 @@ impl SortedLeafHasher {
         self.right_edge.finish_from_depth(0)
     }
 
-    /// Moves complete subtries from the buffer to the edge. Unless the trie is complete, stops once
-    /// the buffer is half empty, and keeps the last leaf.
+    /// Hashes the complete subtries among the buffered leaves, and adds them to the unfinished
+    /// branches on the trie's right edge. Unless the trie is complete, stops once the buffer is
+    /// half empty, and keeps the last leaf.
     fn hash_subtries(&mut self, is_complete: bool) {
         let retained = if is_complete { 0 } else { BUFFERED_LEAVES_MAX / 2 };
         while self.leaves.len() > retained {
@@ -142,7 +144,8 @@ impl TrieLeaf for EncodedLeaf {
 }
 
 impl UnfinishedBranches {
-    /// Adds the complete subtrie that contains `key`.
+    /// Adds the complete subtrie that contains `key` to the unfinished branches on the trie's right
+    /// edge.
     fn add(&mut self, key: B256, top: SubtrieTopNode) {
         if let Some(&(last, _)) = self.last_subtrie.as_ref() {
             let depth = common_prefix_len(&last, &key);

@@ -23,7 +23,7 @@ use crate::{
 use alloy_primitives::{B256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 
-/// The panic message for reaching a stub where the caller must have reloaded it.
+/// The panic message for reaching an evicted trie node where the caller must have reloaded it.
 pub(crate) const STUB_NOT_RELOADED: &str = "what is needed was read before";
 
 /// A Merkle-Patricia trie over the keys of one prefix.
@@ -46,7 +46,7 @@ pub(crate) enum SubtrieTopNode {
         key: B256,
         value: Vec<u8>,
     },
-    /// A branch at `depth` under the first `depth` nibbles of `key`.
+    /// A branch node at `depth` under the first `depth` nibbles of `key`.
     Branch {
         key: B256,
         depth: usize,
@@ -63,8 +63,8 @@ impl SubtrieTopNode {
         }
     }
 
-    /// The reference that a parent holds if this node starts at `start`; `None` if the subtrie is
-    /// empty.
+    /// Returns the hash or inline RLP that a parent holds if this node starts at nibble `start`;
+    /// `None` if the subtrie is empty.
     pub(crate) fn node_ref(&self, start: usize, rlp: &mut Vec<u8>) -> Option<NodeRef> {
         match self {
             Self::Empty => None,
@@ -94,8 +94,8 @@ impl SubtrieTopNode {
     }
 }
 
-/// The result of following a key from the root: the branches passed, and the node where the walk
-/// ended.
+/// The result of following a key from a trie's root: the branches passed, and the node where the
+/// walk ended.
 pub(crate) struct TrieWalk {
     branches: [u32; KEY_NIBBLES],
     len: usize,
@@ -222,8 +222,8 @@ impl<L: TrieLeaf> Subtrie<L> {
     }
 
     /// Updates the leaf of `key` with `change` or, if there is none, inserts the leaf that `insert`
-    /// returns. `change` returns whether the encoded value may have changed. Reloads stubs as
-    /// needed.
+    /// returns. `change` returns whether the encoded value may have changed. Reloads evicted nodes
+    /// as needed.
     pub(crate) fn upsert(
         &mut self,
         key: &B256,
@@ -244,7 +244,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         Ok(())
     }
 
-    /// Removes the leaf of `key`, if there is one. Reloads stubs as needed.
+    /// Removes the leaf of `key`, if there is one. Reloads evicted nodes as needed.
     pub(crate) fn remove(
         &mut self,
         key: &B256,
@@ -258,7 +258,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         Ok(Some(self.arena.remove_leaf(index)))
     }
 
-    /// Returns all leaves in key order. The subtrie must have no stubs.
+    /// Returns all leaves in key order. The subtrie must be entirely in memory.
     pub(crate) fn leaves(&self) -> Vec<&L> {
         let mut out = Vec::with_capacity(self.leaf_count());
         let mut stack = vec![self.root];
@@ -283,8 +283,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         &self.arena.children[branch.run_start as usize..][..branch.child_count()]
     }
 
-    /// Follows `key` down to where it ends: its leaf, another leaf, or a branch without such a
-    /// child.
+    /// Follows `key` down the trie to where it ends: its leaf, another leaf, or a branch without
+    /// such a child.
     pub(crate) fn walk(&self, key: &B256) -> TrieWalk {
         let mut walk = TrieWalk { branches: [0; KEY_NIBBLES], len: 0, end_node: self.root.kind() };
         while let NodeKind::Branch(index) = walk.end_node {
@@ -408,7 +408,7 @@ impl<L: TrieLeaf> Subtrie<L> {
     }
 }
 
-/// Counts the branches and run entries that a trie of these sorted leaves needs, from their common
+/// Counts the branches and child slots that a trie of these sorted leaves needs, from their common
 /// prefixes.
 fn count_branches_and_entries<L: TrieLeaf>(leaves: &[L]) -> (usize, usize) {
     // Each leaf after the first adds an entry to the branch at its common prefix with the previous

@@ -5,8 +5,8 @@
 pub struct TrieTick(pub u32);
 
 impl TrieTick {
-    /// The tick of nodes that were reloaded from a stub.
+    /// The logical time of trie nodes that were reloaded after their eviction.
     pub(crate) const ZERO: Self = Self(0);
-    /// The tick of the nodes that a trie is opened with.
+    /// The logical time of the nodes that a trie is opened with.
     pub const LOADED: Self = Self(1);
 }

@@ -12,7 +12,8 @@ use alloy_trie::{Nibbles, nodes::TrieNode};
 use blockraft_primitives::{AccountChange, StateDiff};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The hashed keys that a block reads or writes.
+/// The hashed addresses and slots that a block reads or writes, from which its execution witness is
+/// built.
 #[derive(Debug)]
 pub struct WitnessKeys(BTreeMap<B256, AccountWitnessKeys>);
 
@@ -50,8 +51,9 @@ impl WitnessKeys {
         Self(accounts)
     }
 
-    /// Collects the witness's nodes. `proof_nodes` is [`StateTrie::proof_nodes`] on the parent's
-    /// state; it is called in two passes, each in the order of the accounts' keys.
+    /// Collects the trie nodes of a block's execution witness. `proof_nodes` is
+    /// [`StateTrie::proof_nodes`] on the parent's state; it is called in two passes, each in the
+    /// order of the accounts' keys.
     ///
     /// # Errors
     /// Returns the first error of `proof_nodes`.
@@ -91,7 +93,7 @@ impl StateTrie {
     /// changes first.
     ///
     /// # Errors
-    /// Fails if a stub cannot be reloaded.
+    /// Fails if an evicted node cannot be reloaded.
     pub fn proof_nodes(&mut self, key: HashedStateKey) -> Result<Vec<Bytes>, TrieError> {
         let HashedStateKey { account, slot } = key;
         self.root();

@@ -48,17 +48,18 @@ pub struct AdmissionRules {
     pub chain_id: u64,
     /// The block gas limit.
     pub block_gas_limit: u64,
-    /// Additional rules of the node that receives the transaction.
+    /// The local transaction rules, such as the fee cap, of the node that receives the transaction
+    /// from a client.
     pub submission: SubmissionRules,
     /// The minimum priority fee, in wei per gas.
     pub min_priority_fee: u128,
     /// The next block's base fee in wei per gas, if transactions that offer less are rejected
     /// immediately. If `None`, they wait in the pool.
     pub base_fee: Option<u64>,
-    /// The rules that do not depend on the hardfork.
+    /// The chain's transaction rules that do not depend on the hardfork.
     pub chain: ChainRules,
-    /// The cluster version that selects the pool's rules. It is the latest until the caller sets
-    /// it.
+    /// The version of the replicated protocol, which selects the pool's rules. It is the latest
+    /// until the caller sets it.
     pub version: ClusterVersion,
     /// The accounts that may send transactions and deploy contracts. All may, until the caller sets
     /// the cluster's allowlists.
@@ -101,7 +102,7 @@ const WEI_PER_ETHER: u128 = 1_000_000_000_000_000_000;
 // A new hardfork may change the types, the intrinsic gas or the limits of transactions.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// Activation flags of the hardforks that change the admission rules.
+/// Activation flags of the hardforks that change which transactions the pool accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ActiveHardforks {
     homestead: bool,
@@ -117,7 +118,8 @@ struct ActiveHardforks {
 }
 
 impl AdmissionRules {
-    /// Returns the rules for the block after `head`, whose settings are `options`.
+    /// Returns the pool's transaction rules for the block after `head`, whose settings are
+    /// `options`.
     pub fn after_head(spec: &ChainSpec, head: &Header, options: &ClusterOptions) -> Self {
         let number = head.number + 1;
         let time = head.timestamp;
@@ -147,9 +149,9 @@ impl AdmissionRules {
         }
     }
 
-    /// Returns the rules of the block at `timestamp` on `parent`, if that block activates a
-    /// hardfork that changes them. The block gas limit is a setting, so these rules leave it
-    /// unbounded.
+    /// Returns the pool's transaction rules for the block at `timestamp` on `parent`, if that block
+    /// activates a hardfork that changes them. The block gas limit is a setting, so these rules
+    /// leave it unbounded.
     pub fn for_new_hardfork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
         let options = ClusterOptions { gas_limit: Some(u64::MAX), ..ClusterOptions::default() };
         let rules = Self::after_head(spec, &Header { timestamp, ..parent.clone() }, &options);
@@ -198,7 +200,7 @@ pub fn parse_raw_transaction(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnv
 }
 
 /// Checks a transaction against the next block's hardfork and gas limit. The leader repeats this,
-/// because the gateway may lag.
+/// because the member that received the transaction may lag.
 pub(crate) fn check_hardfork_rules(
     tx: &TxEnvelope,
     rules: &AdmissionRules,

@@ -105,8 +105,8 @@ pub enum PoolError {
     NoAuthorization,
 
     // Errors that depend on the state and the pool.
-    /// The transaction is already in the pool. A gateway treats this as a success, and responds
-    /// with the hash.
+    /// The transaction is already in the pool. The member that received it treats this as a
+    /// success, and responds with the hash.
     #[error("already known")]
     AlreadyKnown,
     /// The sender has already used the nonce.
@@ -199,18 +199,19 @@ pub enum PoolError {
     /// The blob sidecar is invalid.
     #[error(transparent)]
     Blob(#[from] BlobError),
-    /// A sender has either blob transactions in the pool or others, as in geth.
+    /// The sender has pooled transactions of the other kind: with blobs if this one has none, or
+    /// the reverse, as in geth.
     #[error("address already reserved")]
     AddressReserved,
 
     // Errors of fees and costs.
-    /// A fee cap of more than 256 bits.
+    /// The transaction's fee cap has more than 256 bits.
     #[error("max fee per gas higher than 2^256-1")]
     FeeVeryHigh,
-    /// A tip of more than 256 bits.
+    /// The transaction's priority fee has more than 256 bits.
     #[error("max priority fee per gas higher than 2^256-1")]
     TipVeryHigh,
-    /// The cost exceeds all ether, so no sender can pay it.
+    /// The transaction's cost exceeds all ether, so no sender can pay it.
     #[error("insufficient funds for gas * price + value: tx cost {cost}")]
     Unpayable {
         /// The maximum cost in wei: gas limit times fee cap, plus value.
@@ -242,11 +243,11 @@ pub enum PoolError {
     AuthorityReserved,
 
     // Errors of the allowlists, which geth does not have.
-    /// The sender is not in the list of senders. The text is Besu's.
+    /// The sender is not in the allowlist of senders. The text is Besu's.
     #[error("Sender account not authorized to send transactions")]
     SenderNotAuthorized,
-    /// The transaction deploys a contract, and its sender is not in the list of deployers. The text
-    /// is ev-reth's.
+    /// The transaction deploys a contract, and its sender is not in the allowlist of deployers. The
+    /// text is ev-reth's.
     #[error("contract deployment not allowed")]
     DeploymentNotAllowed,
 }
@@ -287,21 +288,23 @@ fn format_as_ether(wei: &U256) -> String {
 /// The reason why a node refuses a whole batch of transactions, without a verdict on any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum TxBatchRefusal {
-    /// This node is not the leader: nothing was proposed, so the batch may be sent elsewhere at
-    /// once.
+    /// This node is not the leader: nothing was proposed, so the transaction batch may be sent
+    /// elsewhere at once.
     #[error("this node does not lead")]
     NotLeader {
         /// The leader, if known here.
         leader: Option<NodeId>,
     },
-    /// Too many transactions wait for a verdict: nothing was proposed.
+    /// Too many transactions wait to enter the pool: nothing was proposed.
     #[error("too many transactions wait for a verdict")]
     QueueFull,
-    /// The batch does not fit into one `Admit` entry. The gateway must send smaller batches.
+    /// The transaction batch does not fit into one Raft log entry. The gateway must send smaller
+    /// batches.
     #[error("the batch is larger than one log entry may be")]
     BatchTooLarge,
-    /// The batch was proposed and leadership was lost: it may be committed or not. Sending it again
-    /// is safe, because a transaction that is in the pool results in [`PoolError::AlreadyKnown`].
+    /// The transaction batch was proposed to the Raft log and leadership was lost: it may be
+    /// committed or not. Sending it again is safe, because a transaction that is in the pool
+    /// results in [`PoolError::AlreadyKnown`].
     #[error("the outcome is unknown")]
     OutcomeUnknown,
     /// The leader could not read the senders' accounts: nothing was proposed. A gateway of an

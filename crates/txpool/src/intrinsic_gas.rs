@@ -5,23 +5,23 @@ use alloy_eips::{
     eip7623::{tokens_in_calldata, transaction_floor_cost},
 };
 
-/// Base cost of a transaction (Yellow Paper, G_transaction).
+/// Base intrinsic gas of a transaction (Yellow Paper, G_transaction).
 const TX_BASE_GAS: u64 = 21_000;
-/// Additional cost of a contract creation (EIP-2).
+/// Additional intrinsic gas of a contract creation (EIP-2).
 const CREATE_GAS: u64 = 32_000;
-/// Cost per zero byte of data.
+/// Intrinsic gas per zero byte of data.
 const ZERO_BYTE_GAS: u64 = 4;
-/// Cost per non-zero byte of data before Istanbul.
+/// Intrinsic gas per non-zero byte of data before Istanbul.
 const FRONTIER_NONZERO_BYTE_GAS: u64 = 68;
-/// Cost per non-zero byte of data (EIP-2028).
+/// Intrinsic gas per non-zero byte of data (EIP-2028).
 const NONZERO_BYTE_GAS: u64 = 16;
-/// Cost per 32-byte word of init code (EIP-3860).
+/// Intrinsic gas per 32-byte word of init code (EIP-3860).
 const INIT_CODE_WORD_GAS: u64 = 2;
-/// Cost per access list address (EIP-2930).
+/// Intrinsic gas per access list address (EIP-2930).
 const ACCESS_LIST_ADDRESS_GAS: u64 = 2_400;
-/// Cost per access list slot (EIP-2930).
+/// Intrinsic gas per access list slot (EIP-2930).
 const ACCESS_LIST_SLOT_GAS: u64 = 1_900;
-/// Cost per authorization (EIP-7702, PER_EMPTY_ACCOUNT_COST).
+/// Intrinsic gas per authorization (EIP-7702, PER_EMPTY_ACCOUNT_COST).
 const AUTHORIZATION_GAS: u64 = 25_000;
 
 /// The parts of a transaction that its intrinsic gas depends on.
@@ -40,11 +40,11 @@ pub struct IntrinsicGasInput<'a> {
 /// Activation flags of the hardforks that change intrinsic gas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IntrinsicGasRules {
-    /// EIP-2: a creation costs more.
+    /// Whether Homestead is active, under which a contract creation costs more gas (EIP-2).
     pub homestead: bool,
-    /// EIP-2028: data costs less.
+    /// Whether Istanbul is active, under which calldata costs less gas (EIP-2028).
     pub istanbul: bool,
-    /// EIP-3860: init code costs by the word.
+    /// Whether Shanghai is active, under which init code costs gas per word (EIP-3860).
     pub shanghai: bool,
 }
 
@@ -73,38 +73,38 @@ pub fn calldata_floor_gas(data: &[u8]) -> u64 {
     transaction_floor_cost(tokens_in_calldata(data))
 }
 
-/// Prices from Amsterdam on (EIP-2780, EIP-7976, EIP-7981).
+/// Intrinsic gas prices from Amsterdam on (EIP-2780, EIP-7976, EIP-7981).
 mod amsterdam {
-    /// Base cost of a transaction.
+    /// Base intrinsic gas of a transaction.
     pub(super) const TX_BASE_GAS: u64 = 12_000;
-    /// Additional cost of a contract creation.
+    /// Additional intrinsic gas of a contract creation.
     pub(super) const CREATE_GAS: u64 = 12_000;
-    /// Additional cost if the recipient is not the sender.
+    /// Additional intrinsic gas if the recipient is not the sender.
     pub(super) const OTHER_RECIPIENT_GAS: u64 = 3_000;
-    /// Additional cost if ether is sent to another account.
+    /// Additional intrinsic gas if ether is sent to another account.
     pub(super) const VALUE_TRANSFER_GAS: u64 = 6_000;
-    /// Cost per access list address, including its 20 bytes.
+    /// Intrinsic gas per access list address, including its 20 bytes.
     pub(super) const ACCESS_LIST_ADDRESS_GAS: u64 = 2_900 + 20 * FLOOR_BYTE_GAS;
-    /// Cost per access list slot, including its 32 bytes.
+    /// Intrinsic gas per access list slot, including its 32 bytes.
     pub(super) const ACCESS_LIST_SLOT_GAS: u64 = 2_000 + 32 * FLOOR_BYTE_GAS;
-    /// Cost per authorization.
+    /// Intrinsic gas per EIP-7702 authorization.
     pub(super) const AUTHORIZATION_GAS: u64 = 7_816;
-    /// Floor cost per byte of data or access list.
+    /// Floor gas per byte of calldata or access list.
     pub(super) const FLOOR_BYTE_GAS: u64 = 64;
 }
 
-/// The kind of recipient, on which the cost depends from Amsterdam on.
+/// The kind of a transaction's recipient, on which its intrinsic gas depends from Amsterdam on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecipientKind {
-    /// The sender's own account; also assumed while the sender is unknown, since nothing is
-    /// cheaper.
+    /// The recipient is the sender's own account; also assumed while the sender is unknown, since
+    /// nothing is cheaper.
     Sender,
-    /// Another account.
+    /// The recipient is an account other than the sender.
     Other {
         /// Whether the transaction sends ether to the recipient.
         receives_value: bool,
     },
-    /// A new contract.
+    /// The transaction creates a contract.
     NewContract,
 }
 

@@ -1,10 +1,10 @@
 //! The replicated pool: which transactions the cluster has accepted, and in which order they are
 //! offered to blocks.
 //!
-//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include_block`] are
-//! called when a log entry is applied, on every node, and are functions of the pool, the entry and
-//! the replicated state; everything else only reads. [`Pool::restore`] rebuilds the same pool from
-//! the stored records.
+//! It is part of the replicated state machine. [`TransactionPool::admit`] and
+//! [`TransactionPool::include_block`] are called when a log entry is applied, on every node, and
+//! are functions of the pool, the entry and the replicated state; everything else only reads.
+//! [`TransactionPool::restore`] rebuilds the same pool from the stored records.
 //!
 //! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its
 //! own are in the pool, else *queued*; *live* when it may still be offered, *retired* when it was
@@ -59,28 +59,31 @@ use std::{
     sync::OnceLock,
 };
 
-/// The transactions that were admitted and not yet included.
+/// The replicated pool of transactions that the cluster has accepted and not yet included in a
+/// block.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionPool {
     next_id: AdmissionId,
     records: BTreeMap<AdmissionId, PoolEntry>,
-    /// Ids of live transactions.
+    /// The sequence numbers, by hash, of the transactions that may still be offered to a block.
     ids_by_hash: B256Map<AdmissionId>,
-    /// Senders of live transactions.
+    /// Each sender's queue of transactions that may still be offered to a block.
     senders: SenderQueues,
-    /// Ids of the retired transactions, ordered by the index of the log entry that retired them.
+    /// Ids of the retired transactions, which are no longer offered but may be in a proposed block,
+    /// ordered by the index of the log entry that retired them.
     retired: BTreeSet<(u64, AdmissionId)>,
     /// Each sender's next executable transaction, derived from `senders` on first use. Followers
     /// rarely need it.
     selection_index: OnceLock<TxSelectionIndex>,
-    /// Authority, nonce and transaction id of each authorization in a live transaction, derived
-    /// from `senders`.
+    /// Authority, nonce and transaction id of each EIP-7702 authorization in a transaction that may
+    /// still be offered to a block, derived from `senders`.
     authorizations: BTreeSet<(Address, u64, AdmissionId)>,
     removal_history: PoolRemovalHistory,
     capacity: PoolCapacity,
     executable_count: usize,
     size_bytes: usize,
-    /// Total size of the retired transactions, in bytes.
+    /// Total size of the transactions that are retained only because a proposed block may contain
+    /// them, in bytes.
     retired_bytes: usize,
 }
 
@@ -93,7 +96,7 @@ struct PoolEntry {
     nonce: u64,
 }
 
-/// A change of a sender's queue that the pool's indexes do not show yet.
+/// A change of a sender's transaction queue that the pool's indexes do not show yet.
 struct SenderQueueEdit {
     before: SenderQueueSummary,
     after: SenderQueueSummary,
@@ -101,8 +104,8 @@ struct SenderQueueEdit {
 }
 
 impl SenderQueueEdit {
-    /// Applies `edit` to a sender's queue, if it has one. `edit` returns the transactions that it
-    /// removed.
+    /// Applies `edit` to a sender's transaction queue, if it has one. `edit` returns the
+    /// transactions that it removed.
     fn apply(
         partition: &mut SenderQueuePartition,
         address: Address,
@@ -119,7 +122,7 @@ impl SenderQueueEdit {
     }
 }
 
-/// A sender's live transactions, in nonce order.
+/// One sender's executable and queued pool transactions, in nonce order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SenderPoolContent {
     /// Transactions with consecutive nonces from the state nonce on.
@@ -135,7 +138,7 @@ impl TransactionPool {
     }
 
     /// Rebuilds a pool from stored records. The next transaction gets `next_id`;
-    /// `from_account_info` reads the state that the records belong to.
+    /// `account_of` reads the state that the records belong to.
     pub fn restore(
         records: Vec<PoolTransactionRecord>,
         next_id: AdmissionId,
@@ -155,20 +158,22 @@ impl TransactionPool {
         pool
     }
 
-    /// The live transaction with this hash.
+    /// Returns the pooled transaction with this hash, unless it was replaced, evicted or otherwise
+    /// retired.
     pub fn get_by_hash(&self, hash: &B256) -> Option<(AdmissionId, &Transaction)> {
         let id = *self.ids_by_hash.get(hash)?;
         Some((id, self.get_by_id(id)?))
     }
 
-    /// The transaction with this id, live or retired.
+    /// Returns the transaction with this pool sequence number, even if it is retained only because
+    /// a proposed block may contain it.
     pub fn get_by_id(&self, id: AdmissionId) -> Option<&Transaction> {
         self.records.get(&id).map(|entry| &entry.record.transaction)
     }
 
     /// Returns why the transaction last left the pool without being included, if this process saw
-    /// that recently. A block that was cut earlier may still include it, so callers check the chain
-    /// first.
+    /// that recently. A block that was built earlier may still include it, so callers check the
+    /// chain first.
     pub fn removal_reason(&self, hash: &B256) -> Option<PoolRemovalReason> {
         self.removal_history.get(hash)
     }
@@ -184,37 +189,41 @@ impl TransactionPool {
         (self.executable_count, self.ids_by_hash.len() - self.executable_count)
     }
 
-    /// All live transactions by sender.
+    /// Returns all executable and queued transactions, by sender.
     pub fn content(&self) -> BTreeMap<Address, SenderPoolContent> {
         self.senders.iter().map(|(address, sender)| (*address, sender.content())).collect()
     }
 
-    /// The live transactions of one sender.
+    /// Returns the executable and queued transactions of one sender.
     pub fn content_from(&self, sender: Address) -> SenderPoolContent {
         self.senders.get(&sender).map(SenderQueue::content).unwrap_or_default()
     }
 
-    /// Returns all records by id, including retired ones, as storage keeps them.
+    /// Returns the pool's records by sequence number, as storage keeps them, including those of
+    /// replaced or evicted transactions that are still retained.
     pub fn records(&self) -> impl Iterator<Item = &PoolTransactionRecord> {
         self.records.values().map(|entry| &entry.record)
     }
 
-    /// The id that the next admitted transaction gets.
+    /// Returns the sequence number that the next transaction to enter the pool gets.
     pub fn next_id(&self) -> AdmissionId {
         self.next_id
     }
 
-    /// Returns the number of transactions in the pool, including retired ones.
+    /// Returns the number of transactions in the pool, including replaced or evicted ones that are
+    /// still retained.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Returns whether the pool holds no transaction, live or retired.
+    /// Returns whether the pool holds no transaction, not even a replaced or evicted one that is
+    /// still retained.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Returns the total encoded size of the transactions in bytes, including retired ones.
+    /// Returns the total encoded size of the transactions in bytes, including replaced or evicted
+    /// ones that are still retained.
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
     }
@@ -241,8 +250,8 @@ impl TransactionPool {
         Some(entry.record)
     }
 
-    /// Marks a record as retired, after it was removed from its sender's queue. `log_index` is the
-    /// index of the entry being applied.
+    /// Marks a transaction that has left its sender's queue as retired: no longer offered, but
+    /// retained for proposed blocks. `log_index` is the index of the entry being applied.
     fn retire_record(
         &mut self,
         id: AdmissionId,
@@ -288,8 +297,8 @@ impl TransactionPool {
         }
     }
 
-    /// Updates the selection index and the count of executable transactions after a change of a
-    /// sender's queue.
+    /// Updates the index of each sender's next transaction and the count of executable transactions
+    /// after a change of a sender's queue.
     fn reindex_sender(
         &mut self,
         address: Address,
@@ -303,15 +312,15 @@ impl TransactionPool {
             self.executable_count + after.executable_count - before.executable_count;
     }
 
-    /// Updates the indexes after an edit. The caller removes or retires the records of the removed
-    /// transactions.
+    /// Updates the pool's indexes after a sender's transaction queue was edited. The caller removes
+    /// or retires the records of the removed transactions.
     fn reindex_after_edit(&mut self, address: Address, edit: &SenderQueueEdit) {
         self.reindex_sender(address, edit.before, edit.after);
         edit.removed.iter().for_each(|entry| self.remove_from_indexes(entry));
     }
 
-    /// Removes a live transaction from its sender's queue and from the indexes. The caller removes
-    /// or retires its record.
+    /// Removes a pooled transaction from its sender's queue and from the indexes. The caller
+    /// removes or retires its record.
     fn remove_live(&mut self, tx: &Transaction) {
         let address = tx.signer();
         let remove = |sender: &mut SenderQueue| sender.remove(tx.nonce()).into_iter().collect();

@@ -10,13 +10,14 @@ use blockraft_primitives::limits::UPSTREAM_REQUEST_COUNT_MAX;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
-/// The time after which a learned limit doubles, because a transient fault may have been mistaken
-/// for a limit.
+/// The time after which an endpoint's learned JSON-RPC batch size limit doubles, because a
+/// transient fault may have been mistaken for a limit.
 const BATCH_LIMIT_DOUBLING_INTERVAL: Duration = Duration::from_secs(120);
-/// The factor by which the number of concurrent requests grows after a wave without failures.
+/// The factor by which the number of concurrent requests grows after a wave of concurrent JSON-RPC
+/// batches without failures.
 const CONCURRENCY_GROWTH_FACTOR: usize = 4;
 
-/// The batch size that works with an endpoint.
+/// The JSON-RPC batch size that an upstream endpoint has been found to accept.
 #[derive(Debug)]
 pub(crate) struct EndpointBatchLimit {
     len_max: usize,
@@ -43,10 +44,11 @@ impl EndpointBatchLimit {
 #[derive(Debug)]
 pub(crate) struct RequestBatchingState {
     batch_len: usize,
-    /// The number of batches in the next wave.
+    /// The number of JSON-RPC batches to send concurrently next.
     concurrent_batches: usize,
     needs_probe: bool,
-    /// The length of the failed batch whose cause the next probe will determine.
+    /// The length of a JSON-RPC batch that failed, until the next request shows whether its size
+    /// was the cause.
     failed_batch_len: Option<usize>,
     has_refused_batch: bool,
 }
@@ -94,8 +96,8 @@ impl<'a> EndpointRequestAttempt<'a> {
         }
     }
 
-    /// Returns the indices of the calls in each batch of the next wave; `None` when the attempt is
-    /// over.
+    /// Returns the indices of the calls in each of the JSON-RPC batches to send concurrently next;
+    /// `None` when the attempt is over.
     pub(crate) fn next_wave(&mut self) -> Option<Vec<Vec<usize>>> {
         if self.pending_calls.is_empty() || self.transient_error.is_some() {
             return None;
@@ -110,7 +112,7 @@ impl<'a> EndpointRequestAttempt<'a> {
         Some(wave.chunks(self.batching.batch_len).map(<[_]>::to_vec).collect())
     }
 
-    /// Records the outcomes of each batch of a wave.
+    /// Records the outcomes of JSON-RPC batches that were sent concurrently.
     pub(crate) fn record_wave(
         &mut self,
         wave: impl IntoIterator<Item = (Vec<usize>, Vec<UpstreamCallResult>)>,

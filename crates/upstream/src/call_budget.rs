@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// The time in which the budget regains one call.
+/// The interval at which the rate limit on upstream calls allows one more call.
 const BUDGET_REFILL_INTERVAL: Duration =
     Duration::from_millis(1000 / FORK_UNAUTHENTICATED_CALLS_PER_SECOND as u64);
 
@@ -35,13 +35,14 @@ impl UpstreamCallBudget {
         BUDGET.scope(self.clone(), work)
     }
 
-    /// Returns whether the current task has a budget and has exhausted it.
+    /// Returns whether the current task has a budget of upstream calls and has exhausted it.
     pub fn is_exhausted() -> bool {
         spend_call_budget(0).is_err()
     }
 }
 
-/// Charges calls to the current task's budget, if it has one. The last request may overdraw it.
+/// Charges upstream calls to the current task's budget, if it has one. The last request may
+/// overdraw it.
 pub(crate) fn spend_call_budget(calls: usize) -> Result<(), UpstreamError> {
     let spend = |budget: &UpstreamCallBudget| {
         let mut full_at = budget.full_at.lock();

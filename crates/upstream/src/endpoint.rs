@@ -47,11 +47,12 @@ enum EndpointTransport {
 struct UpstreamRpcResponse {
     #[serde(default)]
     id: Value,
-    /// The result. `None` means that the field is absent, since `null` is a valid result.
+    /// The JSON-RPC response's `result`. `None` means that the field is absent, since `null` is a
+    /// valid result.
     #[serde(default, deserialize_with = "deserialize_present_field")]
     result: Option<Box<RawValue>>,
     error: Option<Value>,
-    /// Some gateways send `code` and `message` without the envelope.
+    /// A top-level error code. Some gateways send `code` and `message` without the envelope.
     code: Option<Value>,
     message: Option<Value>,
 }
@@ -152,8 +153,8 @@ impl UpstreamEndpoint {
         }
     }
 
-    /// Hides the future's type. Otherwise every crate that checks an endpoint would compile the
-    /// transports again.
+    /// Sends a request to the endpoint behind a boxed future, which hides the future's type.
+    /// Otherwise every crate that checks an endpoint would compile the transports again.
     fn exchange_boxed<'a>(
         &'a self,
         calls: &'a [&UpstreamCall],

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The time that [`Upstream::verify_endpoints`] waits for an endpoint.
+/// The time that [`UpstreamClient::verify_endpoints`] waits for an endpoint.
 const ENDPOINT_VERIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl UpstreamClient {

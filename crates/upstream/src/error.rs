@@ -95,12 +95,13 @@ impl UpstreamRpcError {
 /// variant.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
 pub enum UpstreamError {
-    /// The text is not a URL. The error omits it, because it may hold an API key.
+    /// The upstream's configured address is not a URL. The error omits it, because it may hold an
+    /// API key.
     #[error(
         "the upstream's address is neither a URL with http, https, ws or wss nor the path of an IPC socket"
     )]
     Url,
-    /// The text is not a valid header.
+    /// A configured HTTP header for the upstream is malformed.
     #[error("a header for the upstream must read `Name: value`")]
     Header,
     /// The connection failed or the request timed out.
@@ -151,10 +152,11 @@ pub enum UpstreamError {
         /// The parser's error.
         reason: String,
     },
-    /// The fork is in offline mode.
+    /// The fork is in offline mode, so no request is sent to the upstream.
     #[error("it is not in the cache, and --fork-offline allows no request")]
     Offline,
-    /// The clients without the test key have caused too many requests.
+    /// Clients that lack the key for test RPC methods have exhausted their budget of upstream
+    /// requests.
     #[error(
         "clients without the test key have used up their requests to the forked chain: try again in a minute"
     )]
@@ -162,7 +164,7 @@ pub enum UpstreamError {
     /// This member has no upstream, and no other member that has one responds.
     #[error("this node has no --fork-url, and reaches no member that has one")]
     NoRelay,
-    /// The block does not exist yet.
+    /// The requested block is above the upstream's head.
     #[error("block {number} lies beyond the head of {host}, which is block {head}")]
     BeyondHead {
         /// The endpoint's scheme, host and port.
@@ -180,7 +182,7 @@ pub enum UpstreamError {
         /// A description of the missing block or transaction.
         what: String,
     },
-    /// The upstream has the origin block, but has pruned its state.
+    /// The upstream has the block that the fork continues, but has pruned its state.
     #[error(
         "{host} no longer has the state of block {number} ({reason}): use an archive node, or a newer block"
     )]
@@ -192,7 +194,7 @@ pub enum UpstreamError {
         /// The upstream's error message.
         reason: String,
     },
-    /// The upstream is on another branch.
+    /// The upstream has a different block at the height that the fork continues from.
     #[error(
         "{host} has another block {number}: {got}, not {expected}; if the chain was reorganised, fork it again"
     )]
@@ -203,7 +205,7 @@ pub enum UpstreamError {
         number: u64,
         /// The hash of the upstream's block at that height.
         got: B256,
-        /// The hash of the origin block.
+        /// The hash of the block that the fork continues.
         expected: B256,
     },
     /// The endpoint serves another chain.
@@ -213,7 +215,7 @@ pub enum UpstreamError {
         host: String,
         /// The endpoint's chain id.
         got: u64,
-        /// The origin's chain id.
+        /// The id of the chain that the fork continues.
         expected: u64,
     },
 }

@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 /// The number of nibbles in a hashed trie key.
 const HASHED_KEY_NIBBLE_COUNT: usize = 64;
 
-/// The part of a block's parent state that a witness holds. A read of anything else is an error.
+/// The part of a block's parent state that an execution witness holds. A read of anything else is
+/// an error.
 #[derive(Debug)]
 pub struct ExecutionWitnessState {
     /// Trie nodes and codes by their hashes.
@@ -107,7 +108,7 @@ impl ExecutionWitnessState {
         })
     }
 
-    /// Returns the root after keys are set or removed.
+    /// Returns the root of a witness's partial trie after keys are set or removed.
     fn root_after_writes(
         &self,
         root: B256,
@@ -145,7 +146,7 @@ impl ExecutionWitnessState {
         Ok(builder.root())
     }
 
-    /// Resolves the nodes on the path to a key.
+    /// Resolves the trie nodes on the path to a key from the execution witness.
     fn resolve_path(&self, trie: &mut PartialTrie, path: Nibbles) -> Result<(), StateReadError> {
         while let Some((&position, PartialTrieEntry::UnresolvedNode(node))) =
             trie.range(..=path).next_back().filter(|(position, _)| path.starts_with(position))

@@ -37,10 +37,11 @@ use tokio::{
     time::timeout,
 };
 
-/// The number of transaction hashes that [`Base::record_local_transaction`] retains.
+/// The number of transaction hashes that [`ForkBackend::record_local_transaction`] retains.
 const LOCAL_TRANSACTION_COUNT_MAX: usize = 16 * 1024;
 
-/// A callback that persists fetched records. It is called before a reader sees them.
+/// A callback that persists values fetched from a fork's upstream. It is called before a reader
+/// sees them.
 pub type PersistRecordsCallback = Box<dyn Fn(&[FetchedUpstreamValue]) + Send + Sync>;
 
 type SharedFetchFuture = Shared<BoxFuture<'static, Result<(), UpstreamError>>>;
@@ -58,7 +59,7 @@ struct ForkBackendInner {
     fetcher: ArcSwap<UpstreamStateFetcher>,
     values: RwLock<UpstreamValueCache>,
     in_flight_fetches: Mutex<HashMap<UpstreamStateKey, SharedFetchFuture>>,
-    /// The error of the last fetch.
+    /// The error of the last fetch from the upstream, if it failed.
     last_fetch_error: Mutex<Option<String>>,
     persist_records: Option<PersistRecordsCallback>,
     deferred_senders: SendersAwaitingFetch,
@@ -67,7 +68,8 @@ struct ForkBackendInner {
     /// The progress of writing fetched values to the Raft log; `None` unless the fork is
     /// persistent.
     log_progress: Option<watch::Sender<BaseValueLogProgress>>,
-    /// The channel of [`Base::switch_logging_to`].
+    /// The channel on which [`ForkBackend::switch_logging_to`] hands the task that logs fetched
+    /// values over to the backend that replaces this one.
     successor_sender: Mutex<Option<oneshot::Sender<BaseValueLogQueue>>>,
     runtime: Handle,
 }
@@ -123,7 +125,7 @@ impl ForkBackend {
         &self.0.origin
     }
 
-    /// Returns the upstream in use.
+    /// Returns the JSON-RPC client of the upstream node that the fork currently reads from.
     pub fn upstream(&self) -> Arc<UpstreamClient> {
         self.0.fetcher.load().upstream.clone()
     }
@@ -146,8 +148,8 @@ impl ForkBackend {
         Ok(())
     }
 
-    /// Fetches the missing keys in one round trip, and the account of each slot. The error names a
-    /// key that is still missing.
+    /// Fetches the uncached state keys from the upstream in one round trip, and the account of each
+    /// slot. The error names a key that is still missing.
     pub async fn fetch(
         &self,
         keys: impl IntoIterator<Item = UpstreamStateKey>,
@@ -177,14 +179,16 @@ impl ForkBackend {
         if keys.first().is_some_and(|key| self.is_cached(key)) { Ok(()) } else { fetched }
     }
 
-    /// Returns whether a key can be read without a request.
+    /// Returns whether an account, slot or block hash can be read without a request to the
+    /// upstream.
     pub(crate) fn is_cached(&self, key: &UpstreamStateKey) -> bool {
         let values = self.values();
         values.contains(key)
             && !matches!(key, UpstreamStateKey::Slot(address, _) if !values.contains(&UpstreamStateKey::Account(*address)))
     }
 
-    /// Returns the number of calls that fetching a key takes.
+    /// Returns the number of JSON-RPC calls needed to fetch an account, slot or block hash from the
+    /// upstream.
     pub(crate) fn calls_to_fetch(&self, key: &UpstreamStateKey) -> usize {
         self.0.fetcher.load().calls_to_fetch(key)
     }
@@ -214,8 +218,8 @@ impl ForkBackend {
         block_in_place(|| futures::executor::block_on(self.fetch_guessed(keys)))
     }
 
-    /// Makes a call and caches its result, if the result is not `null` and `is_final` confirms that
-    /// it cannot change.
+    /// Makes a JSON-RPC call to the upstream and caches its result, if the result is not `null` and
+    /// `is_final` confirms that it cannot change.
     pub async fn call_cached(
         &self,
         call: UpstreamCall,
@@ -250,7 +254,7 @@ impl ForkBackend {
         Ok(result)
     }
 
-    /// Persists fetched records and adds them to the cache.
+    /// Persists values fetched from the upstream and adds them to the cache.
     fn add_records(&self, records: Vec<FetchedUpstreamValue>) {
         if let Some(journal) = &self.0.persist_records {
             journal(&records);
@@ -260,8 +264,9 @@ impl ForkBackend {
         self.record_addition(&values);
     }
 
-    /// Adds the values of a saved state to the cache. They are not passed to the persistence
-    /// callback, because no upstream has confirmed them. The error is the key of a malformed value.
+    /// Adds the upstream values of a state dump to the cache. They are not passed to the
+    /// persistence callback, because no upstream has confirmed them. The error is the key of a
+    /// malformed value.
     pub fn restore_saved_values(&self, mut saved: Vec<ForkBaseValue>) -> Result<(), B256> {
         saved.sort_unstable_by_key(|value| value.key);
         let mut values = self.0.values.write();
@@ -270,8 +275,9 @@ impl ForkBackend {
         restored
     }
 
-    /// Counts an addition to the values. It runs under their lock, so a reader of the new values
-    /// waits for this count to be logged.
+    /// Counts an addition to the cached upstream values, for tracking which have reached the Raft
+    /// log. It runs under their lock, so a reader of the new values waits for this count to be
+    /// logged.
     fn record_addition(&self, values: &UpstreamValueCache) {
         metrics::gauge!("blockraft_fork_base_values").set(values.in_memory_count() as f64);
         self.log_progress()
@@ -323,8 +329,8 @@ impl ForkBackend {
         self.0.values.read()
     }
 
-    /// Returns the fetches for the missing keys. Keys that are not in flight yet share one new
-    /// fetch.
+    /// Returns the upstream fetches that will supply the uncached state keys. Keys that are not in
+    /// flight yet share one new fetch.
     fn start_fetches(
         &self,
         keys: &BTreeSet<UpstreamStateKey>,
@@ -390,8 +396,8 @@ impl ForkBackend {
     }
 }
 
-/// Returns the cache key under which [`Base::is_origin_reorged`] is stored. This call is never
-/// sent.
+/// Returns the cache key under which [`ForkBackend::is_origin_reorged`] is stored. This call is
+/// never sent.
 fn origin_reorged_marker() -> UpstreamCall {
     UpstreamCall::new("orphaned", serde_json::json!([]))
 }

@@ -59,8 +59,9 @@ struct LenientRpcHeader {
 }
 
 impl ForkOriginBlock {
-    /// Returns the origin of a fork's genesis. Hash, number, parent, time and chain id are the
-    /// other chain's; the other fields are the fork's own.
+    /// Returns the upstream block that a fork continues, derived from the fork's genesis. Hash,
+    /// number, parent, time and chain id are the other chain's; the other fields are the fork's
+    /// own.
     pub fn from_genesis(genesis: &ClusterGenesis) -> Option<Self> {
         let forked = genesis.options.fork.as_ref()?;
         let header = &genesis.header;
@@ -102,7 +103,8 @@ impl ForkOriginBlock {
         Ok(origin)
     }
 
-    /// Returns the chain id and the block that an endpoint must have to serve this origin.
+    /// Returns the chain id and the block that an endpoint must have to serve a fork from this
+    /// block.
     pub fn chain_identity(&self) -> UpstreamChainIdentity {
         UpstreamChainIdentity { chain_id: self.chain_id, block: Some((self.number, self.hash)) }
     }

@@ -26,7 +26,7 @@ const HARDFORK_HEADER_FIELDS: [(&str, Hardfork); 5] = [
     ("blockAccessListHash", Hardfork::Amsterdam),
     ("slotNumber", Hardfork::Amsterdam),
 ];
-/// The other fields that Ethereum's clients return for a block.
+/// The known JSON-RPC block fields that indicate no hardfork after Paris.
 const OTHER_KNOWN_BLOCK_FIELDS: &str = "author baseFeePerGas blobGasUsed blockAccessList difficulty excessBlobGas extraData gasLimit gasUsed \
     hash logsBloom miner mixHash nonce number parentHash receiptsRoot requests sealFields sha3Uncles size stateRoot timestamp \
     totalDifficulty transactions transactionsRoot uncles withdrawals";
@@ -52,9 +52,9 @@ pub struct DetectedHardforkRules {
 }
 
 impl DetectedHardforkRules {
-    /// Detects the rules from the results of `eth_getBlockByNumber` and `eth_config`, either of
-    /// which may be `null`. A chain with neither a built-in schedule nor a config gets the newest
-    /// rules that its header allows.
+    /// Detects an upstream block's hardfork and blob parameters from the results of
+    /// `eth_getBlockByNumber` and `eth_config`, either of which may be `null`. A chain with neither
+    /// a built-in schedule nor a config gets the newest rules that its header allows.
     pub fn detect(chain_id: u64, timestamp: u64, block: &Value, config: &Value) -> Self {
         let chain = Chain::from_id(chain_id);
         let scheduled = Self::scheduled_hardfork(chain_id, timestamp);

@@ -1,11 +1,11 @@
 //! Another chain's state, read over JSON-RPC as it is needed: the base of a fork, and the source of
 //! a replay.
 //!
-//! **Public API**: [`UpstreamClient`] makes requests, [`Origin::resolve`] pins a block,
+//! **Public API**: [`UpstreamClient`] makes requests, [`ForkOriginBlock::resolve`] pins a block,
 //! [`ForkBackend`] is the state after that block, and a [`TrialRunStateReader`] finds the keys that
-//! a run needs, so that they are fetched together. [`Base::new_persistent`] creates a backend whose
-//! values are persisted in the Raft log. [`ExecutionWitnessState`] is the state that an execution
-//! witness holds.
+//! a run needs, so that they are fetched together. [`ForkBackend::new_persistent`] creates a
+//! backend whose values are persisted in the Raft log. [`ExecutionWitnessState`] is the state that
+//! an execution witness holds.
 //!
 //! **Invariants**: a base value never changes once it is known, unless the log has an earlier one.
 //! A failed fetch is an error, never a value. A trial run's guesses affect only which keys are

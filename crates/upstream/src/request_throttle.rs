@@ -21,7 +21,7 @@ impl RateLimitThrottle {
         Self { compute_units_per_second, schedule: Mutex::default() }
     }
 
-    /// Starts throttling, or extends it.
+    /// Starts or extends the throttling of upstream requests after a rate-limit response.
     pub(crate) fn start(&self, now: Instant) {
         *self.schedule.lock() = Some((now, now + THROTTLE_DURATION));
     }

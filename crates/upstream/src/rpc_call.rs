@@ -49,7 +49,7 @@ impl UpstreamCall {
     }
 }
 
-/// A member without a URL sends its calls to another in this form.
+/// Serializes a call, so that a member without an upstream URL can relay it through another member.
 impl Serialize for UpstreamCall {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut call = serializer.serialize_struct("Call", 2)?;

@@ -33,7 +33,8 @@ use tokio::{
 /// The longest delay between two attempts, even if the upstream requests a longer one.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Calls for another member's upstream, and the channel for an outcome of each.
+/// JSON-RPC calls that another member relays to its upstream on this member's behalf, and the
+/// channel for an outcome of each.
 pub type RelayedUpstreamCalls = (Vec<UpstreamCall>, oneshot::Sender<Vec<UpstreamCallResult>>);
 
 /// A JSON-RPC client for the endpoints of another chain, with batching, failover and retries.
@@ -42,7 +43,8 @@ pub struct UpstreamClient {
     pub(crate) expected_identity: Option<UpstreamChainIdentity>,
 }
 
-/// The connections and limits that an upstream shares with its pinned copies.
+/// The connections and limits that an upstream client shares with its copies that are pinned to a
+/// chain identity.
 struct SharedUpstreamState {
     /// The endpoints; empty if calls are relayed through another member.
     endpoints: Vec<UpstreamEndpoint>,
@@ -60,7 +62,7 @@ struct RetriedUpstreamRequest<'a> {
     outcomes: Vec<UpstreamCallResult>,
     /// The indices of the calls that the next round sends.
     pending_calls: Vec<usize>,
-    /// One plan for each endpoint.
+    /// The request's batch size and concurrency at each endpoint.
     batching_by_endpoint: Vec<RequestBatchingState>,
 }
 
@@ -96,8 +98,8 @@ impl UpstreamClient {
         Ok(Self::with_endpoints(endpoints.collect::<Result<_, _>>()?, None, options))
     }
 
-    /// Creates the upstream of a member without a URL, and the queue of its calls, which another
-    /// member has to make.
+    /// Creates the upstream client of a member that has no upstream URL, and the queue of its
+    /// calls, which another member has to make.
     pub fn new_relayed() -> (Self, mpsc::Receiver<RelayedUpstreamCalls>) {
         let (relay, queue) = mpsc::channel(UPSTREAM_REQUEST_COUNT_MAX);
         (Self::with_endpoints(Vec::new(), Some(relay), UpstreamOptions::default()), queue)
@@ -125,7 +127,8 @@ impl UpstreamClient {
         Self { shared: self.shared.clone(), expected_identity: Some(identity) }
     }
 
-    /// Returns a client on the same connections that checks no endpoint.
+    /// Returns a client on the same connections that does not verify the endpoints' chain id and
+    /// block.
     pub(crate) fn unpinned(&self) -> Self {
         Self { shared: self.shared.clone(), expected_identity: None }
     }
@@ -153,7 +156,7 @@ impl UpstreamClient {
         )
     }
 
-    /// Makes a call and decodes its result.
+    /// Makes a JSON-RPC call to the upstream and decodes its result.
     pub async fn request<T: DeserializeOwned>(
         &self,
         method: &str,
@@ -164,7 +167,7 @@ impl UpstreamClient {
         )
     }
 
-    /// Makes a call, and returns its result as the upstream wrote it.
+    /// Makes a JSON-RPC call to the upstream, and returns its result as raw JSON.
     pub async fn call(&self, call: UpstreamCall, retry: UpstreamRetryPolicy) -> UpstreamCallResult {
         call_budget::spend_call_budget(1)?;
         self.call_all(&[call], retry).await.pop().expect("one outcome for each call")
@@ -227,8 +230,8 @@ impl UpstreamClient {
         outcomes.unwrap_or_else(|| vec![Err(UpstreamError::NoRelay); calls.len()])
     }
 
-    /// Hides the future's type. Otherwise every crate that makes a call would compile the
-    /// transports again.
+    /// Sends calls to the upstream behind a boxed future, which hides the future's type. Otherwise
+    /// every crate that makes a call would compile the transports again.
     fn send_boxed<'a>(
         &'a self,
         calls: &'a [UpstreamCall],
@@ -333,7 +336,7 @@ impl UpstreamClient {
     }
 
     /// Sends calls to one endpoint until each has an outcome, or a transient error requires a
-    /// backoff. See [`Attempt::finish`].
+    /// backoff. See [`EndpointRequestAttempt::finish`].
     async fn attempt_endpoint(
         &self,
         endpoint: &UpstreamEndpoint,

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// How often the origin's hash is checked while state is read by number.
+/// How often the hash of the forked block is checked for a reorg, while upstream state is requested
+/// by block number.
 const ORIGIN_HASH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Fetches accounts, slots and block hashes from an upstream, and learns which RPC methods it
@@ -65,7 +66,8 @@ impl UpstreamStateFetcher {
         }
     }
 
-    /// Returns the number of calls that fetching a key takes.
+    /// Returns the number of JSON-RPC calls needed to fetch an account, slot or block hash from the
+    /// upstream.
     pub(crate) fn calls_to_fetch(&self, key: &UpstreamStateKey) -> usize {
         match key {
             UpstreamStateKey::Account(_) => self.capabilities.lock().account_methods().len(),
@@ -177,7 +179,8 @@ impl UpstreamStateFetcher {
         first_error.map_or(Ok(()), Err)
     }
 
-    /// Decodes the outcomes of [`calls_for_key`]. It takes all of them, also after an error.
+    /// Decodes an account, slot or block hash from the results of [`calls_for_key`]. It takes all
+    /// of them, also after an error.
     fn decode_record(
         &self,
         key: UpstreamStateKey,

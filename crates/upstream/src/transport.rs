@@ -27,7 +27,8 @@ pub(crate) enum UpstreamTransportError {
 }
 
 impl UpstreamTransportError {
-    /// Keeps only the root cause, because the outer errors repeat the URL.
+    /// Creates a transport error from only the root cause of `error`, because the outer errors
+    /// repeat the URL.
     fn from_root_cause(error: &(dyn Error + 'static)) -> Self {
         let causes = std::iter::successors(Some(error), |error| (*error).source());
         Self::Connection(causes.last().unwrap_or(error).to_string())

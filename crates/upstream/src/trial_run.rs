@@ -17,15 +17,17 @@ use blockraft_primitives::{
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The number of upstream calls per transaction that may be spent on guessed keys before any is
-/// confirmed.
+/// The number of upstream calls per transaction that may be spent on speculatively fetched state
+/// keys, before any has proved to be needed.
 const INITIAL_GUESS_CREDIT: usize = 24;
-/// The number of further calls for guessed keys that each call for a confirmed key allows.
+/// The number of further speculative upstream calls that are allowed for each call whose state key
+/// proved to be needed.
 const GUESS_CREDIT_PER_CONFIRMED_CALL: usize = 2;
-/// The part of the credit, in calls per transaction, that one run may always spend. It keeps one
-/// wrong loop from using all of it.
+/// The part of the speculative fetch budget, in upstream calls per transaction, that one trial
+/// execution may always spend. It keeps one wrong loop from using all of it.
 const GUESS_ALLOWANCE_PER_RUN: usize = 8;
-/// The further calls that a run may spend for each call that it has confirmed.
+/// The further upstream calls that a trial execution may spend for each speculative call that it
+/// has proved to be needed.
 const GUESS_ALLOWANCE_PER_CONFIRMED_CALL: usize = 4;
 
 /// A non-blocking reader of a fork's base state, which guesses values that are not fetched yet and
@@ -36,18 +38,20 @@ pub struct TrialRunStateReader {
     guesses: Mutex<SpeculativeFetchBudget>,
 }
 
-/// The keys that trial runs have guessed, and the remaining budget of upstream calls for further
-/// guesses.
+/// The unfetched state keys whose values trial executions have guessed, and the remaining budget of
+/// upstream calls for further guesses.
 #[derive(Debug)]
 struct SpeculativeFetchBudget {
-    /// The keys that this run has guessed, in the order of their reads.
+    /// The unfetched state keys whose values this trial execution has guessed, in the order of
+    /// their reads.
     missing_keys: Vec<UpstreamStateKey>,
     /// The keys of `missing_keys`, for lookup.
     guessed: BTreeSet<UpstreamStateKey>,
-    /// The keys that earlier runs have guessed and no run has confirmed.
+    /// The state keys whose values earlier trial executions have guessed, and that have not proved
+    /// to be needed yet.
     unconfirmed: BTreeSet<UpstreamStateKey>,
     credit: usize,
-    /// The calls that this run may still spend.
+    /// The number of speculative upstream calls that this trial execution may still cause.
     run_allowance: usize,
     tx_count: usize,
 }
@@ -64,7 +68,7 @@ impl SpeculativeFetchBudget {
         }
     }
 
-    /// Records the read of a known value.
+    /// Records that a trial execution read a value which was already fetched from the upstream.
     fn record_known_read(&mut self, key: &UpstreamStateKey, cost: impl FnOnce() -> usize) {
         if self.missing_keys.is_empty() && self.unconfirmed.remove(key) {
             let cost = cost();
@@ -73,8 +77,8 @@ impl SpeculativeFetchBudget {
         }
     }
 
-    /// Records the read of an unknown value, and returns whether the run may continue. The first
-    /// guess of a run is always allowed.
+    /// Records that a trial execution read a value which is not fetched yet, and returns whether
+    /// the run may continue. The first guess of a run is always allowed.
     fn try_guess(&mut self, key: UpstreamStateKey, cost: usize) -> bool {
         if self.guessed.contains(&key) {
             return true;
@@ -98,13 +102,14 @@ impl SpeculativeFetchBudget {
 }
 
 impl TrialRunStateReader {
-    /// Creates the reader for the trial runs of one call or transaction.
+    /// Creates the reader for the trial executions of one call or transaction, which discover the
+    /// upstream state that it reads.
     pub fn new(backend: &ForkBackend) -> Arc<Self> {
         Self::for_block(backend, 1)
     }
 
-    /// Creates the reader for the trial runs of a block. Each of its transactions adds to the
-    /// guesses that are allowed.
+    /// Creates the reader for the trial executions of a block, which discover the upstream state
+    /// that it reads. Each of its transactions adds to the guesses that are allowed.
     pub fn for_block(backend: &ForkBackend, transactions: usize) -> Arc<Self> {
         Arc::new(Self {
             backend: backend.clone(),
@@ -117,18 +122,20 @@ impl TrialRunStateReader {
         self.backend.origin().hash
     }
 
-    /// Returns whether this run has guessed a value.
+    /// Returns whether this trial execution has used a placeholder for a value that is not fetched
+    /// from the upstream yet.
     pub fn has_guessed(&self) -> bool {
         !self.guesses.lock().missing_keys.is_empty()
     }
 
-    /// Ends a run and returns the keys whose values it guessed, for [`Base::fetch_guessed`]. The
-    /// run's result is valid only if there are none.
+    /// Ends a run and returns the keys whose values it guessed, for [`ForkBackend::fetch_guessed`].
+    /// The run's result is valid only if there are none.
     pub fn take_missing_keys(&self) -> Vec<UpstreamStateKey> {
         self.guesses.lock().end_run()
     }
 
-    /// Repeats `run` until it has made no guess, and blocks the thread for the fetches in between.
+    /// Repeats `run` until all upstream state that it reads has been fetched, and blocks the thread
+    /// for the fetches in between.
     pub fn repeat_until_fetched<T>(
         self: Arc<Self>,
         mut run: impl FnMut(Arc<Self>) -> T,
@@ -142,8 +149,8 @@ impl TrialRunStateReader {
         }
     }
 
-    /// Returns the known value, or a guess. A run that has exhausted its guesses is aborted with an
-    /// error, which is discarded with its result.
+    /// Returns the fetched upstream value, or the default value as a guess. A run that has
+    /// exhausted its guesses is aborted with an error, which is discarded with its result.
     fn known_or_guess<T: Default>(
         &self,
         key: UpstreamStateKey,

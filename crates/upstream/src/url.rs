@@ -63,8 +63,8 @@ impl EndpointUrl {
 impl FromStr for EndpointUrl {
     type Err = UpstreamError;
 
-    /// `host:port` without a scheme is HTTP. Text that begins with `/` or `.`, or ends in `.ipc`,
-    /// is the path of a socket.
+    /// Parses an upstream endpoint's address. `host:port` without a scheme is HTTP. Text that
+    /// begins with `/` or `.`, or ends in `.ipc`, is the path of a socket.
     fn from_str(text: &str) -> Result<Self, UpstreamError> {
         let text = text.trim();
         let url = if text.contains("://") {

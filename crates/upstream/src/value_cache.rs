@@ -17,7 +17,7 @@ pub enum UpstreamStateKey {
     Account(Address),
     /// A storage slot.
     Slot(Address, U256),
-    /// The hash of a block before the origin.
+    /// The hash of an upstream block before the one that the fork continues.
     BlockHash(u64),
 }
 
@@ -96,7 +96,7 @@ struct RlpBaseAccount {
     code_hash: B256,
 }
 
-/// The known upstream values, RLP-encoded.
+/// The cache of the values that a fork has fetched from its upstream, RLP-encoded.
 pub(crate) struct UpstreamValueCache {
     /// The values in memory: all of them, or on a persistent fork those that are not yet in the
     /// log.
@@ -105,7 +105,7 @@ pub(crate) struct UpstreamValueCache {
     /// The name prefix of calls that fetch the origin block. Clients request that block first, so
     /// it is persisted like state.
     origin_call_prefix: String,
-    /// The results of other calls.
+    /// The cached results of JSON-RPC calls other than state reads.
     responses: HashMap<String, Box<RawValue>>,
     pub(crate) response_bytes: usize,
 }
@@ -121,7 +121,7 @@ impl UpstreamValueCache {
         }
     }
 
-    /// Adds a record, without overwriting a known value.
+    /// Caches a value fetched from the upstream, without overwriting a known value.
     pub(crate) fn insert(&mut self, record: FetchedUpstreamValue) {
         match record {
             FetchedUpstreamValue::Account(address, nonce, balance, code) => {
@@ -197,8 +197,8 @@ impl UpstreamValueCache {
         values
     }
 
-    /// Evicts logged values from memory. Returns the number of values that conflict with the logged
-    /// ones.
+    /// Evicts the upstream values that are in the Raft log from memory. Returns the number of
+    /// values that conflict with the logged ones.
     pub(crate) fn evict_logged(&mut self) -> usize {
         let Some(logged) = &self.read_logged else { return 0 };
         let mut conflicts = 0;

@@ -7,11 +7,12 @@ use blockraft_primitives::ChainSpec;
 
 /// The minimum difficulty of a proof-of-work block.
 const DIFFICULTY_MIN: u64 = 131_072;
-/// The adjustment step is the parent's difficulty divided by this, times a factor.
+/// The divisor of the parent's difficulty that gives the step of the proof-of-work difficulty
+/// adjustment.
 const DIFFICULTY_STEP_DIVISOR: u64 = 2048;
 /// Number of blocks after which the difficulty bomb doubles.
 const BOMB_PERIOD_BLOCKS: u64 = 100_000;
-/// The minimum adjustment factor (EIP-2).
+/// The minimum factor of the proof-of-work difficulty adjustment (EIP-2).
 const ADJUSTMENT_FACTOR_MIN: i64 = -99;
 
 /// Computes the difficulty of the proof-of-work block at `timestamp` that follows `parent` (yellow

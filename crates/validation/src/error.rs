@@ -11,7 +11,7 @@ pub enum ConsensusError {
     /// The parent hash does not match the parent block.
     #[error("parent hash {got}, expected {expected}")]
     ParentHashMismatch {
-        /// The value in the invalid block's header.
+        /// The parent hash in the invalid block's header.
         got: B256,
         /// The parent's hash.
         expected: B256,
@@ -19,7 +19,7 @@ pub enum ConsensusError {
     /// The block number is not the parent's plus one.
     #[error("block number {got}, expected {expected}")]
     BlockNumberMismatch {
-        /// The value in the invalid block's header.
+        /// The number in the invalid block's header.
         got: u64,
         /// The parent's block number plus one.
         expected: u64,
@@ -27,7 +27,7 @@ pub enum ConsensusError {
     /// The timestamp does not advance from the parent's.
     #[error("timestamp {got} is not above the parent's {parent}")]
     TimestampTooEarly {
-        /// The value in the invalid block's header.
+        /// The timestamp in the invalid block's header.
         got: u64,
         /// The parent's timestamp.
         parent: u64,
@@ -44,13 +44,13 @@ pub enum ConsensusError {
     /// The gas limit is below 5000 or does not fit in 63 bits.
     #[error("gas limit {got} is out of range")]
     GasLimitOutOfRange {
-        /// The value in the invalid block's header.
+        /// The gas limit in the invalid block's header.
         got: u64,
     },
     /// The gas limit differs from the parent's by 1/1024 or more.
     #[error("gas limit {got} is too far from the parent's {parent}")]
     GasLimitChangeTooLarge {
-        /// The value in the invalid block's header.
+        /// The gas limit in the invalid block's header.
         got: u64,
         /// The parent's gas limit, doubled at the London hardfork.
         parent: u64,
@@ -66,7 +66,7 @@ pub enum ConsensusError {
     /// The base fee does not follow from the parent (EIP-1559).
     #[error("base fee {got:?}, expected {expected:?}")]
     BaseFeeMismatch {
-        /// The value in the invalid block's header.
+        /// The base fee in the invalid block's header.
         got: Option<u64>,
         /// The base fee computed from the parent; `None` before London.
         expected: Option<u64>,
@@ -74,7 +74,7 @@ pub enum ConsensusError {
     /// The difficulty does not match the formula, or is not zero after the merge (EIP-3675).
     #[error("difficulty {got}, expected {expected}")]
     DifficultyMismatch {
-        /// The value in the invalid block's header.
+        /// The difficulty in the invalid block's header.
         got: U256,
         /// The difficulty computed from the parent.
         expected: U256,
@@ -82,7 +82,7 @@ pub enum ConsensusError {
     /// The difficulty is not one that the proof-of-authority engine uses.
     #[error("difficulty {got} is not possible under {engine}")]
     InvalidPoaDifficulty {
-        /// The value in the invalid block's header.
+        /// The difficulty in the invalid block's header.
         got: U256,
         /// The proof-of-authority engine at the block's height.
         engine: PoaEngine,
@@ -93,8 +93,8 @@ pub enum ConsensusError {
     /// A proof-of-authority block has ommers.
     #[error("a block of signers has no ommers")]
     OmmersInPoaBlock,
-    /// A proof-of-authority block comes after the merge, a take-over or one of the cluster's own
-    /// blocks.
+    /// A proof-of-authority block comes after the merge, or after the cluster has taken the chain
+    /// over or built one of its blocks.
     #[error("a block of signers cannot follow the take-over or the merge")]
     PoaBlockAfterTransition,
     /// The timestamp is in nanoseconds, as on GoQuorum's Raft chains.
@@ -103,7 +103,7 @@ pub enum ConsensusError {
          whose `alloc` has the accounts of a state dump"
     )]
     TimestampInNanoseconds {
-        /// The value in the invalid block's header.
+        /// The timestamp in the invalid block's header.
         got: u64,
     },
     /// The block contains a GoQuorum private transaction.
@@ -115,7 +115,7 @@ pub enum ConsensusError {
         /// Index of the transaction in the block.
         index: usize,
     },
-    /// The nonce is not zero after the merge (EIP-3675).
+    /// The header's nonce is not zero after the merge (EIP-3675).
     #[error("nonce is not zero")]
     NonceNotZero,
     /// The header has a field that its hardfork does not define, or lacks one that it requires.
@@ -129,7 +129,7 @@ pub enum ConsensusError {
     /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).
     #[error("excess blob gas {got}, expected {expected}")]
     ExcessBlobGasMismatch {
-        /// The value in the invalid block's header.
+        /// The excess blob gas in the invalid block's header.
         got: u64,
         /// The excess blob gas computed from the parent.
         expected: u64,
@@ -138,7 +138,7 @@ pub enum ConsensusError {
     /// (EIP-4844).
     #[error("blob gas used {got} is not possible, the maximum is {limit}")]
     BlobGasOutOfRange {
-        /// The value in the invalid block's header.
+        /// The blob gas used in the invalid block's header.
         got: u64,
         /// The hardfork's maximum blob gas per block.
         limit: u64,
@@ -146,7 +146,7 @@ pub enum ConsensusError {
     /// The blob gas used differs from the sum over the transactions (EIP-4844).
     #[error("blob gas used {got}, expected {expected}")]
     BlobGasUsedMismatch {
-        /// The value in the invalid block's header.
+        /// The blob gas used in the invalid block's header.
         got: u64,
         /// The sum of the transactions' blob gas.
         expected: u64,
@@ -162,25 +162,25 @@ pub enum ConsensusError {
     /// The transactions root does not match the body.
     #[error("transactions root {got}, expected {expected}")]
     TransactionsRootMismatch {
-        /// The value in the invalid block's header.
+        /// The transactions root in the invalid block's header.
         got: B256,
-        /// The value computed from the block body.
+        /// The transactions root computed from the block body.
         expected: B256,
     },
     /// The withdrawals root does not match the body (EIP-4895).
     #[error("withdrawals root {got:?}, expected {expected:?}")]
     WithdrawalsRootMismatch {
-        /// The value in the invalid block's header.
+        /// The withdrawals root in the invalid block's header.
         got: Option<B256>,
-        /// The value computed from the block body.
+        /// The withdrawals root computed from the block body.
         expected: Option<B256>,
     },
     /// The ommers hash does not match the body.
     #[error("ommers hash {got}, expected {expected}")]
     OmmersHashMismatch {
-        /// The value in the invalid block's header.
+        /// The ommers hash in the invalid block's header.
         got: B256,
-        /// The value computed from the block body.
+        /// The ommers hash computed from the block body.
         expected: B256,
     },
     /// The block has ommers after the merge (EIP-3675).

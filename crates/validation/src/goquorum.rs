@@ -5,7 +5,8 @@ use alloy_consensus::{Block, Transaction as _, TxEnvelope};
 use blockraft_primitives::ChainSpec;
 use std::ops::Range;
 
-/// The years 2001 to 2286 in nanoseconds since 1970.
+/// The block timestamps that are taken to be in nanoseconds, as GoQuorum's Raft writes them: the
+/// years 2001 to 2286.
 const NANOSECOND_TIMESTAMPS: Range<u64> = 1_000_000_000_000_000_000..10_000_000_000_000_000_000;
 
 /// The chain id that `v` 37 and 38 encode (EIP-155). GoQuorum marks private transactions with these

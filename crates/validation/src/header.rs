@@ -76,7 +76,7 @@ pub fn validate_header(
     validate_header_blob_gas(spec, parent, header)
 }
 
-/// Checks the fields that Clique, IBFT and QBFT use in their own way.
+/// Checks the header fields that Clique, IBFT and QBFT use in their own way.
 fn validate_poa_fields(signers: &PoaBlockRules, header: &Header) -> Result<(), ConsensusError> {
     let engine = signers.engine;
     let got = header.difficulty;

@@ -106,7 +106,7 @@ pub fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> B256 {
 /// their branch.
 pub(crate) const LEAF_VALUE_BYTES_MIN: usize = 32;
 
-/// A trie value whose encoded length is known before it is written.
+/// A value of the transaction or receipt trie whose encoded length is known before it is written.
 trait OrderedTrieValue {
     /// Returns the encoded length, which must be at least [`LEAF_VALUE_BYTES_MIN`].
     fn len(&self) -> usize;
@@ -137,7 +137,7 @@ fn receipt_blooms(receipts: &[Receipt]) -> Vec<Bloom> {
     receipts.iter().map(whole).collect()
 }
 
-/// An entry in the cache of recently hashed addresses and topics.
+/// An entry in the cache of recently hashed log addresses and topics, for computing blooms.
 #[derive(Clone, Copy, Default)]
 struct CachedBloomInput<'a> {
     input: &'a [u8],
@@ -145,12 +145,12 @@ struct CachedBloomInput<'a> {
     chunk: usize,
 }
 
-/// Size of the direct-mapped cache of addresses and topics. Logs are repetitive, and hashing a few
-/// values twice is cheaper than remembering all of them.
+/// Size of the direct-mapped cache of hashed log addresses and topics. Logs are repetitive, and
+/// hashing a few values twice is cheaper than remembering all of them.
 const BLOOM_CACHE_ENTRIES: usize = 256;
 
-/// Returns the cache index of an address or topic. Contracts also log their own address as a topic,
-/// which must get another index.
+/// Returns the index of a log address or topic in the cache of bloom hashes. Contracts also log
+/// their own address as a topic, which must get another index.
 fn bloom_cache_index(input: &[u8]) -> usize {
     let last = input.last_chunk().expect("it is an address or a topic");
     let spread = u64::from_ne_bytes(*last).wrapping_mul(FIBONACCI_HASH_MULTIPLIER) >> 40;
@@ -188,7 +188,8 @@ fn chunk_blooms(chunks: &[&[Log]]) -> Vec<Bloom> {
     blooms
 }
 
-/// Up to 16 consecutive leaves under one branch, whose keys differ only in the last nibble.
+/// Up to 16 consecutive leaves of a transaction or receipt trie under one branch, whose keys differ
+/// only in the last nibble.
 struct SiblingLeafGroup {
     first: usize,
     len: usize,
@@ -220,8 +221,8 @@ fn ordered_trie_root(leaves: &[B256], put_value: impl Fn(usize, &mut Vec<u8>)) -
     builder.root()
 }
 
-/// Groups the indices below `count` by their parent branch, in key order. Index zero has the key
-/// 0x80, between 127 and 128.
+/// Groups the transaction or receipt indices below `count` by their parent branch, in key order.
+/// Index zero has the key 0x80, between 127 and 128.
 fn sibling_groups(count: usize) -> Vec<SiblingLeafGroup> {
     let group = |first: usize, end: usize| SiblingLeafGroup { first, len: end.min(count) - first };
     let mut groups = Vec::with_capacity(count / 16 + 2);
@@ -236,7 +237,8 @@ fn index_key(index: usize) -> Nibbles {
     Nibbles::unpack(alloy_rlp::encode(index))
 }
 
-/// Number of chunks of work per thread. More than one, because some take longer than others.
+/// Number of chunks of hashing work per thread. More than one, because some take longer than
+/// others.
 const CHUNKS_PER_THREAD: usize = 4;
 
 /// The minimum and maximum number of items that are hashed together.
@@ -258,8 +260,8 @@ fn hash_in_chunks<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync)
         .collect()
 }
 
-/// Writes the leaf of an index below its branch. Index zero has no branch, so its leaf is not
-/// needed.
+/// Encodes the trie leaf of a transaction or receipt index, as the child of its branch. Index zero
+/// has no branch, so its leaf is not needed.
 fn encode_leaf(index: usize, leaf: &impl OrderedTrieValue, out: &mut Vec<u8>) {
     if index == 0 {
         return;

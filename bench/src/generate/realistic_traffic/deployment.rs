@@ -51,9 +51,9 @@ pub(super) struct ContractDeployment {
     state: MemoryState,
     /// The addresses of contracts, by artifact and number of the instance.
     contracts: BTreeMap<(ContractArtifact, usize), Address>,
-    /// The tokens that have a pool.
+    /// The tokens that have a Uniswap pool, by Uniswap version.
     pools: BTreeSet<(UniswapVersion, Address)>,
-    /// Pairs of a token and an account that was given some of it.
+    /// The `(token, account)` pairs for which the account has received its initial token balance.
     funded_holders: BTreeSet<(Address, Address)>,
 }
 
@@ -126,7 +126,7 @@ impl ContractDeployment {
         Ok(address)
     }
 
-    /// Returns the router through which `token` trades against ether.
+    /// Returns the Uniswap router through which `token` trades against ether.
     pub(super) fn router_for_token(
         &mut self,
         version: UniswapVersion,

@@ -19,7 +19,7 @@ const OPENZEPPELIN_PACKAGE: &str = "@openzeppelin/contracts@4.9.6";
 const SAFE_PACKAGE: &str = "@safe-global/safe-contracts@1.4.1";
 const ACCOUNT_ABSTRACTION_PACKAGE: &str = "@account-abstraction/contracts@0.7.0";
 
-/// A compiled contract.
+/// A third-party contract whose compiled bytecode comes from an npm package.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ContractArtifact {
     Token,
@@ -41,7 +41,8 @@ struct ContractArtifactJson {
 }
 
 impl ContractArtifact {
-    /// Returns the creation code, after installing its package if the cache lacks it.
+    /// Returns the contract's creation code, after installing its npm package if the cache lacks
+    /// it.
     pub(super) fn creation_code(self, format: BenchOutputFormat) -> anyhow::Result<Bytes> {
         let (package, path) = self.package_and_path();
         let folder = artifact_cache_dir()?.join(package.trim_start_matches('@').replace('/', "-"));
@@ -56,7 +57,8 @@ impl ContractArtifact {
         Ok(serde_json::from_slice::<ContractArtifactJson>(&json).with_context(damaged)?.bytecode)
     }
 
-    /// Returns the npm package, and the file in it.
+    /// Returns the npm package that contains the compiled contract, and the artifact's path in that
+    /// package.
     const fn package_and_path(self) -> (&'static str, &'static str) {
         match self {
             Self::Token => (OPENZEPPELIN_PACKAGE, "build/contracts/ERC20PresetFixedSupply.json"),
@@ -94,7 +96,7 @@ fn artifact_cache_dir() -> anyhow::Result<PathBuf> {
     Ok(cache.join("blockraft/contracts"))
 }
 
-/// Unpacks a package without its dependencies and scripts. `folder` appears only when it is
+/// Unpacks an npm package without its dependencies and scripts. `folder` appears only when it is
 /// complete.
 fn install_npm_package(package: &str, folder: &Path) -> anyhow::Result<()> {
     let parent = folder.parent().expect("it is in the cache folder");

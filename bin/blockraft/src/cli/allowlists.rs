@@ -13,7 +13,8 @@ use std::{
 /// The maximum size of an allowlist file, in bytes. It has room for a full list in UTF-16 with
 /// comments.
 const ALLOWLIST_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// The key of the list in Besu's `permissions_config.toml`, and its name in earlier versions.
+/// The key of the account allowlist in Besu's `permissions_config.toml`, and its name in earlier
+/// versions.
 const BESU_ALLOWLIST_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelist"];
 
 /// Whole lists.

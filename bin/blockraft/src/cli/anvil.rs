@@ -138,7 +138,7 @@ pub(crate) struct AnvilArgs {
     pub(crate) other: AnvilCompatFlags,
 }
 
-/// Which transactions go first.
+/// The order in which pending transactions are included in blocks, as `--order` selects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TransactionOrder {
     /// The oldest transactions first.
@@ -195,7 +195,7 @@ enum FlagArity {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FlagSupport {
-    /// The node already behaves as the flag requests.
+    /// The node always behaves as this anvil flag requests.
     AlwaysOn,
     /// The flag has no effect, for this reason.
     Ignored(&'static str),

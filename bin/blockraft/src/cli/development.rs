@@ -167,7 +167,7 @@ pub(crate) struct DevnetRestartArgs {
     pub(crate) datadir: PathBuf,
 }
 
-/// The usual port of a cluster address.
+/// The default port of the cluster address, the RPC endpoint that forwards requests to the members.
 pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 8544;
 
 /// `blockraft forward`

@@ -109,8 +109,9 @@ pub(crate) struct TestKeyArg {
 }
 
 impl TestKeyArg {
-    /// Parses the test key here, because clap's error message would reveal it. An empty environment
-    /// variable means no key, because Docker Compose passes unset variables as empty ones.
+    /// Parses the test key, the secret that protects the development RPC methods. clap does not
+    /// parse it, because clap's error message would reveal it. An empty environment variable means
+    /// no key, because Docker Compose passes unset variables as empty ones.
     pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
@@ -123,7 +124,8 @@ impl TestKeyArg {
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
 
-    /// Parses the admin key, without revealing it in an error.
+    /// Parses the admin key, the secret that protects the `perm_` methods, without revealing it in
+    /// an error.
     pub(crate) fn parse_admin_key(&self) -> anyhow::Result<Option<AdminKey>> {
         self.admin_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
@@ -164,7 +166,8 @@ impl ForkArgs {
         flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag))
     }
 
-    /// Selects the forked block of a saved state, unless the flags already select a block.
+    /// Selects the upstream block that a saved state was forked from, unless the flags already
+    /// select a block.
     pub(crate) fn default_to_saved_block(&mut self, number: u64) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.upstream.has_url(),

@@ -80,8 +80,8 @@ const SHORT_HELP_FLAGS: [&str; 15] = [
     "fork-block-number",
 ];
 
-/// Adds examples and headings. Help is wrapped only on a terminal, so that a search of piped help
-/// finds whole descriptions.
+/// Adds examples and headings to the program's `--help`. Help is wrapped only on a terminal, so
+/// that a search of piped help finds whole descriptions.
 pub(super) fn with_help_layout(program: Command) -> Command {
     let program = program.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
@@ -101,8 +101,8 @@ pub(super) fn with_help_layout(program: Command) -> Command {
     }
 }
 
-/// Lists the commands in groups, which clap cannot do. They stay one section without blank lines,
-/// because scripts read the names from it.
+/// Lists the subcommands in `--help` in groups, which clap cannot do. They stay one section without
+/// blank lines, because scripts read the names from it.
 fn with_command_groups(program: Command, width: usize) -> Command {
     const NAME_WIDTH: usize = 15;
     let header = *program.get_styles().get_header();

@@ -29,13 +29,13 @@ use std::{
 
 const CA_CERT_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
-/// File name of the authority's certificate until its key is on disk. The staged file proves that a
-/// key without a certificate was left by an interrupted `cluster ca`.
+/// Temporary file name of the CA certificate until its private key is on disk. The staged file
+/// proves that a key without a certificate was left by an interrupted `cluster ca`.
 const STAGED_CA_CERT_FILE: &str = "ca.pem.staged";
 const ONE_DAY: Duration = Duration::from_secs(86_400);
 /// The tolerated difference between the clocks of machines.
 const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3_600);
-/// Validity in days of authorities and certificates that are created automatically.
+/// Validity in days of CA and member certificates that are created automatically.
 pub(crate) const AUTO_CERT_VALIDITY_DAYS: u32 = 3650;
 
 /// Paths of a member's TLS files: the authority's certificate, and its own certificate and key.
@@ -143,7 +143,8 @@ fn create_certificate_authority(dir: &Path, cluster_name: &str, days: u32) -> an
     Ok(blockraft_storage::rename_durably(&staged, &cert_path)?)
 }
 
-/// Returns the authority's key if it belongs to a certificate that is still staged.
+/// Returns the CA's private key if its certificate is still in [`STAGED_CA_CERT_FILE`], as after an
+/// interrupted `cluster ca`.
 fn key_of_staged_authority(dir: &Path) -> Option<KeyPair> {
     let staged = fs::read(dir.join(STAGED_CA_CERT_FILE)).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&staged).ok()?;
@@ -222,7 +223,7 @@ fn certificate_params(
     Ok(params)
 }
 
-/// Returns the cluster's name in the authority's certificate, which must not have expired.
+/// Returns the cluster's name in the CA certificate, which must not have expired.
 fn cluster_name_of_valid_authority(ca: &str) -> anyhow::Result<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(ca.as_bytes())?;
     let cert = pem.parse_x509()?;

@@ -52,8 +52,8 @@ async fn probe_member(mut node: RpcEndpoint) -> Option<MemberReadiness> {
     Some(MemberReadiness { is_ready: readiness.ready, voters })
 }
 
-/// Returns the reason why the upgrade is safe, or fails if it is not. `members` has every member
-/// that will run afterwards.
+/// Checks that a rolling restart keeps a majority of the voters. Returns the reason why it is safe,
+/// or fails if it is not. `members` has every member that will run afterwards.
 fn check_upgrade_safety(
     members: &BTreeMap<NodeId, Option<MemberReadiness>>,
 ) -> anyhow::Result<String> {

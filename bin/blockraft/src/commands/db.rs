@@ -26,7 +26,7 @@ const EXIT_DAMAGED: u8 = 1;
 /// Exit code for an inconclusive check: a node has locked the directory, or its contents cannot be
 /// opened.
 const EXIT_INCONCLUSIVE: u8 = 2;
-/// Number of state partitions scrubbed between two progress lines.
+/// Number of state partitions that `db scrub` verifies between two progress lines.
 const PARTITIONS_PER_PROGRESS_LINE: usize = 32;
 
 /// Runs a `db` subcommand. Errors are printed here, because they have their own exit code.

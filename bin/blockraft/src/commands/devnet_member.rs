@@ -19,12 +19,15 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// How long a member waits for its devnet, which may be suspended, before it starts without it.
+/// How long a starting member waits for the devnet's supervisor process, which may be suspended,
+/// before it continues unattached.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of activity lines queued for the devnet's terminal. Further lines are dropped.
+/// Maximum number of output lines about chain activity that are queued for the devnet's terminal.
+/// Further lines are dropped.
 const ACTIVITY_QUEUE_LEN_MAX: usize = 1_024;
 
-/// A member's connection to its devnet. When it closes, the devnet treats the member as exited.
+/// A member's socket connection to the devnet's supervisor process. When it closes, the devnet
+/// treats the member as exited.
 #[derive(Default)]
 pub(super) struct DevnetConnection {
     _stream: Option<UnixStream>,
@@ -104,7 +107,8 @@ fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId)> {
     })
 }
 
-/// Returns whether the node will serve test methods. Other nodes refuse to start with a test key.
+/// Returns whether the node will serve development RPC methods, such as `anvil_*`. Other nodes
+/// refuse to start with a test key, the secret that protects those methods.
 fn has_test_methods(args: &NodeArgs) -> anyhow::Result<bool> {
     if args.authrpc.is_enabled() || args.follow.is_enabled() {
         return Ok(false);

@@ -15,7 +15,7 @@ use tokio::{
     net::UnixStream,
 };
 
-/// The socket's name in the devnet's directory.
+/// File name of the supervisor's Unix socket in a devnet's directory.
 pub(crate) const DEVNET_SOCKET_NAME: &str = "devnet.sock";
 
 /// A request to a running devnet. The response is a `Result` whose error is a message.

@@ -75,7 +75,8 @@ pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result
     Ok(ExitCode::SUCCESS)
 }
 
-/// Opens the directory, or a temporary copy of a retired generation whose disk is full.
+/// Opens the data directory's store for an export. If it is a retired generation (a database that a
+/// member has set aside) on a full disk, opens a temporary copy instead.
 fn open_store_for_export(
     args: &ExportChainArgs,
 ) -> anyhow::Result<(Option<RetiredGenerationCopy>, Store)> {

@@ -11,8 +11,9 @@ const GENESIS_STAMP_FILE: &str = "genesis.checked";
 /// which is quick and repeats its warnings.
 const STAMPED_GENESIS_BYTES_MIN: u64 = 1 << 20;
 
-/// Runs `prepare`, unless it has succeeded before with these arguments and no file that it compares
-/// has been written since.
+/// Runs `prepare`, which checks a data directory against a genesis file. The check is skipped if it
+/// has succeeded before with the same arguments, and none of the compared files has been written
+/// since.
 pub(crate) fn prepare_unless_genesis_unchanged(
     datadir: &Path,
     file: &Path,

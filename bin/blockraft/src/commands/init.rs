@@ -174,9 +174,9 @@ pub(crate) fn prepare_datadir_from_genesis_file(
     }
 }
 
-/// Accepts the failure of [`prepare_datadir_from_genesis_file`] if the file only adds transitions
-/// to the directory's genesis, and returns those. The directory keeps its genesis, and the node
-/// proposes them through the log.
+/// Accepts the failure of [`prepare_datadir_from_genesis_file`] if the file only adds
+/// proof-of-authority rule transitions to the directory's genesis, and returns those transitions.
+/// The directory keeps its genesis, and the node proposes them through the Raft log.
 pub(crate) fn accept_added_transitions(
     datadir: &Path,
     file: &Path,
@@ -449,7 +449,8 @@ pub(crate) fn read_cluster_name(datadir: &Path) -> String {
         .unwrap_or_else(|_| DEFAULT_CLUSTER_NAME.to_owned())
 }
 
-/// Records the name of a directory's cluster. The identity holds only a hash of it.
+/// Records the cluster's name in a data directory, because the stored cluster id is only a hash of
+/// it.
 pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<()> {
     let path = datadir.join(CLUSTER_NAME_FILE);
     if read_cluster_name(datadir) == name {

@@ -24,7 +24,8 @@ pub(crate) struct LastRunSettings {
     pub(crate) had_test_key: bool,
     /// The number of a devnet's nodes.
     pub(crate) node_count: Option<u16>,
-    /// The port of a devnet's cluster address, unless it was the default.
+    /// The port of a devnet's cluster address (the RPC endpoint that forwards to its members),
+    /// unless it was the default.
     pub(crate) cluster_port: Option<u16>,
 }
 
@@ -43,7 +44,8 @@ impl LastRunSettings {
         root.join(LAST_RUN_FILE).exists()
     }
 
-    /// Returns whether the last run had a test key, or its settings file is unreadable.
+    /// Returns whether the last run protected its development RPC methods with a secret (the test
+    /// key), or its settings file is unreadable.
     pub(crate) fn may_have_had_test_key(root: &Path) -> bool {
         Self::parse(&root.join(LAST_RUN_FILE))
             .map_or_else(|_| Self::exists(root), |run| run.had_test_key)
@@ -53,8 +55,8 @@ impl LastRunSettings {
         Ok(serde_json::from_str(&text_file::read_text_file(path)?)?)
     }
 
-    /// Replaces the file atomically. Only its owner can read it. An unreadable file is kept,
-    /// because it may hold the only copy of the keys.
+    /// Writes the settings file in `root` atomically. Only its owner can read it. An unreadable
+    /// file is kept, because it may hold the only copy of the keys.
     pub(crate) fn write(&self, root: &Path) {
         let path = root.join(LAST_RUN_FILE);
         let write = || -> anyhow::Result<()> {

@@ -32,7 +32,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The generator pauses while the pool holds more executable transactions than this.
 const POOL_BACKLOG_TX_COUNT_MAX: u64 = 5_000;
-/// Consecutive failures to start a session after which the generator gives up.
+/// Number of consecutive failures to set up a session (funded accounts and contracts) after which
+/// the load generator gives up.
 const SESSION_START_ATTEMPTS_MAX: u32 = 3;
 
 /// Returns the account that a new devnet with `--load` funds in its genesis, and that then funds
@@ -90,8 +91,8 @@ impl LoadGenerator {
         Self { client, tps, funder_key: None, tx_count_limit: None, acknowledged_count: 0 }
     }
 
-    /// Sends transactions until the transaction limit is reached. Fails if no session can be
-    /// started.
+    /// Sends transactions until the transaction limit is reached. Fails if the accounts and
+    /// contracts cannot be set up.
     pub(crate) async fn run(&mut self) -> anyhow::Result<()> {
         super::workload::check_hardfork_supports_workload(
             session::detect_hardfork(&mut self.client).await,
@@ -121,7 +122,7 @@ impl LoadGenerator {
         }
     }
 
-    /// Sends a session's transactions at the target rate. After a delay it catches up by at most
+    /// Sends generated transactions at the target rate. After a delay it catches up by at most
     /// one second's transactions.
     async fn send_at_target_rate(&mut self, mut session: LoadSession) -> anyhow::Result<()> {
         let start = Instant::now();

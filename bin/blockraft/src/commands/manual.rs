@@ -37,7 +37,7 @@ pub(crate) fn run_man(args: &ManPageArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the pages of a command and of its visible subcommands.
+/// Writes the man pages of a command and of its visible subcommands.
 fn write_man_pages(command: &clap::Command, folder: &Path) -> anyhow::Result<()> {
     blockraft_storage::create_dirs_durably(folder)?;
     for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {

@@ -32,8 +32,8 @@ use tokio::{
 /// A node exits if its chain diverges from the cluster's again within this time after rejoining.
 const REJOIN_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
-/// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options
-/// that continue it.
+/// Runs `blockraft node`, one member of a cluster. `continue_fork` checks the upstream of a forked
+/// chain, and returns the options that continue it.
 pub(crate) fn run(
     args: NodeArgs,
     continue_fork: impl AsyncFnOnce(

@@ -16,8 +16,8 @@ pub(super) fn into_development_genesis(given: ClusterGenesis) -> anyhow::Result<
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// Fills the absent options with those of a devnet, if the data directory holds a development
-/// chain.
+/// Sets the node options that were not given to a devnet's defaults, if the data directory holds a
+/// development chain.
 pub(super) fn apply_development_defaults(
     args: &mut NodeArgs,
     datadir: &Path,

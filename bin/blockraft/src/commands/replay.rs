@@ -54,7 +54,7 @@ const EXECUTION_THREAD_STACK_BYTES: usize = 64 << 20;
 /// The folder for fetched blocks when `--pack` is absent.
 const DEFAULT_PACK_DIR: &str = "replay-pack";
 
-/// The caveat that is printed with all measurements.
+/// The caveat that the state is already in memory, which is printed with all replay measurements.
 const WARM_STATE_CAVEAT: &str =
     "The state is warm, in memory: these figures are not comparable with runs on a full database.";
 
@@ -185,8 +185,8 @@ fn report_replay_totals(
     Ok(failed)
 }
 
-/// Downloads the requested blocks into a pack, and returns their folders and the chain
-/// configuration.
+/// Downloads the requested blocks and their pre-states into a folder (a pack), and returns their
+/// folders and the chain configuration.
 async fn fetch_pack(
     args: &ReplayArgs,
     given: Option<ChainConfig>,

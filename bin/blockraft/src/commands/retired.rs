@@ -159,8 +159,8 @@ fn save_retired_as_backup(
     Ok((result, text))
 }
 
-/// Rewords a state root mismatch for a retired chain, because the usual advice assumes that other
-/// members have the same chain.
+/// Rewords a state root mismatch for a retired chain (one that this member has set aside), because
+/// the usual advice assumes that other members have the same chain.
 fn explain_state_root_mismatch(error: NodeError, generation: &Path) -> anyhow::Error {
     match error {
         NodeError::StateTransfer(StateTransferError::Storage(

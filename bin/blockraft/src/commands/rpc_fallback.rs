@@ -12,12 +12,12 @@ use std::{
     time::Duration,
 };
 
-/// The port in the default of `--rpc`.
+/// The port of the default `--rpc` URL.
 const RPC_PORT_DEFAULT: u16 = 8545;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Replaces the default of `--rpc` with the cluster address if the default port refuses
-/// connections, and prints a notice.
+/// Replaces the default of `--rpc` with a devnet's cluster address, which forwards to any member,
+/// if the default port refuses connections, and prints a notice.
 pub(crate) fn fall_back_to_cluster_address(command: &mut CliCommand, matches: &ArgMatches) {
     if let Some(url) = replaceable_rpc_url(command, matches)
         && needs_port_fallback(RPC_PORT_DEFAULT, CLUSTER_PORT_DEFAULT)

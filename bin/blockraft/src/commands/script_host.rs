@@ -14,7 +14,8 @@ pub(crate) fn script_host_executable() -> Option<PathBuf> {
     if IS_LINUX && running.exists() { Some(running) } else { std::env::current_exe().ok() }
 }
 
-/// Sets the resource limits of this process, then runs the scripts that arrive on standard input.
+/// Sets the resource limits of this process, then runs the JavaScript tracers that arrive on
+/// standard input.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let limit = |resource, value| setrlimit(resource, value, value);
     let seconds = std::env::var(SCRIPT_CPU_SECONDS_ENV_VAR).ok().and_then(|text| text.parse().ok());

@@ -221,7 +221,8 @@ fn choose_genesis(
     Ok(Some(if has_same_id { embedded.clone() } else { given }))
 }
 
-/// Describes a chain that ends at `last`, and begins at `first` if older blocks are missing.
+/// Formats a chain's range of blocks for a message. It ends at `last`, and begins at `first` if
+/// older blocks are missing.
 fn describe_block_range(first: Option<u64>, last: u64) -> String {
     match first {
         None => format!("everything up to block {last}"),

@@ -67,7 +67,7 @@ struct DashboardState {
     current_url: String,
     cacert: Option<PathBuf>,
     report: ClusterReport,
-    /// Blocks of this and earlier reports, oldest first.
+    /// The recent blocks collected from all polls so far, oldest first.
     blocks: Vec<BlockReport>,
     /// The error of the last poll, if it failed.
     poll_error: Option<String>,

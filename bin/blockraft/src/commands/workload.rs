@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const TOKEN_BYTECODE_HEX: &str = include_str!("../../contracts/Token.bin");
 const SWAP_POOL_BYTECODE_HEX: &str = include_str!("../../contracts/Pool.bin");
 
-/// The oldest hardfork on which the contracts run: they use `PUSH0`.
+/// The oldest hardfork on which the load generator's contracts run: they use `PUSH0`.
 const WORKLOAD_HARDFORK_MIN: Hardfork = Hardfork::Shanghai;
 
 /// Wei in one ether.
@@ -57,7 +57,7 @@ impl TxGasLimits {
     }
 }
 
-/// Fails if the contracts cannot run under the given hardfork.
+/// Fails if the workload's token and swap contracts cannot run under the given hardfork.
 pub(crate) fn check_hardfork_supports_workload(hardfork: Hardfork) -> anyhow::Result<()> {
     ensure!(
         hardfork >= WORKLOAD_HARDFORK_MIN,
@@ -168,13 +168,13 @@ impl WorkloadGenerator {
         (self.users[user], self.nonces[user])
     }
 
-    /// Returns a token's address. The contracts are the first creations of user 0: two tokens, then
-    /// the pools.
+    /// Returns a token's address. User 0 deploys the contracts with its first nonces: two tokens,
+    /// then the swap pools.
     fn token_address(&self, number: u64) -> Address {
         self.users[0].create(number)
     }
 
-    /// Returns the pool that a user swaps in.
+    /// Returns the address of the liquidity pool in which a user swaps tokens.
     fn swap_pool_of_user(&self, user: usize) -> Address {
         let number =
             if user.is_multiple_of(3) { 0 } else { user as u64 / 3 % self.swap_pool_count };

@@ -12,7 +12,7 @@ use tokio::{
 
 /// The maximum number of lines queued for printing. Further lines are dropped.
 const PRINT_QUEUE_LEN_MAX: usize = 4_096;
-/// The period to which the rate limit of a terminal applies.
+/// The period over which lines printed to a terminal are counted for rate limiting.
 const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(1);
 /// The maximum number of lines printed to a terminal per period. Diagnostic lines and other lines
 /// are counted separately.
@@ -37,7 +37,7 @@ pub(crate) fn spawn_unthrottled_printer(
     })
 }
 
-/// Starts a rate-limited printer of activity lines, for a terminal.
+/// Starts a rate-limited printer that shows a development chain's activity on a terminal.
 pub(crate) fn spawn_terminal_printer() -> Option<mpsc::Sender<ActivityLogLine>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
     spawn_printer_thread(move |queue| {

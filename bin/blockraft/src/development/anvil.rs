@@ -173,8 +173,8 @@ fn resolve_mnemonic(args: &AnvilArgs) -> anyhow::Result<String> {
     Ok(mnemonic.to_phrase())
 }
 
-/// Returns the commands that apply the flags, and make the result the state that a reset returns
-/// to.
+/// Returns the development commands that apply anvil's flags at startup, and mark the resulting
+/// state as the one that a chain reset restores.
 fn initial_commands(args: &AnvilArgs, node: &DevNodeConfig) -> Vec<DevelopmentCommand> {
     let has_custom_time =
         args.timestamp.is_some() || args.init.is_some() || node.fork_backend.is_some();

@@ -30,7 +30,8 @@ impl DevDatadirGuard {
         Ok(Self { path, command_name, is_temporary, is_retained_on_exit: AtomicBool::new(false) })
     }
 
-    /// Keeps the directory, because it has a chain or logs that the user may need.
+    /// Prevents the data directory from being removed on drop, because it has a chain or logs that
+    /// the user may need.
     pub(super) fn retain_on_exit(&self) {
         self.is_retained_on_exit.store(true, Relaxed);
     }

@@ -173,10 +173,10 @@ pub(crate) struct DevNodeConfig {
     pub(crate) activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
     pub(crate) test_key: Option<TestKey>,
     pub(crate) admin_key: Option<AdminKey>,
-    /// The options of a persistent fork. They apply if the genesis is that of a fork and
-    /// `fork_backend` is `None`.
+    /// The upstream options of a forked chain that is stored on disk. They apply if the genesis is
+    /// that of a fork and `fork_backend` is `None`.
     pub(crate) fork_options: PersistentForkOptions,
-    /// The upstream state that a temporary fork reads.
+    /// The source of upstream state for a forked chain that is discarded on exit.
     pub(crate) fork_backend: Option<ForkBackend>,
     pub(crate) fork_opener: Option<Arc<dyn ForkOpener>>,
     /// The runtime that serves RPC reads and additional connections.

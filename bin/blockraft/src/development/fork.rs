@@ -79,7 +79,8 @@ impl ForkedChain {
         Ok(Some(Self { partial_block, ..fork }))
     }
 
-    /// Opens a fork for a reset, at block `number` or else at the upstream's head.
+    /// Opens the upstream chain to reset a fork to, at block `number` or else at the upstream's
+    /// head.
     pub(crate) async fn open_for_reset(
         args: &ForkArgs,
         upstream: Arc<UpstreamClient>,

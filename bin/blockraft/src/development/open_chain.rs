@@ -18,11 +18,11 @@ use std::path::Path;
 /// The new or existing chain that `dev` or `devnet` serves.
 pub(super) struct OpenedDevChain {
     pub(super) genesis: ClusterGenesis,
-    /// The accounts to unlock.
+    /// The development accounts for which the node signs transactions.
     pub(super) accounts: Vec<DevAccount>,
     /// The accounts' mnemonic; empty if only their keys are known.
     pub(super) mnemonic: String,
-    /// The settings to record once the directory is prepared.
+    /// This run's settings, which are saved for the next run once the data directory is prepared.
     pub(super) last_run: LastRunSettings,
 }
 
@@ -89,7 +89,7 @@ pub(super) fn prepare_dev_datadir(
     })
 }
 
-/// Warns if a replicated setting overrides `--block-time`.
+/// Warns if the block time in the cluster's replicated settings overrides `--block-time`.
 pub(super) fn warn_if_block_time_ignored(given_ms: u64, effective_ms: u64) {
     if given_ms != effective_ms {
         output::print_warning(&format!(
@@ -98,7 +98,8 @@ pub(super) fn warn_if_block_time_ignored(given_ms: u64, effective_ms: u64) {
     }
 }
 
-/// Returns the accounts that the flags name, or else the recorded ones.
+/// Returns the development accounts that `--mnemonic` and `--accounts` select, or else those
+/// recorded by the last run.
 fn requested_accounts(
     args: &DevChainArgs,
     last_run: &LastRunSettings,
@@ -126,7 +127,8 @@ fn requested_accounts(
     )
 }
 
-/// Removes the accounts that the chain neither funded nor unlocked before.
+/// Removes the accounts that are neither in the existing chain's genesis nor recorded by its last
+/// run.
 fn drop_unknown_accounts(
     args: &DevChainArgs,
     stored: &ClusterGenesis,
@@ -200,7 +202,7 @@ fn ignored_flag_warnings(
 }
 
 /// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for
-/// [`prepare`], which refuses that of another chain.
+/// [`prepare_dev_datadir`], which refuses that of another chain.
 fn reconcile_genesis_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
     let is_same = init::genesis_identity_hashes(&given) == init::genesis_identity_hashes(&stored);
     if stored.options.fork.is_some() && !is_same {

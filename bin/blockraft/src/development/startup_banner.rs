@@ -40,7 +40,7 @@ pub(crate) struct StartupBanner {
 /// The banner of a devnet, which also says where transactions are executed.
 #[derive(Debug, Serialize)]
 pub(crate) struct DevnetStartupBanner {
-    /// The URL of the cluster address.
+    /// The URL of the cluster address: the RPC endpoint that forwards requests to the members.
     pub(crate) rpc: String,
     #[serde(flatten)]
     pub(crate) banner: StartupBanner,
@@ -73,8 +73,9 @@ impl DevnetStartupBanner {
         compact::format_for_terminal(&self.banner, Some(self))
     }
 
-    /// Returns the partition map by which the leader dispatches transactions while all nodes are
-    /// up. If it uses none, the error describes where transactions are executed.
+    /// Returns the assignment of account partitions to members, by which the leader distributes
+    /// execution while all nodes are up. If it uses none, the error describes where transactions
+    /// are executed.
     fn partition_map(&self) -> Result<PartitionMap, &'static str> {
         let nodes = &self.banner.nodes;
         match self.distribution {
@@ -273,7 +274,8 @@ fn describe_block_source(banner: &StartupBanner, cluster: Option<&DevnetStartupB
     }
 }
 
-/// Returns a funded sender, preferably one whose transactions a follower executes, and a recipient.
+/// Returns the sender and recipient of the example transfer in the banner. The sender is funded,
+/// and preferably one whose transactions a follower executes.
 fn suggested_transfer<'a>(
     banner: &'a StartupBanner,
     cluster: Option<&DevnetStartupBanner>,

@@ -4,7 +4,7 @@ use super::table_cell;
 use serde::Deserialize;
 use std::{collections::BTreeSet, fmt::Write, fs, path::Path};
 
-/// The RPC namespaces that contain only test methods.
+/// The RPC namespaces that contain only test methods, which control a development chain.
 const TEST_METHOD_NAMESPACES: [&str; 5] = ["anvil_", "hardhat_", "evm_", "tenderly_", "testing_"];
 
 #[derive(Deserialize)]

@@ -42,8 +42,9 @@ fn init_tracing_subscriber(default: &str, json: bool) {
     };
 }
 
-/// Adds a directive for the aliased target of each directive that names an alias. The added
-/// directives come first, so that an explicit one for the same target overrides them.
+/// Extends `RUST_LOG` directives: each one whose target is in [`LOG_TARGET_ALIASES`] is repeated
+/// for the aliased target. The added directives come first, so that an explicit one for the same
+/// target overrides them.
 fn expand_log_target_aliases(directives: &str) -> String {
     let aliased = directives.split(',').flat_map(|directive| {
         LOG_TARGET_ALIASES.iter().filter_map(move |(alias, target)| {

@@ -2,12 +2,12 @@
 
 use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, rlim_t, setrlimit};
 
-/// The highest soft limit that every macOS accepts. Its hard limit is infinite, which it may refuse
-/// as a soft one.
+/// The highest soft limit on open files that every macOS accepts. Its hard limit is infinite, which
+/// it may refuse as a soft one.
 const MACOS_OPEN_FILES_MAX: rlim_t = 10_240;
 
-/// Raises the soft limit to the hard one. The usual soft limit of 1,024 only protects programs that
-/// use `select`.
+/// Raises the process's soft limit on open files to the hard limit. The usual soft limit of 1,024
+/// only protects programs that use `select`.
 pub(crate) fn raise_open_file_limit() {
     let raised = getrlimit(RLIMIT_NOFILE).and_then(|(soft, hard)| {
         setrlimit(RLIMIT_NOFILE, hard, hard)

@@ -86,8 +86,8 @@ pub(crate) fn write_buffered<T>(
     Ok(result)
 }
 
-/// Creates the replacement of `target` with the same mode. Returns `None` for a dangling link, and
-/// for an existing file in a folder that cannot be written.
+/// Creates the temporary file that will replace `target`, with the same permissions. Returns `None`
+/// for a dangling link, and for an existing file in a folder that cannot be written.
 fn create_replacement_file(target: &Path) -> Result<Option<PendingFile>, StorageError> {
     let Ok(existing) = target.symlink_metadata() else {
         return PendingFile::create(target).map(Some);

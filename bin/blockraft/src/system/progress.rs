@@ -11,7 +11,7 @@ use std::{
 
 /// The interval between progress lines without a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between updates of the bar.
+/// The interval between updates of the progress bar.
 const PROGRESS_BAR_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The progress display of a command that processes blocks.
@@ -65,7 +65,7 @@ impl BlockProgressDisplay {
         }
     }
 
-    /// Removes the bar from the terminal, and returns the elapsed time.
+    /// Removes the progress bar from the terminal, and returns the elapsed time.
     pub(crate) fn finish(self) -> Duration {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();

@@ -23,7 +23,7 @@ use tokio_rustls::rustls::{
 
 /// Time that a node may take to respond.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The largest response to a probe, in bytes.
+/// Maximum size of a response to a readiness probe, in bytes.
 const PROBE_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The first byte of a TLS alert, which a TLS port sends in response to plain HTTP.
 const TLS_ALERT_RECORD_TYPE: u8 = 0x15;
@@ -87,8 +87,8 @@ impl RpcEndpoint {
         })
     }
 
-    /// Parses an address for probes, which send no secrets. Any certificate is accepted, as by the
-    /// kubelet: it names the node's public host, not the address of its container.
+    /// Parses an RPC address for health probes, which send no secrets. Any certificate is accepted,
+    /// as by the kubelet: it names the node's public host, not the address of its container.
     pub(crate) fn without_certificate_check(url: &str) -> anyhow::Result<Self> {
         Ok(Self {
             tls_config: Some(tls_config_accepting_any_certificate()),
@@ -178,12 +178,12 @@ impl RpcEndpoint {
     }
 }
 
-/// Returns an address for messages, without the credentials and the path, which may hold a key.
+/// Returns a URL that is safe to print, without the credentials and the path, which may hold a key.
 pub(crate) fn redact_url(url: &str) -> String {
     url.parse::<EndpointUrl>().map_or_else(|_| url.to_owned(), |url| url.to_string())
 }
 
-/// Adds advice to the error of a request to the node at `url`.
+/// Adds troubleshooting advice to the error of a failed request to the node at `url`.
 pub(crate) fn explain_request_error(error: impl Into<anyhow::Error>, url: &str) -> anyhow::Error {
     let advice = format!(
         "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",

@@ -43,7 +43,8 @@ pub(crate) fn exit_on_signal_during_startup() {
     });
 }
 
-/// Installs the handlers, and waits for signals on a thread of its own, because start-up blocks.
+/// Installs the signal handlers, and waits for signals on a thread of its own, because start-up
+/// blocks.
 fn spawn_signal_watcher() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let runtime_context = runtime.enter();
@@ -116,8 +117,8 @@ fn is_hangup_ignored() -> bool {
     ignored.is_none_or(|mask| mask & 1 == 1)
 }
 
-/// Always returns `true`, because other systems need unsafe code to query this. SIGHUP then keeps
-/// its disposition: it terminates the process immediately unless it is ignored.
+/// Assumes that SIGHUP is ignored, because querying this without `/proc` needs unsafe code. SIGHUP
+/// then keeps its disposition: it terminates the process immediately unless it is ignored.
 #[cfg(not(all(target_os = "linux", not(portable))))]
 fn is_hangup_ignored() -> bool {
     true

@@ -15,10 +15,10 @@ use crate::{
 use alloy_primitives::U256;
 use std::arch::x86_64::{__m256i, _mm256_set_epi64x};
 
-/// The precomputed points that all batches share.
+/// The precomputed secp256k1 points that all batches of signature recovery share.
 #[derive(Debug)]
 pub(super) struct PrecomputedPoints {
-    /// The multiples 1, 2, 3, ... of the generator.
+    /// The multiples 1, 2, 3, ... of the secp256k1 generator.
     pub(super) generator_multiples: Vec<PointTableEntry<3>>,
     pub(super) anchor: AccumulatorAnchor,
 }
@@ -26,32 +26,34 @@ pub(super) struct PrecomputedPoints {
 /// Four key recovery tasks, one in each SIMD lane.
 type LaneTaskGroup<'t> = [&'t KeyRecoveryTask; 4];
 
-/// An affine point in each lane.
+/// Four affine curve points, one in each SIMD lane.
 #[derive(Clone, Copy, Debug)]
 struct AffinePoints {
     x: SimdFieldElement,
     y: SimdFieldElement,
 }
 
-/// Index of `R + ω R` after the stored multiples of R. It is used only to compute them.
+/// Index of the helper point `R + ω R`, which follows the precomputed multiples of a signature's
+/// curve point R. It is used only to compute them.
 const HELPER_POINT_INDEX: usize = STORED_MULTIPLES.len();
 
-/// The multiples of a point R that [`STORED_MULTIPLES`] lists, followed by the helper point.
+/// The multiples of a signature's curve point R that [`STORED_MULTIPLES`] lists, followed by the
+/// helper point.
 type PointMultiples = [AffinePoints; STORED_MULTIPLES.len() + 1];
 
-/// The addition chain for the multiples, as the indices of each sum and its two summands. Each
-/// round needs one inversion.
+/// The addition chain that computes a curve point's multiples, as the indices of each sum and its
+/// two summands. Each round needs one inversion.
 const ADDITION_CHAIN_ROUNDS: [&[[usize; 3]]; 3] = [
     &[[1, 0, 0], [2, 0, HELPER_POINT_INDEX]],
     &[[3, 0, 1], [4, 1, 1], [5, 0, 2], [6, HELPER_POINT_INDEX, 2], [7, 2, 2]],
     &[[8, 0, 5], [9, HELPER_POINT_INDEX, 6], [10, 0, 7]],
 ];
 
-/// The lookup table of the multiples of R, grouped by lane.
+/// The lookup table of the multiples of each signature's curve point R, grouped by SIMD lane.
 type PointLookupTable = [[PointTableEntry<4>; STORED_MULTIPLES.len()]; 4];
 
-/// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot
-/// happen.
+/// Returns the result of each public key recovery, or `None` if an inverse does not exist, which
+/// provably cannot happen.
 #[target_feature(enable = "avx2")]
 pub(super) fn recover_batch(
     constants: &PrecomputedPoints,
@@ -78,8 +80,8 @@ pub(super) fn recover_batch(
     )
 }
 
-/// Decompresses each task's point from its x coordinate, and returns whether it is on the curve.
-/// The generator replaces a point that is not.
+/// Decompresses each signature's curve point from its x coordinate, and returns whether it is on
+/// the curve. The generator replaces a point that is not.
 #[target_feature(enable = "avx2")]
 fn decompress_points(groups: &[LaneTaskGroup<'_>]) -> (Vec<AffinePoints>, Vec<bool>) {
     let minus_seven = SimdFieldElement::splat(U256::from(7)).negate();
@@ -111,15 +113,15 @@ fn decompress_points(groups: &[LaneTaskGroup<'_>]) -> (Vec<AffinePoints>, Vec<bo
     (points, are_on_curve)
 }
 
-/// Returns a mask with all bits set in the chosen lanes.
+/// Returns a SIMD mask with all bits set in the chosen lanes.
 #[target_feature(enable = "avx2")]
 fn lane_mask(chosen: [bool; 4]) -> __m256i {
     let [a, b, c, d] = chosen.map(|chosen| -i64::from(chosen));
     _mm256_set_epi64x(d, c, b, a)
 }
 
-/// Computes the stored multiples of each point. No denominator is zero, because n is prime: none of
-/// these points is its own negation, and no two summands are equal or opposite.
+/// Computes the multiples of each curve point for its lookup table. No denominator is zero, because
+/// n is prime: none of these points is its own negation, and no two summands are equal or opposite.
 #[target_feature(enable = "avx2")]
 fn compute_multiples(points: &[AffinePoints]) -> Option<Vec<PointMultiples>> {
     let beta = SimdFieldElement::splat(ENDOMORPHISM_BETA);
@@ -181,7 +183,8 @@ fn fill_lookup_table(table: &mut PointLookupTable, multiples: &PointMultiples) {
     }
 }
 
-/// Computes `u1 G + u2 R` for each task, with one shared chain of doublings (Shamir's trick).
+/// Computes the public key `u1 G + u2 R` of each signature, with one shared chain of doublings
+/// (Shamir's trick).
 #[target_feature(enable = "avx2")]
 fn double_scalar_multiply(
     constants: &PrecomputedPoints,
@@ -212,7 +215,8 @@ fn double_scalar_multiply(
     *sum.point()
 }
 
-/// Adds the multiple of R for digit `index` of each u2.
+/// Adds to each running sum the multiple of the signature's point R that digit `index` of the
+/// scalar u2 selects.
 #[target_feature(enable = "avx2")]
 fn add_digits(
     sum: &mut PointAccumulator,
@@ -241,7 +245,8 @@ fn add_digits(
     }
 }
 
-/// Adds the multiples of G for window `index` of both halves of each u1.
+/// Adds to each running sum the multiples of the generator that window `index` of both halves of
+/// the scalar u1 selects.
 #[target_feature(enable = "avx2")]
 fn add_windows(
     sum: &mut PointAccumulator,
@@ -269,7 +274,7 @@ fn add_windows(
     }
 }
 
-/// Converts the sums to affine public keys.
+/// Converts the recovered points from Jacobian coordinates to affine public keys.
 #[target_feature(enable = "avx2")]
 fn to_affine_keys(sums: &[JacobianPoints]) -> Option<Vec<KeyRecoveryOutcome>> {
     let one = SimdFieldElement::splat(U256::ONE);
@@ -301,7 +306,7 @@ fn to_affine_keys(sums: &[JacobianPoints]) -> Option<Vec<KeyRecoveryOutcome>> {
     )
 }
 
-/// `number / 2` modulo p.
+/// Returns `number / 2` modulo the secp256k1 field prime.
 fn halve_mod_prime(number: U256) -> U256 {
     let half = number >> 1;
     if number.bit(0) { half + (FIELD_PRIME >> 1) + U256::ONE } else { half }

@@ -22,12 +22,12 @@ use std::{
     mem::MaybeUninit,
 };
 
-/// Bits per limb, except for the last one.
+/// Bits in each of a field element's nine limbs, except for the most significant one.
 pub(super) const LIMB_BITS: i32 = 29;
-/// Bits in the last, most significant limb.
+/// Bits in the most significant of a field element's nine limbs.
 pub(super) const TOP_LIMB_BITS: i32 = 24;
 
-/// Four field elements, one per lane.
+/// Four elements of secp256k1's base field, one per SIMD lane.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SimdFieldElement(pub(super) [__m256i; 9]);
 
@@ -48,7 +48,7 @@ impl SimdFieldElement {
         Self(words)
     }
 
-    /// Returns the canonical value, below p, of each lane.
+    /// Returns the field element of each SIMD lane, reduced modulo the field prime.
     #[target_feature(enable = "avx2")]
     pub(super) fn to_numbers(self) -> [U256; 4] {
         let mut lanes = [[0; 9]; 4];
@@ -61,7 +61,7 @@ impl SimdFieldElement {
         lanes.map(prime_field::canonical_from_limbs)
     }
 
-    /// Sets `self` to `a b`. No limb may be negative.
+    /// Sets `self` to the field element `a b`. No limb may be negative.
     ///
     /// Products are written in place, because returning them by value costs a copy worth a tenth of
     /// their time.
@@ -71,21 +71,21 @@ impl SimdFieldElement {
         *self = reduce_columns(fold_columns(product_columns::<false>(a, b)));
     }
 
-    /// Sets `self` to `a b - c`. Limbs may be negative.
+    /// Sets `self` to the field element `a b - c`. Limbs may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_product_minus(&mut self, a: &Self, b: &Self, c: &Self) {
         *self = reduce_columns(subtract_columns(fold_columns(product_columns::<true>(a, b)), &c.0));
     }
 
-    /// Sets `self` to `a^2`. No limb may be negative.
+    /// Sets `self` to the field element `a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square(&mut self, a: &Self) {
         *self = reduce_columns(fold_columns(square_columns(a)));
     }
 
-    /// Sets `self` to `3 a^2`. No limb may be negative.
+    /// Sets `self` to the field element `3 a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_triple_square(&mut self, a: &Self) {
@@ -93,7 +93,7 @@ impl SimdFieldElement {
         *self = reduce_columns(add_columns(add_columns(once, &once), &once));
     }
 
-    /// Sets `self` to `a^2 - c`. No limb of `a` may be negative.
+    /// Sets `self` to the field element `a^2 - c`. No limb of `a` may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square_minus(&mut self, a: &Self, c: &Self) {
@@ -110,7 +110,7 @@ impl SimdFieldElement {
         product
     }
 
-    /// Returns `a b - c`, where `a` is `self`.
+    /// Returns the field element `self * b - c`.
     #[target_feature(enable = "avx2")]
     pub(super) fn times_minus(&self, b: &Self, c: &Self) -> Self {
         let mut product = *self;
@@ -225,7 +225,8 @@ pub(super) fn batch_invert(elements: &mut [SimdFieldElement]) -> Option<()> {
     Some(())
 }
 
-/// Computes one column of a long multiplication: the sum of the products of the listed limb pairs.
+/// Computes one column of a long multiplication of field elements: the sum of the products of the
+/// listed limb pairs.
 macro_rules! column {
     ($multiply:ident $a:ident $b:ident: $i:literal $j:literal $(, $k:literal $l:literal)*) => {{
         let sum = $multiply($a[$i], $b[$j]);
@@ -234,8 +235,8 @@ macro_rules! column {
     }};
 }
 
-/// Returns the 17 columns of a product. If `SIGNED`, a multiple of p is added to make them
-/// positive.
+/// Returns the 17 column sums of the long multiplication of two nine-limb field elements. If
+/// `SIGNED`, a multiple of p is added to make them positive.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn product_columns<const SIGNED: bool>(
@@ -264,7 +265,8 @@ fn product_columns<const SIGNED: bool>(
     if SIGNED { add_columns(columns, &splat_columns(&SIGNED_PRODUCT_BIAS)) } else { columns }
 }
 
-/// Returns the 17 columns of a square, in which each pair of different limbs counts twice.
+/// Returns the 17 column sums of a field element's square, in which each pair of different limbs
+/// counts twice.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn square_columns(SimdFieldElement(a): &SimdFieldElement) -> [__m256i; 17] {
@@ -308,7 +310,8 @@ fn square_columns(SimdFieldElement(a): &SimdFieldElement) -> [__m256i; 17] {
     ]
 }
 
-/// Folds 17 columns into nine, using `2^261 = 2^37 + 31264` modulo p.
+/// Folds the 17 column sums of a field multiplication into nine, using `2^261 = 2^37 + 31264`
+/// modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn fold_columns(t: [__m256i; 17]) -> [__m256i; 9] {
@@ -331,7 +334,8 @@ fn fold_columns(t: [__m256i; 17]) -> [__m256i; 9] {
     u
 }
 
-/// Reduces nine columns to a field element, using `2^256 = 2^32 + 977` modulo p.
+/// Reduces the nine folded column sums of a product to a field element, using `2^256 = 2^32 + 977`
+/// modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn reduce_columns(columns: [__m256i; 9]) -> SimdFieldElement {
@@ -342,8 +346,8 @@ fn reduce_columns(columns: [__m256i; 9]) -> SimdFieldElement {
     SimdFieldElement(limbs)
 }
 
-/// Propagates carries through nine columns. Returns their digits, the last of which has `LAST_BITS`
-/// bits, and the final carry.
+/// Propagates carries through the nine column sums of a field multiplication. Returns their digits,
+/// the last of which has `LAST_BITS` bits, and the final carry.
 ///
 /// Each step waits for the one before, so columns 0 to 4 and 5 to 8 are done side by side. Digit 6
 /// may get one bit too many.
@@ -392,8 +396,8 @@ fn splat_columns<const N: usize>(numbers: &[i64; N]) -> [__m256i; N] {
     words
 }
 
-/// Eight times p, with limbs large enough that the formulas' subtractions cannot make them
-/// negative.
+/// Eight times the field prime, with limbs large enough that the formulas' subtractions cannot make
+/// them negative.
 pub(super) static LIMB_SUBTRACTION_BIAS: [i64; 9] = {
     let mut limbs = prime_limbs();
     let mut k = 0;
@@ -404,7 +408,8 @@ pub(super) static LIMB_SUBTRACTION_BIAS: [i64; 9] = {
     limbs
 };
 
-/// A multiple of p with columns of about `0.76 * 2^63`, the last one small.
+/// A multiple of the field prime that is added to a signed product to make its column sums
+/// positive. Its columns are about `0.76 * 2^63`, the last one small.
 pub(super) static SIGNED_PRODUCT_BIAS: [i64; 17] = {
     let mut columns = [0; 17];
     let mut k = 0;

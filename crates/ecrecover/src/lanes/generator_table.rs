@@ -7,7 +7,8 @@ use crate::{
 };
 use alloy_primitives::U256;
 
-/// Returns G, 2 G, 3 G and so on, up to the largest window value.
+/// Returns the multiples G, 2 G, 3 G and so on of the secp256k1 generator, up to the largest value
+/// of a scalar window.
 pub(super) fn generator_multiples() -> Vec<PointTableEntry<3>> {
     let count = 1 << (WINDOW_BITS - 1);
     let mut points = vec![GENERATOR];
@@ -42,7 +43,7 @@ pub(super) fn generator_multiples() -> Vec<PointTableEntry<3>> {
     points.into_iter().map(PointTableEntry::new).collect()
 }
 
-/// Returns `a - b` modulo p, for operands below p.
+/// Returns `a - b` modulo the secp256k1 field prime p, for operands below p.
 fn subtract_mod_prime(a: U256, b: U256) -> U256 {
     a.add_mod(FIELD_PRIME - b, FIELD_PRIME)
 }

@@ -14,7 +14,8 @@ pub(super) struct JacobianPoints {
     pub(super) z: SimdFieldElement,
 }
 
-/// A point accumulator. It alternates between two buffers, to avoid copying points.
+/// A running sum of curve points in each SIMD lane. It alternates between two buffers, to avoid
+/// copying points.
 #[derive(Clone, Debug)]
 pub(super) struct PointAccumulator {
     points: [JacobianPoints; 2],
@@ -64,7 +65,7 @@ impl PointAccumulator {
         to.y.set_product_minus(&r.double(), &v.minus(&to.x), yj);
     }
 
-    /// Undoes the last step in the lanes where `mask` is set.
+    /// Undoes the last point addition or doubling in the SIMD lanes where `mask` is set.
     #[target_feature(enable = "avx2")]
     pub(super) fn undo_last_step(&mut self, mask: __m256i) {
         let [a, b] = &mut self.points;
@@ -74,8 +75,8 @@ impl PointAccumulator {
         now.z = now.z.blend(&before.z, mask);
     }
 
-    /// Swaps the buffers. Returns the current sum, the destination for the next one, and the
-    /// temporaries.
+    /// Swaps the accumulator's two point buffers. Returns the current sum, the destination for the
+    /// next one, and the temporaries.
     fn swap_buffers(
         &mut self,
     ) -> (&JacobianPoints, &mut JacobianPoints, &mut [SimdFieldElement; 7]) {

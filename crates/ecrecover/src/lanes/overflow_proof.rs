@@ -55,7 +55,7 @@ impl IntegerInterval {
         Self { low: self.low.min(other.low), high: self.high.max(other.high) }
     }
 
-    /// Models unsigned multiplication.
+    /// Returns the range of the processor's unsigned product of values from two ranges.
     fn multiply_unsigned(self, other: Self) -> Self {
         for factor in [self, other] {
             assert!(factor.low >= 0 && factor.high < 1 << 32, "{factor:?}");
@@ -63,7 +63,8 @@ impl IntegerInterval {
         Self { low: self.low * other.low, high: self.high * other.high }
     }
 
-    /// Splits a column's range into that of its lowest `bits` and that of its carry.
+    /// Splits the range of a long multiplication's column sum into that of its lowest `bits` and
+    /// that of its carry.
     fn split(self, bits: i32) -> (Self, Self) {
         assert!(self.low >= 0 && self.high < 1 << 64, "{self:?}");
         let low = self.low >> bits;
@@ -94,7 +95,7 @@ fn double_limbs(a: LimbIntervals) -> LimbIntervals {
     plus(a, a)
 }
 
-/// Widens limb ranges to include their negations.
+/// Widens the value ranges of a field element's limbs to include their negations.
 fn either_sign(a: LimbIntervals) -> LimbIntervals {
     map_limbs(a, minus([exactly(0); 9], a), IntegerInterval::hull)
 }
@@ -174,7 +175,8 @@ fn square_minus(a: LimbIntervals, c: LimbIntervals) -> LimbIntervals {
     reduce_columns(minus(lifted, c))
 }
 
-/// Returns the output ranges of `Sum::double` for a point with limbs in `r`.
+/// Returns the limb ranges that `PointAccumulator::double` can produce from a point with limbs in
+/// `r`.
 fn double_point(r: LimbIntervals) -> [LimbIntervals; 3] {
     let e = triple_square(r);
     let b = square(r);
@@ -184,7 +186,8 @@ fn double_point(r: LimbIntervals) -> [LimbIntervals; 3] {
     [x, times_minus(double_limbs(e), minus(d, x), square(b)), z]
 }
 
-/// Returns the output ranges of `Sum::add` for an accumulator with limbs in `r`.
+/// Returns the limb ranges that `PointAccumulator::add` can produce from an accumulator with limbs
+/// in `r`.
 fn add_point(r: LimbIntervals, x: LimbIntervals, y: LimbIntervals) -> [LimbIntervals; 3] {
     let zz = square(r);
     let h = times_minus(x, zz, r);
@@ -197,8 +200,8 @@ fn add_point(r: LimbIntervals, x: LimbIntervals, y: LimbIntervals) -> [LimbInter
     [x, y, times(r, double_limbs(h))]
 }
 
-/// Returns the ranges of all products in the affine additions that build a table. The inputs' y may
-/// be negated.
+/// Returns the ranges of all products in the affine additions that build a lookup table of curve
+/// points. The inputs' y may be negated.
 fn table_products(r: LimbIntervals) -> Vec<LimbIntervals> {
     let zero = [exactly(0); 9];
     let y = either_sign(r);

@@ -9,13 +9,14 @@ use std::arch::x86_64::{
     _mm256_slli_epi64, _mm256_srli_epi64, _mm256_unpackhi_epi64, _mm256_unpacklo_epi64,
 };
 
-/// A table entry: a point's `2 y`, its x, and x times each required power of BETA.
+/// A precomputed curve point in a lookup table: its `2 y`, its x, and x times each required power
+/// of BETA, the secp256k1 endomorphism's cube root of one.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(16))]
 pub(super) struct PointTableEntry<const COORDINATES: usize> {
-    /// Limbs 0 to 7 of each coordinate.
+    /// The lower eight 29-bit limbs of each of the point's coordinates.
     limbs: [[i32; 8]; COORDINATES],
-    /// Limb 8 of each coordinate.
+    /// The most significant limb of each of the point's coordinates.
     top_limbs: [i32; 4],
 }
 
@@ -33,7 +34,7 @@ impl PointTableEntry<3> {
 impl<const COORDINATES: usize> PointTableEntry<COORDINATES> {
     pub(super) const EMPTY: Self = Self { limbs: [[0; 8]; COORDINATES], top_limbs: [0; 4] };
 
-    /// Writes one entry in each lane.
+    /// Stores the curve point of each of the four SIMD lanes in that lane's table entry.
     #[target_feature(enable = "avx2")]
     pub(super) fn write(entries: [&mut Self; 4], coordinates: &[SimdFieldElement; COORDINATES]) {
         for (which, SimdFieldElement(words)) in coordinates.iter().enumerate() {
@@ -61,8 +62,8 @@ fn pack_low_halves(low: __m256i, high: __m256i) -> __m256i {
     _mm256_blend_epi32::<0b1010_1010>(low, _mm256_slli_epi64::<32>(high))
 }
 
-/// Loads one coordinate of one entry into each lane. The result may only be multiplied, because the
-/// upper halves of its words are garbage.
+/// Loads one coordinate of a precomputed curve point into each SIMD lane. The result may only be
+/// multiplied, because the upper halves of its words are garbage.
 #[inline]
 #[target_feature(enable = "avx2")]
 pub(super) fn gather_coordinate<const COORDINATES: usize>(
@@ -87,8 +88,8 @@ pub(super) fn gather_coordinate<const COORDINATES: usize>(
     SimdFieldElement([p, odd[0], q, odd[1], r, odd[2], s, odd[3], top])
 }
 
-/// Negates an element from [`gather_coordinate`] in the lanes whose sign is -1. The other signs
-/// must be 1.
+/// Negates a field element from [`gather_coordinate`] in the SIMD lanes whose sign is -1. The other
+/// signs must be 1.
 #[inline]
 #[target_feature(enable = "avx2")]
 pub(super) fn apply_signs(

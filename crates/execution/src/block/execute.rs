@@ -35,11 +35,13 @@ pub struct ParallelBlockResult<B> {
     pub block: B,
     /// Number of the [remote outcomes](ExecutionOptions::remote_outcomes) that were valid.
     pub valid_remote_outcome_count: usize,
-    /// Ascending indices of the transactions whose remote outcomes were valid.
+    /// Ascending indices of the transactions whose speculative outcomes from other members passed
+    /// validation.
     pub valid_remote_indices: Vec<usize>,
-    /// Number of transactions that ran again because their speculative outcome was stale.
+    /// Number of transactions that ran again because their speculative reads failed validation.
     pub executed_again: usize,
-    /// Number of stale transactions that a worker thread executed again, instead of the committer.
+    /// Number of conflicting transactions that a worker thread re-executed, instead of the
+    /// committing thread.
     pub retried_by_workers: usize,
     /// The [written locations](crate::SpeculativeTxOutcome::written_locations) of the successful
     /// transactions, each with the transaction's index, in block order. Empty unless
@@ -148,8 +150,9 @@ struct ParallelExecutionStats {
     written_locations: Vec<(usize, Address, Option<U256>)>,
 }
 
-/// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or
-/// if serial execution is at least as fast.
+/// Executes a block optimistically: workers run transactions in parallel, and a committer validates
+/// them in block order. Returns `None` if the block has to run serially, or if serial execution is
+/// at least as fast.
 fn run_with_committer(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,

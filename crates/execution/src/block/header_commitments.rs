@@ -22,8 +22,8 @@ pub(crate) struct HeaderCommitments {
 }
 
 impl HeaderCommitments {
-    /// Collects the fields from the execution output. Fields that the hardfork does not have are
-    /// `None`.
+    /// Collects the header fields that execution determines from a block's execution output. Fields
+    /// that the hardfork does not have are `None`.
     pub(crate) fn new(
         spec: &ChainSpec,
         timestamp: u64,
@@ -46,7 +46,8 @@ impl HeaderCommitments {
         }
     }
 
-    /// Writes the fields into a header.
+    /// Writes the fields that execution determined (gas used, receipts root, bloom and others) into
+    /// a header.
     pub(crate) fn write_to_header(self, header: &mut Header) {
         header.gas_used = self.gas_used;
         header.receipts_root = self.receipts_root;
@@ -56,8 +57,8 @@ impl HeaderCommitments {
         header.block_access_list_hash = self.access_list_hash;
     }
 
-    /// Returns an error for the first field of `header` that differs. The receipts root is unknown
-    /// if receipts before Byzantium have no state roots.
+    /// Returns an error for the first field of `header` that differs from the result of execution.
+    /// The receipts root is unknown if receipts before Byzantium have no state roots.
     pub(crate) fn verify_header(
         self,
         spec: &ChainSpec,

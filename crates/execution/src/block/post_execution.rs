@@ -24,9 +24,10 @@ use std::mem::take;
 /// A block's receipts root and logs bloom.
 pub(super) type ReceiptsRootAndBloom = (B256, Bloom);
 
-/// Finalizes a block whose transactions are committed. For an existing block it also returns the
-/// receipts root and bloom; for a block being built, the transactions are known only now. Returns
-/// `None` if the state [needs serial execution](CommitState::requires_serial_execution).
+/// Runs the post-execution steps of a block whose transactions are all committed, and returns its
+/// output. For an existing block it also returns the receipts root and bloom; for a block being
+/// built, the transactions are known only now. Returns `None` if the state
+/// [needs serial execution](CommittedBlockState::requires_serial_execution).
 pub(super) fn finalize_block(
     input: &BlockExecutionInput<'_>,
     env: &EvmEnv,
@@ -100,7 +101,8 @@ impl PostExecutionOutput {
 /// A block's receipts and the values derived from them.
 struct FinalizedReceipts {
     receipts: Vec<Receipt>,
-    /// Hashes of the leading receipts, if the receipts root is not computed yet.
+    /// Hashes of the block's first receipts, computed during execution, if the receipts root is not
+    /// computed yet.
     hashed_receipts: HashedReceipts,
     receipt_roots: Option<ReceiptsRootAndBloom>,
     deposit_requests: Result<Requests, BlockExecutionError>,

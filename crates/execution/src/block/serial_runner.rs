@@ -53,14 +53,16 @@ pub(crate) struct SerialBlockRunner<'a> {
 /// Selects whether transactions run on unmodified revm or with fast paths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum EvmHandlerKind {
-    /// revm's own handler and instructions. This is the test oracle.
+    /// Uses revm's unmodified handler and instructions. Tests compare the fast paths with its
+    /// results.
     #[default]
     Reference,
-    /// Uses fast paths: value transfers bypass the EVM, and calls skip their prologue.
+    /// Uses fast paths: value transfers bypass the EVM, and contract calls skip their cached
+    /// function dispatch code.
     Fast,
 }
 
-/// Per-block parameters of the fast paths that [`HandlerKind::Fast`] uses.
+/// Per-block parameters of the fast paths that [`EvmHandlerKind::Fast`] uses.
 struct FastPathParams {
     transfer_rules: ValueTransferRules,
     calldata_prices: CalldataGasPrices,
@@ -110,7 +112,7 @@ struct TxResultAndState {
 #[derive(Debug)]
 pub(crate) struct BlockExecutionOutput {
     pub(crate) receipts: Vec<Receipt>,
-    /// Hashes of the leading receipts that were hashed during execution.
+    /// Hashes of the block's first receipts, computed while later transactions ran.
     pub(crate) hashed_receipts: HashedReceipts,
     pub(crate) requests: Requests,
     /// Total gas used by the block, as in the header's `gasUsed`.
@@ -232,7 +234,8 @@ impl<'a> SerialBlockRunner<'a> {
         }
     }
 
-    /// Replaces the EVM after a panic. The block continues without the transaction that panicked.
+    /// Recreates the EVM after a transaction has made it panic. The block continues without the
+    /// transaction that panicked.
     pub(crate) fn reset_evm_after_panic(self) -> Self {
         let (state, env) = EthEvm::new(self.evm, false).finish();
         Self { evm: new_instrumented_evm(state, env).into_inner(), ..self }

@@ -20,8 +20,8 @@ pub struct RingBufferSkippingState<S> {
 }
 
 impl<S: StateReader> RingBufferSkippingState<S> {
-    /// Wraps the state that a fork's block is built on. If `block` is `None`, all reads pass
-    /// through.
+    /// Wraps the parent state of a block that is built on a forked chain. If `block` is `None`, all
+    /// reads pass through.
     pub fn new(state: S, block: Option<&BlockBuildInput<'_>>) -> Self {
         let overwritten_slots = block.map_or_else(Vec::new, |input| {
             slots_overwritten_by_system_calls(

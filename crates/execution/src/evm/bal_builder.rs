@@ -43,7 +43,7 @@ pub struct BlockAccessListBuilder {
     codes: B256Map<Bytes>,
 }
 
-/// The change history of one account.
+/// The changes that a block has made to one account so far, for its block access list.
 #[derive(Debug)]
 struct BalAccountHistory {
     address: Address,
@@ -53,14 +53,16 @@ struct BalAccountHistory {
     slots: U256Map<BalValueHistory>,
 }
 
-/// A value before the block, and the position of its last change in the [`BalChangeLog`].
+/// An account field's or slot's value before the block, and the position of its last change in the
+/// [`BalChangeLog`].
 #[derive(Debug)]
 struct BalValueHistory {
     parent_value: U256,
     last_change: Option<u32>,
 }
 
-/// The changes of all values in one list, so that a value needs no allocation of its own.
+/// One list of the changes to all account fields and slots in a block access list, so that a value
+/// needs no allocation of its own.
 #[derive(Debug, Default)]
 struct BalChangeLog {
     step: u64,
@@ -71,7 +73,7 @@ struct BalChangeLog {
 struct BalValueChange {
     step: u64,
     value: U256,
-    /// Position of the previous change to the same value.
+    /// Position in the change log of the previous change to the same account field or slot.
     previous: Option<u32>,
 }
 
@@ -92,7 +94,8 @@ impl BlockAccessListBuilder {
         self.change_log.step = step;
     }
 
-    /// Adds an account from revm's state after a transaction or system call.
+    /// Records an account from revm's state after a transaction or system call in the block access
+    /// list.
     pub fn add_evm_account(&mut self, address: Address, evm_account: &EvmAccount) {
         let is_destroyed = evm_account.is_selfdestructed();
         let present =
@@ -113,8 +116,8 @@ impl BlockAccessListBuilder {
         }
     }
 
-    /// Adds an account that a value transfer loaded. `parent_account` is its value before the
-    /// block.
+    /// Records an account that a value transfer loaded in the block access list. `parent_account`
+    /// is its value before the block.
     pub(crate) fn add_transfer_account(
         &mut self,
         address: Address,
@@ -265,8 +268,8 @@ impl BlockAccessListBuilder {
         out.finish()
     }
 
-    /// Writes `address, slot changes, slot reads, balance changes, nonce changes, code changes`, in
-    /// reverse order.
+    /// RLP-encodes one account of the block access list: `address, slot changes, slot reads,
+    /// balance changes, nonce changes, code changes`, in reverse order.
     fn encode_account(&self, account: &BalAccountHistory, out: &mut ReverseRlpEncoder) {
         let code = |hash: U256| self.codes.get(&B256::from(hash)).map_or(&[][..], |code| &code[..]);
         self.change_log.encode(&account.code_hash, out, |out, hash| out.write_bytes(code(hash)));
@@ -312,7 +315,7 @@ impl BalAccountHistory {
 }
 
 impl BalChangeLog {
-    /// Returns the changes of a value, newest first.
+    /// Returns the block's changes to one account field or slot, newest first.
     fn changes_newest_first(
         &self,
         history: &BalValueHistory,
@@ -331,8 +334,9 @@ impl BalChangeLog {
             .map_or(history.parent_value, |change| change.value)
     }
 
-    /// Records a value after the current step, and returns whether it differs from the value before
-    /// the step. A step may set the same value several times.
+    /// Records an account field or slot after the current step (the block access index), and
+    /// returns whether it differs from the value before the step. A step may set the same value
+    /// several times.
     fn set(&mut self, history: &mut BalValueHistory, value: U256) -> bool {
         if let Some(change) =
             self.changes_newest_first(history).next().filter(|change| change.step == self.step)
@@ -347,7 +351,8 @@ impl BalChangeLog {
         is_changed
     }
 
-    /// Writes the changes of a value as a list of `step, value`.
+    /// RLP-encodes the changes to one account field or slot as a list of
+    /// `block access index, value`.
     fn encode(
         &self,
         history: &BalValueHistory,

@@ -65,8 +65,9 @@ impl BalanceReadTracker {
             || self.payments.iter().any(|payment| payment.from == address)
     }
 
-    /// Weakens the reads of accounts whose balance was not read to [`Read::CodeAndMinBalance`], and
-    /// moves their balance changes from `state` to `deltas`.
+    /// Avoids false conflicts on accounts whose balance the transaction did not observe: relaxes
+    /// their exact reads to [`StateRead::CodeAndMinBalance`], and moves their balance changes from
+    /// `state` to `deltas`.
     pub(crate) fn relax_unread_balances(
         &self,
         sender: Address,

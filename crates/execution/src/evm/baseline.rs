@@ -19,7 +19,7 @@ use revm::{
 #[derive(Clone, Debug)]
 pub struct RevmBaselineState(CacheDB<EmptyDB>);
 
-/// The result of a block on the baseline executor.
+/// The result of executing a block with serial revm, the baseline of benchmarks.
 #[derive(Debug)]
 pub struct RevmBaselineOutput {
     /// One receipt per transaction.

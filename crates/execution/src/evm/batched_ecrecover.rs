@@ -36,8 +36,9 @@ const ECRECOVER_GAS: u64 = 3_000;
 /// waste more work if the results are not requested.
 const ECRECOVER_BATCH_LEN_MAX: usize = 16;
 
-/// The batch recoverer. Its seed is public, so a crafted signature can force the fallback from the
-/// SIMD path, which takes a third longer than recovering it individually.
+/// Recovers the signers of `ecrecover` inputs in batches. Its seed is public, so a crafted
+/// signature can force the fallback from the SIMD path, which takes a third longer than recovering
+/// it individually.
 static RECOVERER: LazyLock<SignatureRecoverer> =
     LazyLock::new(|| SignatureRecoverer::new(B256::ZERO));
 
@@ -92,8 +93,8 @@ fn run_ecrecover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
 }
 
 impl PredictedEcrecoverInputs {
-    /// Adds the `ecrecover` inputs found in calldata. They do not overlap, so the calldata gas pays
-    /// for each one.
+    /// Scans calldata for byte ranges that look like `ecrecover` inputs, and records them. They do
+    /// not overlap, so the calldata gas pays for each one.
     fn scan_calldata(&mut self, data: &[u8]) {
         // Align words to the end of the data, which works with or without a leading selector.
         let mut rest = &data[data.len() % 32..];

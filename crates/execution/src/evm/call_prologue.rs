@@ -22,12 +22,15 @@ use revm::{
 use std::cell::RefCell;
 use value_origins::{StackValueOrigin, ValueOriginTracker};
 
-/// Size of a thread's prologue cache, a power of two.
+/// Number of entries in a thread's cache of call prologues (a contract's dispatch and argument
+/// checks); a power of two.
 const PROLOGUE_CACHE_LEN: usize = 1024;
 
-/// Maximum number of instructions in a cached prologue.
+/// Maximum number of EVM instructions in a cached call prologue (a contract's dispatch and argument
+/// checks).
 const PROLOGUE_INSTRUCTIONS_MAX: usize = 1024;
-/// Maximum number of values that a cached prologue leaves on the stack.
+/// Maximum number of values that a cached call prologue (a contract's dispatch and argument checks)
+/// leaves on the EVM stack.
 const PROLOGUE_STACK_LEN_MAX: usize = 64;
 
 thread_local! {
@@ -35,16 +38,18 @@ thread_local! {
         RefCell::new(std::iter::repeat_with(|| None).take(PROLOGUE_CACHE_LEN).collect());
 }
 
-/// An entry of the prologue cache: a contract function that was called with one calldata length.
+/// A cache entry for the prologue (dispatch and argument checks) of one contract function at one
+/// calldata length.
 #[derive(Debug)]
 struct PrologueCacheEntry {
     key: PrologueCacheKey,
-    /// The cached prologue. It is recorded on the second call, because many functions are called
-    /// only once.
+    /// The interpreter's state after the function's dispatch and argument checks. It is recorded on
+    /// the second call, because many functions are called only once.
     prologue: Option<Box<CachedCallPrologue>>,
 }
 
-/// The cache key: the inputs that determine the prologue of a call that sends no ether.
+/// The cache key: the inputs that determine the prologue (dispatch and argument checks) of a call
+/// that sends no ether.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PrologueCacheKey {
     selector: [u8; 4],
@@ -53,21 +58,25 @@ struct PrologueCacheKey {
     code_hash: B256,
 }
 
-/// The interpreter's state after a prologue.
+/// The EVM interpreter's state after a call's prologue: the contract's function dispatch and
+/// argument checks.
 #[derive(Debug)]
 struct CachedCallPrologue {
-    /// Calldata offsets of the arguments that must be valid addresses for the prologue to apply.
+    /// Calldata offsets of the arguments that must be valid addresses for the cached interpreter
+    /// state to apply.
     address_argument_offsets: Vec<usize>,
     gas_used: u64,
     memory_gas: MemoryGas,
     pc: usize,
     stack: Vec<(StackValueOrigin, U256)>,
     memory: Vec<u8>,
-    /// Memory words that vary between calls, with their origins.
+    /// EVM memory words that vary between calls, each with its source: the caller's address or a
+    /// calldata word.
     variable_memory_words: Vec<(usize, StackValueOrigin)>,
 }
 
-/// Advances a call that is about to start past its prologue, if the prologue is cached.
+/// Advances a call that is about to start past its prologue (function dispatch and argument
+/// checks), if the prologue is cached.
 pub(crate) fn skip_cached_prologue(interpreter: &mut Interpreter, host: &mut impl Host) {
     let Some(key) = PrologueCacheKey::from_interpreter(interpreter) else { return };
     PROLOGUE_CACHE.with_borrow_mut(|functions| match &mut functions[key.cache_position()] {
@@ -103,8 +112,9 @@ impl PrologueCacheKey {
 }
 
 impl CachedCallPrologue {
-    /// Runs the prologue with revm's instructions and records it. If an instruction fails, the
-    /// prologue is empty: the call starts at its first instruction and fails there.
+    /// Runs a call's prologue (dispatch and argument checks) with revm's instructions, and records
+    /// the resulting interpreter state. If an instruction fails, the prologue is empty: the call
+    /// starts at its first instruction and fails there.
     fn record(interpreter: &mut Interpreter, host: &mut impl Host) -> Self {
         let prices = gas_table_spec(interpreter.runtime_flag.spec_id);
         let instructions = instruction_table();
@@ -137,7 +147,8 @@ impl CachedCallPrologue {
         }
     }
 
-    /// Applies the prologue to a call, unless the arguments do not fit or there is too little gas.
+    /// Sets a call's interpreter to the cached state after dispatch and argument checks, unless the
+    /// arguments do not fit or there is too little gas.
     fn apply(&self, interpreter: &mut Interpreter) {
         let Interpreter { input, gas, stack, memory, bytecode, .. } = interpreter;
         let caller = input.caller_address;
@@ -166,7 +177,8 @@ impl CachedCallPrologue {
 }
 
 impl StackValueOrigin {
-    /// Returns the value for a call with this input and caller, or `None` if the value is constant.
+    /// Resolves the origin of a stack or memory word to its value in a call with this calldata and
+    /// caller, or `None` if the word is constant.
     fn value(self, input: &[u8], caller: Address) -> Option<U256> {
         match self {
             Self::Constant => None,

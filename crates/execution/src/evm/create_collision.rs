@@ -36,12 +36,14 @@ pub(crate) fn has_no_nonce_or_code(account: &Account) -> bool {
     account.nonce == 0 && !account.has_code()
 }
 
-/// Returns the real code hash of a revm account, mapping the sentinel back to the empty hash.
+/// Returns the real code hash of a revm account, mapping the sentinel for storage-only accounts
+/// (EIP-7610) back to the empty code hash.
 pub(crate) fn real_code_hash(info: &AccountInfo) -> B256 {
     if info.code_hash == STORAGE_ONLY_CODE_HASH { KECCAK256_EMPTY } else { info.code_hash }
 }
 
-/// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.
+/// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for an account
+/// that has only storage (EIP-7610).
 pub(super) fn extcodehash<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
 ) -> InstructionExecResult {

@@ -92,7 +92,7 @@ pub(crate) struct EvmTxResult {
     pub(crate) state: EvmState,
 }
 
-/// How the tip is credited to the fee recipient.
+/// How a transaction's priority fee is credited to the fee recipient.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TipPaymentMode {
     /// The EVM credits the tip to the fee recipient's account.
@@ -138,7 +138,7 @@ fn take_logs<DB: InstrumentedDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
     logs
 }
 
-/// Returns [`EvmResult::state`] to the EVM, which reuses the allocation.
+/// Returns [`EvmTxResult::state`] to the EVM, which reuses the allocation.
 pub(crate) fn recycle_state<DB: InstrumentedDatabase>(evm: &mut BlockEvm<DB>, mut state: EvmState) {
     if state.capacity() <= RECYCLED_STATE_CAPACITY_MAX {
         state.clear();
@@ -204,7 +204,8 @@ impl<DB: InstrumentedDatabase> Handler for FastPathHandler<'_, DB> {
         StockRevmHandler::default().validate_initial_tx_gas(evm)
     }
 
-    /// Runs revm's frame loop, except that calls start after their cached prologue.
+    /// Runs revm's frame loop, except that calls skip their cached prologue (function dispatch and
+    /// argument checks).
     fn run_exec_loop(
         &mut self,
         evm: &mut Self::Evm,
@@ -280,8 +281,8 @@ fn count_zero_bytes(input: &[u8]) -> u64 {
     input.chunks(u8::MAX.into()).map(|bytes| u64::from(count(bytes))).sum()
 }
 
-/// Initialises a call frame and skips its cached prologue. Returns the call's result if it has no
-/// code to run.
+/// Initialises a call frame and skips its cached prologue (function dispatch and argument checks).
+/// Returns the call's result if it has no code to run.
 fn start_frame<DB: InstrumentedDatabase>(
     evm: &mut BlockEvm<DB>,
     call: FrameInit,

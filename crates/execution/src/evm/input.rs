@@ -56,8 +56,8 @@ pub struct BlockBuildInput<'a> {
 pub struct ExecutionOptions {
     /// Number of threads of the current rayon pool to use.
     pub threads: usize,
-    /// Outcomes that other members computed on the same parent state, by the index of their
-    /// transaction. Missing, stale and duplicate ones only cost time.
+    /// Speculative transaction outcomes that other members computed on the same parent state, by
+    /// the index of their transaction. Missing, stale and duplicate ones only cost time.
     pub remote_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
     /// Outcomes of the block's first transactions, from
     /// [`execute_block_prefix`](crate::execute_block_prefix). They take precedence over remote
@@ -67,9 +67,9 @@ pub struct ExecutionOptions {
     /// without an entry.
     pub planned_threads: Vec<Option<usize>>,
     /// Whether to collect the accounts and slots that each transaction writes, in
-    /// [`BlockResult::written_locations`](crate::ParallelBlockResult::written_locations).
+    /// [`ParallelBlockResult::written_locations`](crate::ParallelBlockResult::written_locations).
     pub record_writes: bool,
-    /// Aborts transactions that run for too long.
+    /// The watchdog that aborts transactions which exceed their execution time limit.
     pub watchdog: Option<TxTimeoutWatchdog>,
     /// The deadline after which a block being built takes no more transactions, and a member stops
     /// executing its share of a block.

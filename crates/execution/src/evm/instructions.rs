@@ -25,7 +25,8 @@ use revm::{
 };
 use std::fmt;
 
-/// The database interface that the custom instructions require.
+/// The database interface that this crate's custom EVM instructions require: a transaction timer
+/// and a tracker of balance reads.
 pub(crate) trait InstrumentedDatabase: Database<Error = DatabaseError> + fmt::Debug {
     /// Returns the timer of the current transaction.
     fn timer(&self) -> &TxTimer;
@@ -35,7 +36,8 @@ pub(crate) trait InstrumentedDatabase: Database<Error = DatabaseError> + fmt::De
 
 type BlockInstructionContext<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
 
-/// Creates an EVM with this module's instructions and the batched `ecrecover` precompile.
+/// Creates an EVM with this crate's custom instructions (timeouts, balance tracking, hash caching)
+/// and the batched `ecrecover` precompile.
 pub(crate) fn new_instrumented_evm<DB: InstrumentedDatabase>(
     db: DB,
     env: EvmEnv,
@@ -151,7 +153,7 @@ fn check_tx_timeout<DB: InstrumentedDatabase>(
     Ok(())
 }
 
-/// Aborts the whole transaction, from any call depth.
+/// Aborts a transaction that has exceeded its time limit, from any call depth.
 #[cold]
 fn halt_on_timeout<DB: InstrumentedDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
     host.error = Err(ContextError::Db(DatabaseError::TX_TIMEOUT));

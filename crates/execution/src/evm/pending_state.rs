@@ -6,7 +6,8 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::Account;
 use revm::state::Bytecode;
 
-/// The parent state plus the block's changes so far, as seen by a worker or by the committer.
+/// The parent state plus the block's changes so far, as seen by a speculative worker or by the
+/// thread that commits transactions in block order.
 ///
 /// A read also returns whether the value is still that of the parent state.
 pub(crate) trait PendingBlockState {

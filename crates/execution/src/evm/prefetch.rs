@@ -16,14 +16,14 @@ use blockraft_keccak::keccak256_short_batch;
 use blockraft_primitives::Transaction;
 use std::cell::{OnceCell, RefCell};
 
-/// Number of transactions whose hashes are computed together. Most token transfers need two hashes,
-/// and four are computed at once.
+/// Number of transactions whose predicted storage slot hashes are computed together. Most token
+/// transfers need two hashes, and four are computed at once.
 pub(crate) const PREFETCH_GROUP_LEN: usize = 8;
 
-/// Size of a thread's function cache, a power of two.
+/// Size of a thread's cache of the mapping entries that contract functions read, a power of two.
 const FUNCTION_CACHE_LEN: usize = 64;
 
-/// Maximum number of mapping entries remembered per function.
+/// Maximum number of Solidity mapping accesses that are remembered per contract function.
 const MAPPING_ACCESSES_PER_FUNCTION_MAX: usize = 4;
 
 /// Number of leading arguments that are considered as mapping keys.
@@ -81,8 +81,9 @@ impl<'a> TxPrefetcher<'a> {
         Self { transactions, hashes_by_group }
     }
 
-    /// Puts the hashes for the transaction at `index` into this thread's cache. The first
-    /// transaction of a group also registers the group's `ecrecover` inputs.
+    /// Puts the predicted storage slot hashes of the transaction at `index` into this thread's
+    /// keccak256 cache. The first transaction of a group also registers the group's `ecrecover`
+    /// inputs.
     pub(crate) fn prepare(&self, index: usize) {
         if index.is_multiple_of(PREFETCH_GROUP_LEN) {
             let rest = &self.transactions[index..];
@@ -109,7 +110,8 @@ impl<'a> TxPrefetcher<'a> {
             .get_or_init(|| self.predict_group(index - index % PREFETCH_GROUP_LEN))
     }
 
-    /// Computes the hashes of the group that begins at `first_index`.
+    /// Computes the predicted storage slot hashes of the group of transactions that begins at
+    /// `first_index`.
     fn predict_group(&self, first_index: usize) -> Vec<PredictedSlotHash> {
         let mut predicted = Vec::with_capacity(2 * PREFETCH_GROUP_LEN);
         FUNCTION_PROFILES.with_borrow(|functions| {
@@ -171,8 +173,8 @@ impl FunctionAccessProfile {
         mixed.fold(0, |position, (a, b)| position * 7 + usize::from(a ^ b)) % FUNCTION_CACHE_LEN
     }
 
-    /// Adds `entry` if there is room, first evicting any other function that occupies this cache
-    /// index.
+    /// Remembers that a contract function reads the mapping entry `entry`, if there is room, first
+    /// evicting any other function that occupies this cache index.
     fn record_access(&mut self, function: &Self, entry: MappingAccess) {
         if !self.is_same_function(function) {
             *self = function.clone();

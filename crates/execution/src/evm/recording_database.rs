@@ -31,14 +31,15 @@ pub(crate) struct ReadRecordingDatabase<'a, S> {
     /// The transaction's sender. It needs no storage collision check, because its nonce is at least
     /// one before anything is created.
     pub(crate) sender: Option<Address>,
-    /// The requirement that the sender is assumed to meet; `None` if nothing is assumed.
+    /// The nonce and funds that the sender is assumed to have during speculative execution; `None`
+    /// if nothing is assumed.
     pub(crate) sender_requirement: Option<SenderRequirement>,
     pub(crate) reads: Vec<StateRead>,
     /// Indices of the `reads` that returned a value written earlier in the block, ascending.
     pub(crate) intra_block_reads: Vec<u32>,
     pub(crate) balance_reads: BalanceReadTracker,
     pub(crate) timer: TxTimer,
-    /// Records the accesses of system calls; `None` before Amsterdam.
+    /// Builds the block access list from the accesses of system calls; `None` before Amsterdam.
     pub(crate) access_list: Option<BlockAccessListBuilder>,
     /// The error of the first failed state read.
     pub(crate) first_error: Option<DatabaseError>,
@@ -71,7 +72,8 @@ impl<'a, S: PendingBlockState> ReadRecordingDatabase<'a, S> {
         self.intra_block_reads.clear();
     }
 
-    /// Reads an account and records the read. For the sender it may return an assumed account.
+    /// Reads an account and records the read. For the sender it may return an account whose nonce
+    /// and balance are raised to what the transaction requires.
     pub(crate) fn account(&mut self, address: Address) -> Result<Option<Account>, DatabaseError> {
         let result = self.state.account(address);
         let (account, is_from_parent) = self.record_error(result)?;
@@ -135,7 +137,7 @@ impl<'a, S: PendingBlockState> ReadRecordingDatabase<'a, S> {
     }
 }
 
-/// Required by revm.
+/// revm requires its database to implement `Debug`.
 impl<S> fmt::Debug for ReadRecordingDatabase<'_, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReadRecordingDatabase").field("reads", &self.reads).finish_non_exhaustive()

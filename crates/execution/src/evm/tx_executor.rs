@@ -35,12 +35,13 @@ use std::{
 /// The kind of state that a transaction executor runs on, which decides how it checks the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TxExecutorMode {
-    /// The state is the committed one, so an invalid transaction is rejected.
+    /// Transactions run on the block's committed state, so an invalid transaction is rejected.
     Committed,
-    /// The state is a worker's, and the [sender's nonce and funds](super::sender_requirement) are assumed.
+    /// Transactions run speculatively on a worker's private state, and the
+    /// [sender's nonce and funds](super::sender_requirement) are assumed.
     Speculative,
-    /// The state is a worker's, and outcomes match those of release 0.3: see
-    /// [`execute_legacy_block_share`](crate::execute_legacy_block_share).
+    /// Transactions run speculatively on a worker's private state, and outcomes match those of
+    /// release 0.3: see [`execute_legacy_block_share`](crate::execute_legacy_block_share).
     Legacy,
 }
 

@@ -25,7 +25,8 @@ pub(crate) const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// costs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ValueTransferRules {
-    /// Whether the fast path is enabled, which it is only in [`PARALLEL_EXECUTION_HARDFORKS`].
+    /// Whether value transfers may bypass the EVM, which is the case only in
+    /// [`PARALLEL_EXECUTION_HARDFORKS`].
     enabled: bool,
     /// Whether Amsterdam is active: ether transfers emit a log (EIP-7708), and one that creates its
     /// receiver costs more (EIP-2780).
@@ -79,7 +80,7 @@ impl ValueTransferRules {
         self.fee_recipient
     }
 
-    /// Returns whether the fast path requires the receiver to exist.
+    /// Returns whether a value transfer can bypass the EVM only if its receiver exists.
     pub(crate) fn requires_existing_receiver(&self) -> bool {
         self.is_amsterdam
     }

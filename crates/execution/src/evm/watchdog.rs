@@ -33,8 +33,9 @@ impl fmt::Debug for ExecutionDeadline {
 
 /// Aborts transactions that run for too long, on the caller's clock. Clones share the clock.
 ///
-/// A transaction during which [`Watchdog::tick`] is called more often than the limit is aborted at
-/// its next jump or call. A block being built drops it as poison; an existing block fails.
+/// A transaction during which [`TxTimeoutWatchdog::tick`] is called more often than the limit is
+/// aborted at its next jump or call. A block being built drops it as poison; an existing block
+/// fails.
 #[derive(Clone, Debug)]
 pub struct TxTimeoutWatchdog {
     ticks: Arc<AtomicU32>,
@@ -47,7 +48,8 @@ impl TxTimeoutWatchdog {
         Self { ticks: Arc::default(), tick_count_max }
     }
 
-    /// Advances the clock by one tick. Call it at regular intervals while blocks run.
+    /// Advances the transaction timeout clock by one tick. Call it at regular intervals while
+    /// blocks run.
     pub fn tick(&self) {
         self.ticks.fetch_add(1, Ordering::Relaxed);
     }
@@ -61,7 +63,7 @@ pub(crate) struct TxTimer {
 }
 
 impl TxTimer {
-    /// Creates and starts the timer.
+    /// Creates and starts the timer that enforces a transaction's execution time limit.
     pub(crate) fn new(watchdog: Option<TxTimeoutWatchdog>) -> Self {
         let mut timer = Self { watchdog, started_at_tick: 0 };
         timer.restart();

@@ -11,7 +11,8 @@ use alloy_consensus::{Eip658Value, Transaction as _};
 use blockraft_primitives::{Receipt, Transaction};
 use std::mem::replace;
 
-/// The receipts and gas of the transactions that the committer has processed so far.
+/// The receipts and gas of the transactions that parallel execution has committed to the block so
+/// far.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCommitProgress {
     /// Index of the next transaction to commit.
@@ -22,12 +23,12 @@ pub(crate) struct BlockCommitProgress {
     pub(crate) blob_gas_used: u64,
     /// The latest receipts, which have not been taken into a chunk for hashing.
     pub(crate) receipts: Vec<Receipt>,
-    /// Gas of the transactions whose receipts are in chunks.
+    /// Gas used by the transactions whose receipts have been handed off for hashing.
     chunked_gas: u64,
     /// Receipts that were hashed while later transactions ran, in arbitrary order.
     pub(crate) hashed_chunks: Vec<ReceiptChunk>,
-    /// The selection of a block being built. `None` for an existing block, where a rejected
-    /// transaction is an error.
+    /// The candidate transactions that a block being built has included, skipped or dropped. `None`
+    /// for an existing block, where a rejected transaction is an error.
     pub(crate) selection: Option<BlockTxSelection>,
     pub(crate) error: Option<ExecutionError>,
 }
@@ -59,8 +60,8 @@ impl BlockCommitProgress {
         self.tx_count += 1;
     }
 
-    /// Takes the receipts since the last chunk, if their transactions used at least `gas_min`. For
-    /// an existing block, `transactions` is its whole list.
+    /// Takes the receipts that have not been handed off for hashing yet, if their transactions used
+    /// at least `gas_min`. For an existing block, `transactions` is its whole list.
     pub(crate) fn take_receipt_chunk(
         &mut self,
         transactions: &[Transaction],

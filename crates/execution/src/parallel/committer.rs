@@ -1,9 +1,9 @@
 //! The validation and commit phase of optimistic execution: commits transactions in block order.
 //!
 //! An outcome is valid if each of its reads would return the same value on the committed state.
-//! Then its writes are applied. If it is stale, the committer [looks ahead](super::stale_lookahead) for
-//! further stale outcomes, and hands independent ones to the workers. Otherwise, or if there is no
-//! outcome, it runs the transaction on the committed state and continues.
+//! Then its writes are applied. If it is stale, the committer [looks ahead](super::stale_lookahead)
+//! for further stale outcomes, and hands independent ones to the workers. Otherwise, or if there is
+//! no outcome, it runs the transaction on the committed state and continues.
 
 use super::{
     commit_progress::BlockCommitProgress,
@@ -33,21 +33,24 @@ use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
 use std::{iter::repeat_with, mem::take, slice};
 
-/// Prefetch distance, in outcomes: a memory access takes about as long as committing this many.
+/// CPU cache prefetch distance, in speculative transaction outcomes: a memory access takes about as
+/// long as committing this many.
 const OUTCOME_PREFETCH_DISTANCE: usize = 8;
 
-/// Minimum number of stale transactions for
+/// Minimum number of stale transactions (whose speculative reads failed validation) for
 /// [detecting a dependency chain](Committer::is_dependency_chain).
 const DEPENDENCY_CHAIN_STALE_TXS_MIN: usize = 4;
 
-/// Minimum number of stale calls for [marking a contract as hot](Committer::take_hot_contracts).
+/// Minimum number of stale calls (whose speculative reads failed validation) for
+/// [marking a contract as hot](Committer::take_hot_contracts).
 const HOT_CONTRACT_STALE_CALLS_MIN: usize = 4;
 
 /// Number of uncommitted outcomes at which the committer
 /// [checks the speculation](Committer::limit_speculation).
 const UNCHECKED_OUTCOMES_MAX: usize = 64;
 
-/// Maximum number of outcomes that one search for stale transactions visits.
+/// Maximum number of uncommitted speculative outcomes that one search for transactions with
+/// outdated reads visits.
 const LOOKAHEAD_LEN_MAX: usize = 256;
 
 /// Validates the speculative outcomes of one block's transactions, and commits them in block order.
@@ -61,9 +64,10 @@ pub(crate) struct TxOutcomeCommitter<'a> {
     /// Uncommitted speculative outcomes, by transaction index.
     outcomes: Vec<Option<SpeculativeTxOutcome>>,
     statuses: Vec<TxExecutionStatus>,
-    /// Ascending indices of the transactions whose remote outcomes were valid.
+    /// Ascending indices of the transactions whose speculative outcomes from other members passed
+    /// validation.
     pub(crate) valid_remote_indices: Vec<usize>,
-    /// Number of transactions that ran again because their outcome was stale.
+    /// Number of transactions that ran again because their speculative reads failed validation.
     pub(crate) executed_again: usize,
     /// Number of transactions that a worker ran again, and whose new outcome was committed.
     pub(crate) retried_by_workers: usize,
@@ -73,25 +77,30 @@ pub(crate) struct TxOutcomeCommitter<'a> {
     /// `None` unless they are recorded.
     pub(crate) written_locations: Option<Vec<(usize, Address, Option<U256>)>>,
     round_stats: WorkerRoundStats,
-    /// The index before which no further search for stale transactions starts.
+    /// The transaction index before which no further search for speculative outcomes with outdated
+    /// reads starts.
     next_lookahead_index: usize,
-    /// Number of outcomes to skip after the next search that finds no tasks.
+    /// Backoff of the search for transactions to re-execute in parallel: the number of outcomes to
+    /// skip after the next search that finds none.
     lookahead_backoff: usize,
     hot_contracts: Vec<Address>,
 }
 
-/// Statistics of the current round of workers, counted since they started.
+/// Conflict statistics of the current round of speculative execution, counted since its worker
+/// threads started.
 #[derive(Debug, Default)]
 struct WorkerRoundStats {
     /// Index of the first transaction that was uncommitted when the round started.
     first_index: usize,
-    /// Number of stale transactions that the committer ran again.
+    /// Number of transactions that the committing thread ran again because their speculative reads
+    /// failed validation.
     stale_count: usize,
-    /// The number of stale transactions by called contract.
+    /// The number of transactions whose speculative reads failed validation, by called contract.
     stale_calls_by_contract: AddressMap<usize>,
     /// Number of transactions that workers have returned to the committer.
     returned_count: usize,
-    /// Number of uncommitted outcomes at the last check of the speculation.
+    /// Number of uncommitted speculative outcomes when they were last checked for conflicts ahead
+    /// of their commit.
     pending_at_last_check: usize,
 }
 
@@ -103,23 +112,25 @@ enum TxExecutionStatus {
     ExecutedRemotely,
     /// The transaction's outcome is predicted to be stale, and a [`WorkerTxTask`] will replace it.
     QueuedForRetry,
-    /// A worker has run the transaction again in a task. If it is still stale, the committer runs
-    /// it.
+    /// A worker has re-executed the transaction after a conflict. If its reads fail validation
+    /// again, the committing thread runs it.
     Retried,
 }
 
 /// The committer's policy for a transaction that has not been executed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingOutcomePolicy {
-    /// Stop committing: a worker will execute the transaction. Workers also get stale transactions.
+    /// Stop committing: a worker will execute the transaction. Workers also re-execute transactions
+    /// whose reads failed validation.
     WaitForWorker,
     /// Execute the transaction on the committing thread if its index is below this bound.
     ExecuteBelowIndex(usize),
 }
 
 impl<'a> TxOutcomeCommitter<'a> {
-    /// Creates a committer. `remote_outcomes` come with the index of their transaction. An index
-    /// beyond the block and a second outcome for the same transaction are ignored.
+    /// Creates the committer, which validates and commits a block's speculative outcomes.
+    /// `remote_outcomes` come with the index of their transaction. An index beyond the block and a
+    /// second outcome for the same transaction are ignored.
     pub(crate) fn new(
         transactions: &'a [Transaction],
         env: &'a EvmEnv,
@@ -159,7 +170,8 @@ impl<'a> TxOutcomeCommitter<'a> {
         }
     }
 
-    /// Adds outcomes from local workers. A rejected transaction has none.
+    /// Adds speculative transaction outcomes from this node's worker threads. A rejected
+    /// transaction has none.
     pub(crate) fn add_outcomes(&mut self, outcomes: Vec<(usize, Option<SpeculativeTxOutcome>)>) {
         for (index, outcome) in outcomes {
             self.outcomes[index] = outcome;
@@ -173,7 +185,8 @@ impl<'a> TxOutcomeCommitter<'a> {
         }
     }
 
-    /// Cancels a task that no worker will run, so that the committer runs its transactions.
+    /// Cancels a re-execution task that no worker will run, so that the committer runs its
+    /// transactions.
     pub(super) fn cancel_task(&mut self, task: &WorkerTxTask) {
         for (index, _) in &task.steps {
             if self.statuses[*index] == TxExecutionStatus::QueuedForRetry {
@@ -202,14 +215,14 @@ impl<'a> TxOutcomeCommitter<'a> {
     }
 
     /// Takes the contracts that have become hot since the last call. A contract is hot if most of
-    /// its calls since the workers started were stale.
+    /// its speculative calls since the workers started have failed read validation.
     pub(super) fn take_hot_contracts(&mut self) -> Vec<Address> {
         take(&mut self.hot_contracts)
     }
 
-    /// Bounds the speculation. Once workers are [`UNCHECKED_OUTCOMES_MAX`] outcomes ahead of the
-    /// committer, and whenever that number has doubled, the outcomes are checked in advance. If
-    /// most are stale, the contracts that they call become hot.
+    /// Limits wasted speculative execution. Once workers are [`UNCHECKED_OUTCOMES_MAX`] outcomes
+    /// ahead of the committer, and whenever that number has doubled, the outcomes are checked in
+    /// advance. If most are stale, the contracts that they call become hot.
     ///
     /// Workers with valid outcomes continue: a fixed bound would leave them idle during every long
     /// transaction.
@@ -280,7 +293,7 @@ impl<'a> TxOutcomeCommitter<'a> {
         tasks
     }
 
-    /// Counts the next transaction as stale.
+    /// Counts the next transaction to commit as stale: its speculative reads failed validation.
     fn record_stale_transaction(&mut self) {
         let start = self.round_stats.first_index;
         let index = self.progress.next_index;
@@ -308,8 +321,8 @@ impl<'a> TxOutcomeCommitter<'a> {
     }
 
     /// Commits transactions up to the end of the block, or as far as `policy` allows. With
-    /// [`MissingOutcome::WaitForWorker`] it may stop earlier and return tasks, each of which the
-    /// caller must run or [cancel](Self::cancel_task).
+    /// [`MissingOutcomePolicy::WaitForWorker`] it may stop earlier and return tasks, each of which
+    /// the caller must run or [cancel](Self::cancel_task).
     pub(crate) fn commit(
         &mut self,
         state: &CommittedBlockState<'_>,
@@ -353,7 +366,8 @@ impl<'a> TxOutcomeCommitter<'a> {
         }
     }
 
-    /// Commits outcomes up to the first that is stale or missing.
+    /// Commits speculative transaction outcomes in block order, up to the first that is missing or
+    /// fails read validation.
     fn commit_valid_outcomes(
         &mut self,
         state: &CommittedBlockState<'_>,
@@ -445,7 +459,7 @@ impl<'a> TxOutcomeCommitter<'a> {
     }
 }
 
-/// Appends the written locations of a committed transaction, if it succeeded.
+/// Records the accounts and slots that a committed transaction wrote, if it succeeded.
 fn record_written_locations(
     writes: &mut Vec<(usize, Address, Option<U256>)>,
     index: usize,
@@ -468,7 +482,8 @@ fn add_to_block_access_list(
     bal.add_committed_transaction(rwset, env.block_env.beneficiary, state.parent_state(), state)
 }
 
-/// Runs transactions on the committed state.
+/// Executes transactions non-speculatively, on the state after all committed transactions of the
+/// block.
 struct CommittedStateExecutor<'a> {
     executor: TxExecutor<'a, CommittedBlockState<'a>>,
     output: UnpackedTxOutcome,

@@ -28,8 +28,8 @@ impl ReceiptChunk {
             HashedReceipts::new_single_threaded(&self.tx_types, self.first_index, &self.receipts);
     }
 
-    /// Joins the chunks of a block, which come in any order, with the unhashed receipts that follow
-    /// them.
+    /// Joins a block's chunks of hashed receipts, which come in any order, with the unhashed
+    /// receipts that follow them.
     pub(crate) fn join(
         mut chunks: Vec<Self>,
         unhashed_receipts: Vec<Receipt>,

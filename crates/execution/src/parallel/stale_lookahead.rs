@@ -21,8 +21,8 @@ use alloy_primitives::{
 };
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 
-/// Minimum gas of a task. Cheaper transactions run on the committer faster than they can be handed
-/// to a worker.
+/// Minimum gas of the conflicting transactions that are handed to a worker for re-execution as one
+/// task. Cheaper transactions run on the committer faster than they can be handed to a worker.
 const TASK_GAS_MIN: u64 = 80_000;
 
 /// Position of the pseudo-task whose transactions are left to the committer.
@@ -48,13 +48,13 @@ impl WorkerTxTask {
 #[derive(Clone, Copy, Debug)]
 struct PredictedStateValue<T> {
     value: T,
-    /// The task of the last writer, if that transaction is stale. The value is then only an
-    /// estimate.
+    /// The re-execution task of the transaction that last wrote the value, if that transaction is
+    /// stale. The value is then only an estimate.
     writer_task: Option<usize>,
 }
 
-/// Predicts which pending outcomes are stale. It overlays the committed state with the writes of
-/// the outcomes visited so far.
+/// Predicts which uncommitted speculative outcomes will fail read validation. It overlays the
+/// committed state with the writes of the outcomes visited so far.
 pub(super) struct StaleOutcomeLookahead<'a, 's> {
     state: &'a CommittedBlockState<'s>,
     /// The fee recipient's account is not predicted, because it depends on the gas of every earlier
@@ -66,7 +66,7 @@ pub(super) struct StaleOutcomeLookahead<'a, 's> {
 }
 
 impl<'a, 's> StaleOutcomeLookahead<'a, 's> {
-    /// Creates a lookahead for about `count` outcomes.
+    /// Creates a conflict predictor with room for about `count` uncommitted transaction outcomes.
     pub(super) fn new(
         state: &'a CommittedBlockState<'s>,
         fee_recipient: Address,
@@ -77,8 +77,8 @@ impl<'a, 's> StaleOutcomeLookahead<'a, 's> {
         Self { state, fee_recipient, accounts, slots, tasks: vec![WorkerTxTask::default()] }
     }
 
-    /// Visits the next pending outcome, and returns whether it is predicted to be stale. If so, it
-    /// is added to a task, provided that `may_retry` is set.
+    /// Visits the next uncommitted outcome, and returns whether it is predicted to fail read
+    /// validation. If so, it is added to a re-execution task, provided that `may_retry` is set.
     pub(super) fn visit(
         &mut self,
         index: usize,
@@ -99,7 +99,8 @@ impl<'a, 's> StaleOutcomeLookahead<'a, 's> {
         task.is_some()
     }
 
-    /// Returns the tasks that are worth a worker, in block order of their first transactions.
+    /// Returns the re-execution tasks that use enough gas to justify a worker, in block order of
+    /// their first transactions.
     pub(super) fn into_tasks(mut self) -> Vec<WorkerTxTask> {
         self.tasks.retain(|task| task.gas_used >= TASK_GAS_MIN);
         self.tasks
@@ -128,8 +129,9 @@ impl<'a, 's> StaleOutcomeLookahead<'a, 's> {
         self.slots.get(&(address, slot)).copied().or_else(committed)
     }
 
-    /// Returns the task for a stale transaction: that of the stale transactions that it depends on,
-    /// a new one if there are none, and the committer's if they are in several.
+    /// Returns the re-execution task for a stale transaction (one with outdated reads): that of the
+    /// stale transactions that it depends on, a new one if there are none, and the committer's if
+    /// they are in several.
     ///
     /// A slot that a stale transaction wrote will probably get another value, so its readers count
     /// as stale. Accounts usually keep their values, and are only compared. A sender's assumed
@@ -224,7 +226,8 @@ impl<'a, 's> StaleOutcomeLookahead<'a, 's> {
         true
     }
 
-    /// Applies the writes of a transaction, which belongs to `task` if it is stale.
+    /// Applies a transaction's writes to the predicted state. `task` is its re-execution task if
+    /// its reads are outdated.
     fn apply_writes(&mut self, rwset: &PackedReadWriteSet, writer_task: Option<usize>) {
         let mut records = rwset.records();
         while let Some(account) = records.next_account() {

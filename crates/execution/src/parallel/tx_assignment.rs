@@ -12,15 +12,15 @@ use std::{cmp::Reverse, collections::VecDeque};
 /// Maximum number of transactions that a worker takes at once.
 const WORKER_BATCH_LEN_MAX: usize = 32;
 
-/// Sum of gas limits at which a batch is closed. A worker finishes its batch even if the block has
-/// ended.
+/// Sum of gas limits at which a worker's batch of transactions is closed. A worker finishes its
+/// batch even if the block has ended.
 const WORKER_BATCH_GAS_TARGET: u64 = 30_000_000;
 
 /// Prefetch distance for calldata, in transactions: a memory access takes about as long as
 /// assigning this many.
 const CALLDATA_PREFETCH_DISTANCE: usize = 8;
 
-/// Number of leading arguments that are scanned for addresses, enough for most calls.
+/// Number of leading call arguments that are scanned for addresses, enough for most calls.
 const SCANNED_ARGUMENTS_MAX: usize = 12;
 
 /// Queue length up to which a [hint](Assigner::worker_hints) may send transactions to a worker.
@@ -76,11 +76,11 @@ pub(crate) struct TxWorkerAssigner<'a> {
     next_position: usize,
     /// The worker whose transactions change a state location, by the location's hash.
     location_owners: HashMap<u32, u16>,
-    /// The worker that last got a token pair, a contract called without address arguments, or a
-    /// sender.
+    /// The worker thread that was last assigned a transaction with a given token pair, a contract
+    /// called without address arguments, or a sender.
     worker_hints: HashMap<u32, u16>,
-    /// Assigned transactions that the worker has not taken, each with whether it is tied to that
-    /// worker by a location.
+    /// Assigned transactions that the worker has not taken, each with whether it must stay on that
+    /// worker because of a likely write conflict.
     queues: Vec<VecDeque<(usize, bool)>>,
     /// Contracts whose calls mostly conflict with each other, and are left to the committer.
     hot_contracts: AddressSet,

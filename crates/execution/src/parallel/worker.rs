@@ -45,9 +45,9 @@ pub fn execute_block_share(
     execute_share_in_mode(input, state, indices, options, TxExecutorMode::Speculative)
 }
 
-/// Runs a share of a block like [`execute_block_share`], but returns the outcomes that a member
-/// running release 0.3 returns, byte for byte. They read the sender's account exactly, and count
-/// every touched empty account as written.
+/// Runs one member's subset of a block's transactions like [`execute_block_share`], but returns the
+/// outcomes that a member running release 0.3 returns, byte for byte. They read the sender's
+/// account exactly, and count every touched empty account as written.
 pub fn execute_legacy_block_share(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,

@@ -62,8 +62,9 @@ impl UnpackedTxOutcome {
 }
 
 impl SpeculativeTxOutcome {
-    /// Returns the written locations: a slot, or `None` for the account itself. The sender's
-    /// account is always among them. Balance deltas never conflict and are omitted.
+    /// Returns the state locations that the transaction wrote: a slot, or `None` for the account
+    /// itself. The sender's account is always among them. Balance deltas never conflict and are
+    /// omitted.
     pub fn written_locations(&self) -> impl Iterator<Item = (Address, Option<U256>)> + '_ {
         let mut address = Address::ZERO;
         self.rwset.records().filter_map(move |record| match record {

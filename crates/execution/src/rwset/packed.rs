@@ -39,12 +39,12 @@ impl TxGasReservation {
 /// Size of a processor's cache line.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Number of leading cache lines to prefetch: enough for most sets, and few enough to prefetch
-/// several sets at once.
+/// Number of leading CPU cache lines of a read/write set to prefetch: enough for most sets, and few
+/// enough to prefetch several sets at once.
 const LEADING_LINES_PREFETCHED: usize = 8;
 
-/// Maximum number of cache lines to prefetch for a set. Beyond it, the hardware prefetcher takes
-/// over.
+/// Maximum number of cache lines to prefetch for a read/write set. Beyond it, the hardware
+/// prefetcher takes over.
 const LINES_PREFETCHED_MAX: usize = 64;
 
 impl PackedReadWriteSet {
@@ -69,13 +69,13 @@ impl PackedReadWriteSet {
         }
     }
 
-    /// Returns the wire encoding.
+    /// Returns the read/write set's encoding, as it is sent between members.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// Values of a record's first byte, which describes the read.
+/// Values of the first byte of a packed read/write record, which describes the read.
 mod read_kind {
     pub(super) const KIND_MASK: u8 = 0x0f;
     /// The account itself was not read; the record only introduces its slots or a write.
@@ -90,7 +90,7 @@ mod read_kind {
     pub(super) const HAS_STORAGE: u8 = 7;
     pub(super) const SLOT: u8 = 8;
 
-    /// The account has code.
+    /// Flag: the account that was read has code.
     pub(super) const CODE: u8 = 0x10;
     /// The value was written earlier in the block. Without this flag it comes from the parent
     /// state.
@@ -102,7 +102,7 @@ mod read_kind {
     pub(super) const SENDER: u8 = 0x80;
 }
 
-/// Flags of a record's second byte, which describes the write.
+/// Flags of the second byte of a packed read/write record, which describes the write.
 mod write_kind {
     /// In a slot record: the slot was written.
     pub(super) const SLOT: u8 = 0x01;
@@ -113,7 +113,7 @@ mod write_kind {
     /// The account that was set has code.
     pub(super) const CODE: u8 = 0x04;
     pub(super) const STORAGE_WIPED: u8 = 0x08;
-    /// The record has a balance delta.
+    /// Flag: the record adds an amount to the account's balance without having read it.
     pub(super) const BALANCE_DELTA: u8 = 0x10;
 }
 

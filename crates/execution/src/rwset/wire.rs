@@ -16,11 +16,12 @@ use alloy_rlp::{Decodable, Encodable, Error, Header, RlpEncodable};
 /// Version of the wire encoding of transaction outcomes, including their read and write sets.
 pub const OUTCOMES_VERSION: u8 = 10;
 
-/// Version of outcomes that include Amsterdam's execution gas and state gas.
+/// Wire format version of transaction outcomes that include Amsterdam's execution gas and state
+/// gas.
 const AMSTERDAM_OUTCOMES_VERSION: u8 = 11;
 
-/// Versions of outcomes that read every sender exactly. Members running release 0.3 decode only
-/// these.
+/// Wire format versions of transaction outcomes that depend on the sender's exact nonce and
+/// balance. Members running release 0.3 decode only these.
 const LEGACY_OUTCOMES_VERSION: u8 = 8;
 const LEGACY_AMSTERDAM_OUTCOMES_VERSION: u8 = 9;
 
@@ -38,7 +39,8 @@ pub enum TxOutcomeDecodeError {
     Rlp(#[from] alloy_rlp::Error),
 }
 
-/// Encodes outcomes with the indices of their transactions, in the oldest version that fits them.
+/// Encodes speculative execution outcomes with the indices of their transactions, in the oldest
+/// version that fits them.
 pub fn encode_tx_outcomes(outcomes: &[(usize, SpeculativeTxOutcome)]) -> Vec<u8> {
     let has_gas_dimensions = outcomes.iter().any(|(_, outcome)| {
         let gas_used = outcome.result.gas_used;

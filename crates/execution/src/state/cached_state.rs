@@ -42,7 +42,7 @@ pub(crate) struct CachedAccount {
     /// The account in the parent state.
     pub(crate) original: Option<Account>,
     pub(crate) present: Option<Account>,
-    /// Whether the parent's storage was cleared.
+    /// Whether this block has cleared the storage that the account had in the parent state.
     is_storage_wiped: bool,
     /// Whether the parent state has storage of the account, if that was read.
     parent_has_storage: Option<bool>,
@@ -314,7 +314,7 @@ impl CachedAccount {
         }
     }
 
-    /// Returns whether the slots that are not cached are zero.
+    /// Returns whether all of the account's uncached storage slots are known to be zero.
     fn uncached_slots_are_zero(&self) -> bool {
         self.is_storage_wiped || self.original.is_none()
     }

@@ -37,7 +37,8 @@ pub(crate) struct CommittedBlockState<'a> {
 const FEE_RECIPIENT_POSITION: usize = 0;
 
 impl<'a> CommittedBlockState<'a> {
-    /// Creates the state. `account_count` is an estimate of how many accounts the block will write.
+    /// Creates a block's committed state, with no writes yet. `account_count` is an estimate of how
+    /// many accounts the block will write.
     pub(crate) fn new(
         reader: &'a dyn StateReader,
         parent: ParentBlock,
@@ -217,8 +218,8 @@ impl PendingBlockState for CommittedBlockState<'_> {
         self.parent.block_hash(self.reader, number)
     }
 
-    /// Writes accounts, slots and code, but no balance deltas. [`CommitState::apply`] also applies
-    /// those.
+    /// Writes accounts, slots and code, but no balance deltas. [`CommittedBlockState::apply`] also
+    /// applies those.
     fn write(&self, writes: &TxWriteSet) {
         let mut changes = self.changes.borrow_mut();
         changes.start_transaction();

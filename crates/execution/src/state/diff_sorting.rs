@@ -101,5 +101,5 @@ fn bucket_sort(
 /// Number of slots above which an account's storage is sorted by the second thread.
 const PARALLEL_SORT_SLOT_THRESHOLD: usize = 1_000;
 
-/// Lists up to this length are sorted in place.
+/// Maximum length of a list of changed accounts or slots that is sorted in place.
 const IN_PLACE_SORT_LEN_MAX: usize = 20;

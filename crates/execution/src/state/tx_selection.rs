@@ -17,11 +17,12 @@ use revm::context_interface::result::InvalidTransaction;
 /// block; the rest is for the header and the withdrawals.
 const BLOCK_TX_BYTES_MAX: usize = 8 * 1024 * 1024 - 64 * 1024;
 
-/// Gas between two checks of the deadline. The slowest code uses this much in tens of milliseconds.
+/// Gas executed between two checks of the block build's deadline. The slowest code uses this much
+/// in tens of milliseconds.
 const DEADLINE_CHECK_INTERVAL_GAS: u64 = 500_000;
 
-/// Number of candidates that may exceed the remaining gas before the block is considered full.
-/// Workers would otherwise run the whole pool in search of one that fits.
+/// Number of candidate transactions that may exceed the remaining gas before the block is
+/// considered full. Workers would otherwise run the whole pool in search of one that fits.
 const OVERSIZED_CANDIDATES_MAX: usize = 256;
 
 /// Tracks which candidate transactions a block being built has included, skipped or dropped.
@@ -41,15 +42,15 @@ pub(crate) struct BlockTxSelection {
     gas_limit_max: u64,
     oversized_count: usize,
     deadline: Option<ExecutionDeadline>,
-    /// Gas that was left when the deadline was last checked.
+    /// Gas that was left in the block when the build's deadline was last checked.
     gas_left_at_deadline_check: u64,
-    /// Whether the block accepts no further candidates.
+    /// Whether the block accepts no further candidate transactions.
     is_closed: bool,
 }
 
 impl BlockTxSelection {
-    /// Creates an empty selection. `expected_tx_count` is an estimate of how many candidates will
-    /// be included.
+    /// Creates an empty transaction selection for a block being built. `expected_tx_count` is an
+    /// estimate of how many candidates will be included.
     pub(crate) fn new(
         spec: &ChainSpec,
         header: &Header,

@@ -34,12 +34,12 @@ use tokio::{
     time::timeout,
 };
 
-/// The kind byte of a response that carries a part.
+/// The kind byte of a response that carries a part of a backup.
 const PART_RESPONSE_KIND: u8 = 0;
 /// The kind byte of a response that carries the text of an error.
 const ERROR_RESPONSE_KIND: u8 = 1;
-/// The opening response for a chain that a consensus client drives. Other chains, and release
-/// 0.2.0, respond with 0.
+/// The first response byte of a backup for a chain that a consensus client drives, or that follows
+/// another chain. Other chains, and release 0.2.0, respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
 /// The faults under which a member's data may differ from the cluster's. A member without a leader
 /// can still be backed up.
@@ -51,7 +51,7 @@ const DISQUALIFYING_FAULTS: [ReadinessFault; 6] = [
     ReadinessFault::LeaderChainDiffers,
     ReadinessFault::Quarantined,
 ];
-/// How long the command may take to write a part or to sync a file.
+/// How long the backup command may take to write a part of the backup or to sync a file.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A connection to the node running on a data directory, used as the source of a backup.
@@ -199,7 +199,7 @@ fn describe_lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<St
     }
 }
 
-/// Formats the error of an unreadable part, with advice on the next step.
+/// Formats the error of an unreadable backup part, with advice on the next step.
 fn describe_transfer_error(error: StateTransferError) -> String {
     match error {
         StateTransferError::Storage(error) => {

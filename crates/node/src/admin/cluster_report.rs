@@ -37,7 +37,7 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a report is cached.
+/// How long a cluster status report is cached.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// How long the process's CPU and memory usage is cached. It is slower to read than the rest of a
 /// report.
@@ -48,14 +48,15 @@ const TRANSACTION_BLOCK_COUNT_MAX: usize = 8;
 /// A postcard-encoded request for another member's report or transaction timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum PeerReportRequest {
-    /// Requests the member's report and its build reports for blocks from this number on.
+    /// Requests the member's status report, and the build reports of its blocks from `blocks_from`
+    /// on.
     Node { blocks_from: u64 },
-    /// Requests the member's timeline of this transaction.
+    /// Requests the times at which this transaction passed each processing stage on the member.
     Transaction(B256),
 }
 
-/// The response to [`Question::Node`]. It is JSON, so that members of other releases can read the
-/// fields that they know.
+/// The response to [`PeerReportRequest::Node`]. It is JSON, so that members of other releases can
+/// read the fields that they know.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NodeReportResponse {
@@ -65,7 +66,7 @@ struct NodeReportResponse {
     partition_map: Option<PartitionMapReport>,
 }
 
-/// A request for a member's report, sent as [`Question::Node`].
+/// A request for a member's status report, sent as [`PeerReportRequest::Node`].
 struct NodeReportRequest {
     blocks_from: u64,
 }
@@ -82,13 +83,14 @@ impl TypedPeerRequest for NodeReportRequest {
         wire::to_postcard(&PeerReportRequest::Node { blocks_from: self.blocks_from })
     }
 
-    /// A member whose report does not decode still counts as responding.
+    /// Decodes a member's status report. A member whose report does not decode still counts as
+    /// responding.
     fn decode_response(bytes: Bytes) -> Result<NodeReportResponse, MalformedMessageError> {
         Ok(wire::from_json(&bytes).unwrap_or_default())
     }
 }
 
-/// A request for a member's timeline of a transaction, sent as [`Question::Transaction`].
+/// A request for a member's timeline of a transaction, sent as [`PeerReportRequest::Transaction`].
 struct TxTimelineRequest(B256);
 
 impl TypedPeerRequest for TxTimelineRequest {
@@ -108,14 +110,14 @@ impl TypedPeerRequest for TxTimelineRequest {
     }
 }
 
-/// Builds the reports on this member and its cluster.
+/// Builds the status reports on this member and its cluster.
 pub(crate) struct ClusterReporter {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) peers: PeerClient,
     pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) producer: BlockProducerHandle,
     pub(crate) executor: WorkUnitExecutorHandle,
-    /// The gateway's queue.
+    /// The queue of client transactions that wait for the gateway.
     pub(crate) submissions: WeakSender<TxSubmission>,
     pub(crate) client_version: String,
     pub(crate) report_cache: Mutex<ClusterReportCache>,
@@ -123,7 +125,7 @@ pub(crate) struct ClusterReporter {
     pub(crate) process_usage_cache: parking_lot::Mutex<Option<(Instant, (u64, u64))>>,
 }
 
-/// The cached report and the state carried over to the next one.
+/// The cached cluster status report and the state carried over to the next one.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterReportCache {
     created_at: Option<Instant>,
@@ -134,7 +136,7 @@ pub(crate) struct ClusterReportCache {
 }
 
 impl ClusterReportCache {
-    /// Appends newly applied blocks, and drops those that were unwound.
+    /// Appends newly applied blocks to the cached report's list, and drops those that were unwound.
     fn add_blocks(
         &mut self,
         new_blocks: impl Iterator<Item = BlockReport>,
@@ -167,7 +169,7 @@ impl fmt::Debug for ClusterReporter {
 }
 
 impl ClusterReporter {
-    /// Returns a current report on the cluster.
+    /// Returns a current status report on the cluster.
     pub(crate) async fn cluster_report(&self) -> Arc<ClusterReport> {
         let mut cache = self.report_cache.lock().await;
         if cache.created_at.is_some_and(|created_at| created_at.elapsed() < REPORT_AGE_MAX) {
@@ -224,7 +226,7 @@ impl ClusterReporter {
         cache.report.clone()
     }
 
-    /// Collects every member's timeline of a transaction.
+    /// Collects from every member the times at which a transaction passed each processing stage.
     pub(crate) async fn collect_timelines(&self, transaction: B256) -> Vec<TxTimeline> {
         let raft = self.peers.raft.status().borrow().clone();
         let queries = raft.members.iter().map(|member| self.query_timeline(member.id, transaction));

@@ -15,11 +15,13 @@ const OPERATOR_SOCKET_FILE_NAME: &str = "operator.sock";
 /// A request that a `blockraft` command sends to a running node through the operator's socket.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum OperatorRequest {
-    /// Has the cluster execute a membership command. The response is a [`changes::Reply`].
+    /// Has the cluster execute a membership command. The response is a
+    /// [`changes::MembershipCommandResponse`].
     Members(changes::MembershipCommand),
     /// Serves the parts of a backup on this connection, see `backup.rs`.
     Backup,
-    /// Reads or changes the cluster's settings. The response is a [`settings::Reply`].
+    /// Reads or changes the cluster's settings. The response is a
+    /// [`settings::SettingsCommandResponse`].
     Settings(settings::ClusterSettingsCommand),
     /// Stops following the upstream and takes its chain over, optionally at a given block. The
     /// response is a [`crate::follow::TakeOverReport`] or the reason for a refusal.

@@ -43,9 +43,9 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Maximum number of batches that are being decoded or wait to be submitted.
+/// Maximum number of transaction batches that are being decoded or wait to be submitted.
 const DECODING_BATCH_COUNT_MAX: usize = 8;
-/// Delay before a batch is submitted again after a leader was lost.
+/// Delay before a transaction batch is submitted again after a leader was lost.
 const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// How long a follower waits for an accepted transaction to be applied locally before it falls back
 /// to a read barrier at the leader.
@@ -63,15 +63,15 @@ pub(crate) struct TransactionGateway {
     pub(crate) sender_recovery: Arc<SenderRecoveryService>,
 }
 
-/// Collects the verdicts of one submission and responds to the client when the last one has
-/// arrived.
+/// Collects the admission results of the transactions that a client submitted together, and
+/// responds to the client when the last one has arrived.
 struct SubmissionResultCollector {
     verdicts: Vec<Option<TxSubmitResult>>,
     missing_count: usize,
     response_sender: Option<oneshot::Sender<Vec<TxSubmitResult>>>,
 }
 
-/// Delivers the verdict on one transaction to its position in the submission's response.
+/// Delivers the admission result of one transaction to its position in the submission's response.
 struct TransactionResponder {
     collector: Arc<Mutex<SubmissionResultCollector>>,
     index: usize,
@@ -139,7 +139,7 @@ struct DeferredTransactionBatch {
 }
 
 impl TransactionGateway {
-    /// Handles submissions until their channel is closed.
+    /// Handles clients' transaction submissions until their channel is closed.
     pub(crate) async fn run(self, mut submissions: mpsc::Receiver<TxSubmission>) {
         let blob_permits = Semaphore::new(1);
         let mut decoding = FuturesOrdered::new();
@@ -181,7 +181,8 @@ impl TransactionGateway {
         }
     }
 
-    /// Decodes and checks a batch, and responds to the transactions that are permanently invalid.
+    /// Decodes and checks a batch of raw transactions, and responds to the transactions that are
+    /// permanently invalid.
     async fn decode_submissions(
         &self,
         batch: Vec<TxSubmission>,
@@ -224,7 +225,8 @@ impl TransactionGateway {
         rules
     }
 
-    /// Catches up with the leader, then validates the deferred transactions again.
+    /// Catches up with the leader, then validates again the transactions that were invalid at this
+    /// node's head.
     async fn revalidate_deferred(&self, deferred: DeferredTransactionBatch) {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
@@ -269,8 +271,8 @@ impl TransactionGateway {
         }
     }
 
-    /// Splits a batch into parts that each fit a log entry, and submits them to the leader in
-    /// order. Returns each part with its pending verdicts.
+    /// Splits a transaction batch into parts that each fit a log entry, and submits them to the
+    /// leader in order. Returns each part with its pending verdicts.
     async fn split_and_submit(
         &self,
         mut decoded: DecodedTransactionBatch,
@@ -315,8 +317,8 @@ impl TransactionGateway {
         }
     }
 
-    /// Sends the batch to the leader that this node knows of, in the order of these calls. The
-    /// verdicts arrive later.
+    /// Sends the transaction batch to the leader that this node knows of, in the order of these
+    /// calls. The admission results arrive later.
     async fn submit_to_leader(&self, part: &DecodedTransactionBatch) -> AdmissionResultsFuture {
         let transactions = &part.transactions;
         let deadline = part.deadline().cloned();
@@ -345,8 +347,9 @@ impl TransactionGateway {
         }
     }
 
-    /// Waits for the leader's verdicts on a batch and responds to its clients. If the leader is
-    /// lost, the batch is submitted again until [`NO_LEADER_TIMEOUT_MS`] has passed.
+    /// Waits for the leader's admission results for a transaction batch and responds to its
+    /// clients. If the leader is lost, the batch is submitted again until [`NO_LEADER_TIMEOUT_MS`]
+    /// has passed.
     async fn await_verdicts(
         &self,
         part: DecodedTransactionBatch,
@@ -372,8 +375,8 @@ impl TransactionGateway {
         }
     }
 
-    /// Responds to the clients of a batch. A hash is returned only once this member has the
-    /// transaction, because the client's next request asks for it, or for the nonce after it.
+    /// Responds to the clients of a transaction batch. A hash is returned only once this member has
+    /// the transaction, because the client's next request asks for it, or for the nonce after it.
     async fn respond(
         &self,
         part: DecodedTransactionBatch,

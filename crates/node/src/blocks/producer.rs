@@ -32,15 +32,16 @@ use tokio::{
     time::MissedTickBehavior,
 };
 
-/// The delay before a failed barrier is retried.
+/// The delay before a new leader retries its read barrier or its fitness check.
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The interval at which the producer receives [`Input::Tick`].
+/// The interval at which the block producer receives [`BlockProducerInput::Tick`].
 const PRODUCER_TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// The largest number of transactions that are checked directly on the async worker thread. Larger
 /// batches use `block_in_place`.
 const INLINE_PRECHECK_TX_COUNT_MAX: usize = 32;
 
-/// A gateway that waits for the verdicts on its batch.
+/// A member's gateway that waits for the admission results of the transaction batch that it
+/// submitted.
 #[derive(Debug)]
 struct BatchSubmitter {
     response_sender: oneshot::Sender<BatchAdmissionResponse>,
@@ -59,7 +60,7 @@ impl BatchSubmitter {
     }
 }
 
-/// Sends messages to the producer; cheap to clone.
+/// Sends messages to the block producer; cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockProducerHandle {
     messages: mpsc::Sender<ProducerTaskMessage>,
@@ -73,13 +74,13 @@ enum ProducerTaskMessage {
 }
 
 impl BlockProducerHandle {
-    /// Creates a handle, and the queue from which [`ProducerTask::run`] receives its messages.
+    /// Creates a handle, and the queue from which [`BlockProducerTask::run`] receives its messages.
     pub(crate) fn channel() -> (Self, ProducerMessageQueue) {
         let (sender, receiver) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
         (Self { messages: sender.clone() }, ProducerMessageQueue { receiver, sender })
     }
 
-    /// Returns the number of messages that wait for the producer.
+    /// Returns the number of messages that wait for the block producer.
     pub(crate) fn queue_len(&self) -> usize {
         self.messages.max_capacity() - self.messages.capacity()
     }
@@ -109,7 +110,7 @@ impl BlockProducerHandle {
         Some(verdicts)
     }
 
-    /// Notifies the producer that clients can reach this node.
+    /// Notifies the block producer that clients can reach this node.
     pub(crate) async fn notify_serving_clients(&self) {
         // Fails only when the producer has stopped.
         let _ = self
@@ -127,14 +128,14 @@ pub(crate) struct ProducerMessageQueue {
     sender: mpsc::Sender<ProducerTaskMessage>,
 }
 
-/// The producer's configuration on this member.
+/// The block producer's configuration on this member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockProducerOptions {
     /// Whether the producer may build blocks. Otherwise it only admits transactions.
     pub(crate) builds_blocks: bool,
-    /// Whether this member is configured with an upstream.
+    /// Whether this member is configured with an upstream chain to follow.
     pub(crate) has_upstream: bool,
-    /// When execution is shared with other members.
+    /// The policy that decides when block execution is shared with other members.
     pub(crate) distribution: DistributionPolicy,
 }
 
@@ -198,7 +199,7 @@ impl BlockProducerTask {
         }
     }
 
-    /// Runs until the node stops. `progress` changes with every applied entry.
+    /// Runs the block producer until the node stops. `progress` changes with every applied entry.
     pub(crate) async fn run(
         mut self,
         mut queue: ProducerMessageQueue,
@@ -345,7 +346,8 @@ impl BlockProducerTask {
         self.proposal_outcomes.push(outcome.boxed());
     }
 
-    /// Sends verdicts, after a majority has confirmed this leader if they need that.
+    /// Sends a batch's admission results to its submitter, after a majority has confirmed this
+    /// leader if they need that.
     fn respond(&self, client: BatchSubmitter, verdicts: UnmergedAdmissionVerdicts) {
         let refused = verdicts.refused_count();
         let needs_confirmation = verdicts.needs_leader_confirmation();

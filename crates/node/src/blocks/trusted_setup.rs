@@ -4,8 +4,8 @@ use crate::chain::ReplicatedChain;
 use blockraft_txpool::load_kzg_trusted_setup;
 use std::{sync::Arc, thread, time::Duration};
 
-/// Time without new transactions after which the setup is loaded. Loading takes a core for about
-/// two seconds, which neither a start nor a short-lived process should pay for.
+/// Time without new transactions after which the KZG trusted setup is loaded. Loading takes a core
+/// for about two seconds, which neither a start nor a short-lived process should pay for.
 const PRELOAD_IDLE_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of [`PRELOAD_IDLE_INTERVAL`] intervals after which a busy node loads the trusted setup
 /// anyway.

@@ -17,21 +17,24 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Sends work units to the [`WorkUnitExecutor`] task. Cheap to clone.
+/// Sends work units (transactions to execute for another member's block) to the
+/// [`WorkUnitExecutor`] task. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkUnitExecutorHandle {
     node_id: NodeId,
     queue_sender: mpsc::Sender<QueuedWorkUnit>,
 }
 
-/// A work unit that waits for execution, with the channel for its response.
+/// A request to execute part of another member's block that waits for execution, with the channel
+/// for its response.
 #[derive(Debug)]
 struct QueuedWorkUnit {
     unit: WorkUnit,
     response_sender: oneshot::Sender<PeerResponse>,
 }
 
-/// The task that executes other members' work units on this member's state.
+/// The task that executes work units (parts of blocks that other members build) on this member's
+/// state.
 #[derive(Clone)]
 pub(crate) struct WorkUnitExecutor {
     pub(crate) builder: Arc<BlockBuilder>,
@@ -44,7 +47,7 @@ pub(crate) struct WorkUnitExecutor {
 }
 
 impl WorkUnitExecutorHandle {
-    /// Creates a handle, and the queue for [`Executor::run`].
+    /// Creates a handle, and the queue for [`WorkUnitExecutor::run`].
     pub(crate) fn channel(node_id: NodeId) -> (Self, WorkUnitQueue) {
         let (queue_sender, queue) = mpsc::channel(WORK_UNIT_QUEUE_LEN_MAX);
         (Self { node_id, queue_sender }, WorkUnitQueue(queue))
@@ -74,7 +77,7 @@ impl WorkUnitExecutorHandle {
     }
 }
 
-/// The receiving end of the queue that an [`WorkUnitExecutorHandle`] sends work units to.
+/// The receiving end of the queue that a [`WorkUnitExecutorHandle`] sends work units to.
 #[derive(Debug)]
 pub(crate) struct WorkUnitQueue(mpsc::Receiver<QueuedWorkUnit>);
 

@@ -11,7 +11,7 @@ use alloy_primitives::{
 use blockraft_primitives::{Account, StateReadError, StateReader, Transaction};
 use rayon::{ThreadPool, prelude::*};
 
-/// The fewest candidates for which accounts are prefetched.
+/// The fewest candidate transactions in a block for which accounts are prefetched.
 const PREFETCH_CANDIDATE_COUNT_MIN: usize = 64;
 /// Number of accounts that a thread reads in one batch.
 const PREFETCH_CHUNK_LEN: usize = 512;
@@ -23,8 +23,8 @@ pub(super) struct PrefetchedStateReader<S> {
 }
 
 impl<S: StateReader> PrefetchedStateReader<S> {
-    /// Reads the senders and recipients of the candidates without calldata. Read errors are ignored
-    /// here, because execution repeats those reads and reports them.
+    /// Reads the senders and recipients of the candidate transactions that have no calldata. Read
+    /// errors are ignored here, because execution repeats those reads and reports them.
     pub(super) fn new(state: S, candidates: &[Transaction], workers: &ThreadPool) -> Self {
         let mut accounts = AddressMap::default();
         if candidates.len() >= PREFETCH_CANDIDATE_COUNT_MIN {

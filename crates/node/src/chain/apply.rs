@@ -15,7 +15,8 @@ use blockraft_replica::{
 };
 use std::sync::Arc;
 
-/// The event to publish and the entry's result, if any, after a step has been stored.
+/// The event to publish and the entry's result, if any, after one step of applying a log entry has
+/// been stored.
 pub(super) type StoredStepOutput = (Option<ChainEvent>, Option<AppliedEntryResult>);
 
 impl ReplicatedChain {

@@ -67,10 +67,10 @@ pub(crate) struct BlockBuilder {
     /// Aborts transactions that run for too long while a block is built; the node ticks it every
     /// second.
     pub(crate) watchdog: TxTimeoutWatchdog,
-    /// The block of another chain that is being replayed.
+    /// The block of another chain that is being replayed, decoded and held in memory.
     pub(super) staged_replay_block: Mutex<Option<Arc<StagedReplayBlock>>>,
     pub(super) replay_feedback: Mutex<Option<DeferredReplayFeedback>>,
-    /// Set once the node can reach other members.
+    /// Distributes block execution across members. Set once the node can reach other members.
     distributor: OnceLock<ExecutionDistributor>,
 }
 
@@ -181,7 +181,8 @@ impl BlockBuilder {
         let _ = self.distributor.set(distributor);
     }
 
-    /// Returns the recorded disagreements between other members' results.
+    /// Returns the recorded cases in which two members returned different results for the same
+    /// transactions.
     pub(crate) fn execution_disagreements(&self) -> Vec<ExecutionDisagreement> {
         self.distributor.get().map(ExecutionDistributor::disagreements).unwrap_or_default()
     }
@@ -250,7 +251,7 @@ impl BlockBuilder {
         Ok((proposal, stages))
     }
 
-    /// Executes the candidates of a plan, and completes the block's diff.
+    /// Executes the candidate transactions of a block plan, and completes the block's state diff.
     fn execute_plan(
         &self,
         order: &BlockBuildRequest,
@@ -364,9 +365,9 @@ impl BlockBuilder {
         Ok(result.block)
     }
 
-    /// Runs candidates on the parent's state until the block is full or `execution_time_max` has
-    /// passed. `distribute` receives the candidates that will probably fit, and may have other
-    /// members execute them.
+    /// Runs candidate transactions on the parent's state until the block is full or
+    /// `execution_time_max` has passed. `distribute` receives the candidates that will probably
+    /// fit, and may have other members execute them.
     pub(super) fn execute_candidates(
         &self,
         input: &BlockBuildInput<'_>,
@@ -503,8 +504,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Updates the planner with the last distributed block. Call it once that block is on its way
-    /// to the other members, which are idle until it arrives.
+    /// Updates the execution planner with the measurements of the last distributed block. Call it
+    /// once that block is on its way to the other members, which are idle until it arrives.
     pub(crate) fn apply_deferred_feedback(&self) {
         if let Some(distributor) = self.distributor.get() {
             distributor.apply_deferred_feedback();

@@ -5,7 +5,8 @@ use alloy_consensus::Transaction as _;
 use blockraft_primitives::Transaction;
 use std::time::Duration;
 
-/// The fixed-point value of a gas ratio of 1.
+/// The fixed-point scale of the ratio of summed transaction gas limits to gas used: this value
+/// means 1.
 const GAS_RATIO_SCALE: u64 = 1024;
 /// Maximum ratio of summed gas limits to gas used. A higher one would waste work on candidates that
 /// do not fit.
@@ -17,15 +18,16 @@ pub(super) struct BlockCapacityEstimator {
     /// The summed gas limits of the last block relative to its gas used, in units of
     /// [`GAS_RATIO_SCALE`].
     gas_ratio: u64,
-    /// The summed gas limits that run in a second. Present only while time limits the blocks.
+    /// The summed gas limits of the transactions that execute in one second. Present only while
+    /// time limits the blocks.
     gas_per_second: Option<u64>,
 }
 
-/// An estimate of how many leading candidates a block will include.
+/// An estimate of how many candidate transactions, counted from the first, a block will include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockCapacityEstimate {
     pub(super) count: usize,
-    /// Whether further candidates would fit the gas limit, but not the time limit.
+    /// Whether further candidate transactions would fit the gas limit, but not the time limit.
     pub(super) is_limited_by_time: bool,
 }
 
@@ -36,7 +38,7 @@ impl Default for BlockCapacityEstimator {
 }
 
 impl BlockCapacityEstimator {
-    /// Estimates how many candidates fit a block's gas limit and time limit.
+    /// Estimates how many candidate transactions fit a block's gas limit and time limit.
     pub(super) fn estimate(
         &self,
         candidates: &[Transaction],
@@ -72,7 +74,7 @@ impl BlockCapacityEstimator {
     }
 }
 
-/// Returns how many of the first candidates have gas limits that sum to at most `gas`.
+/// Returns how many of the first candidate transactions have gas limits that sum to at most `gas`.
 fn count_within_gas(candidates: &[Transaction], gas: u64) -> usize {
     let take = |left: &mut u64, tx: &Transaction| {
         left.checked_sub(tx.gas_limit()).map(|rest| *left = rest)

@@ -20,14 +20,14 @@ use blockraft_scheduler::{BlockToExecute, JobBlockSource};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 
-/// The sentinel height in the work units of a replayed block, which no built block has. Their
-/// parent hash is the hash of the upload.
+/// The block height that marks a work unit as part of another chain's replayed block; no built
+/// block has it. Such a work unit's parent hash is the hash of the uploaded block data.
 pub(super) const REPLAY_SENTINEL_HEIGHT: u64 = 0;
 
 /// Member ids, each with the indices of the transactions that the member executed.
 type TxIndicesByMember = Vec<(NodeId, Vec<usize>)>;
 
-/// Why a block was not replayed.
+/// Why another chain's block could not be replayed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BlockReplayError {
     #[error(
@@ -49,7 +49,7 @@ pub(crate) enum BlockReplayError {
 }
 
 impl BlockBuilder {
-    /// Decodes a block's RLP and stages it, replacing the previous block.
+    /// Decodes a block's RLP and holds it in memory for replay, replacing the previous block.
     pub(crate) fn stage_replay_block(&self, rlp: &[u8]) -> Result<(), BlockReplayError> {
         let block = StagedReplayBlock::decode(rlp).map_err(BlockReplayError::Decode)?;
         *self.staged_replay_block.lock() = Some(Arc::new(block));
@@ -61,8 +61,8 @@ impl BlockBuilder {
         self.staged_replay_block.lock().clone().filter(|block| block.upload_hash == hash)
     }
 
-    /// Executes the staged block like a payload. Returns the result and each member's part;
-    /// transactions that no member ran are attributed to `local_id`.
+    /// Executes the block that is staged for replay like an Engine API payload. Returns the result
+    /// and each member's part; transactions that no member ran are attributed to `local_id`.
     pub(crate) fn replay_staged_block(
         &self,
         upload_hash: B256,

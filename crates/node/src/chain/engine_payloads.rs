@@ -15,7 +15,8 @@ use blockraft_replica::{PayloadBranch, ReplicaError};
 use std::sync::Arc;
 
 impl ReplicatedChain {
-    /// Restores candidate payloads and started builds from the applied log at startup.
+    /// Restores the Engine API's submitted payloads and payload build requests from the applied log
+    /// at startup.
     pub(crate) fn restore_submitted_payloads(&self) -> Result<(), NodeError> {
         let Some(last) = self.store.applied_position().position else { return Ok(()) };
         let read_back = |is_kind: fn(&[u8]) -> bool, count_max| {

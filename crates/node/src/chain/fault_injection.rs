@@ -6,7 +6,7 @@ use alloy_primitives::B256;
 use blockraft_storage::Store;
 use std::sync::LazyLock;
 
-/// The height of the block that gets a wrong root.
+/// The height of the block that gets a wrong state root by fault injection.
 static WRONG_ROOT_BLOCK_NUMBER: LazyLock<Option<u64>> =
     LazyLock::new(|| std::env::var("BLOCKRAFT_INJECT_WRONG_ROOT").ok()?.parse().ok());
 

@@ -16,18 +16,19 @@ use blockraft_upstream::{ForkBackend, ForkOriginBlock, TrialRunStateReader, Upst
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 impl ReplicatedChain {
-    /// Returns the access to the upstream chain's state, if this chain is a fork.
+    /// Returns the backend that reads the upstream chain's state, if this chain is a fork.
     pub(crate) fn fork_backend(&self) -> Option<ForkBackend> {
         self.fork_backend.read().clone()
     }
 
-    /// Sets the access to the upstream chain's state. It must be the one that the store uses.
+    /// Sets the backend that reads the upstream chain's state. It must be the one that the store
+    /// uses.
     pub(crate) fn set_fork_backend(&self, base: Option<ForkBackend>) {
         *self.fork_backend.write() = base;
     }
 
-    /// Switches the store to pulled state. If a reset has moved the fork to another upstream block,
-    /// the fork's base is replaced too.
+    /// Switches the store to state downloaded from another member. If a reset has moved the fork to
+    /// another upstream block, the fork's base is replaced too.
     pub(super) fn install_store_and_fork_backend(
         &self,
         staged: StagedGeneration,
@@ -47,9 +48,10 @@ impl ReplicatedChain {
         Ok(())
     }
 
-    /// Replaces the chain with a new one, or refuses if its base is missing. A temporary fork's
-    /// base comes from [`Chain::next_fork_backend`], which keeps URLs out of the log. A persistent
-    /// fork keeps its upstream, so that the entry also applies after a crash.
+    /// Replaces the chain with a new one, or refuses if the upstream state that it forks from is
+    /// missing. A temporary fork's base comes from [`ReplicatedChain::next_fork_backend`], which
+    /// keeps URLs out of the log. A persistent fork keeps its upstream, so that the entry also
+    /// applies after a crash.
     pub(super) fn restart_from_genesis(
         &self,
         restart: ReplaceChainStep,
@@ -99,9 +101,9 @@ impl ReplicatedChain {
 }
 
 impl BlockBuilder {
-    /// Prefetches the base values that a block's candidates read. Senders whose values do not
-    /// arrive in time are put on hold. Their transactions, and those of senders already on hold,
-    /// are excluded from the plan.
+    /// Prefetches the upstream state values that a fork's candidate transactions read. Senders
+    /// whose values do not arrive in time are put on hold. Their transactions, and those of senders
+    /// already on hold, are excluded from the plan.
     pub(super) fn fetch_base_values(
         &self,
         base: &ForkBackend,

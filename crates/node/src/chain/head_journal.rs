@@ -23,7 +23,8 @@ impl ReplicatedChain {
         }
     }
 
-    /// Records the log index and the head block in the journal, after an entry has been applied.
+    /// Records the log index and the head block in the journal of recent heads, after an entry has
+    /// been applied.
     pub(super) fn record_chain_point(&self) {
         let point = self.current_chain_point();
         self.head_journal.lock().record(point);

@@ -23,8 +23,8 @@ const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
 const TRIE_BYTES_PER_PENDING_KEY: usize = 5 << 10;
 /// Number of changed keys that may accumulate regardless of the memory limit.
 const BATCH_KEY_COUNT_MIN: usize = 50_000;
-/// Rounds without a block after which pool changes are persisted anyway. Until then the next block
-/// would usually delete them again, and the log holds them.
+/// Number of persister rounds without a block after which pool changes are persisted anyway. Until
+/// then the next block would usually delete them again, and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
 /// The longest time for which empty blocks accumulate. The log makes each durable with one page,
 /// whereas a write of the database takes about twenty.
@@ -42,9 +42,9 @@ const SHARD_WRITER_COUNT_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct PersistenceService {
     requests: Mutex<PersistenceRequests>,
-    /// Wakes the persister.
+    /// Wakes the thread that writes applied blocks to disk.
     request_signal: Condvar,
-    /// Wakes the threads that wait for the backlog to shrink.
+    /// Wakes the threads that wait for the backlog of unpersisted blocks to shrink.
     persisted_signal: Condvar,
     is_disk_full: AtomicBool,
 }
@@ -197,7 +197,7 @@ impl PersistenceService {
         }
     }
 
-    /// Requests a write without the usual batching delay.
+    /// Requests a write of the applied blocks to disk without the usual batching delay.
     pub(crate) fn persist_soon(&self) {
         self.requests.lock().persist_now = true;
         self.request_signal.notify_one();

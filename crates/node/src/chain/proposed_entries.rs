@@ -9,7 +9,7 @@ use blockraft_primitives::{LogEntry, StateDiff, limits::PROPOSED_ENTRY_CACHE_LEN
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc};
 
-/// Decoded entries that this node has proposed and not applied.
+/// A cache of the decoded log entries that this node has proposed and not applied.
 #[derive(Debug, Default)]
 pub(crate) struct ProposedEntryCache {
     /// The encoded and the decoded form of each entry, in proposal order.
@@ -35,7 +35,7 @@ impl ProposedEntryCache {
     }
 
     /// Returns the state changes of the entry with these bytes, if it is cached and is an instant
-    /// block.
+    /// block (a block logged together with its new transactions).
     pub(crate) fn instant_block_diff(&self, bytes: &[u8]) -> Option<Arc<StateDiff>> {
         match self
             .entries

@@ -30,9 +30,11 @@ use tokio_util::sync::CancellationToken;
 /// Maximum total size of entries that are applied inline, without moving to another thread. It
 /// holds about 30 value transfers.
 const INLINE_APPLY_BYTES_MAX: usize = 4096;
-/// Maximum total size of the skipped entries that are read from the log at once.
+/// Maximum total size of the skipped (committed but unapplied) entries that are read from the log
+/// at once.
 const SKIPPED_ENTRY_READ_BYTES_MAX: usize = 4 << 20;
-/// Interval between checks that the log has written the skipped entries.
+/// Interval between checks that the Raft log has written the committed entries that this member
+/// skipped instead of applying.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Applies committed entries to the chain, with backpressure when persistence falls behind.

@@ -35,12 +35,14 @@ const DISK_READ_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const KEYS_PER_PAGE_MAX: u64 = 32;
 /// The gas of a plain value transfer, which runs no code.
 const VALUE_TRANSFER_GAS: u64 = 21_000;
-/// Maximum number of contract calls that wait for a trial run. Further calls get none.
+/// Maximum number of contract calls that wait for a trial run, which finds the storage slots to
+/// prefetch. Further calls get none.
 const TRIAL_RUN_QUEUE_LEN_MAX: usize = 4096;
-/// Gas added to the trial run budget for each page read from disk. Executing it takes about as long
-/// as reading the page.
+/// Gas added to the budget for prefetching trial runs of calls, for each page read from disk.
+/// Executing it takes about as long as reading the page.
 const TRIAL_RUN_GAS_PER_PAGE: u64 = 1 << 17;
-/// Maximum gas budget of trial runs, not counting the runs in progress.
+/// Maximum gas budget of trial runs (calls executed only to find slots to prefetch), not counting
+/// the runs in progress.
 const TRIAL_RUN_GAS_BUDGET_MAX: u64 = 1 << 27;
 
 /// A state key to prefetch: an account, or one of its storage slots.
@@ -78,7 +80,7 @@ struct ReadAheadWorkers {
 #[derive(Default)]
 struct ReadAheadQueue {
     jobs: VecDeque<ReadAheadJob>,
-    /// Calls whose first trial run begins when no job waits.
+    /// Contract calls to execute for finding the slots to prefetch, once no other job waits.
     calls: VecDeque<Transaction>,
     reader_count: usize,
 }
@@ -92,8 +94,8 @@ struct ColdPageCacheDetector {
     /// Number of state keys used since the last check.
     key_count: u64,
     is_cache_cold: bool,
-    /// The gas that trial runs may still use. It outlasts `is_cache_cold`, because calls are
-    /// admitted between the reads of blocks.
+    /// The gas that prefetching trial runs may still use. It outlasts `is_cache_cold`, because
+    /// calls are admitted between the reads of blocks.
     trial_gas_budget: u64,
     /// Number of pages that the process had read from disk when `trial_gas_budget` was last raised.
     credited_page_count: u64,

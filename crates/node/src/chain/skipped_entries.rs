@@ -11,14 +11,16 @@ use blockraft_storage::{StorageError, Store, state_transfer::HistoryRetentionGua
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-/// The log indexes of the first and the last skipped entry.
+/// The log indexes of the first and the last committed entry that this member has skipped instead
+/// of applying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SkippedEntryRange {
     pub(crate) first: u64,
     pub(crate) last: u64,
 }
 
-/// Tracks the skipped entries, which form a gap between the store's applied index and Raft's.
+/// Tracks the committed entries that this member cannot apply and has skipped. They form a gap
+/// between the store's applied index and Raft's.
 #[derive(Debug)]
 pub(crate) struct SkippedEntryTracker {
     skipped_range: watch::Sender<Option<SkippedEntryRange>>,
@@ -32,7 +34,7 @@ pub(crate) struct SkippedEntryTracker {
 }
 
 impl SkippedEntryTracker {
-    /// Creates the tracker at startup, with no skipped entries.
+    /// Creates the tracker of skipped log entries at startup, with none skipped.
     pub(crate) fn new(store: &Store) -> Result<Self, StorageError> {
         let applied = store.applied_position().position.map(|position| position.index);
         let last = store.raft_log().bounds()?.last.filter(|last| Some(*last) > applied);
@@ -43,12 +45,13 @@ impl SkippedEntryTracker {
         })
     }
 
-    /// Returns the range of skipped entries, if there are any.
+    /// Returns the range of committed log entries that were skipped instead of applied, if there
+    /// are any.
     pub(crate) fn skipped_range(&self) -> Option<SkippedEntryRange> {
         *self.skipped_range.borrow()
     }
 
-    /// Completes when an entry has been skipped.
+    /// Completes when a committed log entry has been skipped instead of applied.
     pub(crate) async fn wait_until_skipping(&self) {
         let mut skipped = self.skipped_range.subscribe();
         skipped.wait_for(Option::is_some).await.map(drop).expect("the sender is part of self");
@@ -64,7 +67,7 @@ impl SkippedEntryTracker {
         self.skipped_range().is_none() && !self.apply_lock.is_locked()
     }
 
-    /// Records that the entry at `index` was skipped.
+    /// Records that the committed entry at `index` was skipped instead of applied.
     pub(super) fn skip(&self, index: u64) {
         let first = self.skipped_range().map_or(index, |skipped| skipped.first);
         self.skipped_range.send_replace(Some(SkippedEntryRange { first, last: index }));

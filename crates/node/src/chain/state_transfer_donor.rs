@@ -37,13 +37,14 @@ pub(crate) struct StateTransferDonorService {
     is_suspended: AtomicBool,
 }
 
-/// A donor session, which lasts from a request until none has arrived for
-/// [`STATE_TRANSFER_RETENTION_MS`].
+/// A period in which this member serves its state to others. It lasts from a request until none has
+/// arrived for [`STATE_TRANSFER_RETENTION_MS`].
 #[derive(Debug)]
 struct StateTransferDonorSession {
     donor: Arc<StateTransferDonor>,
     last_request_at: Instant,
-    /// The part that each member is fetching, by node number, if it is longer than one chunk.
+    /// The state transfer part that each member is fetching, by node number, if it is longer than
+    /// one chunk.
     partly_sent_parts: BTreeMap<u64, Bytes>,
 }
 
@@ -58,8 +59,8 @@ impl StateTransferDonorSession {
 }
 
 impl StateTransferDonorService {
-    /// Creates the service. If this member was a donor when it stopped, the state history is
-    /// retained from the start.
+    /// Creates the service. If this member was serving a state transfer when it stopped, the state
+    /// history is retained from the start.
     pub(crate) fn new(store: Store) -> Self {
         let session = Mutex::new(
             store.was_serving_state_transfer().then(|| StateTransferDonorSession::start(&store)),
@@ -98,8 +99,8 @@ impl StateTransferDonorService {
         Ok(response)
     }
 
-    /// Ends the session, and with it the retention of history, if requests have stopped or the disk
-    /// is nearly full. Blocks the calling thread.
+    /// Ends the state transfer session, and with it the retention of history, if requests have
+    /// stopped or the disk is nearly full. Blocks the calling thread.
     pub(crate) fn expire_session(&self) -> Result<(), StorageError> {
         let mut session = self.session.lock();
         let Some(last_request_at) = session.as_ref().map(|session| session.last_request_at) else {

@@ -7,11 +7,11 @@ use crate::error::NodeError;
 use blockraft_txpool::{PoolTaskRunner, PoolUpdateTask};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
-/// The fewest cores on which the threads are used. With fewer, they would wait for a core while the
-/// pool is locked.
+/// The fewest cores on which the transaction pool is updated in parallel. With fewer, its threads
+/// would wait for a core while the pool is locked.
 const POOL_THREAD_COUNT_MIN: usize = 4;
 const POOL_THREAD_COUNT_MAX: usize = 8;
-/// The fewest transactions of an entry that are worth waking the threads.
+/// The fewest transactions of a log entry for which the transaction pool is updated in parallel.
 const PARALLEL_UPDATE_TX_COUNT_MIN: usize = 512;
 
 /// The threads that apply large log entries to the transaction pool. Only a node with enough cores
@@ -19,7 +19,8 @@ const PARALLEL_UPDATE_TX_COUNT_MIN: usize = 512;
 pub(super) struct TxPoolUpdateThreads(ThreadPool);
 
 impl TxPoolUpdateThreads {
-    /// Starts the threads, or returns `None` if the node has too few block-building threads.
+    /// Starts the transaction pool's update threads, or returns `None` if the node has too few
+    /// block-building threads.
     pub(super) fn start(block_threads: usize) -> Result<Option<Self>, NodeError> {
         if block_threads < POOL_THREAD_COUNT_MIN {
             return Ok(None);
@@ -32,7 +33,8 @@ impl TxPoolUpdateThreads {
         Ok(Some(Self(threads)))
     }
 
-    /// Returns the threads if an entry with this number of transactions gains from them.
+    /// Returns the transaction pool's update threads if a log entry with this number of
+    /// transactions gains from them.
     pub(super) fn for_entry(&self, tx_count: usize) -> Option<&dyn PoolTaskRunner> {
         (tx_count >= PARALLEL_UPDATE_TX_COUNT_MIN).then_some(self)
     }

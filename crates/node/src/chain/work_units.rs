@@ -34,9 +34,9 @@ impl ReplicatedChain {
 }
 
 impl BlockBuilder {
-    /// Executes the transactions of a work unit. Returns the encoded outcomes by index in the work
-    /// unit. A part of a pool block is abandoned as soon as `raft` shows that its leader's term has
-    /// ended.
+    /// Executes the transactions of a work unit, a part of a block that another member builds.
+    /// Returns the encoded outcomes by index in the work unit. A part of a pool block is abandoned
+    /// as soon as `raft` shows that its leader's term has ended.
     pub(crate) fn run_work_unit(
         &self,
         unit: &WorkUnit,

@@ -5,7 +5,8 @@
 use blockraft_membership::HeadContinuity;
 use blockraft_storage::{StorageError, Store};
 
-/// Returns whether the `pulled` chain continues or replaces the head block of `local`.
+/// Returns whether the `pulled` chain, downloaded from another member, continues or replaces the
+/// head block of `local`.
 pub(crate) fn compare_head_with_pulled_chain(
     local: &Store,
     pulled: &Store,

@@ -1,7 +1,8 @@
 //! Support for members of release 0.2.0 (aead74f).
 //!
-//! Their response to a probe does not say whether they lead, so they exchange [`Request::Status`]
-//! with the leader for readiness. They also cannot reset a fork to another block.
+//! Their response to a probe does not say whether they lead, so they exchange
+//! [`PeerRequest::Status`] with the leader for readiness. They also cannot reset a fork to another
+//! block.
 
 use crate::peers::{PeerClient, state_download};
 use blockraft_api::ClusterStatus;
@@ -27,7 +28,7 @@ pub(crate) async fn confirms_leadership(peers: &PeerClient, leader: NodeId) -> b
     matches!(response, Ok(PeerResponse::Status(status)) if status.leader == Some(node_number(leader)))
 }
 
-/// Responds to [`Request::Status`].
+/// Responds to [`PeerRequest::Status`] with this member's term, leader, applied index and head.
 pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> PeerResponse {
     // The head is read first, so that the applied index covers it.
     let head = store.head();

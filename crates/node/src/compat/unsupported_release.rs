@@ -26,8 +26,8 @@ pub(crate) fn is_obsolete_request(plane: TrafficPlane, kind: u8, payload: &[u8])
     }
 }
 
-/// Returns whether this is the request with which 850412d starts from an empty directory. That
-/// release exits at the first entry that it cannot read, so it can be recognised only while it
+/// Returns whether this is the request with which release 850412d starts from an empty directory.
+/// That release exits at the first entry that it cannot read, so it can be recognised only while it
 /// waits for the response.
 pub(crate) fn is_legacy_startup_request(plane: TrafficPlane, kind: u8, payload: &[u8]) -> bool {
     plane == TrafficPlane::Data
@@ -44,8 +44,8 @@ pub(crate) fn unsupported_release_message(member: NodeId) -> String {
     )
 }
 
-/// Returns whether a pull failed because the donor's release serves no parts. Such a release
-/// reports this only as text.
+/// Returns whether a state transfer failed because the serving member's release does not support
+/// it. Such a release reports this only as text.
 pub(crate) fn donor_lacks_state_transfer(error: &StateDownloadError) -> bool {
     matches!(error, StateDownloadError::Transport(PeerTransportError::Refused { message, .. }) if message.starts_with("unknown"))
 }

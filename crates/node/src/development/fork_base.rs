@@ -30,13 +30,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Delay before retrying values that no leader has accepted.
+/// Delay before proposing again the values read from a fork's upstream that no leader has accepted.
 const LOG_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long another member may take for relayed upstream calls, including its retries.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A request to the leader to append fetched base values to the log. The response is the index of
-/// their entry, or `None` if the member could not commit it.
+/// A request to the leader to append values read from a fork's upstream to the log. The response is
+/// the index of their entry, or `None` if the member could not commit it.
 struct LogBaseValuesRequest(Vec<ForkBaseValue>);
 
 impl TypedPeerRequest for LogBaseValuesRequest {
@@ -84,14 +84,15 @@ impl TypedPeerRequest for UpstreamRelayRequest {
     }
 }
 
-/// The background task that maintains a persistent fork's base.
+/// The background task that maintains a persistent fork's base, the state read from its upstream
+/// chain.
 #[derive(Debug)]
 pub(crate) struct ForkBaseTask {
     base: ForkBackend,
     unlogged_values: BaseValueLogQueue,
     /// The calls to relay through other members, if this one has no upstream.
     relayed_calls: Option<mpsc::Receiver<RelayedUpstreamCalls>>,
-    /// The state keys to fetch at the start; see [`ForkOptions::preload_keys`].
+    /// The state keys to fetch at the start; see [`PersistentForkOptions::preload_keys`].
     preload_keys: Vec<UpstreamStateKey>,
 }
 
@@ -128,7 +129,7 @@ impl ForkBaseTask {
         )))
     }
 
-    /// Runs until the node stops.
+    /// Runs the task that maintains the fork's upstream state, until the node stops.
     pub(crate) async fn run(self, peers: PeerClient) {
         let upstream = async {
             match self.relayed_calls {
@@ -158,8 +159,8 @@ async fn preload_base_values(base: &ForkBackend, keys: Vec<UpstreamStateKey>) {
     }
 }
 
-/// Has the leader commit base values, and waits until this member has applied them. After a failure
-/// it returns with a delay, and the rest stays unlogged.
+/// Has the leader commit values read from the fork's upstream, and waits until this member has
+/// applied them. After a failure it returns with a delay, and the rest stays unlogged.
 async fn commit_base_values(
     mut values: Vec<ForkBaseValue>,
     origin_tag: ForkBaseValue,
@@ -214,7 +215,8 @@ async fn relay_upstream_calls(mut queue: mpsc::Receiver<RelayedUpstreamCalls>, p
         .await;
 }
 
-/// Proposes the base values that another member has fetched, and responds with their log index.
+/// Proposes the upstream state values that another member has fetched, and responds with their log
+/// index.
 pub(crate) async fn respond_to_base_values(
     raft: &RaftNode,
     request: &[u8],

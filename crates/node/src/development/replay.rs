@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use tokio::task::spawn_blocking;
 
-/// How long a member may take to receive and decode a block.
+/// How long a member may take to receive and decode a block for replay.
 const STAGE_BLOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A request to a member to hold a block ready for replay. It carries the RLP of a
@@ -45,8 +45,8 @@ pub(crate) struct BlockReplayService {
     builder: Arc<BlockBuilder>,
     peers: PeerClient,
     upload_buffer: Mutex<Vec<u8>>,
-    /// A distributor separate from the chain's, which keeps producing blocks meanwhile. It runs one
-    /// job at a time.
+    /// A distributor of block execution, separate from the chain's, which keeps producing blocks
+    /// meanwhile. It runs one job at a time.
     distributor: Mutex<ExecutionDistributor>,
 }
 
@@ -69,7 +69,7 @@ impl BlockReplayService {
         }
     }
 
-    /// Appends a chunk of a block's RLP to the upload. Offset 0 starts a new block.
+    /// Appends a chunk of a block's RLP to the upload for replay. Offset 0 starts a new block.
     pub(crate) fn upload_chunk(&self, offset: usize, chunk: &[u8]) -> Result<(), BlockReplayError> {
         let mut upload = self.upload_buffer.lock();
         if offset == 0 {

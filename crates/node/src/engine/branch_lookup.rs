@@ -13,8 +13,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 impl EngineApiTask {
-    /// Returns the branch to `tip`, searching all members. Returns `None` if no member knows it, or
-    /// if a block on the branch is invalid.
+    /// Returns the branch of payloads that leads to `tip`, searching all members. Returns `None` if
+    /// no member knows it, or if a block on the branch is invalid.
     pub(super) async fn find_branch(
         &mut self,
         tip: B256,
@@ -35,8 +35,8 @@ impl EngineApiTask {
         self.find_branch_locally(tip)
     }
 
-    /// Returns the branch to `tip` using only local data. Executes any payloads on it that were
-    /// sent to other members.
+    /// Returns the branch of payloads that leads to `tip` using only local data. Executes any
+    /// payloads on it that were sent to other members.
     fn find_branch_locally(&mut self, tip: B256) -> Result<Option<PayloadBranch>, EngineError> {
         if let Some(branch) = self.validated_branch_to(tip)? {
             return Ok(Some(branch));

@@ -138,7 +138,7 @@ impl EngineApiTask {
         if self.chain.store.head().hash() == target { Ok(()) } else { Err(head_moving_error()) }
     }
 
-    /// Reports an unknown head only once, because clients send it repeatedly.
+    /// Logs an unknown forkchoice head only once, because consensus clients send it repeatedly.
     fn report_unknown_head(&mut self, head: B256) {
         if self.payloads.get_invalid(&head).is_some() || self.last_unknown_head == head {
             return;
@@ -184,8 +184,8 @@ impl EngineApiTask {
             .is_none_or(|requested| requested <= branch.ancestor.0))
     }
 
-    /// Returns the safe and finalized blocks after a call from a lagging client. Neither moves
-    /// backwards or off the chain.
+    /// Returns the safe and finalized blocks after a call from a lagging consensus client. Neither
+    /// moves backwards or off the chain.
     fn finality_for_lagging_client(
         &self,
         state: &ForkchoiceState,

@@ -29,12 +29,12 @@ pub(super) struct PayloadBuildJob {
     pub(super) built_payload: Option<Arc<BuiltPayload>>,
 }
 
-/// The most recent build requests.
+/// The most recent payload build requests of consensus clients.
 #[derive(Debug, Default)]
 pub(super) struct PayloadBuildJobs(VecDeque<PayloadBuildJob>);
 
 impl PayloadBuildJobs {
-    /// Registers a build request unless it is already known, and returns its id.
+    /// Registers a payload build request unless it is already known, and returns its id.
     pub(super) fn register(&mut self, build: PayloadBuildRequest) -> PayloadId {
         let id = derive_payload_id(&build);
         let PayloadBuildRequest { parent, attributes } = build;

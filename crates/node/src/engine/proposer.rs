@@ -19,7 +19,8 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// How long to wait for the expected head; a later entry may have replaced it.
+/// How long to wait for a proposed block to become the local head; a later entry may have replaced
+/// it.
 const EXPECTED_HEAD_TIMEOUT: Duration = Duration::from_millis(100);
 /// Delay before the voters are queried again for their retained history.
 const HISTORY_QUERY_RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -25,10 +25,11 @@ use std::{
     },
 };
 
-/// Number of transactions that are executed between two checks of whether recovery has ended.
+/// Number of transactions that are executed between two checks of whether sender recovery has
+/// ended.
 const EARLY_EXECUTION_GROUP_LEN: usize = 8;
 
-/// Recovery overlaps execution only if each thread has at least this many chunks to recover.
+/// Sender recovery overlaps execution only if each thread has at least this many chunks to recover.
 const CHUNKS_PER_THREAD_MIN: usize = 2;
 
 /// Transactions with their senders, or the first consensus error among them.

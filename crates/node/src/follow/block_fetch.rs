@@ -27,7 +27,7 @@ const OMMER_COUNT_MAX: usize = 3;
 /// The reason why a batch of upstream blocks ends before the last requested block.
 #[derive(Debug)]
 pub(super) enum BatchStopReason {
-    /// The source did not deliver the next block.
+    /// The upstream node did not deliver the next block.
     Unavailable(UpstreamError),
     /// The next block is invalid, for the given reason.
     Invalid(BlockNumHash, String),
@@ -47,7 +47,8 @@ impl From<UpstreamError> for BatchStopReason {
 pub(super) struct FetchedBlockBatch {
     pub(super) blocks: Vec<FollowedBlock>,
     pub(super) stop_reason: Option<BatchStopReason>,
-    /// The source's safe and finalized blocks, as they were before the first block was requested.
+    /// The upstream node's safe and finalized blocks, as they were before the first block was
+    /// requested.
     pub(super) finality_tags: UpstreamFinalityTags,
     /// The result of `blockraft_settings`, which was requested after the last block.
     pub(super) settings: Option<Value>,
@@ -60,7 +61,7 @@ pub(super) struct FetchedBlockBatch {
 /// A fetched block that is not decoded yet.
 struct FetchedBlockRlp {
     rlp: Bytes,
-    /// The hash that the source claims for the block. Only a block fetched as JSON has one.
+    /// The hash that the upstream node claims for the block. Only a block fetched as JSON has one.
     claimed_hash: Option<B256>,
 }
 

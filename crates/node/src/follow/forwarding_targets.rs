@@ -14,29 +14,32 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// The time for which a URL that has shown the local head is not queried again.
+/// The time for which an upstream URL that has shown the local head is not queried again.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
-/// The number of blocks that a URL may lack without counting as stuck.
+/// The number of blocks that an upstream URL may lack without counting as stuck.
 const LAG_BLOCK_COUNT_MAX: u64 = 2;
-/// The lag, in seconds of block time, that a URL may have with any number of blocks.
+/// The lag, in seconds of block time, that an upstream URL may have without counting as stuck,
+/// however many blocks it lacks.
 const LAG_SECONDS_MAX: u64 = 2;
 
 /// How an upstream URL's chain compares with the local one, which decides whether it gets
 /// transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ForwardingTargetState {
-    /// The URL has the local head, or does not say which blocks it has.
+    /// The upstream node has the local head, or does not say which blocks it has.
     Current,
-    /// The URL lacks the last few blocks. It gets transactions only if no current URL takes them.
+    /// The upstream node lacks the last few blocks. It gets transactions only if no current URL
+    /// takes them.
     Lagging,
-    /// The URL is stuck, or has another chain, a rejected branch or a head at a pruned height.
+    /// The upstream node is stuck, or has another chain, a rejected branch or a head at a pruned
+    /// height.
     Unusable,
 }
 
 impl FollowService {
-    /// Returns the URLs that may take transactions, with their indices, in the order in which they
-    /// are tried. One sender's transactions and nonces stay with one URL for as long as it responds
-    /// and is current.
+    /// Returns the upstream URLs that may take forwarded transactions, with their indices, in the
+    /// order in which they are tried. One sender's transactions and nonces stay with one URL for as
+    /// long as it responds and is current.
     pub(super) fn forwarding_targets(&self) -> Vec<(usize, Arc<UpstreamSource>)> {
         if let Some(forwarder) = &self.sources.forwarder {
             return vec![(0, forwarder.clone())];
@@ -47,8 +50,8 @@ impl FollowService {
         targets
     }
 
-    /// Compares a URL's chain with the local one. It makes requests only if the last polled head
-    /// does not decide that.
+    /// Compares an upstream node's chain with the local one. It makes requests only if the last
+    /// polled head does not decide that.
     pub(super) async fn target_state(&self, target: &UpstreamSource) -> ForwardingTargetState {
         let (status, local_head) = (target.status.lock().clone(), self.chain.head());
         if status.is_other_chain || status.has_rejected_branch {
@@ -80,7 +83,8 @@ impl FollowService {
         state
     }
 
-    /// Returns the state of a URL that has `block` and not the local head.
+    /// Returns whether an upstream node that has `block`, but not the local head, is usable for
+    /// forwarding transactions.
     fn target_state_for_block(&self, block: &UpstreamHeader) -> ForwardingTargetState {
         let head = self.chain.store.head();
         let is_near = head.number.saturating_sub(block.num_hash().number) <= LAG_BLOCK_COUNT_MAX

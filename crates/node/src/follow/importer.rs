@@ -47,7 +47,7 @@ pub(super) enum FollowImportError {
 }
 
 impl FollowImportError {
-    /// Returns the outcome to report to the state machine.
+    /// Returns this failure as an outcome for the upstream sync state machine.
     pub(super) fn outcome(&self) -> UpstreamSyncOutcome {
         let delay = match self {
             Self::Upstream(error) => error.retry_after().unwrap_or_default(),
@@ -64,7 +64,7 @@ pub(super) struct UpstreamBlockImporter<'a> {
     service: &'a FollowService,
     engine: &'a EngineApiTask,
     spawner: &'a TaskSpawner,
-    /// The batch that is being fetched ahead, with its source and its parent.
+    /// The batch of upstream blocks that is being fetched ahead, with its source and its parent.
     prefetched_batch: Option<((usize, BlockNumHash), AbortOnDropHandle<FetchedBlockBatch>)>,
     /// The size of the largest block of the last batch, in bytes.
     expected_block_bytes: usize,
@@ -85,7 +85,8 @@ impl<'a> UpstreamBlockImporter<'a> {
         }
     }
 
-    /// Imports the blocks that the state machine has ordered. The head moves only to a valid block.
+    /// Imports the upstream blocks that the sync state machine has requested. The head moves only
+    /// to a valid block.
     pub(super) async fn import(
         &mut self,
         order: BlockImportRequest,
@@ -163,7 +164,8 @@ impl<'a> UpstreamBlockImporter<'a> {
         self.move_head(branch, finality_tags).await
     }
 
-    /// Returns the order's blocks, and starts to fetch the next ones if the source has more.
+    /// Returns the upstream blocks that the sync state machine has requested, and starts to fetch
+    /// the next ones if the source has more.
     async fn take_batch(
         &mut self,
         source: &Arc<UpstreamSource>,
@@ -195,7 +197,8 @@ impl<'a> UpstreamBlockImporter<'a> {
         Ok(batch)
     }
 
-    /// Fetches a batch in a separate task, which continues while this one executes blocks.
+    /// Fetches a batch of upstream blocks in a separate task, which continues while this one
+    /// executes blocks.
     fn spawn_fetch(
         &self,
         source: &Arc<UpstreamSource>,
@@ -338,7 +341,7 @@ impl FollowService {
         }
     }
 
-    /// Writes a change to the log if every member can apply it.
+    /// Writes a change of the chain's block source to the log if every member can apply it.
     async fn record_source_change(
         &self,
         change: BlockSourceChange,

@@ -6,9 +6,9 @@ use blockraft_primitives::{RecordedBlockSource, SettingsRecord, StateMachineStep
 use blockraft_storage::Store;
 use std::sync::Arc;
 
-/// Resolves a take-over that the directory has inherited from an imported chain file. With
-/// `--follow` the node follows the upstream; without it, the node claims the take-over and builds
-/// blocks.
+/// Resolves a take-over (the switch from following a chain to building it) that the directory has
+/// inherited from an imported chain file. With `--follow` the node follows the upstream; without
+/// it, the node claims the take-over and builds blocks.
 ///
 /// # Errors
 /// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
 
-/// The time that the leader may take to forward transactions, over all URLs.
+/// The time that the leader may take to forward transactions, over all upstream URLs.
 pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(25);
 /// The time that a read may wait for the upstream before local data is used.
 pub(super) const UPSTREAM_READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a member waits for the leader to finish a take-over.
+/// How long a member waits for the leader to finish taking over the followed chain.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A member's request to the leader of a cluster that follows another chain.
@@ -37,11 +37,11 @@ pub(super) enum FollowLeaderResponse {
     NotFollowing,
     /// The transactions were forwarded, but this member could not confirm that it still leads.
     Unconfirmed,
-    /// The outcome of each transaction.
+    /// The outcome of each forwarded transaction.
     Sent(Vec<TxForwardOutcome>),
-    /// The result of a call, which is null if the upstream gave none.
+    /// The result of a read-only upstream call, which is null if the upstream gave none.
     Answer(Value),
-    /// The result of a take-over, or the reason for its refusal.
+    /// The result of taking over the followed chain, or the reason for its refusal.
     TakenOver(Result<TakeOverReport, String>),
     /// The RLP of an invalid block.
     BadBlock(Option<Bytes>),
@@ -52,7 +52,7 @@ pub(super) enum FollowLeaderResponse {
 pub(super) enum TxForwardOutcome {
     Accepted(B256),
     Refused(UpstreamRpcError),
-    /// No URL has responded.
+    /// No upstream URL has responded.
     Unanswered,
 }
 

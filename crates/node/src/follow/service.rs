@@ -30,8 +30,8 @@ pub(crate) struct FollowService {
     pub(super) sources: UpstreamSources,
     /// Forwarding transactions holds this lock for reading, and a take-over holds it for writing.
     pub(super) forwarding_lock: RwLock<()>,
-    /// The index of the URL that last decided on forwarded transactions; `usize::MAX` until one
-    /// has.
+    /// The index of the upstream URL that last accepted or refused forwarded transactions;
+    /// `usize::MAX` until one has.
     pub(super) preferred_target: AtomicUsize,
     /// The invalid block that was last copied from the leader.
     copied_bad_block: Mutex<Option<B256>>,

@@ -13,22 +13,26 @@ use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The shortest time for which the upstream's head must not move.
+/// The shortest time for which the upstream's head must not move before the cluster takes its chain
+/// over.
 const STANDSTILL_DURATION_MIN: Duration = Duration::from_secs(1);
-/// The longest standstill that is waited for. A chain with longer pauses needs `--at`.
+/// The longest standstill of the upstream's head that a take-over waits for. A chain with longer
+/// pauses needs `--at`.
 const STANDSTILL_DURATION_MAX: Duration = Duration::from_secs(180);
-/// The longest standstill that is waited for when the operator has named the last block.
+/// The longest standstill of the upstream's head that a take-over waits for when the operator has
+/// named the last block.
 const EXPLICIT_HEAD_STANDSTILL_MAX: Duration = Duration::from_secs(25);
 /// The interval between checks of the upstream's head.
 const HEAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of recent blocks that show the chain's pauses.
+/// The number of recent blocks that are sampled to estimate the upstream's pauses between blocks.
 const SAMPLE_BLOCK_COUNT: u64 = 64;
 
-/// The inputs and warnings of the safety checks that precede one take-over.
+/// The inputs and warnings of the safety checks that precede the take-over of a followed chain's
+/// block production.
 pub(super) struct TakeOverChecks {
     /// The head hash that the operator has named with `--at`.
     pub(super) expected_hash: Option<B256>,
-    /// The local head when the take-over began to rely on it.
+    /// The local head when the checks for taking over the followed chain began to rely on it.
     pub(super) local_head: BlockNumHash,
     pub(super) warnings: Vec<String>,
 }
@@ -40,8 +44,8 @@ impl TakeOverChecks {
         }
     }
 
-    /// Handles an inconclusive check: records a warning if the operator has passed `--at`, and
-    /// fails otherwise.
+    /// Handles an inconclusive take-over check: records a warning if the operator has passed
+    /// `--at`, and fails otherwise.
     pub(super) fn require_expected_hash(
         &mut self,
         reason: String,
@@ -56,8 +60,8 @@ impl TakeOverChecks {
 }
 
 impl FollowService {
-    /// Waits until the head of every URL has been the local one for longer than the running chain
-    /// would pause.
+    /// Waits until the head of every upstream URL has been the local one for longer than the
+    /// running chain would pause.
     pub(super) async fn wait_for_standstill(
         &self,
         checks: &mut TakeOverChecks,
@@ -106,7 +110,7 @@ impl FollowService {
         }
     }
 
-    /// Checks that the head of every URL and of the forwarder is the local one.
+    /// Checks that the head of every upstream URL, including `--rpc.forwarder`, is the local one.
     pub(super) async fn verify_upstream_heads(
         &self,
         checks: &mut TakeOverChecks,

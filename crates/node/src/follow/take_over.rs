@@ -132,7 +132,7 @@ impl FollowService {
         );
     }
 
-    /// Returns the pooled transactions of all URLs.
+    /// Returns the pooled transactions of all upstream URLs.
     async fn read_upstream_pools(
         &self,
         checks: &mut TakeOverChecks,
@@ -226,7 +226,7 @@ impl FollowService {
     }
 }
 
-/// Returns the transactions in a source's pool, or `None` if it does not serve them.
+/// Returns the transactions in an upstream node's pool, or `None` if it does not serve them.
 async fn read_upstream_pool(source: &UpstreamSource) -> Option<Vec<Value>> {
     if let Ok(UpstreamPoolContent { pending, queued }) =
         source.upstream.request("txpool_content", json!([])).await

@@ -50,7 +50,8 @@ pub(crate) fn settings_retained_by_take_over(store: &Store) -> Option<SettingsCh
         .then_some(SettingsChange { from_block: Some(next), ..retained })
 }
 
-/// Describes the old chain's settings that a take-over at the head does not retain.
+/// Describes the followed or imported chain's settings that are dropped if the cluster takes over
+/// block production at the head.
 pub fn settings_dropped_by_take_over(store: &Store) -> Vec<String> {
     let settings = store.settings();
     let head = store.head();

@@ -18,19 +18,21 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The longest time between two steps of the state machine, which bounds how late its timers fire.
+/// The longest time between two steps of the upstream sync state machine, which bounds how late its
+/// timers fire.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval at which a member that does not lead checks for an invalid block.
+/// The interval at which a member that does not lead checks for an invalid upstream block.
 const BAD_BLOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval at which a member without a URL checks whether following has begun. Waking on every
-/// entry would slow all clusters.
+/// The interval at which a member without an upstream URL checks whether following has begun.
+/// Waking on every entry would slow all clusters.
 const FOLLOW_MODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a new leader waits for a URL to respond before it replaces the last leader's
-/// status.
+/// The time that a new leader waits for an upstream URL to respond before it replaces the last
+/// leader's status.
 const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before a leader proposes new transitions again.
+/// The delay before a leader proposes new proof-of-authority rule transitions from its genesis file
+/// again.
 const TRANSITIONS_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The number of consecutive failures of a source after which they are reported.
+/// The number of consecutive failures of an upstream node after which they are reported.
 const REPORTED_FAILURE_COUNT: u32 = 5;
 
 /// The task that imports the upstream's blocks while this member leads.
@@ -58,7 +60,7 @@ impl FollowTermState {
 }
 
 impl UpstreamFollowTask {
-    /// Runs until the chain is taken over.
+    /// Runs the task that follows the upstream, until the chain is taken over.
     pub(crate) async fn run(self) {
         let FollowService { chain, peers, sources, .. } = &*self.service;
         let mut raft = peers.raft.status();
@@ -242,7 +244,8 @@ impl UpstreamFollowTask {
         }
     }
 
-    /// Publishes the status, which the other members get with their polls of the leader.
+    /// Publishes the status of following the upstream, which the other members get with their polls
+    /// of the leader.
     fn publish_status(&self, term: &mut FollowTermState) {
         let FollowService { chain, sources, settings, .. } = &*self.service;
         let head = chain.store.head();
@@ -284,7 +287,7 @@ impl UpstreamFollowTask {
     }
 }
 
-/// Returns the operator's message about a source's fault.
+/// Returns the operator's message about an upstream node's fault.
 fn describe_source_fault(host: &str, fault: &UpstreamSourceFault) -> String {
     let (block, rule) = match fault {
         UpstreamSourceFault::InvalidBlock { block, rule } => (block, rule.clone()),

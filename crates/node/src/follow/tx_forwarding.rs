@@ -24,9 +24,9 @@ use serde_json::{Value, json};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The delay before forwarding is retried.
+/// The delay before forwarding transactions to the upstream is retried.
 const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The maximum number of times that a transaction is sent to each URL.
+/// The maximum number of times that a transaction is sent to each upstream URL.
 const FORWARD_ROUND_COUNT: u32 = 3;
 /// The JSON-RPC code of a refused transaction.
 const SERVER_ERROR_CODE: i32 = -32000;
@@ -131,9 +131,9 @@ impl FollowService {
         tokio::task::block_in_place(|| raw.iter().map(check).collect())
     }
 
-    /// Sends transactions to each URL in turn, until each is accepted or definitely refused. An
-    /// error that says nothing about the transaction, such as a rate limit, is the outcome only if
-    /// no URL decides.
+    /// Sends transactions to each upstream URL in turn, until each is accepted or definitely
+    /// refused. An error that says nothing about the transaction, such as a rate limit, is the
+    /// outcome only if no URL decides.
     async fn send_to_targets(
         &self,
         raw: &[Bytes],
@@ -197,8 +197,8 @@ impl FollowService {
         }
     }
 
-    /// Sends a read-only call to each usable URL in turn as the leader, and returns the first
-    /// result.
+    /// Sends a read-only call to each usable upstream URL in turn as the leader, and returns the
+    /// first result.
     pub(super) async fn query_as_leader(&self, call: &UpstreamCall) -> Option<Value> {
         for (_, target) in
             self.forwarding_targets().into_iter().filter(|(_, target)| !target.is_down())

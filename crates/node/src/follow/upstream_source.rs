@@ -26,17 +26,18 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The time that a starting node waits for the upstream's identity.
+/// The time that a starting node waits for the upstream's chain id and first block.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before a source that has failed is polled again.
+/// The delay before an upstream node that has failed is polled again.
 const POLL_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The longest retry delay that a source may request.
+/// The longest retry delay that an upstream node may request.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
-/// The number of consecutive failed polls after which a source counts as not responding.
+/// The number of consecutive failed polls after which an upstream node counts as not responding.
 const POLL_FAILURE_COUNT_MAX: u32 = 3;
-/// The interval between requests for the safe and finalized blocks.
+/// The interval between requests for the upstream's safe and finalized blocks.
 const FINALITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between requests for the next hardfork, and between attempts to subscribe.
+/// The interval between requests for the upstream's next hardfork, and between attempts to
+/// subscribe to its heads.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The fields of the upstream's header that identify a block.
@@ -76,15 +77,16 @@ impl UpstreamHeader {
 /// The last observed head and health of one upstream URL.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UpstreamSourceStatus {
-    /// The head, or the error of a source that does not respond; `None` before the first poll has
-    /// ended.
+    /// The upstream node's head, or the error if it does not respond; `None` before the first poll
+    /// has ended.
     pub(super) head: Option<Result<UpstreamHeader, String>>,
     pub(super) finality_tags: UpstreamFinalityTags,
-    /// Whether the source serves another chain, so that it gets no transactions.
+    /// Whether the upstream node serves another chain, so that it gets no transactions.
     pub(super) is_other_chain: bool,
-    /// Whether the source's branch was rejected, so that it gets no transactions.
+    /// Whether the upstream node's branch was rejected, so that it gets no transactions.
     pub(super) has_rejected_branch: bool,
-    /// The last time at which a check before forwarding found the source usable.
+    /// The last time at which a check before forwarding transactions found the upstream node
+    /// usable.
     pub(super) confirmed_at: Option<Instant>,
 }
 
@@ -92,7 +94,7 @@ pub(super) struct UpstreamSourceStatus {
 pub(super) struct UpstreamSource {
     pub(super) upstream: UpstreamClient,
     pub(super) status: Mutex<UpstreamSourceStatus>,
-    /// Whether the source is known to lack `debug_getRawBlock`.
+    /// Whether the upstream node is known to lack `debug_getRawBlock`.
     pub(super) lacks_raw_blocks: AtomicBool,
     pub(super) bad_blocks: Arc<BadBlockCache>,
     store: Store,
@@ -112,9 +114,10 @@ pub(crate) struct UpstreamSources {
     pub(super) block_sources: Vec<Arc<UpstreamSource>>,
     /// The URL of `--rpc.forwarder`.
     pub(super) forwarder: Option<Arc<UpstreamSource>>,
-    /// The transitions that this member's genesis file adds to the stored one.
+    /// The proof-of-authority `config.transitions` (scheduled rule changes) that this member's
+    /// genesis file adds to the stored one.
     pub(super) added_transitions: Vec<PoaGenesisTransition>,
-    /// Signals a change of a source's head, safe block or finalized block.
+    /// Signals a change of an upstream node's head, safe block or finalized block.
     pub(super) changed: Arc<Notify>,
 }
 
@@ -197,7 +200,7 @@ impl UpstreamSource {
         self.upstream.host()
     }
 
-    /// Returns whether the last polls have failed.
+    /// Returns whether the last polls of this upstream node have failed.
     pub(super) fn is_down(&self) -> bool {
         matches!(self.status.lock().head, Some(Err(_)))
     }
@@ -215,8 +218,8 @@ impl UpstreamSource {
         })
     }
 
-    /// Verifies that the source has the local chain id and the first local block. A source that has
-    /// dropped that block passes, because every later block must build on the local head.
+    /// Verifies that the upstream node has the local chain id and the first local block. A source
+    /// that has dropped that block passes, because every later block must build on the local head.
     async fn verify_chain_identity(&self) -> Result<(), UpstreamError> {
         let expected = self.store.settings().spec().chain_id;
         let got = self.upstream.request::<U64>("eth_chainId", json!([])).await?.to();
@@ -236,7 +239,7 @@ impl UpstreamSource {
         }
     }
 
-    /// Keeps the source's status current until the future is dropped.
+    /// Keeps the upstream node's status current until the future is dropped.
     pub(super) async fn watch(self: Arc<Self>, changed: Arc<Notify>) {
         tokio::join!(
             self.watch_head(&changed),
@@ -266,7 +269,7 @@ impl UpstreamSource {
         }
     }
 
-    /// Records the source's heads until a request fails.
+    /// Records the upstream node's heads until a request fails.
     async fn poll_head_until_error(&self, changed: &Notify, failures: &mut u32) -> UpstreamError {
         // After an outage, another chain may be at the same address.
         let is_checked = matches!(self.status.lock().head, Some(Ok(_)));
@@ -306,7 +309,7 @@ impl UpstreamSource {
         }
     }
 
-    /// Stores a head, and returns whether it is new.
+    /// Stores the upstream node's head, and returns whether it is new.
     fn record_head(&self, head: UpstreamHeader) -> bool {
         let mut status = self.status.lock();
         status.is_other_chain = false;
@@ -319,7 +322,8 @@ impl UpstreamSource {
         }
     }
 
-    /// Returns the last observed head, or `None` if the source is down or was not polled yet.
+    /// Returns the last observed head, or `None` if the upstream node is down or was not polled
+    /// yet.
     pub(super) fn last_head(&self) -> Option<UpstreamHeader> {
         self.status.lock().head.clone()?.ok()
     }

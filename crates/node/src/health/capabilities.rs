@@ -17,7 +17,7 @@ use std::{
     sync::LazyLock,
 };
 
-/// The feature that every settings entry needs.
+/// The protocol feature that a release needs to apply any settings entry of the log.
 const SETTINGS_FEATURE: &str = "settings";
 /// The feature needed to follow another chain or to take one over.
 const FOLLOW_CHAIN_FEATURE: &str = "follow";

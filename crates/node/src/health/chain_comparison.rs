@@ -31,12 +31,13 @@ impl PeerMonitor {
         Some(self.chain.store.header(number).ok()??.hash())
     }
 
-    /// Returns the digest of the leaderships that this member has applied.
+    /// Returns a hash of the random ids of the leader terms that this member has applied.
     pub(super) fn leadership_digest(&self) -> Option<LeadershipHistoryDigest> {
         LeadershipHistoryDigest::from_table(&self.chain.store.settings().record().leaderships)
     }
 
-    /// Starts a chain comparison by capturing the local chain point to query a peer for.
+    /// Starts a chain comparison by capturing the local head and applied log index to query a peer
+    /// for.
     pub(super) fn start_chain_query(&self) -> ChainProbeContext {
         let point = self.local_chain_point();
         self.lock_table().comparison.start_probe(point)
@@ -85,8 +86,8 @@ impl PeerMonitor {
         table.comparison.record_response(&raft.membership_view(), peer, query, report, local);
     }
 
-    /// Probes the inquiry's witnesses. Returns their leader if the responses show that a majority
-    /// holds another chain than this member.
+    /// Probes the members whose chains contradict this member's. Returns their leader if the
+    /// responses show that a majority holds another chain than this member.
     pub(super) async fn run_inquiry(&self, inquiry: ChainDivergenceInquiry) -> Option<NodeId> {
         let probe = HealthProbe::for_chain_point(&inquiry.leader_point);
         let witnesses: Vec<_> = inquiry.witnesses.iter().map(|id| self.probe(*id, probe)).collect();

@@ -4,10 +4,12 @@ use super::faults::{ActiveFaults, ReadinessFault};
 use blockraft_storage::Store;
 use std::time::Duration;
 
-/// Interval between checks of whether the chain can be retired.
+/// Interval between checks of whether this member's database can be retired (set aside and
+/// replaced).
 const RETIREMENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns whether the chain can be retired. Otherwise the obstacle is reported as a fault.
+/// Returns whether this member's database can be retired (set aside and replaced). Otherwise the
+/// obstacle is reported as a fault.
 pub(crate) async fn can_retire_chain(store: &Store, faults: &ActiveFaults, cause: &str) -> bool {
     let store = store.clone();
     let obstacle = match tokio::task::spawn_blocking(move || store.ensure_can_retire_chain()).await
@@ -26,14 +28,14 @@ pub(crate) async fn can_retire_chain(store: &Store, faults: &ActiveFaults, cause
     false
 }
 
-/// Waits until the chain can be retired.
+/// Waits until this member's database can be retired (set aside and replaced).
 pub(crate) async fn wait_until_chain_can_retire(store: &Store, faults: &ActiveFaults, cause: &str) {
     while !can_retire_chain(store, faults, cause).await {
         tokio::time::sleep(RETIREMENT_CHECK_INTERVAL).await;
     }
 }
 
-/// Returns the fault message of a member that must retire its chain and cannot.
+/// Returns the fault message of a member that must set its database aside and cannot.
 pub(crate) fn retirement_blocked_message(cause: &str, obstacle: &str) -> String {
     format!(
         "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \

@@ -11,7 +11,8 @@ pub(crate) enum ReadinessFault {
     StateDamaged,
     /// The log requires a feature that this release lacks.
     MissingFeatures,
-    /// The member must abandon its chain, but has no room to retain it as a retired generation.
+    /// The member must abandon its chain, but has no room to retain its database as a retired (set
+    /// aside) copy.
     RetirementBlocked,
     /// The member needs a state transfer, or its state transfer cannot continue.
     StateTransferPending,
@@ -23,8 +24,8 @@ pub(crate) enum ReadinessFault {
     ContestedChain,
     /// The leader has another chain. Either of the two may be the wrong one.
     LeaderChainDiffers,
-    /// Raft keeps this member in quarantine, because a leader has contradicted its committed
-    /// entries.
+    /// Raft keeps this member in quarantine (no voting, no acknowledgements), because a leader has
+    /// contradicted its committed entries.
     Quarantined,
     /// The split-brain check, which searches for a second cluster, has not finished.
     SplitBrainCheckPending,

@@ -104,14 +104,15 @@ impl LeaderFitness {
         self.unfit_reason.borrow().is_none()
     }
 
-    /// Returns the fit voter with the longest replicated log, the best target of a leadership
-    /// transfer.
+    /// Returns the voter with the longest replicated log among those fit to lead, the best target
+    /// of a leadership transfer.
     pub(crate) fn best_successor(&self) -> Option<NodeId> {
         let raft = self.monitor.raft.borrow().clone();
         self.monitor.lock_table().best_successor(&raft)
     }
 
-    /// Updates this member's fitness after every round of probes, and whenever its faults change.
+    /// Updates this member's fitness to lead after every round of probes, and whenever its faults
+    /// change.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut rounds = self.monitor.last_round_started_at.subscribe();
         let mut faults = self.faults.subscribe();
@@ -131,9 +132,9 @@ impl LeaderFitness {
         }
     }
 
-    /// Checks this member's fitness for a new leader, waiting only for as many responses as needed.
-    /// Returns `None` while too few voters have reported their clocks or the search for a second
-    /// cluster is still running.
+    /// Checks whether this newly elected member is fit to lead, waiting only for as many responses
+    /// as needed. Returns `None` while too few voters have reported their clocks or the search for
+    /// a second cluster is still running.
     pub(crate) async fn check_now(&self) -> Option<bool> {
         if self.faults.contains(ReadinessFault::SplitBrainCheckPending) {
             return None;
@@ -312,7 +313,8 @@ impl LeaderFitness {
     }
 }
 
-/// A subscription to changes of this member's fitness to lead, created by [`Fitness::subscribe`].
+/// A subscription to changes of this member's fitness to lead, created by
+/// [`LeaderFitness::subscribe`].
 #[derive(Debug)]
 pub(crate) struct LeaderFitnessSubscription(watch::Receiver<Option<UnfitToLeadReason>>);
 

@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, sleep_until, timeout},
 };
 
-/// Interval between rounds, in each of which all members are probed.
+/// Interval between rounds of health probes, in each of which all members are probed.
 const PROBE_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between probes of the leader.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ pub(crate) struct PeerMonitor {
     /// Whether this member has a URL to follow.
     pub(crate) has_upstream: bool,
     pub(crate) peers: PeerClient,
-    /// When both are held, the table is locked before this is borrowed.
+    /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
     faults: ActiveFaults,
     table: Mutex<PeerTable>,
@@ -59,7 +59,7 @@ pub(crate) struct PeerMonitor {
 /// The reason why a health probe of a peer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HealthProbeError {
-    /// The peer runs a release before the upgrade window.
+    /// The peer runs a release that is too old to share a cluster with this one.
     UnsupportedRelease,
     /// The peer did not respond.
     NoResponse,
@@ -136,7 +136,8 @@ impl PeerMonitor {
         }
     }
 
-    /// Records that a peer ran a release before the upgrade window at the given time.
+    /// Records that, at the given time, a peer ran a release too old to share a cluster with this
+    /// one.
     pub(crate) fn mark_unsupported(&self, peer: NodeId, at: Instant) {
         self.update_table(|table| {
             let row = table.row_mut(peer);
@@ -273,8 +274,8 @@ impl PeerMonitor {
         })
     }
 
-    /// Modifies the peer table, and publishes the resulting exclusions and faults before the
-    /// lock is released.
+    /// Modifies the peer table, and publishes the resulting set of excluded peers and faults before
+    /// the lock is released.
     pub(crate) fn update_table<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
         let mut table = self.lock_table();
         let result = change(&mut table);

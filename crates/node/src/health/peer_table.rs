@@ -1,7 +1,7 @@
 //! The table of peers: everything that this member has learned about the others by probing them.
 //!
-//! The table is plain data, which [`super::peer_monitor`] fills. This file derives the excluded members
-//! and the inputs of fitness from it; [`super::chain_comparison`] compares chains, and
+//! The table is plain data, which [`super::peer_monitor`] fills. This file derives the excluded
+//! members and the inputs of fitness from it; [`super::chain_comparison`] compares chains, and
 //! [`super::query_node_status`] derives readiness.
 
 use super::{capabilities::ReleaseCapabilities, sync_state::LeaderSyncState};
@@ -21,7 +21,7 @@ const NON_MEMBER_ROW_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable {
     pub(crate) rows: BTreeMap<NodeId, PeerTableRow>,
-    /// The peers' clocks and fitness.
+    /// The peers' clock readings, and whether each is fit to lead.
     pub(crate) clocks: PeerClockSamples<Instant>,
     /// The log index of the last settings entry, and the features that the log requires as of that
     /// entry.
@@ -50,9 +50,9 @@ pub(crate) struct PeerTableRow {
 /// The release that a peer runs, as far as compatibility is concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PeerRelease {
-    /// A release within the upgrade window, with its features.
+    /// A release recent enough to share a cluster with this one, with its features.
     Supported(ReleaseCapabilities),
-    /// A release that predates the upgrade window.
+    /// A release that is too old to share a cluster with this one.
     Unsupported,
 }
 
@@ -108,13 +108,13 @@ impl PeerTable {
         self.rows.iter().filter_map(|(id, row)| Some((*id, reason(*id, row)?))).collect()
     }
 
-    /// Returns whether a peer runs a release before the upgrade window.
+    /// Returns whether a peer runs a release too old to share a cluster with this one.
     pub(crate) fn is_unsupported(&self, peer: NodeId) -> bool {
         self.rows.get(&peer).is_some_and(|row| row.release == Some(PeerRelease::Unsupported))
     }
 
-    /// Returns the operator's message about the first peer that runs a release before the upgrade
-    /// window.
+    /// Returns the operator's message about the first peer that runs a release too old to share a
+    /// cluster with this one.
     pub(crate) fn unsupported_peer_message(&self) -> Option<String> {
         self.rows
             .keys()
@@ -123,7 +123,7 @@ impl PeerTable {
             .map(unsupported_release::unsupported_release_message)
     }
 
-    /// Returns the fit voter with the longest replicated log.
+    /// Returns the voter with the longest replicated log among those fit to lead.
     pub(crate) fn best_successor(&self, raft: &RaftStatus) -> Option<NodeId> {
         let is_fit = |id| self.clocks.is_peer_fit(id) && !self.excluded.contains_key(&id);
         let fit = raft.members.iter().filter(|member| member.is_voter && is_fit(member.id));

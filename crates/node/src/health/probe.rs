@@ -19,7 +19,7 @@ use std::time::Duration;
 pub(crate) struct HealthProbe {
     /// The height of a block whose hash is also requested.
     pub(crate) block: Option<u64>,
-    /// A log index at which the member's chain point is also requested.
+    /// A log index at which the member's head block is also requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) index: Option<u64>,
     /// Whether the sender's readiness depends on the response. The timeout is then doubled.
@@ -58,9 +58,10 @@ pub(crate) struct HealthProbeDetails {
     pub(crate) last_log_index: u64,
     /// Whether a majority of the voters was recently seen to have the member's chain.
     pub(crate) is_confirmed: bool,
-    /// The block hash requested by [`Probe::block`], if the member has that block.
+    /// The block hash requested by [`HealthProbe::block`], if the member has that block.
     pub(crate) block_hash: Option<B256>,
-    /// The chain point requested by [`Probe::index`], if the member's journal has it.
+    /// The head block at the log index requested by [`HealthProbe::index`], if the member's journal
+    /// has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) point_at: Option<HeadAtLogIndex>,
     /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal,
@@ -74,7 +75,8 @@ pub(crate) struct HealthProbeDetails {
     /// The range of states that the member retains. Releases up to 0.3.0 omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<StateHistoryRange>,
-    /// The digest of the member's leaderships, which are recorded from cluster version 5 on.
+    /// The digest of the ids of the leader terms that the member has applied, which are recorded
+    /// from cluster version 5 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leaderships: Option<LeadershipHistoryDigest>,
     /// Whether the member has a URL to follow.

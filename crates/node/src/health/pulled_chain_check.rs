@@ -26,7 +26,7 @@ impl PeerMonitor {
         disputed
     }
 
-    /// Stops following and voting for a donor whose block `number` has a wrong root.
+    /// Stops following and voting for a state transfer donor whose block `number` has a wrong root.
     pub(crate) fn distrust_donor(&self, donor: NodeId, number: u64) {
         let index = self.local_chain_point().index;
         self.update_table(|table| table.comparison.record_invalid_chain(donor, number, index));

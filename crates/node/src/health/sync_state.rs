@@ -53,7 +53,7 @@ pub(super) struct LeaderSyncState {
     /// that this member has applied.
     leader_index_min: u64,
     pub(super) last_response: Option<LeaderPositionResponse>,
-    /// The earliest response whose position this member has not reached yet.
+    /// The earliest leader response whose position this member has not reached yet.
     first_unreached: Option<LeaderPositionResponse>,
     /// This member's position when it fell behind, and the position that it must reach; `None`
     /// while it is in sync.
@@ -74,8 +74,8 @@ impl LeaderSyncState {
             && self.valid_response(now).is_some_and(|last| Some(last.leader) == self.leader)
     }
 
-    /// Records a response, unless it is not from the leader, is below the index that was applied
-    /// here when the leader changed, or is older than the last one.
+    /// Records a leader's reported position, unless it is not from the leader, is below the index
+    /// that was applied here when the leader changed, or is older than the last one.
     pub(super) fn record_response(
         &mut self,
         response: LeaderPositionResponse,

@@ -27,7 +27,7 @@ const ERA1_BLOCK_COUNT_MAX: usize = 8192;
 #[derive(Debug, Default)]
 pub(super) struct Era1Reader {
     has_version: bool,
-    /// Leaves of the accumulator.
+    /// Leaves of the era1 file's accumulator, the Merkle tree over its blocks.
     accumulator_leaves: Vec<B256>,
     /// The file offset of each block.
     block_offsets: Vec<u64>,

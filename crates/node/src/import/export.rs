@@ -47,7 +47,8 @@ pub struct ChainExportSummary {
 /// Validates and returns the range of blocks to export. The end defaults to the head.
 ///
 /// # Errors
-/// [`ExportError::InvalidRange`] or [`ExportError::Pruned`] when the chain does not have them all.
+/// [`ChainExportError::InvalidRange`] or [`ChainExportError::Pruned`] when the chain does not have
+/// them all.
 pub fn resolve_export_range(
     store: &Store,
     from: u64,

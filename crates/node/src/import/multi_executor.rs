@@ -15,10 +15,11 @@ use blockraft_primitives::StateReader;
 use blockraft_scheduler::{PARTITION_COUNT, PartitionId};
 use rayon::prelude::*;
 
-/// The numbers of executors and threads that execute each imported block.
+/// The numbers of executors (simulated members) and threads that execute each imported block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImportParallelism {
-    /// Number of executors that share a block. A single one runs the whole block.
+    /// Number of executors (simulated members) that share a block. A single one runs the whole
+    /// block.
     pub executors: usize,
     /// Threads of the current rayon pool that the engine may use.
     pub threads: usize,

@@ -50,7 +50,7 @@ impl ChainImportProgress {
 pub struct ChainImportSummary {
     /// The final counts of blocks, gas and transactions.
     pub progress: ChainImportProgress,
-    /// The busy time of each stage.
+    /// The busy time of each import stage.
     pub stage_times: ImportStageTimes,
     /// The number of the head block.
     pub head_number: u64,

@@ -59,8 +59,8 @@ pub(super) fn encode_settings_record(
     Ok(Some(alloy_rlp::encode(vec![Bytes::from_static(SETTINGS_RECORD_TAG), json.into()])))
 }
 
-/// Returns the recorded changes without the installations of contracts that had no effect. Release
-/// 0.3.0 recorded them for a consensus client's payloads too, which install none.
+/// Returns the recorded settings changes, without the installations of system contracts that had no
+/// effect. Release 0.3.0 recorded them for a consensus client's payloads too, which install none.
 fn effective_changes(store: &Store) -> Result<Vec<SettingsChange>, BlockImportError> {
     let mut changes = store.settings().record().changes.clone();
     for change in changes.iter_mut().filter(|change| change.install_contracts) {
@@ -130,7 +130,7 @@ fn breaks_genesis_rules(
     Ok(false)
 }
 
-/// Returns whether a stored block has different results under two specifications.
+/// Returns whether a stored block has different results under two chain specs.
 fn executes_differently(
     store: &Store,
     number: u64,
@@ -168,8 +168,8 @@ pub(super) fn settings_omitted_from_export(store: &Store, has_record: bool) -> V
     keys
 }
 
-/// Returns whether a change affects which blocks are valid, and not only which ones the leader
-/// builds.
+/// Returns whether a settings change affects which blocks are valid, and not only which ones the
+/// leader builds.
 fn affects_block_validity(change: &SettingsChange) -> bool {
     let rest = SettingsChange {
         from_block: None,
@@ -201,7 +201,7 @@ pub(super) fn decode_settings_record(
 /// Returns the settings of a directory after it has adopted those of a chain file.
 ///
 /// # Errors
-/// [`ImportError::SettingsMismatch`] if the file's settings do not continue the directory's.
+/// [`BlockImportError::SettingsMismatch`] if the file's settings do not continue the directory's.
 pub(super) fn merge_file_settings(
     store: &Store,
     file: SettingsRecord,

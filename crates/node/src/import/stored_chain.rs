@@ -44,7 +44,7 @@ pub struct DataDirChainImporter {
     trie_memory_bytes: usize,
     side_blocks: SideChainBlockCache,
     /// The trie at the tip of the most recently extended side branch. It is dropped when the head
-    /// moves, because its stubs refer to the head's state.
+    /// moves, because its stubs (subtries not in memory) refer to the head's state.
     side_branch_trie: Option<(B256, StateTrie)>,
     /// The time spent on execution and state roots so far.
     stage_times: ImportStageTimes,
@@ -67,8 +67,8 @@ impl DataDirChainImporter {
     /// have. Without `trie_memory_bytes` the trie has the default limit.
     ///
     /// # Errors
-    /// [`ImportError::ChainConfigMismatch`] when the directory was made with other rules,
-    /// [`ImportError::OwnedByCluster`] when its blocks come from a cluster.
+    /// [`BlockImportError::ChainConfigMismatch`] when the directory was made with other rules,
+    /// [`BlockImportError::OwnedByCluster`] when its blocks come from a cluster.
     pub fn open(
         store: Store,
         genesis: &ClusterGenesis,
@@ -131,8 +131,8 @@ impl DataDirChainImporter {
         self.store_pending_settings()
     }
 
-    /// Stores the chain file's settings once the chain has reached their take-over. Before that,
-    /// the directory stays read-only.
+    /// Stores the chain file's settings once the chain has reached the block at which they record a
+    /// take-over by a cluster. Before that, the directory stays read-only.
     fn store_pending_settings(&mut self) -> Result<(), BlockImportError> {
         let Some(record) = &self.pending_settings else { return Ok(()) };
         if let RecordedBlockSource::TakenOver(last) = record.source

@@ -8,10 +8,10 @@ use blockraft_storage::{PersistBacklog, SegmentSealPolicy, StorageError, Store};
 use parking_lot::{Condvar, Mutex};
 use std::time::Duration;
 
-/// Maximum time that a partial batch waits before it is written.
+/// Maximum time that a partial batch of imported blocks waits before it is written to disk.
 const PARTIAL_BATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The queue between the import and the thread that writes.
+/// The queue between the block import and the thread that writes its blocks to disk.
 #[derive(Debug, Default)]
 pub(super) struct WriteBehindQueue {
     state: Mutex<WriteBehindState>,

@@ -21,17 +21,17 @@ use serde::{Deserialize, Serialize};
 use std::{ops::Range, time::Duration};
 use tokio::{sync::mpsc, time::sleep};
 
-/// The interval at which an idle loop checks for new work.
+/// The interval at which an idle block maintenance loop checks for new work.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay after work that failed, or for which no member supplied the blocks.
+/// The delay after block maintenance work that failed, or for which no member supplied the blocks.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The delay before each round of the block scrub.
+/// The delay before each round of the block scrub, the background check of stored blocks.
 const SCRUB_ROUND_DELAY: Duration = Duration::from_secs(10);
 /// The delay after a step of the scrub, as a multiple of the step's duration. The scrub thus uses a
 /// fiftieth of a core at most.
 const SCRUB_DELAY_FACTOR: u32 = 49;
-/// The number of failed backfill attempts after which this member serves clients
-/// without them.
+/// The number of failed backfill attempts after which this member serves clients without the
+/// missing old blocks.
 const BACKFILL_ATTEMPT_COUNT_MAX: u32 = 4;
 const BLOCK_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -93,7 +93,8 @@ fn last_block_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockReco
     Ok(records)
 }
 
-/// The background task that seals, prunes, scrubs, repairs and backfills the stored blocks.
+/// The background task that maintains the stored blocks: it seals them into segment files, and
+/// prunes, checks, repairs and backfills them.
 pub(crate) struct BlockMaintenanceTask {
     pub(crate) store: Store,
     pub(crate) peers: PeerClient,
@@ -101,8 +102,8 @@ pub(crate) struct BlockMaintenanceTask {
 }
 
 impl BlockMaintenanceTask {
-    /// Runs until it is dropped. No error ends it: the blocks stay where they are, and the work is
-    /// tried again.
+    /// Runs block maintenance until the future is dropped. No error ends it: the blocks stay where
+    /// they are, and the work is tried again.
     pub(crate) async fn run(self) {
         tokio::join!(
             self.run_maintenance(),

@@ -24,16 +24,16 @@ use tokio::{sync::oneshot, time::sleep};
 /// The delays that limit the CPU use of the background state scrub.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateScrubThrottle {
-    /// The delay after a step, as a multiple of the step's duration.
+    /// The delay after a state scrub step, as a multiple of the step's duration.
     pub(crate) delay_factor: u32,
-    /// The minimum delay after a step, for each partition that it has checked.
+    /// The minimum delay after a state scrub step, for each partition that it has checked.
     pub(crate) partition_delay_min: Duration,
-    /// The delay before each round.
+    /// The delay before each pass of the scrub over the whole state.
     pub(crate) round_delay: Duration,
 }
 
 impl Default for StateScrubThrottle {
-    /// Limits the scrub to one twentieth of a core.
+    /// Limits the background state check to one twentieth of a core.
     fn default() -> Self {
         Self {
             delay_factor: 19,
@@ -43,14 +43,15 @@ impl Default for StateScrubThrottle {
     }
 }
 
-/// The time after which a step starts no further partition. Small partitions share a step, because
-/// waking the threads costs more than checking one.
+/// The time after which a state scrub step starts no further partition. Small partitions share a
+/// step, because waking the threads costs more than checking one.
 const STEP_TIME_BUDGET: Duration = Duration::from_millis(5);
-/// The maximum number of partitions in a step.
+/// The maximum number of state partitions that one step of the scrub checks.
 const STEP_PARTITION_COUNT_MAX: usize = 32;
-/// Polling interval while waiting for the block to be persisted.
+/// Polling interval while waiting for the block whose state is to be checked to be persisted.
 const PERSIST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of polls: a proposed block may never be applied.
+/// Maximum number of polls for the checked block to be persisted: a proposed block may never be
+/// applied.
 const PERSIST_POLL_COUNT_MAX: usize = 200;
 
 /// The task that compares the state on disk with the state trie.
@@ -72,7 +73,7 @@ struct StateScrubRound {
     subtrie_roots: Vec<SubtrieRoot>,
 }
 
-/// The block whose state a scrub round verifies.
+/// The block whose state one pass of the background state check verifies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScrubTargetBlock {
     number: u64,
@@ -81,7 +82,7 @@ pub(crate) struct ScrubTargetBlock {
     unwind_count: usize,
 }
 
-/// The result of checking consecutive partitions.
+/// The result of checking consecutive state partitions for damage.
 struct ScrubStepResult {
     intact_count: u8,
     /// The damage or the error at the partition after the intact ones, if the step ended there.
@@ -90,14 +91,15 @@ struct ScrubStepResult {
 }
 
 impl StateScrubRound {
-    /// Starts a round by recording the trie's current block and subtrie roots.
+    /// Starts a pass over the whole state by recording the trie's current block and subtrie roots.
     fn start(chain: &ReplicatedChain) -> Result<Self, NodeError> {
         let unwind_count = chain.store.unwind_count();
         let (number, hash, subtrie_roots) = chain.trie.subtrie_roots()?;
         Ok(Self { block: ScrubTargetBlock { number, hash, unwind_count }, subtrie_roots })
     }
 
-    /// Checks partition `first`, and the following ones until `time_budget` is used up.
+    /// Checks state partition `first` for damage, and the following ones until `time_budget` is
+    /// used up.
     fn step(&self, chain: &ReplicatedChain, first: u8, time_budget: Duration) -> ScrubStepResult {
         let stopwatch = Stopwatch::start();
         let mut intact_count = 0;
@@ -134,7 +136,7 @@ impl ScrubTargetBlock {
 }
 
 impl StateScrubTask {
-    /// Runs until the node stops.
+    /// Runs the background state check until the node stops.
     pub(crate) async fn run(self) {
         let stop = self.spawner.shutdown.clone();
         // The task exits whether the scrub was cancelled or has finished.
@@ -196,8 +198,8 @@ impl StateScrubTask {
         Ok(None)
     }
 
-    /// Checks the partitions from `next_partition` to the last, and advances `next_partition`.
-    /// Returns the damage, if there is any.
+    /// Checks the state partitions from `next_partition` to the last, and advances
+    /// `next_partition`. Returns the damage, if there is any.
     async fn verify_partitions(
         &self,
         round: Arc<StateScrubRound>,
@@ -229,8 +231,8 @@ impl StateScrubTask {
         Ok(None)
     }
 
-    /// Reports the damage as a fault, which prevents this member from leading. Stops the node if it
-    /// is the leader and only voter.
+    /// Reports damaged state as a fault, which prevents this member from leading. Stops the node if
+    /// it is the leader and only voter.
     async fn report_damage(self, damage: String) {
         metrics::gauge!("blockraft_state_damaged").set(1.0);
         tracing::error!(
@@ -252,7 +254,7 @@ impl StateScrubTask {
 }
 
 /// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is
-/// `expected`, and [`StateError::UnknownBlock`] if the block has left the chain.
+/// `expected`, and [`StateReadError::UnknownBlock`] if the block has left the chain.
 pub(crate) fn verify_partition(
     chain: &ReplicatedChain,
     prefix: u8,

@@ -26,7 +26,8 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// The interval between polls of the other members.
+/// The interval between polls of the other members while this node waits to bootstrap or join a
+/// cluster.
 const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a node that is the only initial member listens for a former cluster before it
@@ -139,7 +140,7 @@ pub(crate) struct BootstrapTask {
 }
 
 impl BootstrapTask {
-    /// Runs until the node has a log.
+    /// Runs until the node has bootstrapped or joined a cluster, and so has a Raft log.
     pub(crate) async fn run(self) {
         // The fault ends with the first entry, even while a request to another initial member
         // hangs.
@@ -150,7 +151,8 @@ impl BootstrapTask {
         tokio::join!(self.bootstrap_or_join(), clear_fault);
     }
 
-    /// Reports the reason for waiting in the node's status, unless that names a refused peer.
+    /// Reports why this node has no cluster yet in the node's status, unless that names a refused
+    /// peer.
     fn report_wait_reason(&self, reason: &str) {
         let has_log = self.raft.status().borrow().last_log_index.is_some();
         let is_reported = !has_log && self.introducer.unsupported_peer_message().is_none();

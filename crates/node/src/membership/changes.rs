@@ -98,7 +98,7 @@ impl LeaderRequest for MembershipCommand {
     }
 }
 
-/// Executes a command on the leader, forwarding it if necessary.
+/// Executes a membership command on the leader, forwarding it if necessary.
 pub(crate) async fn execute_membership_command(
     peers: &PeerClient,
     store: &Store,
@@ -117,7 +117,7 @@ pub(crate) async fn execute_membership_command(
     }
 }
 
-/// Responds to a command that an operator gave another member.
+/// Responds to a membership command that an operator gave another member.
 pub(crate) async fn respond_to_membership_command(
     raft: &RaftNode,
     store: &Store,
@@ -316,8 +316,8 @@ enum MembershipCommandRefusal {
     NoQuorum { voter_count: usize, answering: usize },
 }
 
-/// Validates a command on the leader. Refuses one that is meaningless or would leave the cluster
-/// unable to commit.
+/// Validates a membership command on the leader. Refuses one that is meaningless or would leave the
+/// cluster unable to commit.
 fn validate_command(
     command: &MembershipCommand,
     status: &RaftStatus,

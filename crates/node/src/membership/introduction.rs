@@ -30,8 +30,8 @@ impl TypedPeerRequest for NodeIntroduction {
     }
 }
 
-/// Introduces this node to others, and remembers the addresses of those that have introduced
-/// themselves.
+/// Exchanges identity and cluster information with other nodes, and remembers the addresses of
+/// those that have introduced themselves.
 #[derive(Debug)]
 pub(crate) struct NodeIntroducer {
     peers: PeerClient,
@@ -79,7 +79,7 @@ impl NodeIntroducer {
         &self.configured_members
     }
 
-    /// Returns the introduction that this node sends to others.
+    /// Returns the identity and cluster information that this node sends to others.
     pub(crate) fn local_introduction(&self) -> NodeIntroduction {
         let status = self.peers.raft.status();
         let status = status.borrow();
@@ -121,8 +121,8 @@ impl NodeIntroducer {
         response.map_err(io::Error::other)
     }
 
-    /// Returns the operator's message if a recently contacted node runs a release before the
-    /// upgrade window.
+    /// Returns the operator's message if a recently contacted node runs a release too old to share
+    /// a cluster with this one.
     pub(crate) fn unsupported_peer_message(&self) -> Option<String> {
         self.monitor.lock_table().unsupported_peer_message()
     }
@@ -168,7 +168,7 @@ impl NodeIntroducer {
         self.moved_members.lock().remove(&id)
     }
 
-    /// Forgets a newcomer that belongs to the cluster now.
+    /// Forgets the announced addresses of a node that had no log, once it has joined the cluster.
     pub(crate) fn forget_newcomer(&self, id: NodeId) {
         self.newcomers.lock().remove(&id);
     }

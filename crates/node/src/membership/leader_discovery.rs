@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 /// The interval at which the member checks whether its leader has fallen silent.
 const LEADER_CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The additional delay after a round of introductions.
+/// The additional delay after each round of contacting the known nodes to find the leader.
 const DISCOVERY_ROUND_DELAY: Duration = Duration::from_millis(750);
 
 /// The task that searches for the leader while this member has no contact with it.
@@ -25,7 +25,7 @@ pub(crate) struct LeaderDiscoveryTask {
 }
 
 impl LeaderDiscoveryTask {
-    /// Runs until it is dropped.
+    /// Runs the search for the leader until the future is dropped.
     pub(crate) async fn run(self) {
         loop {
             sleep(LEADER_CONTACT_CHECK_INTERVAL).await;

@@ -48,7 +48,7 @@ impl MembershipReconciler {
         }
     }
 
-    /// Runs until it is dropped.
+    /// Runs membership reconciliation until the future is dropped.
     pub(crate) async fn run(mut self) {
         loop {
             sleep(RECONCILE_INTERVAL).await;
@@ -168,7 +168,7 @@ impl MembershipReconciler {
     }
 }
 
-/// Waits, with a timeout, until a change is committed.
+/// Waits, with a timeout, until a membership change is committed.
 async fn wait_for_commit(
     change: impl Future<Output = Result<(), MembershipChangeError>>,
 ) -> Result<(), MembershipChangeError> {

@@ -34,8 +34,8 @@ pub(crate) struct SplitBrainDetector {
     /// names.
     pub(crate) addresses: BTreeSet<String>,
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    /// The mark up to which no client has used the chain; `None` if the chain must never be
-    /// abandoned.
+    /// The activity counters up to which no client has used the chain; `None` if the chain must
+    /// never be abandoned.
     pub(crate) unused_at: Option<ClientActivityCounters>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
     pub(crate) rival_introduction: watch::Receiver<Option<NodeIntroduction>>,
@@ -43,8 +43,8 @@ pub(crate) struct SplitBrainDetector {
 }
 
 impl SplitBrainDetector {
-    /// Keeps this node unready until its first search has finished, if there are addresses to
-    /// query. Call it before the tasks that serve clients start.
+    /// Keeps this node unready until its first search for a second cluster has finished, if there
+    /// are addresses to query. Call it before the tasks that serve clients start.
     pub(crate) fn block_clients_until_checked(&mut self) {
         if !self.addresses.is_empty() && self.introducer.local_introduction().is_single_member() {
             let text =
@@ -154,7 +154,7 @@ pub(crate) fn current_usage_mark(store: &Store) -> ClientActivityCounters {
     }
 }
 
-/// Returns the current mark if no client has used the chain since `mark`.
+/// Returns the current client activity counters if no client has used the chain since `mark`.
 pub(crate) fn advance_mark_if_unused(
     mark: ClientActivityCounters,
     store: &Store,

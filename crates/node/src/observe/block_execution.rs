@@ -6,16 +6,18 @@ use blockraft_primitives::{NodeId, node_number};
 use blockraft_scheduler::{PartitionMap, TxGroupSummary};
 use std::collections::BTreeMap;
 
-/// The partition map that a block was planned with.
+/// The assignment of account partitions to members that a block was planned with.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedPartitionMap {
     pub(crate) map: PartitionMap,
-    /// Whether each group was dispatched to the owner of its anchor's partition.
+    /// Whether each transaction group was sent to the member that owns its anchor partition, the
+    /// one that determines its placement.
     pub(crate) is_binding: bool,
 }
 
 impl PlannedPartitionMap {
-    /// Returns the map for reports, with node numbers instead of Raft ids.
+    /// Returns the partition-to-member assignment for status reports, with node numbers instead of
+    /// Raft ids.
     pub(crate) fn report(&self) -> PartitionMapReport {
         PartitionMapReport {
             epoch: self.map.epoch(),
@@ -34,13 +36,14 @@ pub(crate) struct BlockExecutionRecord {
     /// Why no transaction went to another member; `None` if some did.
     pub(crate) local_reason: Option<BuilderExecutionReason>,
     pub(crate) partition_map: Option<PlannedPartitionMap>,
-    /// The group of each candidate that the plan covered; `None` for the fee recipient's
-    /// transactions.
+    /// The group (transactions placed on one member together) of each candidate that the execution
+    /// plan covered; `None` for the fee recipient's transactions.
     pub(crate) groups: Vec<Option<TxGroupSummary>>,
     /// The shares of the block's work: each has the member that executed it, and its ascending
     /// candidate indices.
     pub(crate) shares: Vec<(NodeId, Vec<usize>)>,
-    /// Ascending indices of the outcomes that went into the block.
+    /// Ascending indices of the candidate transactions whose speculative outcomes went into the
+    /// block.
     pub(crate) used_outcomes: Vec<usize>,
     /// The candidate index of each transaction of the block.
     pub(crate) included_candidates: Vec<usize>,
@@ -87,7 +90,8 @@ impl BlockExecutionRecord {
         Some((self.builder_id, Some(reason)))
     }
 
-    /// Returns the group of the block's transaction at `position`.
+    /// Returns the group (transactions placed on one member together) of the block's transaction at
+    /// `position`.
     pub(super) fn group_of(&self, position: usize) -> Option<TxGroupSummary> {
         *self.groups.get(*self.included_candidates.get(position)?)?
     }
@@ -128,8 +132,8 @@ impl BlockExecutionRecord {
         counts.into_iter().filter(|(_, (ran, _))| *ran > 0).map(report).collect()
     }
 
-    /// Adds the kept outcomes to the metrics. Call it once the block is applied, so that discarded
-    /// blocks do not count.
+    /// Adds the speculative execution outcomes that the block used to the metrics. Call it once the
+    /// block is applied, so that discarded blocks do not count.
     pub(super) fn record_outcome_metrics(&self) {
         let mut remote_total = 0;
         for MemberExecutionReport { node_id, kept_count, .. } in self.report() {

@@ -15,8 +15,8 @@ const POOL_LOCK_STAGES: [(PoolLockStage, &str); 4] = [
     (PoolLockStage::IncludeBlock, "include"),
 ];
 
-/// Total lock hold time of each stage, in nanoseconds. It is stored outside the metrics registry to
-/// avoid a lookup for every log entry.
+/// Total time for which each processing stage has held the transaction pool's lock, in nanoseconds.
+/// It is stored outside the metrics registry to avoid a lookup for every log entry.
 static POOL_LOCK_TOTALS_NS: [AtomicU64; POOL_LOCK_STAGES.len()] =
     [const { AtomicU64::new(0) }; POOL_LOCK_STAGES.len()];
 
@@ -55,7 +55,8 @@ impl<G> Drop for TimedLockGuard<G> {
     }
 }
 
-/// Returns the seconds for which each stage has held the lock, with the stage's label.
+/// Returns the seconds for which each stage has held the transaction pool's lock, with the stage's
+/// label.
 pub(super) fn lock_seconds_by_stage() -> [(&'static str, f64); POOL_LOCK_STAGES.len()] {
     POOL_LOCK_STAGES.map(|(stage, label)| {
         (label, POOL_LOCK_TOTALS_NS[stage as usize].load(Ordering::Relaxed) as f64 / 1e9)

@@ -11,12 +11,12 @@ pub(crate) struct SharedWorkTotals {
 }
 
 impl SharedWorkTotals {
-    /// Adds to one of the counters.
+    /// Adds to one of the counters of work done for other members.
     pub(crate) fn add(counter: &AtomicU64, count: usize) {
         counter.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// Returns the totals for the live status page.
+    /// Returns the totals of work done for other members, for the live status page.
     pub(crate) fn report(&self) -> WorkSharingReport {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         WorkSharingReport {

@@ -151,8 +151,8 @@ pub(crate) fn install_metrics_recorder() -> Result<PrometheusHandle, NodeError> 
     Ok(PROMETHEUS_HANDLE.get().cloned().unwrap_or(handle))
 }
 
-/// Registers the metrics of root sharing at zero, so that dashboards and alerts of earlier releases
-/// still find them.
+/// Registers the metrics of the removed sharing of state root computation at zero, so that
+/// dashboards and alerts of earlier releases still find them.
 fn register_deprecated_metrics() {
     metrics::counter!("blockraft_root_catch_ups_total").increment(0);
     metrics::counter!("blockraft_root_decisions_total").increment(0);

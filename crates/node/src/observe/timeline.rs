@@ -49,7 +49,8 @@ pub(crate) struct BlockBuildTimes {
 pub(crate) struct BlockCommitRecord {
     committed_at: TimelineMicros,
     log_index: u64,
-    /// The partitions that the block changes; empty unless reports are being requested.
+    /// The state partitions that the block changes; empty unless status reports are being
+    /// requested.
     changed_partitions: PartitionSet,
 }
 
@@ -62,9 +63,10 @@ pub(crate) struct TimelineRecorder {
     proposed_blocks: Mutex<VecDeque<(B256, BlockBuildTimes)>>,
     /// The execution records of blocks that are not applied yet, by the parent's hash.
     execution_records: Mutex<VecDeque<(B256, BlockExecutionRecord)>>,
-    /// The partition map of the last block that this node planned.
+    /// The assignment of account partitions to members for the last block that this node planned.
     partition_map: Mutex<Option<PlannedPartitionMap>>,
-    /// The time until which changed partitions are recorded; each report extends it.
+    /// The time until which the state partitions that blocks change are recorded; each status
+    /// report extends it.
     record_partitions_until: AtomicU64,
     blocks: Mutex<VecDeque<BlockTimeline>>,
     elections: Mutex<LeaderChangeHistory>,
@@ -88,7 +90,7 @@ struct TxArrival {
     recovered_by: NodeId,
     /// Index of the `Admit` entry; valid if `admitted_at` is set.
     log_index: u64,
-    /// Whether this node proposed that entry.
+    /// Whether this node proposed the log entry that admitted the transaction.
     is_admitted_here: bool,
 }
 
@@ -106,7 +108,7 @@ struct BlockTimeline {
     builder_id: Option<NodeId>,
     /// The Raft term in which the block was built.
     term: Option<u64>,
-    /// `None` unless this node executed the block.
+    /// Which members executed the transactions; `None` unless this node executed the block.
     execution: Option<BlockExecutionRecord>,
     build: BlockBuildTimes,
     committed_at: TimelineMicros,
@@ -130,7 +132,8 @@ impl PendingTxArrivals {
         self.current.insert(*hash, arrival);
     }
 
-    /// Removes an included transaction, which keeps the maps as small as the pool.
+    /// Removes and returns the arrival record of a transaction that a block has included, which
+    /// keeps the maps as small as the pool.
     fn take(&mut self, hash: &B256) -> TxArrival {
         self.current.remove(hash).or_else(|| self.previous.remove(hash)).unwrap_or_default()
     }
@@ -231,7 +234,7 @@ impl TimelineRecorder {
         BlockCommitRecord { committed_at, log_index, changed_partitions }
     }
 
-    /// Records that a block has become visible.
+    /// Records that a block has been applied, and so has become visible to clients.
     pub(crate) fn record_applied(&self, block: &SealedBlock, commit: BlockCommitRecord) {
         let BlockCommitRecord { committed_at, log_index, changed_partitions } = commit;
         let applied_at = self.now();
@@ -368,8 +371,8 @@ impl TimelineRecorder {
     }
 }
 
-/// Enforces the limits after a block was added. Empty blocks are retained only while reports show
-/// them, and displace no others.
+/// Enforces the limits on retained block timelines after a block was added. Empty blocks are
+/// retained only while reports show them, and displace no others.
 fn evict_old_blocks(blocks: &mut VecDeque<BlockTimeline>) {
     if let Some(unreported) = blocks.len().checked_sub(TIMELINE_BLOCK_COUNT_MAX + 1)
         && blocks[unreported].arrivals.is_empty()

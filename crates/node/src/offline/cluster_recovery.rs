@@ -38,7 +38,7 @@ pub enum ClusterRecovery {
 struct ClusterRecoveryIntent {
     recovery: ClusterRecovery,
     node_id: NodeId,
-    /// The last entry before the recovery appended its own.
+    /// The last log entry before the cluster recovery appended its own.
     last: LogPosition,
 }
 
@@ -49,7 +49,7 @@ struct ClusterRecoveryIntent {
 struct CompletedClusterRecovery {
     completed: ClusterRecovery,
     node_id: NodeId,
-    /// The entry that the recovery has appended.
+    /// The log entry that the cluster recovery has appended.
     appended: LogPosition,
 }
 

@@ -8,9 +8,9 @@ use blockraft_membership::ClientActivityCounters;
 use blockraft_storage::Store;
 use std::path::Path;
 
-/// Retires a directory's chain, so that its node rejoins the cluster as if it had lost its disk. If
-/// `unused_at` is given and a client has used the chain since that usage mark, the chain is left
-/// unchanged.
+/// Sets a data directory's database aside as retired, so that its node rejoins the cluster as if it
+/// had lost its disk. If `unused_at` is given and a client has used the chain since that usage
+/// mark, the chain is left unchanged.
 pub async fn reset_to_genesis(
     datadir: &Path,
     unused_at: Option<ClientActivityCounters>,

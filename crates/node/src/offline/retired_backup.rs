@@ -22,20 +22,20 @@ use std::{path::Path, sync::Arc};
 /// The maximum size in bytes of the entries that are read from the log at once.
 const LOG_READ_BYTES_MAX: usize = 4 << 20;
 
-/// The backup of a retired generation.
+/// The backup of a retired generation, a replaced database that was set aside.
 #[derive(Debug)]
 pub struct RetiredGenerationBackup {
     /// The backup file's last block and size.
     pub backup: SavedBackup,
-    /// The last entry of the generation's log. Among several members, the greatest position has the
-    /// most complete chain.
+    /// The last entry of the retired database's Raft log. Among several members, the greatest
+    /// position has the most complete chain.
     pub last_entry: LogPosition,
     /// The error that kept the end of the log out of the backup, if there was one.
     pub log_error: Option<NodeError>,
 }
 
-/// Writes a backup of the retired generation in `folder`. If its disk is full, the work is done on
-/// a copy beside `file`. A fork needs a tokio runtime.
+/// Writes a backup of the retired generation (a replaced database that was set aside) in `folder`.
+/// If its disk is full, the work is done on a copy beside `file`. A fork needs a tokio runtime.
 pub fn back_up_retired_generation(
     folder: &Path,
     file: &Path,

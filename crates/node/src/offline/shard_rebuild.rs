@@ -19,7 +19,7 @@ const LOG_READ_BYTES: usize = 16 << 20;
 /// The number of changed keys that are written to the rebuilt shards at once.
 const WRITE_BATCH_KEY_COUNT: usize = 200_000;
 
-/// The source of rebuilt shards, besides the blocks of the log.
+/// The source from which damaged state shards are rebuilt, besides the blocks of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ShardRebuildSource {
@@ -29,7 +29,7 @@ pub enum ShardRebuildSource {
     Snapshot(PathBuf),
     /// The running member with this number.
     Peer(u64),
-    /// The genesis and the stored blocks, executed again.
+    /// The state that results from executing the stored blocks again from the genesis.
     Blocks,
 }
 
@@ -168,7 +168,7 @@ pub(super) fn repair_state_with(
     Ok(StateRepairReport { shards, source: Some(source), report })
 }
 
-/// Builds shards and brings them to the chain's head.
+/// Builds replacement state shards and brings them to the chain's head.
 fn rebuild_shards(
     maintenance: &mut MaintenanceStore,
     shards: &[usize],

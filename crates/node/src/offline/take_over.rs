@@ -11,7 +11,8 @@ use blockraft_replica::BlockProposer;
 use blockraft_storage::{StorageError, Store};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The reason why a stopped directory cannot be taken over.
+/// The reason why a stopped node cannot take over block production of its imported or followed
+/// chain.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineTakeOverError {
     /// The operator has named a block that is not the head.

@@ -67,7 +67,7 @@ impl PeerClient {
     }
 }
 
-/// Sends a request to a member like [`Peers::request`], for callers that run without Raft.
+/// Sends a request to a member like [`PeerClient::request`], for callers that run without Raft.
 pub(crate) async fn send_peer_request<R: TypedPeerRequest>(
     transport: &PeerTransport,
     peer: NodeId,

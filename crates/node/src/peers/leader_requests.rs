@@ -148,7 +148,8 @@ impl PeerClient {
     }
 }
 
-/// Serves [`Request::ReadIndex`] on this node.
+/// Serves [`PeerRequest::ReadIndex`] on this node: confirms its leadership and returns the read
+/// index.
 pub(crate) async fn serve_read_barrier(raft: &RaftNode) -> PeerResponse {
     match raft.read_barrier().await {
         Ok(index) => PeerResponse::ReadIndex { index },

@@ -18,7 +18,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// Timeout for fetching one chunk of a state transfer part.
 const TRANSFER_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for fetching a donor's chain summary, which needs almost no disk reads.
+/// Timeout for fetching a state transfer donor's summary of its stored blocks and states, which
+/// needs almost no disk reads.
 const DONOR_SUMMARY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request for one chunk of a state transfer part, encoded in postcard.

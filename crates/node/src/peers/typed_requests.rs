@@ -61,8 +61,8 @@ impl TypedPeerRequest for PeerRequest {
     }
 }
 
-/// These requests are idempotent: the pool identifies a transaction by its hash, and a consensus
-/// client's entry applies only on the head that it names.
+/// Scheduler requests to the leader are idempotent: the pool identifies a transaction by its hash,
+/// and a consensus client's entry applies only on the head that it names.
 impl LeaderRequest for PeerRequest {
     const IS_IDEMPOTENT: bool = true;
 
@@ -94,8 +94,8 @@ impl TypedPeerRequest for ForwardedRpcCall {
 }
 
 impl PeerClient {
-    /// Sends a batch to the leader. Without a deadline it is queued, in order, once the future has
-    /// been polled.
+    /// Sends a batch of transactions to the leader. Without a deadline it is queued, in order, once
+    /// the future has been polled.
     pub(crate) fn submit_transactions(
         &self,
         leader: NodeId,
@@ -161,7 +161,7 @@ impl PeerClient {
     }
 }
 
-/// Serves [`Request::ProposeEntry`] on this node.
+/// Serves [`PeerRequest::ProposeEntry`] on this node: proposes another member's entry to Raft.
 pub(crate) async fn serve_proposal(raft: &RaftNode, entry: Bytes) -> PeerResponse {
     match raft.propose(entry).await {
         Ok(applied) => PeerResponse::Proposed {

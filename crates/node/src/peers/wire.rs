@@ -25,7 +25,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// [`blockraft_scheduler::Request`], which has its own version and message types.
+    /// A [`blockraft_scheduler::PeerRequest`], which has its own version and message types.
     Protocol = 0,
     /// An operator's change of the membership.
     Membership = 2,
@@ -43,7 +43,7 @@ kinds! {
     Call = 53,
     /// A test method's command for a development chain.
     Development = 64,
-    /// A fork's base values, for the leader to append to the log.
+    /// Values read from a fork's upstream, for the leader to append to the log.
     BaseValues = 65,
     /// Calls to a fork's upstream, relayed for a member that has no upstream URL.
     Upstream = 66,

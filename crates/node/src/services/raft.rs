@@ -30,7 +30,8 @@ pub(super) struct RaftService {
 }
 
 impl RaftService {
-    /// Starts Raft over the chain. Other members reach it once [`Self::serve`] was called.
+    /// Starts Raft with the chain as its state machine. Other members reach it once [`Self::serve`]
+    /// was called.
     pub(super) async fn start(
         config: &NodeServicesConfig,
         chain: &Arc<ReplicatedChain>,

@@ -324,7 +324,8 @@ impl TaskLauncher<'_> {
         failure
     }
 
-    /// Starts the task that decides on readiness.
+    /// Starts the task that decides whether this member is ready to serve clients, and publishes
+    /// its cluster status.
     fn start_status(&self) -> watch::Receiver<ClusterStatus> {
         let (status_sender, cluster) = ClusterStatusTask::channel();
         let status = ClusterStatusTask {
@@ -374,7 +375,7 @@ impl TaskLauncher<'_> {
         settings
     }
 
-    /// Starts the task that executes work units for other members.
+    /// Starts the task that executes parts of the blocks that other members build.
     fn start_executor(&self) -> WorkUnitExecutorHandle {
         let node_id = self.peers.local_id();
         let (handle, queue) = WorkUnitExecutorHandle::channel(node_id);
@@ -556,8 +557,8 @@ impl TaskLauncher<'_> {
     }
 }
 
-/// Ticks the watchdog every second. Seconds that a paused process missed do not count: its
-/// transactions were paused, too.
+/// Ticks the transaction timeout watchdog every second. Seconds that a paused process missed do not
+/// count: its transactions were paused, too.
 async fn tick_watchdog(watchdog: TxTimeoutWatchdog) {
     let mut seconds = one_second_interval();
     loop {

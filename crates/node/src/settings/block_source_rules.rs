@@ -42,8 +42,8 @@ impl BlockProducerKind {
         }
     }
 
-    /// Returns the reason why a change is refused, if it is. `is_halted` says that following has
-    /// stopped before an invalid block.
+    /// Returns the reason why a settings change is refused, if it is. `is_halted` says that
+    /// following has stopped before an invalid block.
     pub(super) fn refusal_reason(
         self,
         change: &SettingsChange,

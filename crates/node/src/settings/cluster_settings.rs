@@ -32,7 +32,7 @@ pub struct ClusterSettings {
     #[serde(default)]
     pub allowlists: Allowlists,
     /// Whether the chain is followed or imported, so that the settings of block building apply only
-    /// after a take-over.
+    /// after the cluster takes over block production.
     #[serde(default)]
     pub awaits_take_over: bool,
     /// The activation block or timestamp of each hardfork, by its key in a genesis file.
@@ -54,17 +54,18 @@ pub struct ClusterSettings {
 pub struct MemberReleaseReport {
     /// The member's node id.
     pub id: NodeId,
-    /// Whether the member's release is within the upgrade window.
+    /// Whether the member's release is recent enough to share a cluster with this one.
     pub release: ReleaseCompatibility,
     /// Scheduled hardforks that the member's release does not support.
     pub missing_forks: Vec<String>,
 }
 
-/// A member's release in relation to the upgrade window.
+/// Whether a member's release is in the upgrade window, the releases that can share a cluster with
+/// this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ReleaseCompatibility {
-    /// The member's release is within the upgrade window.
+    /// The member's release is recent enough to share a cluster with this one.
     Current,
     /// The member's release is too old, so it is refused.
     Older,

@@ -6,9 +6,9 @@ use alloy_consensus::Transaction as _;
 use blockraft_primitives::Transaction;
 use blockraft_replica::ChainView;
 
-/// The number of recent blocks that are searched for transactions.
+/// The number of recent blocks that are searched for transactions with a gas price of 0.
 const FREE_GAS_SEARCH_DEPTH_MAX: usize = 50_000;
-/// The number of blocks with transactions after which the search ends.
+/// The number of blocks with transactions after which the search for a gas price of 0 ends.
 const FREE_GAS_READ_BLOCK_COUNT_MAX: usize = 64;
 
 /// Returns whether a pooled or a recent transaction has a gas price of 0. Blocking. The search ends

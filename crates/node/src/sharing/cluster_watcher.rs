@@ -10,7 +10,8 @@ use tokio::sync::{
     watch,
 };
 
-/// Turns changes of leadership, membership and the head into events for the job tracker.
+/// Turns changes of leadership, membership and the head into events for the tracker of distributed
+/// block execution.
 pub(crate) struct ClusterWatcher {
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
     pub(crate) head_changes: broadcast::Receiver<HeadChange>,

@@ -31,9 +31,10 @@ const GAS_SAMPLE_TX_COUNT: usize = 256;
 /// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
 pub(crate) struct SpeculativeTxOutcomes {
-    /// Other members' results that arrived after this node's last share.
+    /// Other members' encoded execution results that arrived after this node finished its last
+    /// share of the block.
     encoded: Vec<RemoteShareResult>,
-    /// All other outcomes, by index in the block.
+    /// The transaction outcomes that are not in `encoded`, by index in the block.
     decoded: Vec<(usize, SpeculativeTxOutcome)>,
     samples: ExecutionCostSamples,
 }
@@ -50,20 +51,21 @@ struct ExecutedLocalShare {
 #[derive(Debug, Default)]
 struct WorkerThreadOutput {
     local_shares: Vec<ExecutedLocalShare>,
-    /// The outcomes of other members' shares, by share.
+    /// The transaction outcomes of other members' shares of the block, by share.
     remote_shares: Vec<(u32, Vec<(usize, SpeculativeTxOutcome)>)>,
 }
 
 /// Execution times measured for the planner's cost model.
 #[derive(Debug, Default)]
 pub(crate) struct ExecutionCostSamples {
-    /// This node's shares, and how long each took one thread.
+    /// The transaction indices of each share of the block that this node executed, and how long
+    /// each took one thread.
     local_shares: Vec<(Vec<usize>, ExecutionTime)>,
 }
 
 impl ExecutionCostSamples {
-    /// Returns the planner's feedback on an executed block. `local_time` is its duration, which is
-    /// used if it was not distributed.
+    /// Returns the measurements that the execution planner learns from, for an executed block.
+    /// `local_time` is its duration, which is used if it was not distributed.
     pub(crate) fn into_feedback(
         self,
         dispatch: &BlockExecutionRecord,
@@ -100,7 +102,8 @@ pub fn gas_used_per_transaction(receipts: &[Receipt]) -> impl Iterator<Item = u6
 }
 
 impl SpeculativeTxOutcomes {
-    /// Decodes the outcomes, by index in the block, on the rayon pool of the caller.
+    /// Decodes the speculative transaction outcomes, by index in the block, on the rayon pool of
+    /// the caller.
     pub(crate) fn decode(self) -> (Vec<(usize, SpeculativeTxOutcome)>, ExecutionCostSamples) {
         let Self { encoded, mut decoded, samples } = self;
         decoded.par_extend(encoded.into_par_iter().flat_map_iter(decode_share_result));
@@ -115,7 +118,7 @@ pub(crate) struct ExecutionDistributor {
     deferred_feedback: Arc<Mutex<Option<DeferredPlannerFeedback>>>,
 }
 
-/// An executed block that the planner has not learned from yet.
+/// An executed block that the execution planner has not learned from yet.
 #[derive(Debug)]
 struct DeferredPlannerFeedback {
     transactions: Vec<Transaction>,
@@ -222,8 +225,9 @@ impl ExecutionDistributor {
             .map_or(BuilderExecutionReason::Light, Into::into)
     }
 
-    /// Waits for another local share, and returns `false` once the job is closed. It runs on the
-    /// thread that builds the block, not on a worker.
+    /// Waits for another share of the block for this node to execute, and returns `false` once the
+    /// block's distributed execution is closed. It runs on the thread that builds the block, not on
+    /// a worker.
     fn wait_for_local_share(&self, job: ExecutionJobId) -> bool {
         let waiting = Stopwatch::start();
         let has_local_share = self.runner.wait_for_local_share(job);
@@ -231,8 +235,9 @@ impl ExecutionDistributor {
         has_local_share
     }
 
-    /// Runs this node's shares on one thread, until none is left. Results that arrive meanwhile are
-    /// decoded first, so that the other members do not wait for that later.
+    /// Runs this node's shares of a block's transactions on one thread, until none is left. Results
+    /// that arrive meanwhile are decoded first, so that the other members do not wait for that
+    /// later.
     fn run_local_shares(
         &self,
         job: ExecutionJobId,
@@ -265,7 +270,7 @@ impl ExecutionDistributor {
         self.runner.with_tracker(|tracker| tracker.plan_local(transactions))
     }
 
-    /// Updates the planner with an executed block.
+    /// Updates the execution planner with the measurements of an executed block.
     pub(crate) fn update_planner(
         &self,
         transactions: &[Transaction],
@@ -281,7 +286,8 @@ impl ExecutionDistributor {
             Some(DeferredPlannerFeedback { transactions: transactions.to_vec(), feedback });
     }
 
-    /// Updates the planner with the deferred block, if there is one.
+    /// Updates the execution planner with the block that [`Self::defer_feedback`] saved, if there
+    /// is one.
     pub(crate) fn apply_deferred_feedback(&self) {
         // The lock is held throughout, so that the next plan waits for the update.
         let mut deferred = self.deferred_feedback.lock();
@@ -295,7 +301,8 @@ impl ExecutionDistributor {
         self.runner.with_tracker(|tracker| publish_tracker_metrics(tracker));
     }
 
-    /// Returns the disagreements between members, oldest first.
+    /// Returns the cases in which two members returned different results for the same transactions,
+    /// oldest first.
     pub(crate) fn disagreements(&self) -> Vec<ExecutionDisagreement> {
         self.runner.with_tracker(|tracker| {
             tracker.mismatch_evidence().map(disagreement_from_evidence).collect()

@@ -25,7 +25,7 @@ pub(crate) struct ExecutionJobRunner {
     runtime: Handle,
     clock: MonotonicClock,
     state: Mutex<JobRunnerState>,
-    /// Signals a change of the job.
+    /// Signals a change in the distributed execution of the current block.
     job_changed: Condvar,
 }
 
@@ -38,9 +38,10 @@ struct JobRunnerState {
 /// The state of the distributed execution of the block that is being built.
 struct RunningExecutionJob {
     id: ExecutionJobId,
-    /// The local shares that have not been started, each with its transaction indices.
+    /// The parts of the block that this node is to execute and that have not been started, each
+    /// with its transaction indices.
     queued_local_shares: VecDeque<(u32, Vec<usize>)>,
-    /// Results of other members that have not been taken yet.
+    /// Execution results of other members that have not been taken yet.
     results: Vec<RemoteShareResult>,
     /// The executing member and the transaction indices of each share that has a remote result or
     /// was started locally.
@@ -54,7 +55,7 @@ pub(crate) struct RemoteShareResult {
     pub(super) share: u32,
     /// The indices of the share's transactions in the block.
     pub(super) indices: Vec<usize>,
-    /// The encoded outcomes.
+    /// The encoded execution outcomes of the share's transactions.
     pub(super) encoded_outcomes: Bytes,
 }
 
@@ -91,8 +92,8 @@ impl ExecutionJobRunner {
         action(&mut self.state.lock().tracker)
     }
 
-    /// Starts the job for a block and returns its id, or the reason why the block is not
-    /// distributed.
+    /// Starts the distributed execution of a block and returns its job id, or the reason why the
+    /// block is not distributed.
     pub(crate) fn start_job(
         self: &Arc<Self>,
         plan: impl FnOnce(&mut JobTracker, MonotonicMicros) -> Vec<JobCommand>,
@@ -113,7 +114,8 @@ impl ExecutionJobRunner {
             .ok_or_else(|| reason.unwrap_or(LocalExecutionReason::NoPeerAvailable))
     }
 
-    /// Takes the next share of a job that is queued for local execution, if there is one.
+    /// Takes the next share of a block's transactions that is queued for local execution, if there
+    /// is one.
     pub(crate) fn next_local_share(&self, job: ExecutionJobId) -> Option<(u32, Vec<usize>)> {
         let mut state = self.state.lock();
         let running = state.job_mut(job)?;
@@ -122,8 +124,9 @@ impl ExecutionJobRunner {
         Some((share, part))
     }
 
-    /// Waits for another share for this node. Returns `false` when the job is closed, because the
-    /// results are complete, its deadline has passed, or this node no longer leads.
+    /// Waits for another share of the block for this node to execute. Returns `false` when the job
+    /// is closed, because the results are complete, its deadline has passed, or this node no longer
+    /// leads.
     pub(crate) fn wait_for_local_share(self: &Arc<Self>, job: ExecutionJobId) -> bool {
         let mut state = self.state.lock();
         loop {
@@ -147,7 +150,7 @@ impl ExecutionJobRunner {
         }
     }
 
-    /// Reports that this node has executed a share in `elapsed_ns`.
+    /// Reports that this node has executed a share of a block's transactions in `elapsed_ns`.
     pub(crate) fn report_local_share_done(
         self: &Arc<Self>,
         job: ExecutionJobId,
@@ -164,20 +167,20 @@ impl ExecutionJobRunner {
         self.handle_event(JobEvent::LocalShareDone { job, share, elapsed_us });
     }
 
-    /// Takes the results that other members have returned since the last call.
+    /// Takes the execution results that other members have returned since the last call.
     pub(crate) fn take_results(&self, job: ExecutionJobId) -> Vec<RemoteShareResult> {
         let mut state = self.state.lock();
         state.job_mut(job).map_or_else(Vec::new, |running| std::mem::take(&mut running.results))
     }
 
-    /// Removes a closed job. Returns the member and the indices of each share that has an
-    /// undisputed result.
+    /// Removes the job of a block whose distributed execution has ended. Returns the member and the
+    /// indices of each share that has an undisputed result.
     pub(crate) fn finish_job(&self, job: ExecutionJobId) -> BTreeMap<u32, (NodeId, Vec<usize>)> {
         let closed = self.state.lock().job.take_if(|running| running.id == job);
         closed.map_or_else(BTreeMap::new, |running| running.executors)
     }
 
-    /// Passes an event to the tracker, and performs the resulting commands.
+    /// Passes an event to the execution job tracker, and performs the resulting commands.
     pub(super) fn handle_event(self: &Arc<Self>, event: JobEvent) {
         let mut state = self.state.lock();
         self.step(&mut state, self.clock.elapsed_micros(), event);
@@ -194,7 +197,8 @@ impl ExecutionJobRunner {
         self.perform_commands(state, sender, commands);
     }
 
-    /// Performs the tracker's commands. Any result that they store is attributed to `sender`.
+    /// Performs the execution job tracker's commands. Any result that they store is attributed to
+    /// `sender`.
     fn perform_commands(
         self: &Arc<Self>,
         state: &mut JobRunnerState,
@@ -300,7 +304,8 @@ impl JobRunnerState {
     }
 }
 
-/// Reports two members that disagree: the state or the program of one of them is damaged.
+/// Reports two members whose execution results differ: the state or the program of one of them is
+/// damaged.
 fn log_result_mismatch(evidence: &MismatchEvidence) {
     let [(one, first), (other, second)] = &evidence.results;
     let [first, second] = [first, second].map(alloy_primitives::keccak256);

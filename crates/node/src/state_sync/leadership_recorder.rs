@@ -6,8 +6,8 @@ use blockraft_primitives::ClusterVersion;
 use blockraft_raft::{RaftApplication, RaftNode};
 use std::sync::Arc;
 
-/// Logs the id of each of this member's leaderships that has none in the log yet. Runs until Raft
-/// stops.
+/// Appends an identifying log entry for each term that this member leads, unless the log has one.
+/// Runs until Raft stops.
 pub(crate) async fn record_leaderships(application: Arc<ChainRaftApplication>, raft: RaftNode) {
     let mut status = raft.status();
     loop {

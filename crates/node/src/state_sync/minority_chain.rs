@@ -18,7 +18,8 @@ use blockraft_primitives::{NodeId, Transaction, node_number};
 use blockraft_storage::StorageError;
 use std::sync::Arc;
 
-/// Size of the evidence file, in bytes, after which no further transaction is saved.
+/// Size of the evidence file (the saved transactions of an abandoned chain), in bytes, after which
+/// no further transaction is saved.
 const TX_EVIDENCE_BYTES_MAX: usize = 64 << 20;
 
 /// The task that stops the node once a majority of the voters is found to hold another chain.
@@ -56,8 +57,8 @@ impl MinorityChainTask {
         std::future::pending().await
     }
 
-    /// Waits until this member is outvoted and has room to retire its chain. Returns a member of
-    /// the majority.
+    /// Waits until a majority holds another chain, and this member has room to set its database
+    /// aside. Returns a member of the majority.
     async fn wait_until_outvoted(&self) -> NodeId {
         let store = &self.chain.store;
         let mut outvoted_by = self.monitor.outvoted_by.subscribe();

@@ -44,14 +44,15 @@ use std::{
 };
 use tokio::{runtime::Handle, sync::watch, time::sleep};
 
-/// Interval between renewals of the holds that stop donors from pruning, and the delay after a
-/// failed attempt.
+/// Interval between renewals of the requests that stop state transfer donors from pruning, and the
+/// delay after a failed attempt.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks that this member's log has reached the pulled position.
 const LOG_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval between checks for expired holds of other members.
+/// Interval between checks for expired requests of other members to retain history.
 const HOLD_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of blocks by which a donor may lag and still count as up to date.
+/// Number of blocks by which a member that serves a state transfer may lag and still count as up to
+/// date.
 const DONOR_LAG_BLOCK_COUNT_MAX: u64 = 1024;
 
 /// The task that pulls the state from another member whenever this member needs a state transfer.
@@ -71,14 +72,16 @@ pub(crate) struct StateTransferTask {
 struct StateTransferSession {
     /// The log position of the state that is being pulled, once it is known.
     position: watch::Sender<Option<LogPosition>>,
-    /// Whether the pulled state waits until an operator removes a retired generation.
+    /// Whether the pulled state waits until an operator removes a retired generation (a replaced
+    /// database that was set aside).
     awaits_operator: AtomicBool,
     attempts: Mutex<TransferAttemptHistory>,
     meter: Mutex<StateTransferProgressMeter>,
 }
 
 impl StateTransferTask {
-    /// Runs for as long as it is polled, or until pulled state cannot be installed.
+    /// Runs state transfers for as long as the future is polled, or until pulled state cannot be
+    /// installed.
     pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
         tokio::select! {
             error = self.run_transfers(cluster) => tracing::error!(
@@ -152,7 +155,8 @@ impl StateTransferTask {
         donors
     }
 
-    /// Periodically releases the holds that other members no longer need.
+    /// Periodically releases the history that was retained for other members' state transfers, once
+    /// they no longer need it.
     async fn release_expired_holds(&self) {
         loop {
             sleep(HOLD_EXPIRY_INTERVAL).await;
@@ -202,8 +206,8 @@ impl StateTransferTask {
         }
     }
 
-    /// Returns the chain summary of each donor that responds, with the leader last. The request
-    /// also suspends the pruning of their history.
+    /// Returns the chain summary of each member that could serve the state and responds, with the
+    /// leader last. The request also suspends the pruning of their history.
     async fn fetch_donor_summaries(&self) -> Vec<(NodeId, SourceChainSummary)> {
         let fetch_summary = |donor| async move {
             match fetch_transfer_part(&self.transport, donor, StateTransferRequest::Summary).await {
@@ -320,8 +324,8 @@ impl StateTransferTask {
         waited.map(|()| state)
     }
 
-    /// Waits while `state` would retire this member's database, and there are too many retired
-    /// generations. Blocking.
+    /// Waits while `state` would retire (set aside) this member's database, and too many retired
+    /// databases exist already. Blocking.
     fn wait_for_retirement(
         &self,
         state: &StateReplacement,
@@ -344,8 +348,8 @@ impl StateTransferTask {
         Ok(())
     }
 
-    /// Pulls the missing parts from one donor, and checks the state roots. Returns the donor with
-    /// its state.
+    /// Pulls the missing state transfer parts from one donor (serving member), and checks the state
+    /// roots. Returns the donor with its state.
     fn download(
         &self,
         donors: &[(NodeId, SourceChainSummary)],
@@ -414,7 +418,8 @@ impl StateTransferTask {
             .ok_or_else(node_stopping_error)
     }
 
-    /// Chooses a donor, and opens the download that it can continue, or a new one.
+    /// Chooses a member to pull the state from, and opens the download that it can continue, or a
+    /// new one.
     fn open_download(
         &self,
         donors: &[(NodeId, SourceChainSummary)],
@@ -481,7 +486,7 @@ impl StateTransferTask {
         Ok((donor, self.store().start_planned_download(plan, &|| self.check_not_stopping())?))
     }
 
-    /// Returns whether a donor has the states and the blocks that a download lacks.
+    /// Returns whether a state transfer donor has the states and the blocks that a download lacks.
     fn can_continue_download(
         &self,
         donor: NodeId,

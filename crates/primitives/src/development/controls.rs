@@ -6,7 +6,8 @@ use alloy_primitives::{Address, B256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A test method's change to one of the [`DevelopmentControls`].
+/// A development RPC method's change to one of the mining, time or impersonation settings in
+/// [`DevelopmentControls`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DevelopmentControlChange {
@@ -76,7 +77,7 @@ pub struct DevelopmentControls {
     pub requested: Option<PendingMiningRequest>,
 }
 
-/// Header overrides that test methods set for the next block.
+/// Header overrides that development RPC methods set for the next block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NextBlockOverrides {
@@ -101,7 +102,7 @@ pub struct PendingMiningRequest {
     pub count: u64,
     /// Seconds between the timestamps of the mined blocks; `None` uses the chain's clock.
     pub interval: Option<u64>,
-    /// Whether none of the blocks has been mined yet.
+    /// Whether none of the requested blocks has been mined yet.
     pub is_first: bool,
 }
 
@@ -126,7 +127,7 @@ impl Default for DevelopmentControls {
     }
 }
 
-/// Why a [`DevelopmentControlChange`] is invalid.
+/// The reason why a change of a development chain's mining or time settings is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DevelopmentControlError {
     /// The next block would be older than its parent.
@@ -143,8 +144,8 @@ pub enum DevelopmentControlError {
 }
 
 impl DevelopmentControls {
-    /// Returns the controls after a change on top of block `head`, or the reason why the change is
-    /// invalid.
+    /// Returns the mining, time and impersonation settings after a change on top of block `head`,
+    /// or the reason why the change is invalid.
     pub fn with_change(
         &self,
         change: &DevelopmentControlChange,
@@ -217,7 +218,7 @@ impl DevelopmentControls {
         Ok(updated)
     }
 
-    /// Returns the controls with `blocks` more blocks to be mined immediately.
+    /// Returns the mining settings with `blocks` more blocks to be mined immediately.
     pub fn with_requested_blocks(&self, blocks: u64, interval: Option<u64>) -> Self {
         let before = self.requested.map_or(0, |requested| requested.count);
         let count = before.saturating_add(blocks);
@@ -237,8 +238,8 @@ impl DevelopmentControls {
         self.next == NextBlockOverrides::default() && self.gas_limit.is_none()
     }
 
-    /// Applies the overrides to the options from the settings, and returns the next block's
-    /// options.
+    /// Returns the next block's options: the cluster's settings, with the overrides of development
+    /// RPC methods applied.
     pub fn override_options(&self, options: ClusterOptions) -> ClusterOptions {
         ClusterOptions {
             block_time_ms: self.block_time_ms.unwrap_or(options.block_time_ms),
@@ -272,7 +273,7 @@ impl DevelopmentControls {
         timestamp.max(earliest)
     }
 
-    /// Returns the controls after one more block has been mined.
+    /// Returns the mining and time settings after one more block has been mined.
     pub fn after_block(&self) -> Self {
         let mut after = Self { next: NextBlockOverrides::default(), ..self.clone() };
         if let Some(requested) = self.requested {
@@ -288,8 +289,8 @@ impl DevelopmentControls {
         after
     }
 
-    /// Returns the controls after a revert to a snapshot that had `snapshot_controls` and the clock
-    /// `time_ms`.
+    /// Returns the mining and time settings after a revert to a snapshot that had
+    /// `snapshot_controls` and the clock `time_ms`.
     pub(super) fn after_revert(&self, snapshot_controls: &Self, time_ms: i64, now_ms: u64) -> Self {
         Self {
             time_offset_ms: time_ms.saturating_sub(clamped_signed_ms(now_ms)),

@@ -6,10 +6,11 @@ use crate::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Bytes of code that cost as much to merge as one account or slot.
+/// Bytes of contract code that cost as much as one account or slot when state diffs are merged.
 const CODE_BYTES_PER_KEY: usize = 64;
 
-/// The account changes that test methods have made on top of one block.
+/// The account changes that development RPC methods such as `anvil_setBalance` have made on top of
+/// one block.
 ///
 /// They are a stack of shared, immutable layers, each less than half as large as the one below. An
 /// edit therefore costs its own size times the logarithm of the total, amortised. Reads do not
@@ -19,7 +20,7 @@ pub struct DevelopmentStateEdits {
     /// A lookup index over the changes of all layers.
     pub diff_index: Arc<StateDiffIndex>,
     top_layer: Arc<StateDiff>,
-    /// The cost of merging `top_layer`.
+    /// The estimated cost of merging the newest layer of edits into another, in accounts and slots.
     merge_cost: usize,
     below: Option<Arc<Self>>,
 }
@@ -29,7 +30,7 @@ impl DevelopmentStateEdits {
         Self::stacked_on(None, diff)
     }
 
-    /// Returns all the changes as one diff. This costs their total size.
+    /// Returns all layers of account edits merged into one state diff. This costs their total size.
     pub fn merged_diff(&self) -> Arc<StateDiff> {
         let mut merged = self.top_layer.clone();
         let mut layer = self;
@@ -63,7 +64,8 @@ fn diff_merge_cost(diff: &StateDiff) -> usize {
     diff.key_count() + diff.codes.iter().map(|code| code.len() / CODE_BYTES_PER_KEY).sum::<usize>()
 }
 
-/// The state edits of recent blocks, keyed by the number of the block that they apply on top of.
+/// The account edits that development RPC methods have made, keyed by the number of the recent
+/// block that they apply on top of.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct StateEditsByBlock {
     /// The edits of all blocks but the highest. They are shared, so that a further edit of the
@@ -80,13 +82,13 @@ impl StateEditsByBlock {
         }
     }
 
-    /// Returns the edits in ascending order of their blocks.
+    /// Returns each block's account edits, in ascending block order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, DevelopmentStateEdits)> {
         let lower = self.earlier_blocks.iter().map(|(number, edits)| (*number, edits.clone()));
         lower.chain(self.latest_block.clone())
     }
 
-    /// Returns these edits followed by `diff` on top of `block`.
+    /// Returns a copy of the account edits, with `diff` added on top of `block`.
     pub(super) fn with_diff(&self, block: u64, diff: &StateDiff) -> Self {
         let edits =
             DevelopmentStateEdits::stacked_on(self.get(block).cloned().map(Arc::new), diff.clone());
@@ -101,8 +103,8 @@ impl StateEditsByBlock {
 }
 
 impl FromIterator<(u64, DevelopmentStateEdits)> for StateEditsByBlock {
-    /// Keeps the highest blocks, up to the limit. A later item replaces an earlier one of its
-    /// block.
+    /// Collects account edits by block, and retains those of the highest blocks up to the limit. A
+    /// later item replaces an earlier one of its block.
     fn from_iter<I: IntoIterator<Item = (u64, DevelopmentStateEdits)>>(edits: I) -> Self {
         let mut lower = BTreeMap::from_iter(edits);
         while lower.len() > DEVELOPMENT_EDITED_BLOCK_COUNT_MAX {

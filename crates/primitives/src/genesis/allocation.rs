@@ -8,8 +8,8 @@ use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use alloy_trie::{HashBuilder, Nibbles, TrieAccount, root::storage_root_unhashed};
 use std::{collections::BTreeMap, fmt, iter};
 
-/// The target packed size of each chunk of [`Allocation::state_diff_chunks`]. A single partition
-/// may exceed it.
+/// The target packed size of each chunk of genesis accounts from
+/// [`GenesisAllocation::state_diff_chunks`], in bytes. A single partition may exceed it.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The accounts of the genesis block, in packed form. They are unpacked one partition at a time.
@@ -51,24 +51,25 @@ impl GenesisAllocation {
         record.encode(self.partitions.entry(keccak256(address)[0]).or_default());
     }
 
-    /// Returns the account at this address. The lookup decodes its whole partition.
+    /// Returns the genesis account at this address. The lookup decodes its whole partition.
     pub fn get(&self, address: Address) -> Option<GenesisAccount> {
         let records = self.decode_partition(keccak256(address)[0]);
         records.filter(|record| record.address == address).last().map(GenesisAccount::from)
     }
 
-    /// Returns all accounts, by partition and address.
+    /// Returns all genesis accounts, ordered by the first byte of their hashed address and then by
+    /// address.
     pub fn iter(&self) -> impl Iterator<Item = (Address, GenesisAccount)> {
         self.partitions.keys().flat_map(|partition| self.accounts_in_partition(*partition))
     }
 
-    /// Returns the accounts of one partition.
+    /// Returns the genesis accounts whose hashed address starts with the byte `partition`.
     pub(super) fn accounts_in_partition(&self, partition: u8) -> BTreeMap<Address, GenesisAccount> {
         self.decode_partition(partition).map(|record| (record.address, record.into())).collect()
     }
 
-    /// Returns all accounts as diffs on the empty state. Each diff covers whole partitions and is
-    /// small relative to the allocation.
+    /// Returns all genesis accounts as diffs on the empty state. Each diff covers whole partitions
+    /// and is small relative to the allocation.
     pub fn state_diff_chunks(&self) -> impl Iterator<Item = StateDiff> {
         let bytes: usize = self.partitions.values().map(Vec::len).sum();
         let step = (256 / (1 + bytes / CHUNK_BYTES)).max(1);
@@ -77,7 +78,8 @@ impl GenesisAllocation {
             .map(move |first| self.state_diff_of_partitions((first..=u8::MAX).take(step)))
     }
 
-    /// Returns the accounts of these partitions with their codes, as a diff on the empty state.
+    /// Returns the genesis accounts of these partitions (first bytes of hashed addresses) with
+    /// their codes, as a diff on the empty state.
     pub(super) fn state_diff_of_partitions(
         &self,
         partitions: impl IntoIterator<Item = u8>,

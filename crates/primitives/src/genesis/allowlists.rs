@@ -5,14 +5,16 @@ use super::GenesisDiagnosticSeverity;
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
 
-/// The key of ev-reth's section in `config`.
+/// The key in a genesis file's `config` that holds the settings of ev-reth, Evolve's execution
+/// client.
 const EVOLVE_SECTION_KEY: &str = "evolve";
 /// The key of ev-reth's deployer allowlist. An empty list allows every account.
 const EVOLVE_DEPLOYERS_KEY: &str = "deployAllowlist";
 /// The key of the first block to which ev-reth applies its deployer allowlist.
 const EVOLVE_ACTIVATION_KEY: &str = "deployAllowlistActivationHeight";
 
-/// Moves ev-reth's list to `deployers` in `options`, the content of `config.blockraft`.
+/// Moves the deployer allowlist of an ev-reth genesis to `deployers` in `options`, the content of
+/// `config.blockraft`.
 ///
 /// Unlike other translated keys, it does not stay in `config`. That changes the cluster id, so a
 /// release which ignores the key cannot join the cluster with the same file.
@@ -52,8 +54,8 @@ pub(super) fn is_allowlist_key(key: &str) -> bool {
     matches!(key, EVOLVE_SECTION_KEY | "txallowlistconfig" | "contractdeployerallowlistconfig")
 }
 
-/// Returns the diagnostic for a key that [`is_allowlist_key`] accepts, or `None` if the key is
-/// honoured.
+/// Returns the diagnostic for another client's allowlist key in a genesis, which
+/// [`is_allowlist_key`] accepts, or `None` if the key is honoured.
 pub(super) fn diagnose_allowlist_key(
     key: &str,
     value: &Value,
@@ -80,7 +82,7 @@ pub(super) fn diagnose_allowlist_key(
     set_fields().next().map(|_| (GenesisDiagnosticSeverity::Ignored, advice))
 }
 
-/// Returns whether a value of ev-reth's section means the same as its absence.
+/// Returns whether a value of a genesis file's `evolve` section means the same as its absence.
 fn is_unset(value: &Value) -> bool {
     value.is_null() || value.as_u64() == Some(0) || value.as_array().is_some_and(Vec::is_empty)
 }

@@ -11,9 +11,9 @@ use std::fmt;
 pub struct GenesisDifference {
     /// The key's full path, such as `config.chainId`.
     pub key: String,
-    /// The value in the first file, or `None` if it is absent.
+    /// The key's value in the first genesis file, or `None` if it is absent.
     pub first: Option<String>,
-    /// The value in the second file, or `None` if it is absent.
+    /// The key's value in the second genesis file, or `None` if it is absent.
     pub second: Option<String>,
 }
 
@@ -26,7 +26,8 @@ impl fmt::Display for GenesisDifference {
 }
 
 impl ClusterGenesis {
-    /// Returns the differences from `other`, excluding accounts, in key order.
+    /// Returns the keys in which this genesis differs from `other`, excluding accounts, in key
+    /// order.
     pub fn differences(&self, other: &Self) -> Vec<GenesisDifference> {
         let json = |genesis: &Self| {
             let genesis = Genesis {

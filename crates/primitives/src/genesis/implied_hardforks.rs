@@ -23,8 +23,8 @@ pub(super) fn ignores_poa_engine(config: &ChainConfig) -> bool {
     ignored.into_iter().flatten().filter_map(|key| key.as_str()).any(is_engine)
 }
 
-/// Writes the hardforks that the file implies into its config, and returns a description of each
-/// change.
+/// Writes the hardforks that a genesis file omits, but implies, into its config, and returns a
+/// description of each change.
 ///
 /// A complete and ordered schedule stays as it is, because the cluster id is a hash of it.
 pub(super) fn add_implied_hardforks(genesis: &mut Genesis) -> Vec<String> {
@@ -62,15 +62,16 @@ pub(super) fn add_implied_hardforks(genesis: &mut Genesis) -> Vec<String> {
     notes
 }
 
-/// Adds the implied hardforks that activate by timestamp, and returns the timestamp of the first.
+/// Adds the timestamp-based hardforks that a genesis omits but implies, and returns the timestamp
+/// of the first.
 fn add_implied_by_timestamp(config: &mut ChainConfig, implied: &mut Vec<String>) -> Option<u64> {
     let hardforks =
         Hardfork::all_required().rev().filter(|hardfork| hardfork.activates_by_timestamp());
     hardforks.fold(None, |next, hardfork| activate_if_missing(config, hardfork, next, implied))
 }
 
-/// Adds the implied hardforks that activate by height. `next` is the height of the first hardfork
-/// after them.
+/// Adds the height-based hardforks that a genesis omits but implies. `next` is the height of the
+/// first hardfork after them.
 fn add_implied_by_height(
     config: &mut ChainConfig,
     mut next: Option<u64>,

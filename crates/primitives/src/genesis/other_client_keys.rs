@@ -156,8 +156,9 @@ fn diagnose_unknown_hardfork(time: u64, now: u64) -> (GenesisDiagnosticSeverity,
     (severity, "schedules a fork that this release cannot run: blocks would keep the older rules")
 }
 
-/// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those
-/// are already set. `clique` is the section of that name, as the file has it.
+/// Translates other Ethereum clients' genesis keys into the equivalent options in
+/// `config.blockraft`, unless those are already set. `clique` is the section of that name, as the
+/// file has it.
 pub(super) fn translate_other_client_keys(config: &mut ChainConfig, clique: Option<&Value>) {
     let written = config.extra_fields.get("blockraft").and_then(Value::as_object);
     let mut options = written.cloned().unwrap_or_else(Map::new);

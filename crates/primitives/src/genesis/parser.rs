@@ -84,7 +84,7 @@ pub(super) fn parse_user_genesis(
     Ok((serde_json::from_value(Value::Object(top))?, file.allocation, clique))
 }
 
-/// Parses a genesis in the form that this program writes. Also returns whether it records the rules
+/// Parses a genesis as it is stored in a data directory. Also returns whether it records the rules
 /// of a proof-of-authority chain.
 pub(super) fn parse_stored_genesis(
     text: &mut dyn Read,
@@ -176,8 +176,9 @@ fn parse_blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
     Ok(Value::Object(schedule))
 }
 
-/// Inserts a value into `object`. Numbers are normalised to the form that the target types parse: a
-/// JSON number where it fits. For a known key, `null` is treated as absent.
+/// Inserts a value from a genesis file into the JSON `object`. Numbers are normalised to the form
+/// that the target types parse: a JSON number where it fits. For a known key, `null` is treated as
+/// absent.
 fn insert_normalized(
     object: &mut serde_json::Map<String, Value>,
     key: Cow<'static, str>,
@@ -207,7 +208,7 @@ fn insert_normalized(
 struct GenesisFileVisitor {
     alloc_mode: AllocParseMode,
     allocation: GenesisAllocation,
-    /// All top-level fields except `alloc`.
+    /// All top-level fields of the genesis file except `alloc`.
     other_fields: Vec<(String, Box<RawValue>)>,
     /// The typed error that stopped parsing. It is kept here because serde's errors carry only
     /// text.

@@ -23,14 +23,14 @@ use std::{
 #[serde(default)]
 struct StateDumpObject {
     address: Option<Address>,
-    /// The hash of the address.
+    /// The keccak256 hash of the dumped account's address.
     key: Option<String>,
     balance: Option<StateDumpNumber>,
     nonce: Option<StateDumpNumber>,
     code: Option<Bytes>,
     storage: Option<StateDumpStorage>,
     accounts: Option<StateDumpAccounts>,
-    /// The content of a JSON-RPC envelope.
+    /// The state dump, if it is wrapped in a JSON-RPC response.
     result: Option<Box<Self>>,
 }
 
@@ -83,8 +83,8 @@ pub(super) fn decode_first_header(rlp: &[u8], state_root: B256) -> Result<Header
     }
 }
 
-/// Reads the accounts of a dump. It is not generic, so the parser is compiled and optimised once,
-/// in this crate.
+/// Reads the accounts of a JSON state dump. It is not generic, so the parser is compiled and
+/// optimised once, in this crate.
 fn read_state_dump(dump: &mut dyn Read) -> Result<GenesisAllocation, GenesisError> {
     let text = BufReader::new(decoding_text_reader(dump).map_err(parser::genesis_error_from_io)?);
     let mut allocation = GenesisAllocation::default();

@@ -19,18 +19,19 @@ pub struct HardforkUpgrade {
 }
 
 impl HardforkUpgrade {
-    /// Returns the keys of the hardforks that a chain can be upgraded to, oldest first.
+    /// Returns the genesis keys of the hardforks that a chain can be upgraded to, oldest first.
     pub fn target_keys() -> impl Iterator<Item = &'static str> {
         upgradable_hardforks().map(|(key, _)| key)
     }
 
-    /// Returns whether the upgrade leads to the hardfork with this key, or to a later one.
+    /// Returns whether the requested upgrade activates the hardfork with this genesis key, or a
+    /// later one.
     pub fn includes_hardfork(&self, key: &str) -> bool {
         self.included_hardforks().any(|(included, _)| included == key)
     }
 
-    /// Returns the activation points of the included hardforks that are not active at `head`.
-    /// Hardforks that were scheduled for later are brought forward.
+    /// Returns the activation points of the hardforks up to the requested one that are not active
+    /// at `head`. Hardforks that were scheduled for later are brought forward.
     pub fn missing_activations(
         &self,
         spec: &ChainSpec,
@@ -56,7 +57,8 @@ impl HardforkUpgrade {
     }
 }
 
-/// Returns each key of the hardforks that later ones require and that a running chain can schedule.
+/// Returns each genesis key of the hardforks that later ones require and that a running chain can
+/// schedule.
 fn upgradable_hardforks() -> impl Iterator<Item = (&'static str, Hardfork)> {
     let hardforks = Hardfork::all_required().filter(|hardfork| hardfork.is_schedulable());
     hardforks

@@ -30,11 +30,13 @@ const HASH_CHUNK_LEN: usize = 256;
 const STATUS_MASK: u8 = 0b11;
 const STATUS_FAILED: u8 = 0;
 const STATUS_SUCCEEDED: u8 = 1;
-/// The status of a receipt before Byzantium, which is followed by a state root.
+/// The status code that marks an encoded receipt from before Byzantium, and is followed by a state
+/// root.
 const STATUS_POST_STATE_ROOT: u8 = 2;
 const SAME_GAS_FLAG: u8 = 1 << 2;
 const LOG_COUNT_SHIFT: u32 = 3;
-/// The log count which means that the actual count follows separately.
+/// The value of an encoded receipt's log count which means that the actual count follows
+/// separately.
 const LOG_COUNT_ESCAPE: u8 = 31;
 
 // The first byte of an account diff holds the kind of change and three flags.
@@ -64,7 +66,7 @@ pub(super) fn write_batch(batch: &AdmissionBatch, out: &mut CompactWriter) {
     }
 }
 
-/// Decodes the output of [`write_batch`].
+/// Decodes a batch of transactions from the output of [`write_batch`].
 pub(super) fn read_batch(
     input: &mut CompactReader<'_>,
 ) -> Result<AdmissionBatch, LogEntryDecodeError> {
@@ -108,7 +110,8 @@ pub(super) fn write_block(block: &BlockEntry, out: &mut CompactWriter) {
     out.write_length_prefixed(&block.legacy_subtrie_roots);
 }
 
-/// Decodes the output of [`write_block`]. Neither function handles the block access list.
+/// Decodes a block entry from the output of [`write_block`]. Neither function handles the block
+/// access list.
 pub(super) fn read_block(input: &mut CompactReader<'_>) -> Result<BlockEntry, LogEntryDecodeError> {
     let header = Header::decode(input.remaining_mut())?;
     let pool_index = input.read_varint()?;
@@ -141,8 +144,8 @@ fn decode_drop_reason(code: u8) -> Result<TransactionDropReason, LogEntryDecodeE
     }
 }
 
-/// Writes the count of ids, then each run of consecutive ids as its offset from the previous run's
-/// end and its length.
+/// Encodes the pool sequence numbers of a block's transactions: their count, then each run of
+/// consecutive ids as its offset from the previous run's end and its length.
 fn write_admission_ids(ids: &[AdmissionId], out: &mut CompactWriter) {
     out.write_count(ids.len());
     let mut end = 0;
@@ -299,8 +302,8 @@ fn write_receipts(receipts: &[Receipt], out: &mut CompactWriter) {
     }
 }
 
-/// Writes a log. Data that consists of whole words is written word by word, since most are small
-/// numbers and addresses.
+/// Encodes an EVM event log. Data that consists of whole words is written word by word, since most
+/// are small numbers and addresses.
 fn write_log(log: &Log, out: &mut CompactWriter) {
     out.write_address(&log.address);
     out.write_count(log.data.topics().len());

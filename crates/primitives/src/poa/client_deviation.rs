@@ -12,7 +12,7 @@ pub enum PoaClientDeviation {
     /// A header may lack `parentBeaconBlockRoot`, and EIP-4788 is then skipped, as in Besu before
     /// 26.1.
     OptionalBeaconRoot,
-    /// Transitions from Shanghai on begin at a timestamp, as in Besu.
+    /// The genesis file's `transitions` from Shanghai on begin at a timestamp, as in Besu.
     TimedTransitions,
     /// The blob base fee is 0, as with Besu's `zeroBaseFee`.
     ZeroBlobFee,
@@ -22,6 +22,6 @@ pub enum PoaClientDeviation {
     NoIbftReward,
 }
 
-/// A client variant: the set of deviations with which a PoA block is executed. Blocks without a
-/// recorded variant have none.
+/// A client variant: the set of Besu's or GoQuorum's deviations with which a proof-of-authority
+/// block is executed. Blocks without a recorded variant have none.
 pub type PoaClientVariant = BTreeSet<PoaClientDeviation>;

@@ -26,8 +26,8 @@ pub enum PoaExtraDataError {
 }
 
 impl PoaEngine {
-    /// Returns the hash of a PoA block. BFT engines leave out the fields in which validators'
-    /// copies of a block differ.
+    /// Returns the hash of a proof-of-authority block. BFT engines leave out the fields in which
+    /// validators' copies of a block differ.
     pub(crate) fn block_hash(self, header: &Header) -> Result<B256, PoaExtraDataError> {
         let hashed = match self {
             Self::Clique => return Ok(header.hash_slow()),
@@ -47,8 +47,8 @@ impl PoaEngine {
         Ok(hash_with_extra_data(header, hashed))
     }
 
-    /// Returns the account that proposed a PoA block, without checking that it was an authorised
-    /// signer.
+    /// Returns the account that proposed a proof-of-authority block, without checking that it was
+    /// an authorised signer.
     pub(crate) fn proposer(self, header: &Header) -> Result<Address, PoaExtraDataError> {
         match self {
             Self::Clique => {

@@ -26,26 +26,29 @@ const BLOCK_TIME_MS_MAX: u64 = 86_400_000;
 /// The BFT block time of Besu and GoQuorum if the genesis sets none.
 const BFT_BLOCK_TIME_MS_DEFAULT: u64 = 1000;
 
-/// An engine section or transition of the genesis that changes the PoA rules from a block on.
+/// An engine section or transition of the genesis that changes the proof-of-authority rules from a
+/// block on.
 struct PoaRulesChange<'a> {
     first_block: u64,
     starts_at_timestamp: bool,
-    /// The key of `config` that holds the change.
+    /// The key in the genesis file's `config` that holds the change of rules.
     key: &'static str,
-    /// The engine that this change switches to, if any. It starts from its default rules.
+    /// The proof-of-authority engine that this change switches to, if any. It starts from its
+    /// default rules.
     engine: Option<PoaEngine>,
     values: &'a Value,
 }
 
 impl PoaSchedule {
-    /// Reads the PoA schedule of a chain config. Returns `None` if it names no PoA engine. A value
-    /// that cannot be honoured is skipped and recorded, because a data directory of an earlier
-    /// release may have one.
+    /// Reads the schedule of proof-of-authority (PoA) rules of a chain config. Returns `None` if it
+    /// names no PoA engine. A value that cannot be honoured is skipped and recorded, because a data
+    /// directory of an earlier release may have one.
     pub(crate) fn from_config(config: &ChainConfig) -> Option<Self> {
         Self::from_config_and_transitions(config, &[])
     }
 
-    /// Reads the PoA schedule of a chain config, together with transitions that were added later.
+    /// Reads the schedule of proof-of-authority rules of a chain config, together with transitions
+    /// that were added later.
     pub(crate) fn from_config_and_transitions(
         config: &ChainConfig,
         added: &[PoaGenesisTransition],
@@ -85,8 +88,8 @@ impl PoaSchedule {
         Some(schedule)
     }
 
-    /// Returns the rule changes that transitions make. The last engine starts at block
-    /// `last_engine_start`.
+    /// Returns the changes of proof-of-authority rules that a genesis file's `transitions` make.
+    /// The last engine starts at block `last_engine_start`.
     fn transition_changes<'a>(
         &mut self,
         config: &ChainConfig,
@@ -213,8 +216,8 @@ impl PoaBlockRules {
             .or(self.empty_block_time_ms);
     }
 
-    /// Reads the values that affect balances or block validity. Returns the reason if one cannot be
-    /// honoured.
+    /// Reads the proof-of-authority settings of a genesis that affect balances or block validity.
+    /// Returns the reason if one cannot be honoured.
     fn read_consensus_values(&mut self, values: &Value) -> Result<(), &'static str> {
         if self.engine == PoaEngine::Clique {
             return Ok(());

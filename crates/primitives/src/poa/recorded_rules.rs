@@ -18,19 +18,22 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RecordedPoaRules {
-    /// The client variants, keyed by the first block that each applies to.
+    /// The sets of Besu's or GoQuorum's execution deviations, keyed by the first block that each
+    /// applies to.
     pub variants: BTreeMap<u64, PoaClientVariant>,
-    /// The transitions that were added to the genesis file later.
+    /// The changes of proof-of-authority rules that were added to the genesis file's `transitions`
+    /// after the chain started.
     pub transitions: Vec<PoaGenesisTransition>,
 }
 
 impl RecordedPoaRules {
-    /// Returns whether nothing is recorded, so that the genesis alone describes the PoA blocks.
+    /// Returns whether the settings record no proof-of-authority rules beyond those of the genesis.
     pub fn is_empty(&self) -> bool {
         self.variants.is_empty() && self.transitions.is_empty()
     }
 
-    /// Sets the client variant of all blocks from `first_block` on.
+    /// Sets which execution deviations of Besu or GoQuorum apply to all blocks from `first_block`
+    /// on.
     pub fn set_variant(&mut self, first_block: u64, variant: PoaClientVariant) {
         self.variants.retain(|first, _| *first < first_block);
         self.variants.insert(first_block, variant);
@@ -42,7 +45,8 @@ impl RecordedPoaRules {
 }
 
 impl ChainSpec {
-    /// Returns whether a block is executed with the given client deviation. Only PoA blocks can be.
+    /// Returns whether a block is executed with the given deviation of Besu or GoQuorum. Only
+    /// proof-of-authority blocks can be.
     pub fn has_poa_deviation(&self, header: &Header, deviation: PoaClientDeviation) -> bool {
         self.recorded_poa_rules()
             .variant_at(header.number)
@@ -50,8 +54,8 @@ impl ChainSpec {
             && self.poa_engine(header).is_some()
     }
 
-    /// Returns the client variants under which a block may have a different result than under its
-    /// current one. Those with the fewest changes come first.
+    /// Returns the other sets of Besu's or GoQuorum's deviations under which a block may execute
+    /// differently than under its current set. Those with the fewest changes come first.
     pub fn alternative_poa_variants(&self, header: &Header) -> Vec<PoaClientVariant> {
         let Some(schedule) = self.poa_schedule() else { return Vec::new() };
         let has_room = self.recorded_poa_rules().variants.len() < POA_CLIENT_VARIANT_COUNT_MAX;
@@ -91,7 +95,8 @@ impl ChainSpec {
         changes[1..].iter().map(|change| &current ^ change).collect()
     }
 
-    /// Returns this specification with another client variant from `first_block` on.
+    /// Returns this chain specification with another set of Besu's or GoQuorum's execution
+    /// deviations from `first_block` on.
     pub fn with_poa_variant(&self, first_block: u64, variant: PoaClientVariant) -> Self {
         let mut recorded = self.recorded_poa_rules().clone();
         recorded.set_variant(first_block, variant);

@@ -11,9 +11,10 @@ use alloy_genesis::ChainConfig;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The key of `config` that holds the transitions.
+/// The key in a genesis file's `config` that holds scheduled changes of proof-of-authority rules.
 pub(super) const TRANSITIONS_KEY: &str = "transitions";
-/// The lowest `block` that is plausible as a timestamp: a date in 2001.
+/// The lowest `block` value of a proof-of-authority transition that is plausible as a Unix
+/// timestamp: a date in 2001.
 const PLAUSIBLE_TIMESTAMP_MIN: u64 = 1_000_000_000;
 
 /// A scheduled change of proof-of-authority rules: one entry of `transitions` in a Besu or GoQuorum
@@ -28,7 +29,7 @@ pub struct PoaGenesisTransition {
 }
 
 impl PoaGenesisTransition {
-    /// Returns all transitions of a chain config.
+    /// Returns all scheduled changes of proof-of-authority rules in a chain config.
     pub(super) fn all_in_config(config: &ChainConfig) -> Vec<Self> {
         let Some(transitions) = extra_config_field(config, TRANSITIONS_KEY) else {
             return Vec::new();
@@ -50,9 +51,9 @@ impl PoaGenesisTransition {
         lenient_u64(object_field(&self.values, "block")?)
     }
 
-    /// Returns whether the transition affects only blocks after `head`. A low `block` is a height
-    /// even from Shanghai on, unless a stored block was executed with
-    /// [`Deviation::TimedTransitions`].
+    /// Returns whether the proof-of-authority transition affects only blocks after `head`. A low
+    /// `block` is a height even from Shanghai on, unless a stored block was executed with
+    /// [`PoaClientDeviation::TimedTransitions`].
     pub fn starts_after_head(&self, spec: &ChainSpec, head: &Header) -> bool {
         let has_timed_transitions = spec
             .recorded_poa_rules()
@@ -74,8 +75,8 @@ pub(super) fn is_activation_timestamp(config: &ChainConfig, engine_key: &str, bl
 }
 
 impl ClusterGenesis {
-    /// Returns the transitions that `newer` adds to this genesis, or `None` if it adds none or
-    /// changes other rules of the chain.
+    /// Returns the proof-of-authority transitions that `newer` adds to this genesis, or `None` if
+    /// it adds none or changes other rules of the chain.
     pub fn poa_transitions_added_by(&self, newer: &Self) -> Option<Vec<PoaGenesisTransition>> {
         let other_rules = |genesis: &Self| {
             let mut config = genesis.genesis.config.clone();

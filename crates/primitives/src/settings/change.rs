@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SettingsChange {
-    /// The first block that the values apply to; by default the next one. Hardforks have their own
-    /// activation point.
+    /// The first block that the changed settings apply to; by default the next one. Hardforks have
+    /// their own activation point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_block: Option<u64>,
     /// The target gas limit. Each block moves towards it by up to 1/1024.
@@ -83,7 +83,7 @@ impl SettingsChange {
         Self { from_block: None, ..self.clone() } == Self::default()
     }
 
-    /// Merges this change over an earlier one. This change's values win.
+    /// Merges this settings change over an earlier one. This change's values win.
     pub(super) fn merge_over(self, earlier: Self) -> Self {
         let mut forks = earlier.forks;
         let mut blob_schedule = earlier.blob_schedule;
@@ -108,13 +108,13 @@ impl SettingsChange {
         }
     }
 
-    /// Returns whether the change affects an allowlist.
+    /// Returns whether the settings change affects an allowlist.
     pub fn changes_allowlists(&self) -> bool {
         self.senders.is_some() || self.deployers.is_some()
     }
 
-    /// Returns whether the change affects execution, so that re-executing old blocks needs its
-    /// exact first block.
+    /// Returns whether the settings change affects execution, so that re-executing old blocks needs
+    /// its exact first block.
     pub(super) fn changes_execution(&self) -> bool {
         let Self {
             code_size_limit,

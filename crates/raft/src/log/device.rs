@@ -82,9 +82,11 @@ pub trait LogDevice: Send + Sync + 'static {
     /// recorded. It is retained at least until the log has been purged up to it.
     fn installing_snapshot_index(&self) -> Option<u64>;
 
-    /// Stores whether the member is in quarantine.
+    /// Stores whether the member is in quarantine, in which it neither votes nor acknowledges
+    /// entries.
     fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError>;
 
-    /// Returns whether the member is recorded as quarantined.
+    /// Returns whether the member is recorded as quarantined (barred from voting and acknowledging
+    /// entries).
     fn is_quarantined(&self) -> bool;
 }

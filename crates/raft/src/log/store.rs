@@ -95,7 +95,7 @@ impl LogStore {
     }
 
     /// Fills the first entry of each term that member `id` leads with
-    /// [`Application::first_entry_as_leader`].
+    /// [`RaftApplication::first_entry_as_leader`].
     pub(crate) fn with_first_entry_source(
         self,
         id: NodeId,

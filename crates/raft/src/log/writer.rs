@@ -215,7 +215,7 @@ pub(super) fn report_write_failure(failure: &FatalErrorSlot, error: StorageError
     text
 }
 
-/// Sends the result to the requester and also returns it to the caller.
+/// Sends a log write's result to its requester, and also returns it to the caller.
 fn send_write_result(
     done: oneshot::Sender<io::Result<()>>,
     result: Result<(), StorageError>,

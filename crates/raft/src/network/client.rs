@@ -50,7 +50,7 @@ type RaftRpcError = RPCError<TypeConfig>;
 #[derive(Clone, Debug)]
 pub(crate) struct RaftClientFactory {
     pub(crate) transport: PeerTransport,
-    /// The timeout of requests on the replication plane.
+    /// The timeout of append requests that carry log entries.
     pub(crate) append_timeout: Duration,
     /// The timeout of heartbeats, which go over the control plane.
     pub(crate) heartbeat_timeout: Duration,
@@ -104,7 +104,8 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
 pub(crate) struct RaftPeerClient {
     factory: RaftClientFactory,
     target: NodeId,
-    /// The plane for append requests. Votes and leadership transfers always use the control plane.
+    /// The connection class (plane) for append requests. Votes and leadership transfers always use
+    /// the control plane.
     plane: TrafficPlane,
 }
 

@@ -18,10 +18,12 @@ use std::{
 };
 use tokio::sync::{Notify, oneshot};
 
-/// Releases the deferred requests of a leader's replication streams.
+/// Releases the commit notifications (appends with only a new commit index) that a leader has
+/// deferred.
 pub(crate) struct CommitAnnouncer {
     application: Arc<dyn RaftApplication>,
-    /// The release signal of each follower's stream.
+    /// The signal that releases the deferred commit notification of each follower's replication
+    /// stream.
     release_signals: Mutex<BTreeMap<NodeId, Weak<Notify>>>,
 }
 
@@ -36,8 +38,8 @@ impl CommitAnnouncer {
         Self { application, release_signals: Mutex::default() }
     }
 
-    /// Releases the deferred request of each follower for which `is_waiting` holds. If it has none,
-    /// its next one is not deferred.
+    /// Releases the deferred commit notification of each follower for which `is_waiting` holds. If
+    /// it has none, its next one is not deferred.
     pub(crate) fn announce(&self, is_waiting: impl Fn(NodeId) -> bool) {
         let streams = self.release_signals.lock();
         let waiting = streams.iter().filter(|(follower, _)| is_waiting(**follower));
@@ -59,7 +61,8 @@ impl CommitAnnouncer {
     }
 }
 
-/// Decides which requests of one replication stream are deferred.
+/// Decides which requests of one replication stream are deferred because they carry only a new
+/// commit index.
 pub(super) struct CommitDeferralFilter {
     application: Arc<dyn RaftApplication>,
     release_signal: Arc<Notify>,
@@ -79,15 +82,16 @@ struct FollowerCommitProgress {
     urgent_index: Option<u64>,
 }
 
-/// A request that is sent only if it is released before it is superseded.
+/// A commit notification to a follower that is sent only if it is released before the next append
+/// supersedes it.
 pub(super) struct DeferredCommitNotification {
     release_signal: Arc<Notify>,
     superseded: oneshot::Receiver<()>,
 }
 
 impl CommitDeferralFilter {
-    /// Takes the stream's next request, which supersedes a deferred one. Returns `None` if the
-    /// request must be sent at once.
+    /// Takes the replication stream's next request, which supersedes a deferred commit
+    /// notification. Returns `None` if the request must be sent at once.
     pub(super) fn try_defer(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -117,7 +121,7 @@ impl CommitDeferralFilter {
         None
     }
 
-    /// Cancels the deferred request, if there is one.
+    /// Cancels the deferred commit notification, if there is one.
     pub(super) fn cancel_deferred(&mut self) {
         self.deferred_request = None;
     }
@@ -128,7 +132,7 @@ impl CommitDeferralFilter {
 }
 
 impl DeferredCommitNotification {
-    /// Waits until the request is released (`true`) or superseded (`false`).
+    /// Waits until the deferred commit notification is released (`true`) or superseded (`false`).
     pub(super) async fn wait_for_release(self) -> bool {
         tokio::select! {
             biased;

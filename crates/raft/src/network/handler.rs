@@ -27,7 +27,7 @@ use openraft::{Raft, async_runtime::watch::WatchReceiver};
 use serde::Serialize;
 use std::{fmt::Display, future::ready, sync::Arc};
 
-/// Handles requests on Raft's planes and forwards the others to the node's handler.
+/// Handles Raft's own peer requests, and forwards all others to the node's handler.
 pub(crate) struct RaftRequestHandler {
     pub(crate) raft: Raft<TypeConfig, StateMachineAdapter>,
     pub(crate) snapshot_handler: Arc<SnapshotRequestHandler>,
@@ -145,7 +145,8 @@ async fn handle_election_request(
     }
 }
 
-/// Handles the requests on the snapshot plane: snapshot offers, log holds and state pulls.
+/// Handles the state transfer requests of peers: snapshot offers, requests to retain the log, and
+/// state downloads.
 pub(crate) struct SnapshotRequestHandler {
     pub(crate) application: Arc<dyn RaftApplication>,
     pub(crate) state_transfer: StateTransferHandle,
@@ -184,8 +185,8 @@ impl SnapshotRequestHandler {
         }
     }
 
-    /// Refuses a snapshot that contradicts this member's committed entries, and any snapshot during
-    /// a quarantine.
+    /// Refuses a snapshot that contradicts this member's committed entries, and any snapshot while
+    /// the member is quarantined for such a contradiction.
     fn check_offer_against_quarantine(
         &self,
         vote: &Vote,

@@ -80,8 +80,9 @@ impl HealthProber {
         report
     }
 
-    /// Returns the encoded response to another member's probe. A quarantined member reports a
-    /// stall, so that no leader transfers leadership to it.
+    /// Returns the encoded response to another member's probe. A quarantined member (one whose
+    /// committed entries a leader has contradicted) reports a stall, so that no leader transfers
+    /// leadership to it.
     pub(super) fn respond(&self, is_quarantined: bool) -> Bytes {
         let state = self.state.lock();
         let unreached = state.peers.iter().filter(|(_, peer)| peer.last_response.is_none());
@@ -93,7 +94,7 @@ impl HealthProber {
         encode_postcard(&report).into()
     }
 
-    /// Sets the stall and the applied index that this member reports to probes.
+    /// Sets the stalled worker, if any, and the applied index that this member reports to probes.
     pub(crate) fn set_local_health(&self, stall: Option<WorkerStall>, applied_index: Option<u64>) {
         let mut state = self.state.lock();
         state.stall = stall;

@@ -6,7 +6,7 @@ use blockraft_primitives::NodeId;
 use parking_lot::Mutex;
 use std::time::Duration;
 
-/// The last contact with the leader.
+/// Tracks when this node last received a message from a leader, and whether that leader is down.
 #[derive(Debug)]
 pub(crate) struct LeaderContact(Mutex<LeaderContactState>);
 
@@ -21,7 +21,7 @@ struct LeaderContactState {
 }
 
 impl LeaderContact {
-    /// Creates the state as if a leader's message had just arrived.
+    /// Creates the tracker as if a leader's message had just arrived.
     pub(crate) fn new() -> Self {
         let silence_before_leader = Duration::ZERO;
         Self(Mutex::new(LeaderContactState {

@@ -22,10 +22,11 @@ pub(crate) const LOG_COMPARISON_KIND: u8 = 17;
 
 // Message kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent
 // snapshot files with them.
-/// A leader's snapshot offer. The request is an
+/// A leader's snapshot offer. The request is a
 /// [`SnapshotOffer`](crate::state_transfer::snapshot_offer::SnapshotOffer).
 pub(crate) const SNAPSHOT_OFFER_KIND: u8 = 5;
-/// A log hold. The request is the position after which the sender needs the log retained.
+/// A request to retain the log. It holds the position after which the sender needs the log
+/// retained.
 pub(crate) const LOG_HOLD_KIND: u8 = 6;
 /// A request for the application's state.
 pub(crate) const STATE_PULL_KIND: u8 = 7;

@@ -129,7 +129,8 @@ impl RaftWireMessage for TransferLeaderResponse<TypeConfig> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum WireAppendResponse {
     Success,
-    /// No member sends this, but it fixes the tags of the variants below.
+    /// An append that succeeded in part. No member sends this variant, but it fixes the tags of the
+    /// variants below.
     PartialSuccess(Option<LogId>),
     Conflict,
     HigherVote(Vote),

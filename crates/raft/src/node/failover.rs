@@ -38,7 +38,7 @@ struct FollowedLeader {
 }
 
 impl FastFailoverTask {
-    /// Runs until it is dropped.
+    /// Runs the watch for a failed leader until the future is dropped.
     pub(super) async fn run(self) {
         let mut disconnects = self.transport.subscribe_disconnects();
         loop {

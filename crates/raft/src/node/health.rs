@@ -54,7 +54,7 @@ struct WorkerStallDetector {
 }
 
 impl RaftHealthTask {
-    /// Runs until it is dropped.
+    /// Runs the health probes and stall checks until the future is dropped.
     pub(super) async fn run(self) {
         join(self.probe_voters(), self.monitor_faults()).await;
     }

@@ -26,7 +26,7 @@ const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl RaftNode {
     /// Adds a learner and removes the learners in `replaces`. Does not wait until it has caught
-    /// up: see [`crate::MemberStatus::matched_index`].
+    /// up: see [`crate::RaftMemberStatus::matched_index`].
     pub async fn add_learner(
         &self,
         id: NodeId,

@@ -18,7 +18,8 @@ use openraft::{Raft, ServerState, async_runtime::watch::WatchReceiver, errors::F
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Polling interval for detecting silence, which triggers no metrics update.
+/// Polling interval for detecting lost contact with the cluster, which triggers no openraft metrics
+/// update.
 const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of metrics changes that are published immediately within one [`STATUS_BURST_WINDOW`].
 /// After that, one is published per window until a window passes without a change. Every entry
@@ -36,7 +37,7 @@ pub(super) struct RaftStatusSources {
     pub(super) quarantine: Arc<SharedQuarantine>,
 }
 
-/// Starts the task that publishes the status. It exits when Raft stops.
+/// Starts the task that publishes the Raft status. It exits when Raft stops.
 pub(super) fn spawn_status_publisher(
     raft: &Raft<TypeConfig, StateMachineAdapter>,
     transport: PeerTransport,

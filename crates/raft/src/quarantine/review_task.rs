@@ -15,7 +15,8 @@ use futures::future::join_all;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// The interval between rounds of log comparisons.
+/// The interval between rounds in which a quarantined member compares its log with the other
+/// voters'.
 const QUARANTINE_REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after a failed write of the quarantine flag. It keeps a full disk from flooding the
 /// log with warnings.
@@ -23,7 +24,8 @@ const QUARANTINE_PERSIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The timeout of a log comparison request.
 const LOG_COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task that reviews a member's quarantine. It is idle until a leader contradicts the member.
+/// The task that checks whether a member may leave quarantine, in which it neither votes nor
+/// acknowledges entries. It is idle until a leader contradicts the member.
 pub(crate) struct QuarantineReviewTask {
     pub(crate) quarantine: Arc<SharedQuarantine>,
     pub(crate) log: Arc<dyn LogDevice>,
@@ -33,7 +35,7 @@ pub(crate) struct QuarantineReviewTask {
 }
 
 impl QuarantineReviewTask {
-    /// Runs until it is dropped.
+    /// Runs the review of the quarantine until the future is dropped.
     pub(crate) async fn run(self) {
         let mut stored = self.log.is_quarantined();
         let mut retry_at = Instant::now();
@@ -58,7 +60,8 @@ impl QuarantineReviewTask {
         }
     }
 
-    /// Writes the quarantine flag to disk, and returns whether that succeeded.
+    /// Writes to disk whether this member is quarantined (barred from voting and acknowledging
+    /// entries), and returns whether that succeeded.
     async fn persist_flag(&self, is_active: bool) -> bool {
         let log = Arc::clone(&self.log);
         let write = move || log.set_quarantined(is_active);
@@ -73,7 +76,8 @@ impl QuarantineReviewTask {
         matches!(written, Ok(Ok(())))
     }
 
-    /// Returns the responses of the other voters to this member's fingerprint.
+    /// Returns the responses of the other voters to this member's log fingerprint, a sample of its
+    /// committed entry ids.
     async fn query_voters(&self) -> BTreeMap<NodeId, RaftLogComparison> {
         let status = self.status.borrow().clone();
         let request = Bytes::from(encode_postcard(&self.quarantine.log_fingerprint()));

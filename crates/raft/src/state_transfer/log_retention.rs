@@ -1,8 +1,8 @@
 //! Log compaction: purges entries that the application has persisted, but retains those that other
 //! members still need.
 //!
-//! **Invariant:** the log is purged only up to [`Application::persisted_position`], so it always
-//! reaches back to the database.
+//! **Invariant:** the log is purged only up to [`RaftApplication::persisted_position`], so it
+//! always reaches back to the database.
 
 use crate::{
     LogDevice, RaftApplication, RaftConfig,
@@ -15,9 +15,10 @@ use openraft::{Raft, async_runtime::watch::WatchReceiver, errors::Fatal};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Interval between compaction checks.
+/// Interval between checks of whether the Raft log needs compaction.
 const LOG_COMPACTION_INTERVAL: Duration = Duration::from_millis(250);
-/// Time after startup in which nothing is purged, so that other members can renew their holds.
+/// Time after startup in which nothing is purged, so that other members can renew their requests to
+/// retain the log.
 const STARTUP_PURGE_DELAY: Duration = Duration::from_secs(2);
 
 /// The positions after which other members need the log retained. They are kept only in memory.
@@ -39,7 +40,7 @@ impl LogRetentionHolds {
         Self { lifetime, state: Mutex::default() }
     }
 
-    /// Sets or renews a member's log hold.
+    /// Sets or renews a member's request to retain the log after `position`.
     pub(crate) fn renew(&self, member: NodeId, position: LogPosition) {
         self.state.lock().holds.insert(member, (position, Instant::now()));
     }
@@ -49,7 +50,8 @@ impl LogRetentionHolds {
         self.state.lock().purge_index
     }
 
-    /// Returns the lowest held position whose following entries are still in the log.
+    /// Returns the lowest position after which a member needs the log retained, and whose following
+    /// entries are still in the log.
     pub(crate) fn lowest_held_position(&self) -> Option<LogPosition> {
         self.state.lock().lowest_held_position(self.lifetime)
     }
@@ -71,9 +73,11 @@ struct LogCompactionInputs {
     persisted_index: u64,
     /// The purge index that the log's size limit requires.
     size_limit_index: Option<u64>,
-    /// The lowest index among the log holds and the followers' matched entries.
+    /// The lowest index among the members' requests to retain the log and the followers' matched
+    /// entries.
     lowest_needed_index: Option<u64>,
-    /// The purge index that is forced regardless of holds, because the disk would otherwise fill.
+    /// The purge index that is forced regardless of what members still need, because the disk would
+    /// otherwise fill.
     forced_purge_index: Option<u64>,
 }
 
@@ -104,7 +108,7 @@ pub(crate) struct LogCompactionTask {
 }
 
 impl LogCompactionTask {
-    /// Runs for as long as it is polled.
+    /// Runs log compaction for as long as the future is polled.
     pub(crate) async fn run(self) {
         let started_at = Instant::now();
         loop {
@@ -128,7 +132,7 @@ impl LogCompactionTask {
         }
     }
 
-    /// Advances the purge index ([`Holds::purge_index`]) if a compaction is due.
+    /// Advances the purge index ([`LogRetentionHolds::purge_index`]) if a compaction is due.
     fn advance_purge_index(&self) {
         let Some(persisted) = self.application.persisted_position().position else { return };
         let size = self.log.size_bytes();
@@ -167,8 +171,8 @@ impl LogCompactionTask {
         }
     }
 
-    /// Returns the matched index of each follower that has responded within the lifetime of a hold.
-    /// It is empty unless this member leads.
+    /// Returns the matched index of each follower that has responded within the lifetime of a
+    /// request to retain the log. It is empty unless this member leads.
     fn follower_matched_indexes(&self) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -22,13 +22,13 @@ use parking_lot::Mutex;
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
-/// The timeout of a log hold request.
+/// The timeout of a request that another member retain its log.
 const LOG_HOLD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval between checks that delivered state is still usable.
+/// The interval between checks that downloaded state that awaits installation is still usable.
 const PULLED_STATE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends a state transfer request to the donor's [`Application::serve_state_transfer`]. It needs no
-/// running Raft on this side.
+/// Sends a state transfer request to the donor's [`RaftApplication::serve_state_transfer`]. It
+/// needs no running Raft on this side.
 pub async fn pull_state_from(
     transport: &PeerTransport,
     donor: NodeId,
@@ -63,9 +63,9 @@ pub struct StateTransferHandle(Arc<StateTransferShared>);
 struct StateTransferShared {
     transport: PeerTransport,
     state_transfers: Arc<StateTransferRegistry>,
-    /// The time after which an offer expires unless it is repeated.
+    /// The time after which a leader's snapshot offer expires unless it is repeated.
     offer_lifetime: Duration,
-    /// The leader's last offer, until this member has responded to it with success.
+    /// The leader's last snapshot offer, until this member has responded to it with success.
     pending_offer: watch::Sender<Option<PendingSnapshotOffer>>,
     staged_state: Mutex<Option<PulledState>>,
 }
@@ -155,9 +155,9 @@ impl StateTransferHandle {
         self.0.state_transfers.set_status(self.0.transport.identity().node_id, status);
     }
 
-    /// Stages the state for installation with the next offer that it satisfies, and waits for that.
-    /// Returns `false` if it was dropped instead: the leader's log does not continue it any more,
-    /// or it is not needed.
+    /// Stages the downloaded state for installation with the next snapshot offer that it satisfies,
+    /// and waits for that. Returns `false` if it was dropped instead: the leader's log does not
+    /// continue it any more, or it is not needed.
     pub async fn deliver_pulled_state(&self, state: PulledState) -> bool {
         let Some(position) = state.applied.position else { return false };
         let (done, mut installed) = oneshot::channel();
@@ -183,7 +183,8 @@ impl StateTransferHandle {
         }
     }
 
-    /// Responds to a leader's offer, in the form of [`OfferResponse::into_wire_form`].
+    /// Responds to a leader's snapshot offer, in the form of
+    /// [`SnapshotOfferResponse::into_wire_form`].
     pub(crate) async fn respond_to_offer(
         &self,
         raft: &Raft<TypeConfig, StateMachineAdapter>,

@@ -14,7 +14,8 @@ use openraft::raft::SnapshotResponse;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The interval between two snapshot offers.
+/// The interval between two snapshot offers, by which a leader notifies a lagging member to pull
+/// the state.
 const SNAPSHOT_OFFER_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a snapshot offer. A member whose installation takes longer responds to a later
 /// offer.
@@ -33,12 +34,12 @@ pub(crate) struct SnapshotOffer {
     pub(crate) members: Vec<(NodeId, String)>,
 }
 
-/// The response to an [`SnapshotOffer`].
+/// The response to a [`SnapshotOffer`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SnapshotOfferResponse {
-    /// The member has reached the offered position, or has a higher vote.
+    /// The member has reached the offered snapshot's log position, or has a higher vote.
     Done(SnapshotResponse<TypeConfig>),
-    /// The member has not reached the offered position yet.
+    /// The member has not reached the offered snapshot's log position yet.
     Busy(RaftStateTransferStatus),
 }
 
@@ -72,8 +73,8 @@ pub(crate) enum SnapshotOfferError {
     Transport(#[from] PeerTransportError),
     #[error(transparent)]
     Codec(#[from] RaftCodecError),
-    /// A log hold or a purge has made the offered position outdated. openraft queries the state
-    /// machine for a new one.
+    /// A member's request to retain the log or a purge has made the offered snapshot position
+    /// outdated. openraft queries the state machine for a new one.
     #[error("the snapshot offer is outdated and will be repeated with the current log position")]
     Outdated,
 }

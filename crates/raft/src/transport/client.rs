@@ -27,7 +27,7 @@ use std::{
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-/// The maximum number of requests queued on one link.
+/// The maximum number of requests queued on one outbound connection to a peer.
 const LINK_QUEUE_LEN_MAX: usize = 1024;
 
 /// Sends requests to other members and serves theirs, over framed TCP; cheap to clone.
@@ -37,8 +37,8 @@ pub struct PeerTransport {
 }
 
 struct PeerTransportState {
-    /// The runtime of the links. A link carries Raft's messages, even if a task of the RPC server
-    /// has started it.
+    /// The runtime of the outbound connections (links). A link carries Raft's messages, even if a
+    /// task of the RPC server has started it.
     link_runtime: Option<tokio::runtime::Handle>,
     identity: NodeIdentity,
     config: PeerTransportConfig,
@@ -54,7 +54,7 @@ struct PeerAddressBook {
     /// Fallback addresses that the operator configured, by node number.
     fallback_addresses: BTreeMap<u64, String>,
     links: BTreeMap<(NodeId, TrafficPlane), OutboundLinkHandle>,
-    /// The members that get no Raft traffic. See [`Transport::set_excluded_members`].
+    /// The members that get no Raft traffic. See [`PeerTransport::set_excluded_members`].
     excluded: BTreeSet<NodeId>,
 }
 
@@ -66,9 +66,9 @@ struct OutboundLinkHandle {
 }
 
 impl PeerAddressBook {
-    /// Returns the addresses to dial: the membership's first, then the hint. The hint helps if
-    /// machines were moved while none was running; the handshake verifies that the right node
-    /// responds.
+    /// Returns the addresses to dial: the membership's first, then the configured fallback. The
+    /// fallback helps if machines were moved while none was running; the handshake verifies that
+    /// the right node responds.
     fn dial_addresses(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
         let hint =

@@ -133,7 +133,7 @@ impl TlsCredentialReloader {
         Ok(())
     }
 
-    /// Attempts a renewal and reports the result in the log and the metrics.
+    /// Attempts to reload renewed TLS files, and reports the result in the log and the metrics.
     pub(super) fn reload_and_report(&self, number: u64, now: UnixTime) {
         let renewal_error = self.reload_if_changed(number, now).err();
         let before =

@@ -43,7 +43,8 @@ struct DnsCacheEntry {
     /// The result of the last lookup that succeeded.
     resolved: Vec<SocketAddr>,
     last_reached: Option<SocketAddr>,
-    /// The address from which the member last connected. See [`Resolver::suggest_fallback_ip`].
+    /// The address from which the member last connected. See
+    /// [`CachingDnsResolver::suggest_fallback_ip`].
     suggested: Option<SocketAddr>,
     /// The error of the last lookup, if it failed.
     error: Option<String>,
@@ -112,7 +113,7 @@ impl CachingDnsResolver {
         }
     }
 
-    /// Returns the entry of a name, and starts a lookup unless one is pending or recent.
+    /// Returns the cache entry of a host name, and starts a lookup unless one is pending or recent.
     fn refresh(&self, address: &str) -> watch::Sender<DnsCacheEntry> {
         let name = {
             let mut names = self.cache.lock();

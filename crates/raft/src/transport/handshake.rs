@@ -30,11 +30,12 @@ pub enum TrafficPlane {
     Control = 1,
     /// Append requests that carry log entries.
     Replication = 2,
-    /// State transfer: snapshot offers, log holds and state pulls.
+    /// State transfer: snapshot offers, requests to retain the log, and state downloads.
     Snapshot = 3,
     /// The application's messages, such as forwarded transactions and queries.
     Data = 4,
-    /// Work units and their outcomes: long messages in bursts.
+    /// Transactions that members execute for each other, and their outcomes: long messages in
+    /// bursts.
     Execution = 5,
 }
 

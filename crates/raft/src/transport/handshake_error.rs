@@ -51,10 +51,10 @@ pub enum HandshakeRejection {
     /// The peer has the same id as this node.
     #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number(*.0))]
     SameNodeId(NodeId),
-    /// The peer requested a plane that this release does not know.
+    /// The peer requested a traffic class (plane) that this release does not know.
     #[error("the peer requested an unknown connection type (plane {got})")]
     UnknownPlane {
-        /// The plane byte that was received.
+        /// The traffic class byte that was received.
         got: u8,
     },
     /// The TLS handshake failed.
@@ -69,7 +69,7 @@ pub enum HandshakeRejection {
         /// The name that the certificate should contain.
         name: String,
     },
-    /// The peer refused the connection with this verdict code.
+    /// The peer refused the connection with this handshake rejection code.
     #[error("{}", describe_verdict_code(*.0))]
     RefusedByPeer(u8),
     /// The peer's hello did not arrive in time.
@@ -111,7 +111,7 @@ fn describe_verdict_code(code: u8) -> String {
 }
 
 impl HandshakeRejection {
-    /// Returns the verdict byte that is sent to the peer.
+    /// Returns the byte that reports this rejection to the peer.
     pub(super) fn verdict_code(&self) -> u8 {
         match self {
             Self::InvalidMagic { .. } => 1,

@@ -31,7 +31,7 @@ pub(super) struct QueuedPeerRequest {
     pub(super) response_sender: oneshot::Sender<Result<Bytes, PeerTransportError>>,
 }
 
-/// The task that owns the outbound connection to one peer on one plane.
+/// The task that owns the outbound connection to one peer for one plane (traffic class).
 pub(super) struct OutboundLinkTask {
     pub(super) identity: NodeIdentity,
     pub(super) peer: NodeId,
@@ -56,7 +56,7 @@ struct ResponseWaiter {
 }
 
 impl OutboundLinkTask {
-    /// Runs the link until its queue closes or the node stops.
+    /// Runs the outbound connection to the peer until its queue closes or the node stops.
     pub(super) async fn run(self, mut queue: mpsc::Receiver<QueuedPeerRequest>) {
         let stop = self.shutdown.clone();
         // The remaining callers see their sender dropped.

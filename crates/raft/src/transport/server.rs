@@ -31,7 +31,7 @@ use tokio::{
 /// The maximum number of responses queued on one connection.
 const RESPONSE_QUEUE_LEN_MAX: usize = 64;
 
-/// The maximum number of addresses whose last rejection is remembered.
+/// The maximum number of addresses whose last handshake rejection is remembered.
 const LOGGED_REJECTION_COUNT_MAX: usize = 256;
 
 /// The maximum number of members whose last connection time is remembered.
@@ -94,7 +94,8 @@ impl InboundPeerTracker {
         callers.iter().filter(|(id, _)| is_relevant(**id)).map(|(_, (at, _))| at.elapsed()).min()
     }
 
-    /// Returns the source of the last connection from the node with this number, under any Raft id.
+    /// Returns the source IP address of the last connection from the node with this number, under
+    /// any Raft id.
     pub(super) fn last_ip(&self, number: u64) -> Option<IpAddr> {
         let callers = self.last_connections.lock();
         let calls = callers.iter().filter(|(id, _)| node_number(**id) == number);
@@ -133,7 +134,7 @@ struct PeerTransportServer {
     identity: NodeIdentity,
     config: PeerTransportConfig,
     handler: Arc<dyn PeerRequestHandler>,
-    /// The last rejection of each address, so that repeated attempts are logged once.
+    /// The last handshake rejection of each address, so that repeated attempts are logged once.
     last_rejections: Arc<Mutex<BTreeMap<IpAddr, HandshakeRejection>>>,
     inbound_peers: Arc<InboundPeerTracker>,
     spawner: TaskSpawner,

@@ -3,9 +3,9 @@
 
 use blockraft_primitives::MonotonicMillis;
 
-/// The shortest interval between two polls of the head, in milliseconds.
+/// The shortest interval between two polls of the upstream's head, in milliseconds.
 const HEAD_POLL_INTERVAL_MS_MIN: u64 = 50;
-/// The longest interval between two polls of the head, in milliseconds.
+/// The longest interval between two polls of the upstream's head, in milliseconds.
 const HEAD_POLL_INTERVAL_MS_MAX: u64 = 2000;
 /// The time for which a follower may be behind before timestamps count as lag, in milliseconds.
 /// After an idle hour, a new block is an hour newer than the head until it is imported.
@@ -22,7 +22,7 @@ pub struct HeadPollTimer {
 }
 
 impl HeadPollTimer {
-    /// Records the height of the source's head.
+    /// Records the height of the upstream's head block.
     pub fn observe_head(&mut self, now: MonotonicMillis, number: u64) {
         match self.last_head {
             Some((last, _)) if number == last => return,
@@ -38,8 +38,8 @@ impl HeadPollTimer {
         self.last_head = Some((number, now));
     }
 
-    /// Returns the time until the next poll: a quarter of the block time. With a working
-    /// subscription, a poll only checks for silence.
+    /// Returns the time until the next poll of the upstream's head: a quarter of the block time.
+    /// With a working subscription, a poll only checks for silence.
     pub fn interval_ms(&self, now: MonotonicMillis, is_subscribed: bool) -> u64 {
         let idle_ms = self.last_head.map_or(0, |(_, at)| now.0 - at.0);
         let block_time_ms = self.block_time_ms.unwrap_or(0).max(idle_ms / 4);

@@ -21,8 +21,8 @@ struct ProposedBlock {
     head: ParentBlockRef,
     /// Whether the block is empty and was requested by a client of a development chain.
     is_requested_empty_block: bool,
-    /// Whether the proposal's outcome is unknown. No build starts until the block is applied or the
-    /// leader changes.
+    /// Whether it is unknown if the proposed block reached the Raft log. No build starts until the
+    /// block is applied or the leader changes.
     is_outcome_unknown: bool,
 }
 
@@ -65,7 +65,7 @@ impl InFlightBlockPipeline {
         self.current_build = Some(build_id);
     }
 
-    /// Ends a build. Returns false if it is not the current one.
+    /// Ends a block build. Returns `false` if it is not the build in progress.
     pub(super) fn finish_build(&mut self, build_id: BlockBuildId) -> bool {
         self.current_build.take_if(|building| *building == build_id).is_some()
     }
@@ -84,8 +84,8 @@ impl InFlightBlockPipeline {
         });
     }
 
-    /// Removes the blocks up to the new head. A head that is none of these blocks discards all of
-    /// them.
+    /// Removes the proposed blocks up to the new head from the pipeline. A head that is none of
+    /// these blocks discards all of them.
     pub(super) fn on_applied(&mut self, head: ParentBlockRef, commands: &mut Vec<LeaderCommand>) {
         let mut is_local_block = true;
         while let Some(block) = self.proposed.pop_front_if(|block| block.head.number <= head.number)
@@ -97,8 +97,8 @@ impl InFlightBlockPipeline {
         }
     }
 
-    /// Empties the pipeline after a development command: its blocks are either in the chain up to
-    /// `head`, or never will be. Returns whether any block was discarded.
+    /// Empties the pipeline of proposed blocks after a test RPC command: its blocks are either in
+    /// the chain up to `head`, or never will be. Returns whether any block was discarded.
     pub(super) fn on_development_command(
         &mut self,
         head: ParentBlockRef,

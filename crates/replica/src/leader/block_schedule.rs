@@ -13,7 +13,7 @@ const STARTUP_BLOCK_DELAY_MS: u64 = 30_000;
 #[derive(Clone, Debug)]
 pub(super) struct BlockProductionSchedule {
     timing: BlockTiming,
-    /// When the next block of the grid is due; `None` while not leading.
+    /// When the next block is due by the fixed block interval; `None` while not leading.
     next_block_at: Option<MonotonicMillis>,
     /// When an empty block is due; `None` if there are no empty blocks.
     empty_block_at: Option<MonotonicMillis>,
@@ -51,7 +51,7 @@ impl BlockProductionSchedule {
         self.is_disabled = true;
     }
 
-    /// Holds back all blocks until [`Self::on_serving_clients`] is called.
+    /// Suspends block production until [`Self::on_serving_clients`] is called.
     pub(super) fn wait_for_clients(&mut self) {
         self.earliest_block_at = None;
     }
@@ -62,7 +62,7 @@ impl BlockProductionSchedule {
             Some(now.plus_millis(STARTUP_BLOCK_DELAY_MS.min(self.timing.block_time_ms)));
     }
 
-    /// Changes the intervals, and reschedules the next block relative to the last one. When
+    /// Changes the block intervals, and reschedules the next block relative to the last one. When
     /// switching from block time 0, the first interval starts now.
     pub(super) fn set_timing(&mut self, timing: BlockTiming, now: MonotonicMillis) {
         let starts_grid = self.timing.block_time_ms == 0 && timing.block_time_ms > 0;
@@ -88,7 +88,8 @@ impl BlockProductionSchedule {
         self.proposes_if_empty
     }
 
-    /// Starts a term: the first block is due one interval after the last one.
+    /// Starts the block schedule of a new Raft term: the first block is due one interval after the
+    /// last one.
     pub(super) fn start_term(&mut self, now: ClockReading, head: ParentBlockRef) {
         let Some(first_at) = self.earliest_block_at.filter(|_| !self.is_disabled) else { return };
         let elapsed_ms = now.unix_ms.saturating_sub(head.timestamp.saturating_mul(1000));
@@ -106,7 +107,7 @@ impl BlockProductionSchedule {
         self.retry_at = None;
     }
 
-    /// Schedules a retry of a failed block, independently of the grid.
+    /// Schedules a retry of a failed block, independently of the fixed block interval.
     pub(super) fn schedule_retry(&mut self, at: MonotonicMillis) {
         self.retry_at = Some(at);
     }

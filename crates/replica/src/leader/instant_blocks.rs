@@ -9,12 +9,13 @@
 use super::{BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine, SubmissionId};
 use blockraft_primitives::{MonotonicMillis, Transaction, limits::INSTANT_BLOCK_BUILD_TIMEOUT_MS};
 
-/// A build whose transactions come from a submission instead of the pool.
+/// A block build whose transactions come directly from a submitted batch instead of the pool.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InstantBlockBuild {
     pub(super) build_id: BlockBuildId,
     submission_id: SubmissionId,
-    /// The time at which the submission is proposed without its block.
+    /// The time at which the submitted transaction batch stops waiting for its block, and is
+    /// proposed without it.
     deadline: MonotonicMillis,
 }
 
@@ -29,14 +30,16 @@ impl LeaderStateMachine {
             && self.requested_block_count == 0
     }
 
-    /// Returns whether `build_id` is an instant build whose submission no longer waits for it.
-    /// Before the producer reports such a block, it must make the block refer to the pool.
+    /// Returns whether `build_id` builds a block directly from a submitted batch that no longer
+    /// waits for it. Before the producer reports such a block, it must make the block refer to the
+    /// pool.
     pub fn is_instant_build_overdue(&self, build_id: BlockBuildId) -> bool {
         self.instant_build.is_some_and(|instant| instant.build_id == build_id)
             && self.held_instant_build().is_none()
     }
 
-    /// Returns the current build, if its submission is still at the front of the queue.
+    /// Returns the instant block build in progress, if the transaction batch that it builds from is
+    /// still at the front of the queue.
     pub(super) fn held_instant_build(&self) -> Option<InstantBlockBuild> {
         self.instant_build.filter(|instant| {
             self.pipeline.is_building(instant.build_id)
@@ -44,7 +47,8 @@ impl LeaderStateMachine {
         })
     }
 
-    /// Returns the time until which no submission is proposed, if it is after `now`.
+    /// Returns the time until which submitted batches are held back for an instant block's build,
+    /// if that time is after `now`.
     pub(super) fn submission_hold_deadline(&self, now: MonotonicMillis) -> Option<MonotonicMillis> {
         self.held_instant_build().map(|held| held.deadline).filter(|deadline| now < *deadline)
     }

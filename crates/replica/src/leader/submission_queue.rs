@@ -8,13 +8,13 @@ use super::{
 use blockraft_primitives::{AdmissionBatch, Transaction, limits};
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 
-/// The maximum number of `Admit` entries in flight: one is being made durable while the next one
-/// fills.
+/// The maximum number of transaction batches (`Admit` log entries) in flight: one is being made
+/// durable while the next one fills.
 const IN_FLIGHT_ADMISSION_COUNT_MAX: usize = 2;
 
 impl LeaderStateMachine {
-    /// Removes a submission that has not been proposed yet, and returns whether there was one. No
-    /// command refers to it afterwards.
+    /// Removes a submitted transaction batch that has not been proposed yet, and returns whether
+    /// there was one. No command refers to it afterwards.
     pub fn withdraw_submission(&mut self, submission_id: SubmissionId) -> bool {
         let TxSubmissionQueue { queue, pending_tx_count, .. } = &mut self.submissions;
         let position = queue.iter().position(|(queued, ..)| *queued == submission_id);
@@ -28,7 +28,8 @@ impl LeaderStateMachine {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct TxSubmissionQueue {
-    /// Submissions that are not proposed yet, as id, transactions and size in bytes.
+    /// Submitted transaction batches that are not proposed to the Raft log yet, as id, transactions
+    /// and size in bytes.
     queue: QueuedSubmissions,
     /// Proposed batches, each with the ids of its submissions and their transaction counts.
     proposed: ProposedSubmissions,
@@ -57,9 +58,9 @@ impl TxSubmissionQueue {
         }
     }
 
-    /// Proposes the queued submissions as a group commit: once another entry may be in flight, it
-    /// takes all transactions that have arrived. Entries of earlier terms do not count, because
-    /// their outcome may stay unknown for long.
+    /// Proposes the queued transaction batches as a group commit: once another entry may be in
+    /// flight, it takes all transactions that have arrived. Entries of earlier terms do not count,
+    /// because their outcome may stay unknown for long.
     pub(super) fn propose_queued(&mut self, term: u64, commands: &mut Vec<LeaderCommand>) {
         let of_term =
             AdmissionProposalId { term, seq: 0 }..=AdmissionProposalId { term, seq: u64::MAX };
@@ -75,7 +76,7 @@ impl TxSubmissionQueue {
         }
     }
 
-    /// Returns whether no submission is queued or proposed.
+    /// Returns whether no submitted transaction batch is queued or awaiting its commit.
     pub(super) fn is_idle(&self) -> bool {
         self.pending_tx_count == 0
     }
@@ -85,7 +86,8 @@ impl TxSubmissionQueue {
         self.queue.front().map(|(submission_id, ..)| *submission_id)
     }
 
-    /// Takes the first submission as a batch of its own, which the caller proposes.
+    /// Takes the first queued submission of transactions for a log entry of its own, which the
+    /// caller proposes.
     pub(super) fn take_first(
         &mut self,
         term: u64,
@@ -159,7 +161,7 @@ impl TxSubmissionQueue {
         );
     }
 
-    /// Refuses the queued submissions. Proposed ones keep waiting for their outcome.
+    /// Refuses the queued transaction batches. Proposed ones keep waiting for their outcome.
     pub(super) fn refuse_queued(
         &mut self,
         refusal: TxBatchRefusal,

@@ -14,8 +14,8 @@ use blockraft_txpool::BlockCandidateOrder;
 use std::collections::BTreeMap;
 
 impl BlockBuildPlan<'_> {
-    /// Uses the request's instant batch as the block's candidates, if the request has one. Their
-    /// ids are their positions in the batch.
+    /// Uses the build request's instant batch (transactions that bypass the pool) as the block's
+    /// candidates, if the request has one. Their ids are their positions in the batch.
     ///
     /// # Errors
     /// [`ReplicaError::BatchNeedsPool`] if the pool could refuse, reorder or add a transaction.
@@ -49,7 +49,8 @@ impl BlockBuildPlan<'_> {
 }
 
 impl BlockBuildRequest {
-    /// Checks that the executed block consists of the request's instant batch, if it has one.
+    /// Checks that the executed block consists of the build request's instant batch (transactions
+    /// that bypass the pool), if it has one.
     ///
     /// # Errors
     /// [`ReplicaError::BatchNeedsPool`] if execution has skipped or dropped a transaction.

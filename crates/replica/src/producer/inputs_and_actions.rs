@@ -16,11 +16,11 @@ pub type BatchAdmissionResponse = Result<Vec<Result<(), PoolError>>, TxBatchRefu
 /// Identifies a proposed entry whose outcome the producer needs.
 #[derive(Clone, Copy, Debug)]
 pub enum ProposedEntryId {
-    /// An `Admit` entry.
+    /// A log entry with a transaction batch for the pool.
     Admission(AdmissionProposalId),
-    /// A `Block` entry.
+    /// A log entry with a block.
     Block(BlockBuildId),
-    /// An `InstantBlock` entry.
+    /// A log entry with both a transaction batch and the block built from it.
     InstantBlock {
         /// The id of the entry's batch.
         proposal_id: AdmissionProposalId,
@@ -42,14 +42,15 @@ pub enum BlockProducerInput<C> {
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// The barrier of a term was passed, and the member's clock was compared with a majority's.
+    /// The new leader has applied all entries committed in earlier terms, and its clock was
+    /// compared with a majority's.
     CaughtUp {
         /// The barrier's term.
         term: u64,
         /// Whether the member is fit to lead.
         is_fit: bool,
     },
-    /// A term ended before its barrier was passed.
+    /// A term ended before its leader had applied the entries committed in earlier terms.
     BarrierFailed {
         /// The barrier's term.
         term: u64,
@@ -65,7 +66,7 @@ pub enum BlockProducerInput<C> {
     ServingClients,
     /// One or more entries were applied.
     EntriesApplied,
-    /// A gateway submitted a batch.
+    /// A member's RPC gateway submitted a transaction batch.
     BatchSubmitted {
         /// The gateway that waits for the response.
         client: C,
@@ -74,11 +75,11 @@ pub enum BlockProducerInput<C> {
         /// The index of the last entry in this member's log.
         last_log_index: u64,
     },
-    /// A build has ended, with a block or with a failure.
+    /// A block build has ended, with a block or with a failure.
     BuildFinished(BlockBuildId, Option<BlockProposal>),
     /// A proposed entry was applied on this member, or its proposal has failed.
     ProposalOutcome(ProposedEntryId, Result<AppliedEntryResult, ProposalFailure>),
-    /// The timer set by the last [`Action::SetTimer`] has fired.
+    /// The timer set by the last [`BlockProducerAction::SetTimer`] has fired.
     TimerFired,
     /// Sent about twice a second, for the checks that depend on time alone.
     Tick,
@@ -88,40 +89,42 @@ pub enum BlockProducerInput<C> {
 /// order.
 #[derive(Debug)]
 pub enum BlockProducerAction<C> {
-    /// Wait until all committed entries are applied, and report [`Input::CaughtUp`] or
-    /// [`Input::BarrierFailed`].
+    /// Wait until all committed entries are applied, and report [`BlockProducerInput::CaughtUp`] or
+    /// [`BlockProducerInput::BarrierFailed`].
     AwaitBarrier {
         /// The term in which this member was elected.
         term: u64,
     },
     /// Append an entry to the Raft log.
     ProposeEntry {
-        /// If present, the caller reports [`Input::ProposalOutcome`] with it.
+        /// The id with which the caller reports [`BlockProducerInput::ProposalOutcome`]; `None` if
+        /// the outcome is not needed.
         id: Option<ProposedEntryId>,
         /// The encoded entry.
         bytes: Bytes,
         /// The decoded entry, which spares this member the decoding when it applies it.
         entry: LogEntry,
     },
-    /// Build a block and report [`Input::BuildFinished`].
+    /// Build a block and report [`BlockProducerInput::BuildFinished`].
     BuildBlock(BlockBuildId, BlockBuildRequest),
     /// Remove the changes of the block with this hash, and of its descendants, from the trie.
     DiscardBlock(B256),
-    /// Send a gateway the verdicts on its batch.
+    /// Send the submitting RPC gateway the pool's verdict on each transaction of its batch.
     Respond(C, UnmergedAdmissionVerdicts),
-    /// Notify a gateway that its batch was not admitted.
+    /// Notify the submitting RPC gateway that its transaction batch was not admitted to the pool.
     Refuse(C, TxBatchRefusal),
-    /// Report [`Input::TimerFired`] at this time. It replaces any earlier timer.
+    /// Report [`BlockProducerInput::TimerFired`] at this time. It replaces any earlier timer.
     SetTimer(MonotonicMillis),
     /// Transfer leadership, because this member cannot make progress.
     StepDown {
-        /// The term to give up.
+        /// The Raft term whose leadership this member gives up.
         term: u64,
     },
 }
 
-/// The verdicts of the precheck and of the pool on a batch, before they are merged into one list.
-/// Merging searches the chain for each refused transaction, so it may be slow.
+/// The verdicts on a transaction batch from the leader's check before proposing it and from the
+/// pool, before they are merged into one list. Merging searches the chain for each refused
+/// transaction, so it may be slow.
 #[derive(Debug)]
 pub struct UnmergedAdmissionVerdicts {
     pub(super) batch: PrecheckedBatch,

@@ -14,8 +14,8 @@ use blockraft_primitives::{
 };
 
 impl<C> BlockProducer<C> {
-    /// Returns whether to build a block from the batch before it is admitted. `last_log_index` is
-    /// the end of this member's log.
+    /// Returns whether to build a block directly from a submitted transaction batch, before the
+    /// batch enters the pool. `last_log_index` is the end of this member's log.
     pub(super) fn qualifies_for_instant_block<V: ChainView>(
         &self,
         cx: &ProducerStepContext<'_, V, C>,
@@ -71,8 +71,8 @@ impl<C> BlockProducer<C> {
     }
 }
 
-/// Turns the block of an overdue build into an ordinary one, by looking its transactions up by
-/// hash. Returns `false` unless the pool has them all.
+/// Turns an instant block that was built too late into an ordinary block, by looking its
+/// transactions up in the pool by hash. Returns `false` unless the pool has them all.
 pub(super) fn resolve_admission_ids(chain: &impl ChainView, proposal: &mut BlockProposal) -> bool {
     let ids = {
         let pool = chain.pool();
@@ -85,8 +85,8 @@ pub(super) fn resolve_admission_ids(chain: &impl ChainView, proposal: &mut Block
     true
 }
 
-/// Returns whether a batch is too small to gain from other members' execution. Blobs are excluded,
-/// because only the pool keeps their sidecars.
+/// Returns whether a transaction batch is too small to gain from distributing its execution to
+/// other members. Blobs are excluded, because only the pool keeps their sidecars.
 fn is_small_batch(batch: &[Transaction]) -> bool {
     let gas = || batch.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
     (1..=INSTANT_BLOCK_TX_COUNT_MAX).contains(&batch.len())

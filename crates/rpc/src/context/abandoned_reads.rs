@@ -11,7 +11,7 @@ use super::{
 use crate::error::RpcResult;
 use std::{cell::Cell, sync::Arc, time::Duration};
 
-/// How long the reads of a request continue after the end of its connection's input.
+/// How long the reads of a request continue after the client has closed its side of the connection.
 const ABANDONMENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between checks of whether the client of a running or queued read has disconnected.
 pub(crate) const ABANDONMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,8 +40,8 @@ impl AbandonmentState {
     }
 }
 
-/// Runs the calls of an HTTP request that arrived on `connection`, in the scope that
-/// [`cancel_if_abandoned`] checks.
+/// Runs the calls of an HTTP request that arrived on `connection`, so that [`cancel_if_abandoned`]
+/// can cancel their reads if the client disconnects.
 pub(crate) fn run_with_abandonment_check<F: Future>(
     connection: Arc<ClientConnection>,
     calls: F,
@@ -49,8 +49,8 @@ pub(crate) fn run_with_abandonment_check<F: Future>(
     REQUEST.scope(AbandonmentState { connection, is_cancelled: Cell::new(false) }, calls)
 }
 
-/// Runs a read, and cancels it if the current request is abandoned. It never cancels outside
-/// [`run_with_abandonment_check`].
+/// Runs a read, and cancels it if the client of the current request has disconnected. It never
+/// cancels outside [`run_with_abandonment_check`].
 pub(crate) async fn cancel_if_abandoned<T>(
     workers: &RpcWorkers,
     read: impl Future<Output = RpcResult<T>> + Send,

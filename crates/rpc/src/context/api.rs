@@ -34,12 +34,13 @@ const HEAD_QUEUE_LEN_MAX: usize = 1024;
 /// The maximum number of batches of admitted transactions queued for one subscriber.
 const PENDING_TX_QUEUE_LEN_MAX: usize = 16 * 1024;
 
-/// The first argument of every method: the node's [`RpcContext`], and the server's own threads,
+/// The first argument of every RPC method: the node's [`RpcContext`], and the server's own threads,
 /// keys and caches.
 pub(crate) struct RpcApi {
     node: RpcContext,
     pub(crate) rules: RpcRules,
-    /// One permit for each transaction that waits for the result of its admission.
+    /// One permit for each transaction that waits for the leader to admit it to the pool or refuse
+    /// it.
     pub(crate) submission_permits: Semaphore,
     /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
     finality: Option<watch::Receiver<FinalityHashes>>,
@@ -52,7 +53,7 @@ pub(crate) struct RpcApi {
     pub(crate) script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub(crate) trace_timeout: Option<Duration>,
-    /// Sends activity lines to the terminal of a development node.
+    /// Sends lines about blocks and transactions to the terminal of a development node.
     pub(crate) activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
     /// Cache of the suggested tip, by the hash of the head.
     pub(crate) suggested_tip_cache: Mutex<Option<(B256, u128)>>,
@@ -81,8 +82,8 @@ impl Deref for RpcApi {
 }
 
 impl RpcApi {
-    /// Creates the shared state. Blocking work will run on the blocking threads of the configured
-    /// runtime, or else of the current one.
+    /// Creates the state that all RPC methods share. Blocking work will run on the blocking threads
+    /// of the configured runtime, or else of the current one.
     pub(crate) fn new(config: &RpcConfig, node: RpcContext, rules: RpcRules) -> Self {
         let read_worker_count = config.read_worker_count;
         let call_worker_count = config.call_worker_count;
@@ -136,7 +137,8 @@ impl RpcApi {
         namespace == "rpc" || self.namespaces.is_empty() || self.namespaces.iter().any(is_namespace)
     }
 
-    /// The cluster's options for the next block.
+    /// Returns the cluster's block-building options, such as the gas limit, that apply to the next
+    /// block.
     pub(crate) fn next_block_options(&self) -> ClusterOptions {
         self.backend.next_block_options()
     }
@@ -170,8 +172,8 @@ impl RpcApi {
         self.finality().is_some() || self.has_test_methods()
     }
 
-    /// Whether this node serves test methods. It does on a development chain whose blocks the
-    /// cluster builds itself.
+    /// Whether this node serves test methods, such as `evm_mine`. It does on a development chain
+    /// whose blocks the cluster builds itself.
     pub(crate) fn has_test_methods(&self) -> bool {
         self.development.is_some()
     }
@@ -182,7 +184,8 @@ impl RpcApi {
         self.development.as_deref().ok_or_else(missing)
     }
 
-    /// Whether a transaction of a development chain makes a block at once.
+    /// Whether this is a development chain that mines a block as soon as a transaction is
+    /// submitted.
     pub(crate) fn makes_instant_blocks(&self) -> bool {
         let timing = self.development.as_ref().map(|development| development.block_timing());
         timing.is_some_and(|timing| timing.block_time_ms == 0 && !timing.on_demand)
@@ -212,7 +215,7 @@ impl RpcApi {
         );
     }
 
-    /// Sends lines to the terminal, and drops those that do not fit into its queue.
+    /// Sends activity log lines to the terminal, and drops those that do not fit into its queue.
     pub(crate) fn print_activity(&self, lines: impl IntoIterator<Item = ActivityLogLine>) {
         if let Some(terminal) = &self.activity_sender {
             lines.into_iter().for_each(|line| drop(terminal.try_send(line)));

@@ -119,7 +119,8 @@ impl RpcApi {
         }
     }
 
-    /// Returns whether the block is cheap to read. Also true if it does not exist.
+    /// Returns whether a block uses so little gas that it is cheap to read. Also true if it does
+    /// not exist.
     pub(crate) fn is_small_block(&self, id: BlockId) -> bool {
         let gas_used =
             self.stored_header(id).map(|header| header.map_or(0, |header| header.gas_used));

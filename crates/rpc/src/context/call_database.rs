@@ -22,7 +22,8 @@ use std::sync::Arc;
 pub(crate) struct CallDatabase {
     state: StateDatabase<StateView>,
     code_cache: Option<CodeCache>,
-    /// The writes of the next block, and the number of its transactions that are visible.
+    /// The writes of the block that is being re-executed on this state, and the number of its
+    /// transactions that are visible.
     block_writes: Option<(Arc<RwLock<BlockWrites>>, usize)>,
 }
 
@@ -34,7 +35,7 @@ impl CallDatabase {
         Self { state: StateDatabase::new(view, spec_id), code_cache, block_writes: None }
     }
 
-    /// Returns the state after the block, without the writes of re-executed transactions.
+    /// Returns the underlying stored state, without the writes of re-executed transactions.
     pub(crate) fn reader(&self) -> &StateView {
         self.state.reader()
     }
@@ -105,14 +106,14 @@ struct AccountWrites {
     slots: U256Map<TxVersionedValue<U256>>,
 }
 
-/// Values in the order of their writes, each with the number of transactions after which it is
-/// visible.
+/// The successive values of one state key within a block, each with the number of transactions
+/// after which it is visible.
 #[derive(Debug, Default)]
 struct TxVersionedValue<T>(Vec<(usize, T)>);
 
 impl BlockWrites {
-    /// Starts with the state that the system calls before the first transaction have left in
-    /// `cache`.
+    /// Creates a block's writes from the state that the system calls before its first transaction
+    /// have left in `cache`.
     pub(crate) fn new(cache: &Cache) -> Self {
         let mut writes = Self::default();
         for (address, account) in &cache.accounts {
@@ -126,7 +127,7 @@ impl BlockWrites {
         writes
     }
 
-    /// Records the changes of the next transaction.
+    /// Records the state changes of the block's next transaction.
     pub(crate) fn push(&mut self, changes: &EvmState) {
         self.tx_count += 1;
         for (address, account) in changes.iter().filter(|(_, account)| account.is_touched()) {
@@ -175,7 +176,8 @@ impl BlockWrites {
 }
 
 impl AccountWrites {
-    /// Returns a slot after `count` transactions; `None` if they have not changed it.
+    /// Returns a storage slot's value after `tx_count` transactions; `None` if they have not
+    /// changed it.
     fn slot_after(&self, slot: &U256, tx_count: usize) -> Option<U256> {
         let wiped = self.storage_wipes.visible_after(tx_count).map(|(version, ())| *version);
         match self.slots.get(slot).and_then(|versions| versions.visible_after(tx_count)) {
@@ -186,12 +188,13 @@ impl AccountWrites {
 }
 
 impl<T> TxVersionedValue<T> {
-    /// Returns the version that is visible after `count` transactions.
+    /// Returns the last value that the block's first `tx_count` transactions have written.
     fn visible_after(&self, tx_count: usize) -> Option<&(usize, T)> {
         self.0[..self.0.partition_point(|(version, _)| *version <= tx_count)].last()
     }
 
-    /// Adds a version, and returns the bytes that this has allocated.
+    /// Appends a value that is visible after `version` transactions, and returns the bytes that
+    /// this has allocated.
     fn push(&mut self, version: usize, value: T) -> usize {
         let capacity = self.0.capacity();
         if capacity == 0 {

@@ -74,8 +74,8 @@ pub(crate) struct ClientConnection {
     pub(crate) has_test_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
     pub(crate) has_admin_key: AtomicBool,
-    /// Whether its WebSocket handshake has agreed on the protocol of
-    /// [`super::websocket_session::resumption`].
+    /// Whether the WebSocket handshake has agreed that subscriptions can be resumed on another
+    /// member; see [`super::websocket_session::resumption`].
     pub(crate) is_resumable: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
@@ -87,7 +87,7 @@ pub(crate) struct ConnectionPermit(pub(crate) Arc<ClientConnection>);
 /// Marks a connection as busy with a call, and therefore not idle, until it is dropped.
 pub(crate) struct RunningCallGuard(Arc<ClientConnection>);
 
-/// The kind of buffer that a reservation is for.
+/// Whether reserved memory holds a request or a response.
 #[derive(Clone, Copy)]
 enum BufferKind {
     Request,

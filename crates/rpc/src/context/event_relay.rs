@@ -47,8 +47,8 @@ impl<T: Clone + Send, E: Clone + Send> EventRelay<T, E> {
         }
     }
 
-    /// Returns a queue of the wanted events from now on. It is closed if it overflows, so no event
-    /// is missed unnoticed.
+    /// Returns a queue that receives the events that the subscriber selects, from now on. It is
+    /// closed if it overflows, so no event is missed unnoticed.
     pub(crate) fn subscribe(
         &self,
         is_wanted: impl Fn(&E) -> bool + Send + 'static,
@@ -70,7 +70,7 @@ impl<T: Clone + Send, E: Clone + Send> EventRelay<T, E> {
         events
     }
 
-    /// Delivers events for as long as it is polled.
+    /// Delivers the node's events to subscribers for as long as the future is polled.
     pub(crate) async fn run(&self) {
         loop {
             self.subscribed.notified().await;
@@ -127,15 +127,16 @@ impl<T: Send + Sync> WatchRelay<T> {
         Self { source, changes: watch::Sender::new(()), subscribed: Notify::new() }
     }
 
-    /// Returns a signal of all later changes. It may also report an earlier one.
+    /// Returns a receiver that is notified of every later change of the watched value. It may also
+    /// report an earlier one.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         let changes = self.changes.subscribe();
         self.subscribed.notify_one();
         changes
     }
 
-    /// Passes changes on for as long as it is polled. Without subscribers it does not wait on the
-    /// source.
+    /// Notifies subscribers of changes of the watched value for as long as the future is polled.
+    /// Without subscribers it does not wait on the source.
     pub(crate) async fn run(&self) {
         let mut source = self.source.clone();
         loop {

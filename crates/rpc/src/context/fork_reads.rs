@@ -12,11 +12,13 @@ use std::{cell::RefCell, future::ready, sync::Arc};
 use tokio::task::block_in_place;
 
 thread_local! {
-    /// The trial of the method that this thread runs.
+    /// The trial run of this thread's RPC method, which guesses a fork's unfetched upstream state
+    /// instead of waiting for it.
     static TRIAL: RefCell<Option<Arc<TrialRunStateReader>>> = const { RefCell::new(None) };
 }
 
-/// Makes the states that this thread opens part of a trial, until it is dropped.
+/// A guard that makes this thread's state views guess a fork's unfetched upstream state, until it
+/// is dropped.
 pub(crate) struct TrialScope(());
 
 impl TrialScope {
@@ -32,8 +34,8 @@ impl Drop for TrialScope {
     }
 }
 
-/// Makes a view read base values through this thread's trial, if there is one. Outside a trial, a
-/// view waits for each missing value.
+/// Makes a state view guess a fork's unfetched upstream values, if this thread is in a trial run.
+/// Outside a trial, a view waits for each missing value.
 pub(crate) fn attach_current_trial(view: StateView) -> StateView {
     match TRIAL.with_borrow(Clone::clone) {
         // A reset may have replaced the chain since the trial began. The view then reads its own
@@ -45,14 +47,14 @@ pub(crate) fn attach_current_trial(view: StateView) -> StateView {
     }
 }
 
-/// Returns whether this thread's method has guessed a base value, in which case its result is
-/// discarded.
+/// Returns whether this thread's method has guessed an unfetched value of a fork's upstream state,
+/// in which case its result is discarded.
 pub(crate) fn has_guessed_base_value() -> bool {
     TRIAL.with_borrow(|trial| trial.as_ref().is_some_and(|trial| trial.has_guessed()))
 }
 
-/// Repeats `run`, fetching the base values that it guessed, until it needs no guess. `run` must
-/// enter the trial on the thread that reads.
+/// Repeats `run`, fetching the values of a fork's upstream state that it guessed, until it needs no
+/// guess. `run` must enter the trial on the thread that reads.
 pub(crate) async fn retry_until_fetched<T, F: Future<Output = RpcResult<T>>>(
     base: &ForkBackend,
     trial: Arc<TrialRunStateReader>,
@@ -73,7 +75,7 @@ impl RpcApi {
         self.development.as_ref()?.fork_backend()
     }
 
-    /// Runs `mine`, which makes blocks on a client's request. On a fork it fails rather than leave
+    /// Runs `mine`, which mines blocks on a client's request. On a fork it fails rather than leave
     /// out a pooled transaction that waits for the upstream.
     pub(crate) async fn mine_with_base_values<T>(
         &self,

@@ -9,15 +9,16 @@ use tokio::sync::broadcast;
 
 /// The number of log fields that a filter may constrain: its address, and four topics.
 const LOG_FILTER_FIELD_COUNT: usize = 5;
-/// The maximum number of head changes queued for one resumable subscription. After an overflow, it
-/// continues from the head history.
+/// The maximum number of head changes queued for one subscription that can be resumed on another
+/// member. After an overflow, it continues from the head history.
 const CURSOR_QUEUE_LEN_MAX: usize = 256;
 
 /// The values that a filter allows in each field, with addresses padded to words. An empty list
 /// allows all.
 pub(crate) type LogFilterValues = [Vec<B256>; LOG_FILTER_FIELD_COUNT];
 
-/// A change of the head. Each derived value is computed when the first subscriber needs it.
+/// A change of the chain's head, as it is delivered to subscribers. Each derived value is computed
+/// when the first subscriber needs it.
 pub(crate) struct HeadEvent {
     pub(crate) change: HeadChange,
     /// The `newHeads` notification of an added block.
@@ -34,11 +35,13 @@ pub(crate) struct ResumableHeadEvent {
     pub(crate) cursor: HeadHistoryCursor,
 }
 
-/// The source of resumable subscriptions to blocks and logs.
+/// The source of head changes for block and log subscriptions that can be resumed on another
+/// member.
 pub(crate) type ResumableHeadRelay = EventRelay<HeadUpdate, ResumableHeadEvent>;
 
 impl ResumableHeadRelay {
-    /// Creates the relay of a history's updates. Without a history it has no events.
+    /// Creates the relay that delivers the head history's updates to subscribers. Without a history
+    /// it has no events.
     pub(crate) fn from_history(history: Option<&HeadHistory>) -> Self {
         let updates = history.map_or_else(|| broadcast::Sender::new(1), |it| it.updates.clone());
         let prepare = |update: HeadUpdate| ResumableHeadEvent {
@@ -82,8 +85,9 @@ impl HeadEvent {
         Arc::new(Self { change, header_json: OnceLock::new(), logs_by_field: Default::default() })
     }
 
-    /// Returns lists that together hold every log which may match: those of the most selective
-    /// field. `None` if no field is constrained, or the event is not an added block.
+    /// Returns the positions of the added block's logs that may match a filter, as lists from the
+    /// index of its most selective field. `None` if no field is constrained, or the event is not an
+    /// added block.
     pub(crate) fn candidate_logs(
         &self,
         allowed: &LogFilterValues,

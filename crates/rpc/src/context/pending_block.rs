@@ -30,19 +30,22 @@ use tokio::time::Instant;
 /// The pool's transactions that fit the next block, executed on the head.
 #[derive(Debug)]
 pub(crate) struct PendingBlock {
-    /// The block as it was built. Its hash is zero, and its state root is the parent's.
+    /// The pending block as it was built. Its hash is zero, and its state root is the parent's.
     block: Arc<SealedBlock>,
-    /// The result of [`Api::applied_watermark`] before the block was built.
+    /// The applied log index and the pool's next admission id before the block was built.
     block_watermark: AppliedWatermark,
-    /// The state after the block, and after the transactions that have extended it.
+    /// The state after the pending block, and after the transactions that were appended to it
+    /// since.
     view: StateView,
-    /// The result of [`Api::applied_watermark`] before the state was built or last extended.
+    /// The applied log index and the pool's next admission id before the state was built or last
+    /// extended.
     state_watermark: AppliedWatermark,
     /// The totals needed to append new transactions; `None` if the state cannot be extended.
     extension: Option<ExtendableBlock>,
 }
 
-/// The index of the last applied log entry, and the pool's next admission id.
+/// The version of the chain and the pool: the index of the last applied log entry, and the pool's
+/// next admission id.
 type AppliedWatermark = (u64, AdmissionId);
 
 impl RpcApi {
@@ -61,8 +64,8 @@ impl RpcApi {
         Ok((view, block.header.inner().clone()))
     }
 
-    /// Returns the cached state and block if `catch_up` brings them up to the current watermark,
-    /// and otherwise builds them.
+    /// Returns the cached pending state and block if `catch_up` brings them up to date, and
+    /// otherwise builds them.
     fn get_or_build_pending(
         &self,
         catch_up: impl FnOnce(&mut PendingBlock, AppliedWatermark) -> bool,
@@ -84,7 +87,7 @@ impl RpcApi {
         next_block_header(&self.chain_spec(), head, &self.next_block_attributes(head))
     }
 
-    /// Builds the pending block. If `trial` is given, a fork's base values are read through it.
+    /// Builds the pending block. If `trial` is given, a fork's upstream values are read through it.
     pub(super) fn build_pending(
         &self,
         trial: Option<Arc<blockraft_upstream::TrialRunStateReader>>,
@@ -142,7 +145,8 @@ impl RpcApi {
         })
     }
 
-    /// Executes candidates on a state. Also returns whether the time limit was reached.
+    /// Executes the pending block's candidate transactions on a state. Also returns whether the
+    /// time limit was reached.
     fn execute_pending(
         &self,
         input: &BlockBuildInput<'_>,

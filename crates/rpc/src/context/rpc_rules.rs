@@ -27,7 +27,8 @@ pub(crate) struct RpcRules {
     pub(crate) requires_hex_prefix: bool,
     /// Converts non-standard forms of parameters to the standard form, so that they are accepted.
     pub(crate) normalize_params: Option<NormalizeParamsFn>,
-    /// Replaces the standard defaults of a transaction that the node signs.
+    /// The function that fills in a transaction that the node signs, in place of the standard
+    /// defaults.
     pub(crate) fill_transaction: Option<FillTransactionFn>,
     /// Sending a transaction a second time is an error. Otherwise it returns the hash again.
     pub(crate) refuses_known_transactions: bool,
@@ -44,9 +45,9 @@ pub(crate) struct RpcRules {
     pub(crate) clamps_log_ranges: bool,
     /// The first poll of a filter includes the past logs from its `fromBlock` on.
     pub(crate) first_poll_has_past_logs: bool,
-    /// A saved state includes the blocks since the genesis, instead of only the head.
+    /// A state dump includes the blocks since the genesis, instead of only the head.
     pub(crate) saves_all_blocks: bool,
-    /// Loading a state never lowers a nonce, so the chain's transactions stay valid.
+    /// Loading a state dump never lowers a nonce, so the chain's transactions stay valid.
     pub(crate) load_state_preserves_nonces: bool,
     /// A fixed timestamp interval takes precedence over the interval of `anvil_mine`.
     pub(crate) prefers_fixed_timestamp_interval: bool,
@@ -59,7 +60,7 @@ pub(crate) struct CallRules {
     pub(crate) gas_max: u64,
     /// State gas may raise a call's gas beyond `gas_max`, up to the block's limit (EIP-8037).
     pub(crate) adds_state_gas: bool,
-    /// A call without a gas limit gets the block's instead of the maximum.
+    /// A call without a gas limit gets the block gas limit instead of the RPC gas cap.
     pub(crate) defaults_to_block_gas: bool,
     /// A call sees the block's base fee and need not pay it. Otherwise a call without a price sees
     /// a base fee of zero.
@@ -67,7 +68,7 @@ pub(crate) struct CallRules {
     /// `maxFeePerGas` overrides `gasPrice`, must cover the tip, and must be affordable whatever the
     /// gas costs.
     pub(crate) charges_fee_cap: bool,
-    /// Calls have the longer timeout that test suites need.
+    /// EVM calls have the longer timeout that test suites need.
     pub(crate) has_extended_timeout: bool,
     /// `eth_createAccessList` returns an error for a failing call, instead of the list with the
     /// failure.

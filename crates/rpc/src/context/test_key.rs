@@ -35,8 +35,8 @@ impl FromStr for TestKey {
 }
 
 impl TestKey {
-    /// Returns whether a request has the key: as its bearer token, or as the end of its path,
-    /// because wallets cannot set headers.
+    /// Returns whether a request carries the test key: as its bearer token, or as the end of its
+    /// path, because wallets cannot set headers.
     pub(super) fn is_in_request<B>(&self, request: &http::Request<B>) -> bool {
         let authorization =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
@@ -71,12 +71,12 @@ impl TestKeyAuth {
         Self { key, upstream_budget: UpstreamCallBudget::default() }
     }
 
-    /// Returns whether a request has the test key.
+    /// Returns whether a request carries the key that test methods require.
     pub(crate) fn is_authenticated<B>(&self, request: &http::Request<B>) -> bool {
         self.key.is_in_request(request)
     }
 
-    /// Runs an unauthenticated client's calls, which must not leave this task.
+    /// Runs the calls of a client that lacks the test key. They must not leave this task.
     pub(crate) fn run_unauthenticated<F: Future>(
         &self,
         calls: F,

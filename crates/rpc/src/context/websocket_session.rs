@@ -43,11 +43,11 @@ pub(crate) struct WebSocketSession {
     /// The queue of outgoing frames. The connection's task holds the receiver, and writes the
     /// frames.
     pub(crate) queue: mpsc::Sender<OutgoingFrame>,
-    /// The source of subscriptions if the client is a forwarder, with which the member speaks the
-    /// protocol of [`resumption`].
+    /// The source of head changes for subscriptions if the client is a forwarding proxy, with which
+    /// the member speaks the protocol of [`resumption`].
     cursor_relay: Option<Arc<ResumableHeadRelay>>,
-    /// One permit for each message that may read at a time. A message keeps it until its response
-    /// is queued.
+    /// One permit for each WebSocket message that may run a read method at the same time. A message
+    /// keeps it until its response is queued.
     read_permits: Arc<Semaphore>,
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
 }
@@ -59,8 +59,8 @@ pub(crate) struct MessageContext {
     /// Tasks of new subscriptions. They start after the response, so that the client knows their
     /// ids.
     subscription_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// The subscriptions that this message added and removed, which a forwarder gets with the
-    /// response.
+    /// The subscriptions that this message added and removed, which the forwarding proxy gets with
+    /// the response.
     subscription_changes: Mutex<SubscriptionChanges>,
 }
 
@@ -77,8 +77,8 @@ pub(crate) enum SubscriptionEndReason {
     ClientClosed,
     /// The client did not read its notifications fast enough.
     ClientTooSlow,
-    /// Events were missed: a snapshot brought too many blocks to notify one by one, or the changes
-    /// since a failover are not known.
+    /// Events were missed: a state transfer brought too many blocks to notify one by one, or the
+    /// changes since a failover are not known.
     MissedEvents,
 }
 
@@ -97,7 +97,8 @@ impl WebSocketSession {
         }
     }
 
-    /// Marks the client as a forwarder, whose subscriptions can be resumed on another member.
+    /// Marks the client as a forwarding proxy, whose subscriptions can be resumed on another
+    /// member.
     pub(crate) fn into_resumable(self, relay: Arc<ResumableHeadRelay>) -> Self {
         Self { cursor_relay: Some(relay), ..self }
     }
@@ -125,12 +126,14 @@ impl MessageContext {
         }
     }
 
-    /// Returns whether the message came from a forwarder, on a resumable WebSocket.
+    /// Returns whether the message came from a forwarding proxy, on a WebSocket whose subscriptions
+    /// can be resumed on another member.
     pub(crate) fn is_resumable(&self) -> bool {
         self.session.cursor_relay.is_some()
     }
 
-    /// Waits for a permit to read, and until the client has read enough of its earlier responses.
+    /// Waits for a permit to run a read method, and until the client has read enough of its earlier
+    /// responses.
     pub(crate) async fn acquire_read_permit(&self) {
         let permit = async {
             let permit = self.session.read_permits.clone().acquire_owned().await;
@@ -178,7 +181,7 @@ impl MessageContext {
         Ok(())
     }
 
-    /// Adds a subscription to the result of [`Self::take_subscription_changes`].
+    /// Records that this message added a subscription, for [`Self::take_subscription_changes`].
     pub(crate) fn record_subscription(&self, subscription: ResumableSubscription) {
         self.subscription_changes.lock().added.push(subscription);
     }
@@ -202,7 +205,8 @@ impl MessageContext {
 }
 
 impl SubscriptionSender {
-    /// Returns the source of head changes, if the WebSocket is resumable.
+    /// Returns the source of head changes, if the WebSocket's subscriptions can be resumed on
+    /// another member.
     pub(crate) fn cursor_relay(&self) -> Option<&ResumableHeadRelay> {
         self.session.cursor_relay.as_deref()
     }
@@ -229,7 +233,7 @@ impl SubscriptionSender {
         self.send(text, reservation).await
     }
 
-    /// Notifies a forwarder that all notifications up to `cursor` have been sent.
+    /// Notifies the forwarding proxy that all notifications up to `cursor` have been sent.
     pub(crate) async fn send_checkpoint(
         &self,
         cursor: HeadHistoryCursor,

@@ -27,14 +27,15 @@ use tokio::{
 /// The number of attempts to run a short read inline before it moves to a worker thread.
 const INLINE_READ_ATTEMPTS_MAX: usize = 4;
 
-/// The cost class of a read. A read never waits for a thread behind one of another class.
+/// The cost class of an RPC read, which selects its worker pool. A read never waits for a thread
+/// behind one of another class.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReadCostClass {
-    /// A read of microseconds for which [`Workers::try_read_inline`] had no thread.
+    /// A read of microseconds for which [`RpcWorkers::try_read_inline`] had no thread.
     Lookup,
     /// A read of one stored transaction or receipt.
     SingleTransaction,
-    /// A read that is short, or that yields.
+    /// A read that is short, or that regularly yields its thread to other reads.
     General,
     /// A search with few results, while the pool of general reads is busy.
     SmallSearch,
@@ -55,9 +56,10 @@ pub(crate) struct RpcWorkers {
     call_pool: Arc<WorkerPool>,
     /// Limits the calls that may run as long as a trace, so that others can always start.
     trace_permits: Arc<TrackedSemaphore>,
-    /// Limits the processes that run scripts, because they keep running while their job yields.
+    /// Limits the processes that run JavaScript tracers, because they keep running while their job
+    /// yields.
     script_host_permits: Arc<TrackedSemaphore>,
-    /// Whether calls have the longer time limit of reads, as on a node for tests.
+    /// Whether EVM calls have the longer time limit of reads, as on a node for tests.
     pub(crate) has_extended_call_timeout: bool,
 }
 
@@ -106,7 +108,7 @@ impl RpcWorkers {
         Ok(None)
     }
 
-    /// Runs a read that is short for any arguments.
+    /// Runs a read that is short whatever its arguments, on a worker thread.
     pub(crate) async fn run_read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> RpcResult<T> + Send + 'static,
@@ -114,8 +116,9 @@ impl RpcWorkers {
         self.run_read_in_class(ReadCostClass::General, |_| work()).await
     }
 
-    /// Runs a read in the pool of its class. A read of many blocks must check its [`CancelToken`],
-    /// and take a new database snapshot for each block so that none stays open for long.
+    /// Runs a read in the worker pool of its cost class. A read of many blocks must check its
+    /// [`CancelToken`], and take a new database snapshot for each block so that none stays open for
+    /// long.
     pub(crate) async fn run_read_in_class<T: Send + 'static>(
         &self,
         class: ReadCostClass,
@@ -140,7 +143,7 @@ impl RpcWorkers {
         self.call_pool.run(timeout_ms, Box::new(work), error).await
     }
 
-    /// Runs a call that may extend its time limit to that of a trace request.
+    /// Runs an EVM call that may extend its time limit to that of a trace request.
     pub(crate) async fn run_trace<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
@@ -152,7 +155,7 @@ impl RpcWorkers {
         self.run_call(work).await
     }
 
-    /// Blocks a running call until it may start a process for scripts.
+    /// Blocks a running call until it may start a process for JavaScript tracers.
     pub(crate) fn acquire_script_host_permit(
         &self,
         cancel: &CancelToken,

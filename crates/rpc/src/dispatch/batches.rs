@@ -51,7 +51,7 @@ impl<S> BatchLayer<S> {
 impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
     type MethodResponse = MethodResponse;
     type NotificationResponse = ();
-    /// `None` for a batch of notifications.
+    /// The JSON text of a batch's response; `None` for a batch of notifications.
     type BatchResponse = Option<String>;
 
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
@@ -65,8 +65,8 @@ impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
         self.inner.notification(notification)
     }
 
-    /// When the response is full or the time is over, the remaining calls are not run, and each
-    /// gets an error.
+    /// Executes a JSON-RPC batch. When the response is full or the time is over, the remaining
+    /// calls are not run, and each gets an error.
     fn batch<'a>(&self, mut batch: Batch<'a>) -> impl Future<Output = Option<String>> + Send + 'a {
         let connection = batch.extensions().get::<Arc<ClientConnection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
@@ -85,7 +85,7 @@ impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
     }
 }
 
-/// Returns an entry with the id of its response; `None` for a notification.
+/// Pairs a batch entry with the id of its response; `None` for a notification.
 fn with_response_id(entry: RequestEntry<'_>) -> (Option<Id<'_>>, RequestEntry<'_>) {
     match entry {
         Ok(BatchEntry::Call(call)) => (Some(call.id()), Ok(BatchEntry::Call(call))),
@@ -97,12 +97,14 @@ fn with_response_id(entry: RequestEntry<'_>) -> (Option<Id<'_>>, RequestEntry<'_
     }
 }
 
-/// How an entry is ordered against its neighbours. Entries of different kinds never overlap.
+/// How an entry of a JSON-RPC batch is ordered against its neighbours. Entries of different kinds
+/// never overlap.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchEntryKind {
     /// Runs concurrently with neighbouring reads.
     Read,
-    /// A signed transaction. Neighbours are submitted together, so that they are one admission.
+    /// A signed transaction. Neighbours are submitted together, so that the leader admits them as
+    /// one batch.
     Submission,
     /// Any other call may change the chain, and runs alone.
     Exclusive,
@@ -119,7 +121,8 @@ impl BatchEntryKind {
     }
 }
 
-/// Runs entries until the response is full. A call sees the effects of the calls before it.
+/// Runs a JSON-RPC batch's entries until the response is full. A call sees the effects of the calls
+/// before it.
 async fn run_batch(
     inner: &impl InnerRpcService,
     routes: &MethodRoutes,
@@ -152,7 +155,7 @@ async fn run_batch(
     Ok(())
 }
 
-/// Runs one entry. A notification has a response too, which is not sent.
+/// Runs one entry of a JSON-RPC batch. A notification has a response too, which is not sent.
 pub(super) async fn run_batch_entry(
     service: &impl InnerRpcService,
     entry: RequestEntry<'_>,
@@ -165,7 +168,7 @@ pub(super) async fn run_batch_entry(
     service.call(request).await
 }
 
-/// Returns the method of an entry; empty for an invalid one.
+/// Returns the method name of a batch entry; empty for an invalid one.
 pub(super) fn entry_method_name<'a>(entry: &'a RequestEntry<'_>) -> &'a str {
     entry.as_ref().map_or("", BatchEntry::method_name)
 }
@@ -173,10 +176,10 @@ pub(super) fn entry_method_name<'a>(entry: &'a RequestEntry<'_>) -> &'a str {
 /// Builds the JSON text of a batch's response, within the size limit and the memory budget.
 struct BatchResponseWriter<'a> {
     text: String,
-    /// Ids of the entries that have no response yet; `None` for a notification.
+    /// Ids of the batch entries that have no response yet; `None` for a notification.
     remaining_ids: std::vec::IntoIter<Option<Id<'a>>>,
     bytes_max: usize,
-    /// The connection whose memory budget is charged for the text.
+    /// The connection whose memory budget is charged for the response's text.
     connection: Option<Arc<ClientConnection>>,
     reservation: Option<MemoryReservation>,
 }
@@ -230,7 +233,7 @@ impl<'a> BatchResponseWriter<'a> {
         }
     }
 
-    /// Returns the text; `None` if there were only notifications.
+    /// Returns the JSON text of the batch's response; `None` if there were only notifications.
     fn finish(self) -> Option<String> {
         (!self.text.is_empty()).then(|| self.text + "]")
     }

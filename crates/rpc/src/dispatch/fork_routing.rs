@@ -48,8 +48,8 @@ pub(super) struct ForkRoutingLayer<S> {
     response_bytes_max: usize,
 }
 
-/// The JSON result of a call that fork routing has served; `None` if the local method must serve
-/// it.
+/// The JSON result of a call that a fork's upstream node has served; `None` if the local method
+/// must serve it.
 type ForkRoutingResult = RpcResult<Option<Box<RawValue>>>;
 
 impl<S: InnerRpcService> ForkRoutingLayer<S> {
@@ -62,8 +62,9 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         Self { inner, api, routes, pre_fork_filters: Arc::default(), response_bytes_max }
     }
 
-    /// Routes a call according to its method's [`ForkRoute`]. Parameters that do not parse are left
-    /// to the local method, which reports the error.
+    /// Serves a call locally or from the fork's upstream node, according to its method's
+    /// [`ForkRoute`]. Parameters that do not parse are left to the local method, which reports the
+    /// error.
     async fn route(
         &self,
         base: &ForkBackend,
@@ -124,8 +125,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         ))
     }
 
-    /// Returns parameters in the form that the upstream takes, with `number` as their block. A
-    /// parameter with too many JSON items to decode is passed on unchanged.
+    /// Returns parameters in the form that the fork's upstream node accepts, with `number` as their
+    /// block. A parameter with too many JSON items to decode is passed on unchanged.
     fn upstream_params(
         &self,
         params: &str,
@@ -161,7 +162,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         to_raw_value(&params).map_err(RpcError::internal)
     }
 
-    /// Returns a call in the form that the upstream takes.
+    /// Decodes a call's parameters into the form that the fork's upstream node accepts.
     fn decode_call(&self, method: &str, params: &str) -> RpcResult<UpstreamCall> {
         if JsonMemoryWeights::FREE_FORM.is_too_dense(params) {
             return Err(RpcError::invalid_params(TOO_MANY_ITEMS_MESSAGE));
@@ -193,7 +194,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         Some(value)
     }
 
-    /// Routes a method whose first two parameters are the ends of a range. The second is optional.
+    /// Routes a method whose first two parameters are the ends of a block range. The second is
+    /// optional.
     async fn route_block_pair(
         &self,
         base: &ForkBackend,
@@ -225,8 +227,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         }
     }
 
-    /// Returns the number of a block; `None` for the pending one, and for a hash that is neither
-    /// local nor up to the forked block.
+    /// Returns the number of a block; `None` for the pending one, and for a hash that is neither of
+    /// a local block nor of an upstream block up to the fork point.
     async fn resolve_block_id(&self, base: &ForkBackend, id: BlockId) -> RpcResult<Option<u64>> {
         let hash = match id {
             BlockId::Number(BlockNumberOrTag::Pending) => return Ok(None),
@@ -308,7 +310,7 @@ fn has_transaction_index(params: &str, index: usize, key: &str) -> bool {
     json.is_some_and(|json| serde_json::from_str::<U64>(json).is_ok())
 }
 
-/// Adds `0x` to bytes that lack it, because the upstream may require it.
+/// Adds `0x` to hex strings that lack it, because the upstream may require it.
 fn add_hex_prefixes(value: &mut Value) {
     match value {
         Value::String(text) if is_unprefixed_hex(text) => text.insert_str(0, "0x"),
@@ -363,7 +365,8 @@ impl<S: InnerRpcService> RpcServiceT for ForkRoutingLayer<S> {
         self.call(notification_to_call(notification)).map(drop)
     }
 
-    /// Passes a batch through: only writes are batched, and they are never forwarded.
+    /// Passes a batch to the inner service: only writes are batched, and they never go to the
+    /// fork's upstream.
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         self.inner.batch(batch)
     }

@@ -12,10 +12,11 @@ use alloy_primitives::map::HashMap;
 use blockraft_primitives::limits::RPC_BLOCK_RESPONSE_BYTES_MAX;
 use jsonrpsee::{MethodCallback, types::Request};
 
-/// A port's methods by name. Every middleware layer reads this table.
+/// The routing properties of a port's RPC methods, by method name. Every middleware layer reads
+/// this table.
 pub(super) type MethodRoutes = HashMap<&'static str, MethodRoute>;
 
-/// A method that a port serves.
+/// The properties of one RPC method that a port's middleware needs to route and limit its calls.
 pub(super) struct MethodRoute {
     pub(super) declaration: MethodDeclaration,
     pub(super) callback: MethodCallback,
@@ -24,7 +25,8 @@ pub(super) struct MethodRoute {
     pub(super) response_bytes_max: usize,
 }
 
-/// Returns the routes of a port whose ordinary responses have at most `response_bytes_max` bytes.
+/// Returns the method table of a port whose ordinary responses have at most `response_bytes_max`
+/// bytes.
 pub(super) fn build_method_routes(
     module: &MethodRegistry,
     response_bytes_max: usize,
@@ -42,7 +44,8 @@ pub(super) fn build_method_routes(
 }
 
 impl MethodRoute {
-    /// Fails if the caller lacks the method's key, or a list in the parameters has too many items.
+    /// Fails if the caller lacks the access key that the method requires, or a list in the
+    /// parameters has too many items.
     pub(super) fn check_access_and_limits(&self, request: &Request<'_>) -> RpcResult<()> {
         match self.declaration.access {
             MethodAccess::AdminKey if !is_admin() => {

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub(super) struct MetricsLayer<S> {
     inner: S,
-    /// A method's series are registered at its first call, so that unused methods stay off the
-    /// metrics page.
+    /// The metrics of each RPC method. They are registered at its first call, so that unused
+    /// methods stay off the metrics page.
     methods: Arc<HashMap<&'static str, OnceLock<Arc<MethodMetrics>>>>,
 }
 

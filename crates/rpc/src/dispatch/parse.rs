@@ -20,7 +20,7 @@ use std::{borrow::Cow, fmt, sync::Arc};
 
 /// A parsed JSON-RPC request: a single entry or a batch.
 pub(super) enum ParsedRequest<'a> {
-    /// One entry, or a text that is refused as a whole.
+    /// A request that is not a batch, or a text that is refused as a whole.
     Single(RequestEntry<'a>),
     Batch(Vec<RequestEntry<'a>>),
     /// A batch with too many entries. As in geth, the response is an array of one error with the id
@@ -29,7 +29,7 @@ pub(super) enum ParsedRequest<'a> {
 }
 
 impl<'a> ParsedRequest<'a> {
-    /// Returns the entries that will be run.
+    /// Returns the JSON-RPC request's entries that will be executed.
     pub(super) fn entries(&self) -> &[RequestEntry<'a>] {
         match self {
             Self::Single(entry) => std::slice::from_ref(entry),

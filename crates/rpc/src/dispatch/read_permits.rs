@@ -51,7 +51,7 @@ impl<S: InnerRpcService> RpcServiceT for ReadPermitLayer<S> {
         self.call(notification_to_call(notification)).map(drop)
     }
 
-    /// Passes a batch through: only writes are batched, and they need no permit.
+    /// Passes a batch to the inner service: only writes are batched, and they need no read permit.
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         self.inner.batch(batch)
     }

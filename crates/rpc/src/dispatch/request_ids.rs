@@ -9,7 +9,7 @@ use jsonrpsee::{MethodResponse, types::Id};
 use serde_json::Deserializer;
 
 const RAW_ID_MARKER: char = '\0';
-/// The start of every response, up to its id.
+/// The JSON text with which every JSON-RPC response starts, up to its id.
 const RESPONSE_PREFIX: &str = r#"{"jsonrpc":"2.0","id":"#;
 /// The JSON prefix of an id string that starts with [`RAW_ID_MARKER`].
 const RAW_ID_JSON_PREFIX: &str = r#""\u0000"#;

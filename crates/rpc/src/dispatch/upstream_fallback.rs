@@ -13,13 +13,14 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Returns whether a method's result may come from the upstream. The gateway forwards submissions.
+/// Returns whether a node that follows another chain may take a method's result from its upstream
+/// node. The gateway forwards submissions.
 pub(super) fn may_query_upstream(route: FollowerRoute) -> bool {
     !matches!(route, FollowerRoute::Local | FollowerRoute::Submission)
 }
 
-/// Returns the upstream's result where the route calls for it and the upstream responds, and the
-/// local response otherwise.
+/// Returns the upstream's result if the method's `FollowerRoute` requires it and the upstream
+/// responds, and the local response otherwise.
 pub(super) async fn respond_with_upstream_fallback(
     api: Arc<RpcApi>,
     route: FollowerRoute,
@@ -49,7 +50,8 @@ pub(super) async fn respond_with_upstream_fallback(
     result.map_or(local, |result| responder.respond(Ok(result)))
 }
 
-/// Returns the upstream's nonce, unless a lagging upstream reports one below the local nonce.
+/// Returns an account's pending nonce from the upstream node, unless a lagging upstream reports one
+/// below the local nonce.
 async fn upstream_pending_nonce(
     follower: &dyn ChainFollowBackend,
     call: UpstreamCall,
@@ -60,8 +62,8 @@ async fn upstream_pending_nonce(
         .then_some(upstream_nonce)
 }
 
-/// Sets a transaction's block and index fields to null, because that block has not been validated
-/// here.
+/// Sets a transaction's block and index fields to null, because the upstream's block has not been
+/// validated here.
 fn clear_block_fields(mut transaction: Value) -> Value {
     for field in ["blockHash", "blockNumber", "blockTimestamp", "transactionIndex"] {
         if let Some(value) = transaction.get_mut(field) {

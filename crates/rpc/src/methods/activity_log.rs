@@ -18,7 +18,8 @@ use revm::context::result::ExecutionResult;
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
-/// The maximum number of transactions in a block for which each gets its own line.
+/// The maximum number of transactions in a block for which each gets its own line in the activity
+/// log.
 const TRANSACTION_LINES_MAX: usize = 100;
 
 impl RpcApi {

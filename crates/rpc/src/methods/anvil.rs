@@ -42,10 +42,11 @@ use std::sync::Arc;
 /// The lowest suggested tip, and the default for a request without one: 1 gwei.
 const DEFAULT_TIP_WEI: u128 = 1_000_000_000;
 
-/// The recorders that anvil's methods read. Each needs a background task to stay current.
+/// The caches of recent blobs and of block arrival times that anvil's methods read. Each needs a
+/// background task to stay current.
 pub(crate) type AnvilRecorders = (Arc<RecentBlobCache>, Arc<HeadWallTimeRecorder>);
 
-/// Converts the methods to anvil's dialect, if the chain uses it.
+/// Makes the registered RPC methods behave like anvil's, if the chain is configured for that.
 pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
     let api = module.api().clone();
     anvil_options(&api.store)?;
@@ -61,7 +62,7 @@ pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
     Some((blobs, wall_time))
 }
 
-/// Adds and replaces the methods that every node of this dialect serves.
+/// Adds and replaces the methods that every anvil-compatible node serves.
 pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     blobs::register(module);
     bundle::register(module);
@@ -97,7 +98,7 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
 }
 
 /// Registers the test methods that anvil interprets differently from Hardhat, and those that only
-/// this dialect allows.
+/// anvil-compatible nodes serve.
 pub(super) fn register_test_methods(module: &mut MethodRegistry) {
     wallet::register(module);
     module.add(MethodRunMode::Read, "anvil_nodeInfo", Replacement, |api, ()| {

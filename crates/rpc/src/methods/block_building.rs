@@ -20,8 +20,8 @@ use blockraft_execution::{BlockAttributes, build_block, execute_block, next_bloc
 use blockraft_primitives::Transaction;
 use serde_json::value::RawValue;
 
-/// Registers the method. It is only for development nodes, because it lets any caller make the node
-/// build blocks.
+/// Registers `testing_buildBlockV1`. It is only for development nodes, because it lets any caller
+/// make the node build blocks.
 pub(crate) fn register(module: &mut MethodRegistry) {
     let declaration = MethodDeclaration {
         access: MethodAccess::TestKey,

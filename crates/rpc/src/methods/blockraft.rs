@@ -47,7 +47,7 @@ fn add_with_param_check<P: FromParams>(
     });
 }
 
-/// Returns the generated server's method behind a check of its parameters.
+/// Wraps a method of jsonrpsee's generated server with a check of its parameters.
 fn callback_with_param_check(
     api: &Arc<RpcApi>,
     name: &str,

@@ -6,20 +6,20 @@
 
 use super::list_limits::ParamListLimit;
 
-/// The properties of a method, apart from the thread on which it runs.
+/// The properties of an RPC method that govern its access control, routing, retries and limits.
 #[derive(Clone, Copy, Debug)]
 pub struct MethodDeclaration {
     /// The credential that a caller needs.
     pub access: MethodAccess,
     /// The effect of a call on the chain.
     pub effect: MethodEffect,
-    /// The parameter that names a block.
+    /// The position of the parameter that selects a block.
     pub block_param: BlockParamLocation,
-    /// The source of the result on a fork of another chain.
+    /// Which calls a fork of another chain sends to its upstream node.
     pub fork_route: ForkRoute,
-    /// The source of the result on a node that follows another chain.
+    /// Which results a node that follows another chain takes from its upstream node.
     pub follower_route: FollowerRoute,
-    /// The condition under which a call reads the pool.
+    /// The condition under which a call reads the transaction pool.
     pub pool_read: PoolReadCondition,
     /// The limit on the size of a response.
     pub response_limit: ResponseSizeLimit,
@@ -39,9 +39,9 @@ impl MethodDeclaration {
 pub enum MethodAccess {
     /// The method needs no credential.
     Public,
-    /// The method needs the test key, on a node that has one.
+    /// The method needs the access key for test methods, on a node that has one.
     TestKey,
-    /// The method needs the admin key.
+    /// The method needs the admin key, which guards the `perm_` methods.
     AdminKey,
     /// The method needs a JWT, which the Engine API's port checks.
     EngineToken,
@@ -71,43 +71,52 @@ pub enum BlockParamLocation {
     Range(usize),
 }
 
-/// Selects the calls of a method that a fork sends to its upstream.
+/// Selects the calls of an RPC method that a fork of another chain sends to its upstream node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForkRoute {
-    /// The fork serves every call itself.
+    /// The forked chain serves every call locally.
     Local,
-    /// The upstream serves the states below the forked block.
+    /// The upstream node serves state reads at blocks before the one from which the chain was
+    /// forked.
     State,
-    /// As [`Self::State`]. The upstream also serves the states inside the forked block, which a
-    /// transaction index in this field of this parameter selects.
+    /// The upstream serves the states before the forked block. It also serves the states inside the
+    /// forked block, which a transaction index in this field of this parameter selects.
     StateOrTxIndex(usize, &'static str),
-    /// The upstream serves the forked block and those below it.
+    /// The upstream node serves the block from which the chain was forked, and earlier ones.
     Block,
-    /// As [`Self::Block`], for an alias that the upstream may know only by this name.
+    /// The upstream serves the blocks up to the forked one, under this method name, because it may
+    /// not know the alias.
     BlockAlias(&'static str),
-    /// As [`Self::Block`], for a block that the first parameter contains as RLP.
+    /// The upstream serves the blocks up to the forked one; the first parameter contains the block
+    /// as RLP.
     EncodedBlock,
-    /// As [`Self::Block`], for a range whose optional end follows its start.
+    /// The upstream serves the blocks up to the forked one; the parameters are a range's start and
+    /// its optional end.
     BlockPair,
-    /// As [`Self::Block`]. Later blocks are refused, because they have no state trie.
+    /// The upstream serves proofs for the blocks up to the forked one. Later blocks are refused,
+    /// because they have no state trie.
     Proof,
-    /// As [`Self::State`]. Later states are refused, because a fork cannot enumerate them.
+    /// The upstream lists the accounts or slots of states before the forked block. Later states are
+    /// refused, because a fork cannot enumerate them.
     StateEnumeration,
     /// The upstream serves the transactions of its blocks. The first parameter is the hash.
     Transaction,
-    /// As [`Self::Transaction`], for a result that has the number of its block.
+    /// The upstream serves the transactions of its blocks, for a method whose result has the
+    /// block's number.
     Receipt,
-    /// The range is divided at the forked block, and the results are joined.
+    /// The block range is divided at the forked block, and the upstream's and the local results are
+    /// joined.
     SplitRange(BlockRangeQuery),
-    /// The result for an old block is composed from the upstream's standard methods.
+    /// The result for a block up to the forked one is composed from the upstream's standard
+    /// methods.
     OtterscanBlock(OtterscanBlockQuery),
-    /// The result for an old transaction is composed from the upstream's `trace_transaction`.
+    /// The result for a pre-fork transaction is composed from the upstream's `trace_transaction`.
     OtterscanTrace(OtterscanTraceQuery),
-    /// A search for an account's transactions continues across the forked block.
+    /// An Otterscan search for an account's transactions continues across the forked block.
     OtterscanSearch(OtterscanSearchDirection),
 }
 
-/// A method whose range of blocks may span the forked block.
+/// An RPC method whose block range may span both a fork's upstream blocks and its local ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockRangeQuery {
     /// A query for the logs that match a filter.
@@ -157,7 +166,7 @@ pub enum OtterscanSearchDirection {
     After,
 }
 
-/// The part of a result that a following node takes from its upstream.
+/// The part of a result that a node which follows another chain takes from its upstream node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowerRoute {
     /// The node serves the whole result from its own data.
@@ -173,18 +182,18 @@ pub enum FollowerRoute {
     Submission,
 }
 
-/// The condition under which a call reads the pool. Before such a call, a member applies the
-/// admissions that are in its log.
+/// The condition under which a call reads the transaction pool. Before such a call, a member
+/// applies the pool admissions that are in its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolReadCondition {
-    /// No call reads the pool.
+    /// No call of the method reads the transaction pool.
     Never,
     /// A call reads the pool if it names the `pending` block.
     IfPendingBlock,
     /// A call reads the pool if its first parameter is the hash of a transaction that is not in
     /// memory.
     IfUnknownHash,
-    /// Every call reads the pool.
+    /// Every call of the method reads the transaction pool.
     Always,
 }
 
@@ -210,7 +219,7 @@ pub(crate) const LOCAL_READ: MethodDeclaration = MethodDeclaration {
     list_limits: &[],
 };
 
-/// Declares a public read of the pool.
+/// Declares a public RPC method that reads the transaction pool.
 pub(crate) const POOL_READ: MethodDeclaration =
     MethodDeclaration { pool_read: PoolReadCondition::Always, ..LOCAL_READ };
 
@@ -238,7 +247,7 @@ pub(crate) const NODE_SIGNED_SUBMISSION: MethodDeclaration = MethodDeclaration {
 pub(crate) const TEST_READ: MethodDeclaration =
     MethodDeclaration { access: MethodAccess::TestKey, ..LOCAL_READ };
 
-/// Declares a test method that changes the chain or its controls.
+/// Declares a test method that changes a development chain or its controls, such as the clock.
 pub(crate) const TEST_COMMAND: MethodDeclaration =
     MethodDeclaration { effect: MethodEffect::ChangeChain, ..TEST_READ };
 
@@ -250,7 +259,7 @@ pub(crate) const ENGINE_READ: MethodDeclaration =
 pub(crate) const ENGINE_COMMAND: MethodDeclaration =
     MethodDeclaration { effect: MethodEffect::ChangeChain, ..ENGINE_READ };
 
-/// Declares a public read that names a block.
+/// Declares a public read method with a parameter that selects a block.
 pub(crate) const fn read_with_block_param(
     block_param: BlockParamLocation,
     fork_route: ForkRoute,

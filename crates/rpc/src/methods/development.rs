@@ -58,7 +58,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
 }
 
 impl MethodRegistry {
-    /// Adds a method that sets one control of the chain and returns `null`.
+    /// Registers a test method that changes one setting of a development chain, and returns `null`.
     fn add_control_setter<P: FromParams + 'static>(
         &mut self,
         names: impl MethodNames,
@@ -302,8 +302,8 @@ fn register_time_methods(module: &mut MethodRegistry) {
     });
     let names = ["evm_setTime", "anvil_setTime"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(time),): (Quantity,)| async move {
-        /// The highest time that is read as seconds. A higher one is in milliseconds, as in
-        /// Ganache.
+        /// The highest timestamp parameter that is interpreted as seconds. A higher one is in
+        /// milliseconds, as in Ganache.
         const UNIX_SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > UNIX_SECONDS_MAX { time / 1000 } else { time };
         let before = api.chain_time_seconds()?;
@@ -346,7 +346,7 @@ fn register_pool_methods(module: &mut MethodRegistry) {
 }
 
 impl RpcApi {
-    /// Executes a development command on the cluster, and returns once this node has applied it.
+    /// Executes a test method's command on the cluster, and returns once this node has applied it.
     pub(super) async fn execute_dev_command(&self, command: Command) -> RpcResult<Outcome> {
         // Members exchange refusals as text, so the kind follows from the command: a timestamp is
         // refused for one reason only.
@@ -464,13 +464,13 @@ impl RpcApi {
     }
 }
 
-/// Calls [`Api::set_dev_control`]. As a function, it gives one future type to all methods of
-/// [`Module::add_control_setter`].
+/// Changes one setting of a development chain with [`RpcApi::set_dev_control`]. As a function, it
+/// gives one future type to all methods of [`MethodRegistry::add_control_setter`].
 async fn set_control(api: Arc<RpcApi>, control: DevelopmentControlChange) -> RpcResult<()> {
     api.set_dev_control(control).await
 }
 
-/// Serves `anvil_mine`.
+/// Serves `anvil_mine`, which mines a number of blocks at a fixed time interval.
 pub(super) async fn mine_at_intervals(api: Arc<RpcApi>, params: MineParams) -> RpcResult<()> {
     match api.mine_at_intervals(params).await {
         Ok(()) => Ok(()),

@@ -47,7 +47,7 @@ const FILTER_ID_MEMBER_BITS: usize = 16;
 /// the other calls of a batch.
 const PENDING_POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
-/// Methods that a member forwards to the one that has the filter.
+/// The filter methods that a member forwards to the member that owns the filter.
 pub(crate) const FORWARDED_FILTER_METHODS: [&str; 3] =
     ["eth_getFilterChanges", "eth_getFilterLogs", "eth_uninstallFilter"];
 
@@ -126,8 +126,8 @@ fn local_member_bits(api: &RpcApi) -> u64 {
     api.cluster_status.borrow().node_id & u64::from(u16::MAX)
 }
 
-/// The filters of this member. Locks are taken in this order: `installed`, a filter,
-/// `pending_queue`.
+/// The `eth_newFilter` filters that are installed on this member. Locks are taken in this order:
+/// `installed`, a filter, `pending_queue`.
 #[derive(Debug, Default)]
 struct LocalFilters {
     /// The installed filters by id. As in geth, an id is a quantity.
@@ -139,7 +139,8 @@ struct LocalFilters {
 struct LocalFilterEntry {
     /// The filter, which stays locked for the whole of a poll.
     filter: Arc<Mutex<InstalledFilter>>,
-    /// The process that relayed the last response to the client, if that response had events.
+    /// The member process that relayed the last poll response to the client, if that response had
+    /// events.
     last_gateway: Option<MemberProcessId>,
 }
 
@@ -170,11 +171,12 @@ struct InstalledFilter {
     kind: FilterKind,
     progress: FilterProgress,
     last_used_at: Instant,
-    /// The number of [`FilterProgressSnapshot`]s that were taken of this filter.
+    /// The number of [`FilterProgressSnapshot`]s that were taken of this filter, which orders its
+    /// replicated records.
     sequence: u64,
 }
 
-/// The state of a filter after a call, for its record.
+/// A filter's position after a call, from which the record for the other members is made.
 struct FilterProgressSnapshot {
     sequence: u64,
     checkpoint: FilterCheckpoint,
@@ -217,8 +219,8 @@ impl LocalFilters {
         Ok((id, checkpoint))
     }
 
-    /// Installs the filter of a failed owner. It continues after the last response if the forwarder
-    /// of `request` has tracked that.
+    /// Takes over a filter whose owning member has failed. It continues after the last response if
+    /// the forwarder of `request` has tracked that.
     fn adopt(
         &self,
         api: &RpcApi,
@@ -284,7 +286,8 @@ impl LocalFilters {
         self.installed.lock().contains_key(&id)
     }
 
-    /// Returns [`Slot::last_gateway`], if the filter is installed.
+    /// Returns the member process that relayed a filter's last poll response, if that had events
+    /// and the filter is installed.
     fn last_gateway(&self, id: U128) -> Option<Option<MemberProcessId>> {
         self.installed.lock().get(&id).map(|slot| slot.last_gateway)
     }
@@ -309,8 +312,8 @@ impl LocalFilters {
         Ok((to_raw_json(&api.get_logs(log_filter, cancel)?)?, filter.take_snapshot(api)))
     }
 
-    /// Returns the changes since a filter's last poll. See [`Progress::start_poll`] for the events
-    /// that are repeated.
+    /// Returns the changes since a filter's last poll. See [`FilterProgress::start_poll`] for the
+    /// events that are repeated.
     fn poll_changes(
         &self,
         api: &RpcApi,
@@ -354,8 +357,8 @@ fn has_events(response: &RawValue) -> bool {
     response.get() != "[]"
 }
 
-/// Encodes the first transactions or their hashes: as many as fit into a poll's response, and at
-/// least one.
+/// Encodes the first unread pending transactions or their hashes: as many as fit into a poll's
+/// response, and at least one.
 fn encode_pending_up_to_limit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<RawValue>>> {
     let mut encoded = Vec::new();
     let mut bytes = 0;
@@ -375,7 +378,8 @@ fn encode_pending_up_to_limit(unread: &[Transaction], full: bool) -> RpcResult<V
 }
 
 impl FilterKind {
-    /// Returns the block whose logs the first poll begins with, if the rules allow an earlier one.
+    /// Returns the block whose logs a filter's first poll begins with, if the RPC rules let it
+    /// include past logs.
     fn first_poll_block(&self, api: &RpcApi) -> Option<u64> {
         let Self::Logs(log_filter) = self else { return None };
         let from = log_filter.block_option().get_from_block()?.as_number()?;

@@ -12,14 +12,14 @@ use std::fmt;
 /// The error message for JSON that has too many values for its size.
 pub(crate) const TOO_MANY_ITEMS_MESSAGE: &str = "too many items";
 
-/// A limit on the items of the lists at one place in a method's parameters.
+/// A limit on the length of the JSON lists at one path in an RPC method's parameters.
 #[derive(Debug)]
 pub struct ParamListLimit {
-    /// The name of the items, for the reference.
+    /// The name of the list's items, as the reference documentation shows it.
     pub item_name: &'static str,
-    /// The maximum number of items.
+    /// The maximum number of list items.
     pub count_max: usize,
-    /// The path from the array of parameters to the lists.
+    /// The JSON path from the array of parameters to the limited lists.
     pub(crate) path: &'static [JsonPathStep],
     pub(crate) scope: ListLimitScope,
     /// Returns the error for a number of items above the limit.
@@ -37,7 +37,7 @@ pub(crate) enum JsonPathStep {
     Each,
 }
 
-/// The lists whose items count towards one limit.
+/// Whether a length limit applies to each list in the parameters or to their total.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ListLimitScope {
     /// The limit applies to each list separately.
@@ -47,7 +47,7 @@ pub(crate) enum ListLimitScope {
 }
 
 impl ParamListLimit {
-    /// Fails if `params` has too many items, or a value that keeps them from being counted.
+    /// Fails if `params` has too many list items, or a value that keeps them from being counted.
     /// Parameters of another shape are left to the method's decoder.
     pub(crate) fn check(&self, params: &str) -> RpcResult<()> {
         // An item and its separator take at least two bytes.
@@ -142,8 +142,8 @@ impl<'de> Visitor<'de> for ListItemCounter {
     }
 }
 
-/// The weights of JSON items, arrays and objects, which estimate the memory of one kind of
-/// decoding. Each weight is a number of values. A text may have [`RPC_PARAM_VALUE_COUNT_BASE`]
+/// Weights of JSON items, arrays and objects, from which the memory needed to decode a parameter is
+/// estimated. Each weight is a number of values. A text may have [`RPC_PARAM_VALUE_COUNT_BASE`]
 /// values, and one more for every [`RPC_PARAM_BYTES_PER_VALUE_MIN`] bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JsonMemoryWeights {
@@ -153,11 +153,13 @@ pub(crate) struct JsonMemoryWeights {
 }
 
 impl JsonMemoryWeights {
-    /// The weights for a type that serde buffers at most once, as `flatten` and `untagged` do.
+    /// The memory weights for decoding a type that serde buffers at most once, as `flatten` and
+    /// `untagged` do.
     pub(crate) const TYPED: Self = Self { item: 1, array: 2, object: 3 };
-    /// The weights for a single [`serde_json::Value`]. Its smallest object takes 640 bytes.
+    /// The memory weights for decoding a single [`serde_json::Value`]. Its smallest object takes
+    /// 640 bytes.
     pub(crate) const SINGLE_VALUE: Self = Self { item: 2, array: 4, object: 14 };
-    /// The weights for a [`serde_json::Value`] of which a few copies exist at once.
+    /// The memory weights for decoding a [`serde_json::Value`] of which a few copies exist at once.
     pub(crate) const FREE_FORM: Self = Self { item: 6, array: 8, object: 40 };
 
     /// Returns whether decoding `json` would take memory out of proportion to its size.
@@ -188,7 +190,8 @@ impl JsonMemoryWeights {
         count > value_count_max(json.len())
     }
 
-    /// Fails if `json`, which is the parameter at `index` or a part of it, is too dense.
+    /// Fails if `json`, which is the parameter at `index` or a part of it, would take memory out of
+    /// proportion to its size when decoded.
     pub(crate) fn check_density(self, index: usize, json: &str) -> RpcResult<()> {
         if self.is_too_dense(json) {
             return Err(RpcError::invalid_argument(index, TOO_MANY_ITEMS_MESSAGE));

@@ -50,8 +50,8 @@ use tokio::time::Instant;
 
 /// The version of the Otterscan API, which the explorer requests first.
 const OTTERSCAN_API_LEVEL: u64 = 8;
-/// The time after which a search returns a short page; the rest of a call's time is for the block
-/// that is running.
+/// The time after which an Otterscan transaction search returns a short page; the rest of a call's
+/// time is for the block that is running.
 const SEARCH_TIME_BUDGET: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
 /// The maximum number of blocks that are searched for a contract's creation. Its address may have
 /// received ether in earlier ones.
@@ -207,7 +207,8 @@ fn internal_operations(
     Ok(calls.map(to_internal_operations))
 }
 
-/// Returns the internal operations among a transaction's calls.
+/// Returns the value transfers, contract creations and self-destructs among a transaction's
+/// internal calls.
 pub(crate) fn to_internal_operations(
     calls: Vec<LocalizedTransactionTrace>,
 ) -> Vec<InternalOperation> {
@@ -435,9 +436,9 @@ fn page_size(Quantity(size): Quantity) -> usize {
 
 type BlockWithMatchingTxs = (Arc<SealedBlock>, BTreeSet<usize>);
 
-/// Searches the blocks that the index lists for an account until the page is complete. Blocks are
-/// not split, so the page may have a few more transactions. Also returns whether all blocks were
-/// searched.
+/// Searches the blocks that the address index lists for an account until the page is complete.
+/// Blocks are not split, so the page may have a few more transactions. Also returns whether all
+/// blocks were searched.
 fn search_account_transactions(
     api: &RpcApi,
     address: Address,
@@ -530,8 +531,8 @@ fn gas_fee_paid(block: &SealedBlock, index: usize) -> U256 {
     U256::from(block.transaction_gas_used(index)) * U256::from(block.effective_gas_price(index))
 }
 
-/// Returns whether a search may stop with `count` transactions. The explorer continues from the
-/// last transaction of a page, so it accepts a short page but not an empty one.
+/// Returns whether an Otterscan search may stop with `count` transactions. The explorer continues
+/// from the last transaction of a page, so it accepts a short page but not an empty one.
 fn is_page_complete(count: usize, wanted_count: usize, elapsed: Duration) -> bool {
     count >= wanted_count || (count > 0 && elapsed >= SEARCH_TIME_BUDGET)
 }

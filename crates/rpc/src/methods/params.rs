@@ -80,22 +80,23 @@ pub(crate) trait FromParams: Sized {
 
 /// A type that can be decoded from one positional JSON-RPC parameter.
 pub(crate) trait RpcParam: Sized {
-    /// Whether strings that look like bytes without `0x` are accepted under all rules.
+    /// Whether the parameter's strings may look like hex without `0x`, even where the RPC rules
+    /// require that prefix.
     const IS_FREE_TEXT: bool = false;
 
     /// Decodes the parameter at `index`. `json` is `null` for one that is absent.
     fn decode(index: usize, json: &str) -> RpcResult<Self>;
 }
 
-/// A parameter whose strings may look like bytes without `0x`. As in geth, storage slots are an
-/// example.
+/// A parameter that is exempt from the rule that hex strings start with `0x`. As in geth, storage
+/// slots are an example.
 pub(crate) struct FreeTextParam<T>(pub(crate) T);
 
 /// A parameter that is decoded into a [`serde_json::Value`], or through one. Its limit on items is
 /// lower than that of other parameters.
 pub(crate) struct FreeFormParam<T>(pub(crate) T);
 
-/// An optional parameter that has no effect.
+/// An optional RPC parameter that is accepted and ignored.
 pub(crate) struct IgnoredParam;
 
 /// Parameters that an asynchronous method decodes on a worker thread, because they are large.
@@ -248,7 +249,7 @@ fn split_params<'a>(
     }
 }
 
-/// Keeps the first elements of an array, and counts all.
+/// A serde visitor that keeps the first elements of a JSON array, and counts all of them.
 struct ParamArrayVisitor<'s, 'a>(&'s mut [&'a str]);
 
 impl<'a> Visitor<'a> for ParamArrayVisitor<'_, 'a> {
@@ -270,7 +271,7 @@ impl<'a> Visitor<'a> for ParamArrayVisitor<'_, 'a> {
     }
 }
 
-/// Finds the last value of a key, and skips all others.
+/// A serde visitor that finds the last value of a key in a JSON object, and skips all others.
 struct ObjectFieldVisitor<'k>(&'k str);
 
 impl<'a> Visitor<'a> for ObjectFieldVisitor<'_> {

@@ -16,17 +16,17 @@ use blockraft_primitives::{Allowlist, AllowlistChange, AllowlistError};
 use serde_json::value::RawValue;
 use std::sync::Arc;
 
-/// The declaration of a method that reads the allowlist.
+/// The access and routing properties of a `perm_` method that reads the allowlist.
 const ADMIN_READ: MethodDeclaration =
     MethodDeclaration { access: MethodAccess::AdminKey, ..LOCAL_READ };
-/// The declaration of a method that changes the allowlist.
+/// The access and routing properties of a `perm_` method that changes the allowlist.
 const ADMIN_COMMAND: MethodDeclaration =
     MethodDeclaration { effect: MethodEffect::ChangeChain, ..ADMIN_READ };
 
 /// The parameters of an allowlist change: an array of addresses. Its items are checked here, to
 /// report Besu's errors.
 type AccountListParams = (FreeTextParam<Option<Vec<Box<RawValue>>>>,);
-/// Builds a method's allowlist change from its accounts.
+/// A function that builds the allowlist change of a `perm_` method from its account addresses.
 type AllowlistChangeFn = fn(Vec<Address>) -> AllowlistChange;
 
 pub(crate) fn register(module: &mut MethodRegistry, backend: &Arc<dyn AllowlistBackend>) {

@@ -34,7 +34,7 @@ use tokio::sync::{mpsc, watch};
 
 /// An upper bound on the JSON size of a header, or of a log or transaction without its data.
 const NOTIFICATION_OVERHEAD_BYTES: usize = 2048;
-/// The reason that a client gets for [`EndReason::ClientTooSlow`].
+/// The error message for a subscriber that does not read its notifications fast enough.
 const TOO_SLOW_MESSAGE: &str = "subscriber is too slow";
 
 pub(crate) fn register(module: &mut MethodRegistry) {
@@ -50,7 +50,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     });
 }
 
-/// Adds a method that needs the WebSocket message of its call, and fails over HTTP.
+/// Registers an RPC method that works only over a WebSocket, and fails over HTTP.
 fn add_websocket_method<T: Serialize + 'static>(
     module: &mut MethodRegistry,
     name: &'static str,
@@ -68,7 +68,7 @@ fn add_websocket_method<T: Serialize + 'static>(
     });
 }
 
-/// The kinds of subscriptions.
+/// The kinds of `eth_subscribe` subscriptions.
 enum SubscriptionKind {
     NewHeads,
     Logs(Box<LogFilter>),
@@ -325,7 +325,8 @@ struct SyncNotification {
     status: SyncProgress,
 }
 
-/// Returns the next message. Fails if the client has disconnected or has not kept up.
+/// Returns the next event of a subscription's queue. Fails if the client has disconnected or has
+/// not kept up.
 async fn next_message<T: Send>(
     subscriber: &SubscriptionSender,
     messages: &mut mpsc::Receiver<T>,

@@ -35,7 +35,8 @@ use std::{
     sync::Arc,
 };
 
-/// Where a synchronous method runs. Its result is encoded on the same thread.
+/// The thread or worker pool on which a synchronous RPC method runs. Its result is encoded on the
+/// same thread.
 #[derive(Clone, Copy)]
 pub(crate) enum MethodRunMode {
     /// Runs on the connection's task. For results that are in memory.
@@ -68,7 +69,7 @@ pub(crate) enum MethodRunMode {
 }
 
 impl MethodRunMode {
-    /// A bulk read that always runs on a worker.
+    /// The run mode of a read of a whole block or the mempool that always runs on a worker thread.
     pub(crate) const LONG_BULK_READ: Self = Self::BulkRead(|_, _| false);
 }
 
@@ -89,12 +90,12 @@ impl<const N: usize> MethodNames for [&'static str; N] {
     }
 }
 
-/// Whether an added method has its own declaration, or inherits that of the method that it
-/// replaces.
+/// Whether an added method has its own declaration (access and routing properties), or inherits
+/// that of the method that it replaces.
 #[derive(Clone, Copy)]
 pub(crate) enum DeclarationSource {
     New(MethodDeclaration),
-    /// The method takes the place and the declaration of a registered one.
+    /// The method replaces a registered one, and inherits its declaration.
     Replacement,
 }
 
@@ -104,7 +105,7 @@ impl From<MethodDeclaration> for DeclarationSource {
     }
 }
 
-/// The parts of a running node that methods use, by their type.
+/// The node services that RPC methods use, looked up by Rust type.
 #[derive(Clone, Default)]
 pub(crate) struct MethodServices(Extensions);
 
@@ -121,7 +122,7 @@ impl MethodServices {
 /// Creates the callback of a method for one node.
 type CallbackFactory = dyn Fn(&MethodServices) -> MethodCallback + Send + Sync;
 
-/// A registered method: its declaration, and the factory of its callback.
+/// A registered RPC method: its access and routing properties, and the factory of its callback.
 #[derive(Clone)]
 pub(crate) struct RegisteredMethod {
     pub(crate) declaration: MethodDeclaration,
@@ -149,18 +150,19 @@ impl MethodTable {
     }
 }
 
-/// The methods of a port, and the services that they use.
+/// The RPC methods that a port serves, and the node services that they use.
 #[derive(Clone, Default)]
 pub(crate) struct MethodRegistry {
     pub(crate) methods: MethodTable,
     services: MethodServices,
 }
 
-/// A synchronous method with its decoding and encoding.
+/// A type-erased synchronous RPC method, which decodes its parameters and encodes its result.
 type SyncMethodHandler = dyn Fn(&BoundSyncMethod, &Params<'_>, &CancelToken, &ResponseEncoder<'_>) -> MethodResponse
     + Send
     + Sync;
-/// An asynchronous method with its decoding and encoding. The error is that of its parameters.
+/// A type-erased asynchronous RPC method, which decodes its parameters and encodes its result. It
+/// fails if the parameters are invalid.
 type AsyncMethodHandler = dyn Fn(
         &MethodServices,
         Arc<RpcApi>,
@@ -180,7 +182,7 @@ impl MethodRegistry {
         self.services.0.insert(service);
     }
 
-    /// Adds a synchronous method.
+    /// Registers a synchronous RPC method.
     pub(crate) fn add<P: FromParams, T: Serialize>(
         &mut self,
         run_mode: MethodRunMode,
@@ -193,7 +195,7 @@ impl MethodRegistry {
         });
     }
 
-    /// Adds a synchronous method that uses a service.
+    /// Registers a synchronous RPC method that uses a node service of type `S`.
     pub(crate) fn add_with_service<S: Send + Sync + 'static, P: FromParams, T: Serialize>(
         &mut self,
         run_mode: MethodRunMode,
@@ -231,7 +233,7 @@ impl MethodRegistry {
         self.add_typed_async(names, declared, move |_, api, params| method(api, params));
     }
 
-    /// Adds an asynchronous method that uses a service.
+    /// Registers an asynchronous RPC method that uses a node service of type `S`.
     pub(crate) fn add_async_with_service<S, P: FromParams, T: Serialize, F>(
         &mut self,
         names: impl MethodNames,
@@ -256,7 +258,7 @@ impl MethodRegistry {
         self.insert(&[name], declaration.into(), type_name::<P>(), false, Arc::new(bind));
     }
 
-    /// Passes the callback of every method through `wrap` when it is bound.
+    /// Wraps the callback of every RPC method with `wrap` when the methods are bound to a node.
     pub(crate) fn wrap_callbacks(
         &mut self,
         wrap: fn(&Arc<RpcApi>, &str, MethodCallback) -> MethodCallback,
@@ -399,7 +401,7 @@ fn async_callback_factory(handler: Arc<AsyncMethodHandler>) -> Arc<CallbackFacto
     })
 }
 
-/// A synchronous method that is bound to a node.
+/// A synchronous RPC method together with the node state that it runs on.
 struct BoundSyncMethod {
     api: Arc<RpcApi>,
     services: MethodServices,

@@ -82,7 +82,7 @@ where
     Ok(())
 }
 
-/// The steps and bytes that the traces of one response may still record.
+/// The EVM steps and bytes that the traces of one response may still record.
 struct TraceBudget {
     /// Remaining steps for `vmTrace`, which records every step.
     steps_left: u64,

@@ -89,7 +89,8 @@ fn compute_blob_sidecar(blobs: Vec<Blob>) -> RpcResult<BlobTransactionSidecar> {
         .map_err(|error| RpcError::server(format!("blobs: error computing commitment: {error}")))
 }
 
-/// Fails if no transaction can have all fields of a request. The texts are geth's.
+/// Fails if a transaction request combines fields that no transaction type has together. The texts
+/// are geth's.
 pub(crate) fn check_compatible_fields(
     request: &TransactionRequest,
     has_base_fee: bool,

@@ -151,8 +151,8 @@ impl RpcApi {
     }
 }
 
-/// Refuses a transaction that was already sent. A cluster would return its hash, but replay tests
-/// expect an error.
+/// Refuses a transaction that was already sent. A cluster would return its hash, but tests of
+/// replay protection expect an error.
 pub(super) fn refuse_known_transaction(api: &RpcApi, hash: &B256) -> RpcResult<()> {
     if api.pool.read().get_by_hash(hash).is_some() {
         return Err(RpcError::server("already known").with_kind(RpcErrorKind::AlreadyKnown));

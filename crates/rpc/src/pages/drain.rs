@@ -8,13 +8,14 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Minimum drain time when `/readyz` is being probed. It covers two probes of most load balancers.
+/// Minimum time for which a stopping node keeps serving, when `/readyz` is being probed. It covers
+/// two probes of most load balancers.
 const ADAPTIVE_DRAIN_MIN: Duration = Duration::from_secs(1);
-/// Maximum drain time when `/readyz` is being probed.
+/// Maximum time for which a stopping node keeps serving, when `/readyz` is being probed.
 const ADAPTIVE_DRAIN_MAX: Duration = Duration::from_secs(10);
-/// Probes further apart than this are not treated as periodic.
+/// The longest interval between `/readyz` probes that still counts as periodic.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// How late a periodic probe may arrive before it counts as overdue.
+/// How late a periodic `/readyz` probe may arrive before it counts as overdue.
 const PROBE_DELAY_TOLERANCE: Duration = Duration::from_millis(300);
 
 /// How long a stopping node keeps serving requests, with `/readyz` returning 503, before it shuts
@@ -76,8 +77,8 @@ impl DrainState {
 }
 
 impl ReadinessProbe {
-    /// Returns the drain time that covers two more probes; zero if probes are overdue or not
-    /// periodic.
+    /// Returns how long a stopping node must keep serving to see two more `/readyz` probes; zero if
+    /// probes are overdue or not periodic.
     fn drain_duration(self, now: Instant) -> Duration {
         let two_intervals = self.interval * 2 + PROBE_DELAY_TOLERANCE;
         if now.duration_since(self.received_at) > two_intervals

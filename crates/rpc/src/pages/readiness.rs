@@ -7,7 +7,7 @@ use blockraft_api::NodeRole;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// The result of `GET /readyz`.
+/// The body of the `GET /readyz` response: whether the node is ready for clients, and if not, why.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ReadinessReport {

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 /// Interval between the cluster reports that the web UI receives.
 const UI_EVENT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The content security policy: the page may run its own files and call nodes.
+/// The web UI's content security policy: the page may run its own files and call nodes.
 const UI_CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -165,7 +165,8 @@ impl WebUi {
 struct UiEventStream {
     api: Arc<RpcApi>,
     closing: CancellationToken,
-    /// Sequence number of the last block that it was sent; `None` before the first event.
+    /// Sequence number of the last block that was sent to the browser; `None` before the first
+    /// event.
     last_block_sequence: Option<u64>,
     _permit: OwnedSemaphorePermit,
 }

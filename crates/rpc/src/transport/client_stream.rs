@@ -21,13 +21,15 @@ use tokio_util::either::Either;
 
 /// How long a client may keep sending a request after its response has been written.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection counts as active each time it has transferred this many bytes.
+/// A connection counts as active each time it has transferred this many bytes, which resets its
+/// idle time.
 const ACTIVITY_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// A plain TCP socket or a TLS stream.
 pub(crate) type MaybeTlsSocket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// A client's socket, with activity tracking, a write stall timeout and a lingering close.
+/// A client's socket, with activity tracking, a write stall timeout and a close that first drains
+/// unread input.
 pub(crate) struct ClientStream {
     socket: MaybeTlsSocket,
     connection: Arc<ClientConnection>,
@@ -63,7 +65,7 @@ impl ClientStream {
         }
     }
 
-    /// Records the end of the client's input, without reading or a system call.
+    /// Records whether the client has closed its sending side, without a read or a system call.
     fn detect_closed_input(&self) {
         let socket = match &self.socket {
             Either::Left(socket) => socket,

@@ -21,8 +21,8 @@ use futures::{FutureExt, future::BoxFuture};
 use std::{mem::take, sync::Arc};
 
 impl RpcPort {
-    /// Responds to a request that came through the cluster address, within the deadline of its
-    /// stamp.
+    /// Responds to a request that came through the forwarding proxy, within the deadline that the
+    /// proxy attached.
     pub(super) async fn respond_stamped(
         &self,
         stamp: RequestStamp,
@@ -37,8 +37,8 @@ impl RpcPort {
     }
 }
 
-/// Returns the task that serves a forwarder's message. A resumed subscription exists when this
-/// returns, so that a later message can end it.
+/// Returns the task that serves a WebSocket message from the forwarding proxy. A resumed
+/// subscription exists when this returns, so that a later message can end it.
 pub(super) fn accept_forwarder_message(
     port: &Arc<RpcPort>,
     session: &Arc<WebSocketSession>,
@@ -85,7 +85,8 @@ pub(super) fn accept_forwarder_message(
     }
 }
 
-/// Responds to a client's message, then starts the subscriptions that it requested.
+/// Responds to a client's WebSocket message that the proxy has forwarded, then starts the
+/// subscriptions that it requested.
 async fn respond_to_forwarded_request(
     port: Arc<RpcPort>,
     session: Arc<WebSocketSession>,

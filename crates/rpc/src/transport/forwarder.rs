@@ -36,9 +36,9 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// Delay before another attempt at the same member.
+/// Delay before the forwarding proxy retries a request on the same member.
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
-/// How long a request or a WebSocket waits for a member after its first failure.
+/// How long a forwarded request or WebSocket waits for a working member after its first failure.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(FORWARDER_RETRY_TIMEOUT_MS);
 /// The error message for a client when no member has responded within [`FAILOVER_TIMEOUT`].
 const NO_MEMBER_MESSAGE: &str = "no member of the cluster is available";

@@ -24,7 +24,7 @@ pub(crate) const CONSISTENCY_HEADER: HeaderName =
     HeaderName::from_static("x-blockraft-consistency");
 
 impl FreshnessRequirement {
-    /// Parses the headers; the error names a header that cannot be read.
+    /// Parses a request's freshness headers; the error names a header that cannot be read.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Self, String> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("?").trim().to_owned();
         let min_block = match headers.get(MIN_BLOCK_HEADER).map(text) {

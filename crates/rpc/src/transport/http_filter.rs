@@ -42,7 +42,8 @@ pub(crate) const RAFT_ROLE_HEADER: HeaderName = HeaderName::from_static("x-block
 pub(super) const REQUEST_LIMIT_HEADER: HeaderName =
     HeaderName::from_static("x-blockraft-request-limit");
 
-/// Checks the host and origin of a port's requests, and serves its probes, metrics and web UI.
+/// Checks the `Host` and `Origin` of a port's HTTP requests, and serves its health probes, metrics
+/// and web UI.
 pub(crate) struct HttpFilter {
     pub(crate) api: Arc<RpcApi>,
     pub(crate) drain_state: Arc<DrainState>,
@@ -51,10 +52,10 @@ pub(crate) struct HttpFilter {
     pub(crate) metrics: Option<Arc<MetricsSource>>,
     /// The web UI; `None` if it is disabled.
     pub(crate) ui: Option<WebUi>,
-    /// The deadlines of the requests that came through the cluster address, whose probes extend
-    /// them.
+    /// The deadlines of the requests that came through the forwarding proxy, whose health probes
+    /// extend them.
     pub(crate) deadlines: RequestDeadlines,
-    /// The source of subscriptions that came through the cluster address.
+    /// The source of head changes for subscriptions that came through the forwarding proxy.
     pub(crate) cursor_relay: Arc<ResumableHeadRelay>,
 }
 
@@ -124,7 +125,7 @@ impl HttpFilter {
         }
     }
 
-    /// Serves the part of a probe that only the cluster address uses.
+    /// Handles the headers of a `/readyz` probe that only the forwarding proxy uses.
     fn serve_forwarder_probe(&self, request: &HeaderMap, response: &mut HeaderMap) {
         if let Some(extension) = from_json_header(request, DEADLINE_EXTENSION_HEADER) {
             self.deadlines.extend(&extension);

@@ -59,9 +59,11 @@ use tower_http::cors::CorsLayer;
 
 /// Content type of JSON-RPC.
 pub(super) const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
-/// Smaller responses are sent uncompressed: compression would take longer than it saves.
+/// The minimum size of a response that is compressed with gzip. Below it, compression would take
+/// longer than it saves.
 const GZIP_BYTES_MIN: usize = 8 * 1024;
-/// Compressing a response of this size takes milliseconds, so it counts as a bulk read.
+/// The response size from which compression takes milliseconds, and so runs in the worker pool for
+/// bulk reads.
 const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
 /// Delay after a failure to accept a connection: the process may have too many files open.
 pub(super) const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(20);
@@ -77,7 +79,7 @@ pub(crate) struct RpcPort {
     /// method.
     pub(super) test_key_auth: Option<TestKeyAuth>,
     pub(super) admin_key: Option<AdminKey>,
-    /// The source of the beacon paths, which only `blockraft anvil` serves.
+    /// The blobs for the Beacon API's paths, which only `blockraft anvil` serves.
     pub(super) blobs: Option<Arc<RecentBlobCache>>,
     pub(super) tls: Option<Arc<ReloadingTlsAcceptor>>,
     pub(super) dispatcher: Arc<RpcDispatcher>,
@@ -407,7 +409,8 @@ async fn handle_beacon_request(
     }
 }
 
-/// Returns a response that may need compression, or memory from the port's budget.
+/// Builds the HTTP response for a large body, which may need compression, or memory from the port's
+/// budget.
 async fn large_response(
     port: &RpcPort,
     text: Bytes,

@@ -38,8 +38,8 @@ impl RuntimeSelector {
         }
     }
 
-    /// Keeps a socket on the current runtime if that has room, and otherwise moves it to the other
-    /// one.
+    /// Keeps a socket on the current runtime if that has room, and otherwise moves it to the
+    /// overflow runtime.
     pub(super) fn assign(&self, socket: TcpStream) -> io::Result<AssignedSocket> {
         let permit = self.local_permits.clone().try_acquire_owned().ok();
         let Some(runtime) = self.overflow_runtime.clone().filter(|_| permit.is_none()) else {

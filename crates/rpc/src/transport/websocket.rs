@@ -47,13 +47,13 @@ const CLOSE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of the reason in a close frame (RFC 6455, 5.5).
 const CLOSE_REASON_BYTES_MAX: usize = 123;
 
-/// The close code for a client that is refused.
+/// The WebSocket close code for a client that is refused.
 pub(super) const CLOSE_POLICY_VIOLATION: u16 = 1008;
-/// The close code for a fault of the server.
+/// The WebSocket close code for a fault of the server.
 pub(super) const CLOSE_INTERNAL_ERROR: u16 = 1011;
-/// The close code that asks a client to connect again.
+/// The WebSocket close code that asks a client to connect again.
 pub(super) const CLOSE_SERVICE_RESTART: u16 = 1012;
-/// The close code for a temporary condition.
+/// The WebSocket close code for a temporary condition.
 pub(super) const CLOSE_TRY_AGAIN_LATER: u16 = 1013;
 
 /// The payload of a close frame.

@@ -22,21 +22,22 @@ use alloy_primitives::{Address, B256};
 use blockraft_primitives::{AdmissionId, ClusterVersion, NodeId, Transaction};
 use std::sync::Arc;
 
-/// Target cost of a probe on this node, in nanoseconds.
+/// Target execution time, on this node, of the sample of transactions that probes another member's
+/// speed, in nanoseconds.
 const PROBE_COST_NS: u64 = 2_000_000;
-/// Maximum number of transactions in a probe.
+/// Maximum number of transactions that are sent to another member to probe its speed.
 const PROBE_TX_COUNT_MAX: usize = 64;
 
-/// A block that is to be executed.
+/// A block whose transactions the scheduler is to execute, locally or across members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockToExecute {
     /// The block number.
     pub height: u64,
     /// Hash of the parent block.
     pub parent: B256,
-    /// The cluster version, as this node knows it.
+    /// The version of the replicated protocol that the cluster runs, as this node knows it.
     pub version: ClusterVersion,
-    /// Where the block comes from.
+    /// Whether the leader builds the block from the pool, or it is a consensus client's payload.
     pub source: JobBlockSource,
     /// The transactions, in block order.
     pub transactions: Vec<Transaction>,
@@ -63,9 +64,9 @@ pub struct PoolBlockParams {
     pub fee_recipient: Address,
     /// The header's gas limit.
     pub gas_limit: u64,
-    /// Index of a log entry after which every member's pool holds the transactions.
+    /// Index of a Raft log entry after which every member's pool holds the transactions to execute.
     pub pool_index: u64,
-    /// Admission ids of the block's transactions.
+    /// The pool sequence numbers of the block's transactions.
     pub admission_ids: Vec<AdmissionId>,
 }
 
@@ -86,7 +87,7 @@ impl BlockToExecute {
     }
 }
 
-/// A block that members are executing. Its height and parent are in the job's
+/// A block whose execution is split across cluster members. Its height and parent are in the job's
 /// [`WorkUnitFence`](crate::WorkUnitFence).
 #[derive(Debug)]
 pub(super) struct DistributedBlock {
@@ -95,7 +96,7 @@ pub(super) struct DistributedBlock {
 }
 
 impl DistributedBlock {
-    /// Returns the content of a work unit that executes the transactions at `indices`.
+    /// Returns the task that asks another member to execute the block's transactions at `indices`.
     pub(super) fn task_for(&self, indices: &[usize]) -> WorkUnitTask {
         match &self.source {
             JobBlockSource::Pool(pool) => WorkUnitTask::Pool(PoolExecutionTask {
@@ -119,15 +120,17 @@ impl DistributedBlock {
 }
 
 impl JobTracker {
-    /// Creates a tracker for benchmarking all members: each gets a share of every block however
-    /// slow it has been, and has the maximum timeout. Only a member that fails is left out.
+    /// Creates a tracker of distributed block execution for benchmarking all members: each gets a
+    /// share of every block however slow it has been, and has the maximum timeout. Only a member
+    /// that fails is left out.
     pub fn for_benchmark(node: NodeId, cluster: B256, threads: usize) -> Self {
         let mut tracker = Self::new(node, cluster, threads, DistributionPolicy::Always);
         tracker.workers.speed_policy = WorkerSpeedPolicy::Benchmark;
         tracker
     }
 
-    /// Closes the previous job, plans a block, and distributes it if that is worthwhile.
+    /// Plans a block's execution, and distributes it across members if that is worthwhile. The
+    /// previous block's job is closed first.
     pub fn start_block(&mut self, now: MonotonicMicros, work: BlockToExecute) -> Vec<JobCommand> {
         let mut commands = Vec::new();
         self.close_job(&mut commands);
@@ -180,41 +183,43 @@ impl JobTracker {
         commands
     }
 
-    /// Returns whether every group of a block goes to the owner of its anchor's partition. For
-    /// payloads, owners are only preferred.
+    /// Returns whether each group of conflicting transactions must go to a member that owns one of
+    /// its accounts' partitions, whatever that member's load. For payloads, owners are only
+    /// preferred.
     pub fn is_by_partition(&self, work: &BlockToExecute) -> bool {
         self.distribution == DistributionPolicy::Always && work.term().is_some()
     }
 
-    /// Returns the group of each transaction in the most recently started block; empty if no plan
-    /// was made for it.
+    /// Returns the conflict group of each transaction in the most recently started block; empty if
+    /// no plan was made for it.
     pub fn tx_groups(&self) -> &[Option<TxGroupSummary>] {
         &self.groups
     }
 
-    /// Plans a block that this node executes without other members.
+    /// Assigns a block's transactions to this node's threads, for execution without other members.
     pub fn plan_local(&mut self, transactions: &[Transaction]) -> LocalExecutionPlan {
         let distribution =
             self.reason_to_stay_local().map_or(self.distribution, |_| DistributionPolicy::Off);
         self.planner.plan_local(transactions, distribution, self.threads)
     }
 
-    /// Updates the planner with an executed block.
+    /// Updates the predictions of transaction costs and conflicts with the measurements of an
+    /// executed block.
     pub fn learn_from_block(&mut self, transactions: &[Transaction], feedback: &ExecutionFeedback) {
         self.planner.learn_from_block(transactions, feedback);
     }
 
-    /// Returns the reason why no block can be distributed, whatever it contains, if there is one.
-    /// That reason is counted as the decision for one block.
+    /// Returns the reason why this node must execute every block without other members, whatever it
+    /// contains, if there is one. That reason is counted as the decision for one block.
     pub fn decline_distribution(&mut self) -> Option<LocalExecutionReason> {
         let reason = self.reason_to_stay_local()?;
         self.counters.count_decision(reason.name());
         Some(reason)
     }
 
-    /// Builds a probe from the first few transactions. Returns it as a block, with its indices and
-    /// predicted cost. A probe of a partition owner is empty, because only its response matters and
-    /// not its speed.
+    /// Builds a probe, which measures another member's execution speed, from a block's first few
+    /// transactions. Returns it as a block, with its indices and predicted cost. A probe of a
+    /// partition owner is empty, because only its response matters and not its speed.
     fn build_probe(
         &self,
         work: &BlockToExecute,
@@ -245,9 +250,9 @@ impl JobTracker {
         (count_max == 0 || !selected.is_empty()).then_some(sample)
     }
 
-    /// Updates the partition map and plans a block with it. When groups are placed strictly by
-    /// partition, a member that has failed, or has an outstanding work unit of an earlier block,
-    /// owns no partitions.
+    /// Updates which member owns which accounts, and splits a block's transactions among the
+    /// members accordingly. When groups are placed strictly by partition, a member that has failed,
+    /// or has an outstanding work unit of an earlier block, owns no partitions.
     fn plan_shares(
         &mut self,
         work: &BlockToExecute,

@@ -11,72 +11,76 @@ use blockraft_primitives::{
 };
 use std::collections::BTreeMap;
 
-/// Maximum number of work units sent for one share: the first and one retry.
+/// Maximum number of times that one share of a block's transactions is sent to a member for
+/// execution: the first and one retry.
 const SHARE_ATTEMPT_COUNT_MAX: usize = 2;
-/// Maximum extension of deadlines while this node has not applied the block's parent, in
-/// microseconds.
+/// Maximum extension of the deadlines for remote execution while this node has not applied the
+/// block's parent, in microseconds.
 const PARENT_WAIT_US_MAX: u64 = WORK_UNIT_PARENT_TIMEOUT_MS * 1000;
-/// Maximum timeout of a work unit, in microseconds.
+/// Maximum time to wait for another member to execute its share of a block, in microseconds.
 const WORK_UNIT_TIMEOUT_US_MAX: u64 = WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX;
 
-/// The shares and deadlines of one block execution job, open or closed.
+/// The progress of one block's distributed execution: its shares of transactions and their
+/// deadlines.
 #[derive(Debug)]
 pub(super) struct ExecutionJob {
     id: ExecutionJobId,
     fence: WorkUnitFence,
     block: DistributedBlock,
     shares: Vec<TrackedShare>,
-    /// When the job was opened, as long as this node has not applied the block's parent: until then
-    /// no other member can start.
+    /// When the block's distributed execution started, as long as this node has not applied the
+    /// block's parent: until then no other member can start.
     awaiting_parent_since: Option<MonotonicMicros>,
-    /// Whether this node has finished its local shares. Until then it could not take over a late
-    /// one.
+    /// Whether this node has finished executing its own shares of the block's transactions. Until
+    /// then it could not take over a late one.
     is_node_idle: bool,
 }
 
-/// One share of a job, with the attempts to execute it.
+/// One share of a block's transactions, with the attempts to execute it on cluster members.
 #[derive(Debug)]
 struct TrackedShare {
     indices: Vec<usize>,
-    /// The member that the plan assigned the share to.
+    /// The member that was planned to execute this share of the block's transactions.
     assignee: NodeId,
     cost_us: u64,
     state: ShareState,
     attempts: Vec<SentWorkUnit>,
-    /// The first result, with the member that returned it.
+    /// The first execution result for these transactions, with the member that returned it.
     first_result: Option<(NodeId, Bytes)>,
-    /// Whether a later result differed from the first.
+    /// Whether a later execution result for the same transactions differed from the first.
     is_disputed: bool,
 }
 
-/// Progress of a share.
+/// The execution progress of one share of a block's transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShareState {
-    /// Waits for the next free member.
+    /// The transactions wait for the next member that is free to execute them.
     Waiting,
-    /// Sent to the member of the latest attempt.
+    /// The transactions were sent to another member for execution.
     Sent,
-    /// This node is executing the share.
+    /// This node is executing this share of the block's transactions.
     RunningLocally,
-    /// This node has executed the share.
+    /// This node has executed this share of the block's transactions.
     DoneLocally,
-    /// No further attempt is made; this node executes the share after the job has closed.
+    /// The transactions are not sent to a member again; this node executes them once it stops
+    /// waiting for remote results.
     GivenUp,
 }
 
 #[derive(Debug)]
 struct SentWorkUnit {
     to: NodeId,
-    /// The earliest time at which the member could start executing.
+    /// The earliest time at which the remote member could start executing the transactions.
     sent_at: MonotonicMicros,
-    /// The time after which the work unit is late, no matter when the member could start.
+    /// The time after which the remote execution result is late, no matter when the member could
+    /// start.
     hard_deadline: MonotonicMicros,
     timeout_us: u64,
-    /// Whether the work unit was executed, refused or lost.
+    /// Whether the request for remote execution was completed, refused or lost.
     has_ended: bool,
 }
 
-/// Timing and status of the sent work unit that a response belongs to.
+/// Timing and status of the request for remote execution that a member's response belongs to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WorkUnitAttempt {
     pub(super) sent_at: MonotonicMicros,
@@ -85,17 +89,19 @@ pub(super) struct WorkUnitAttempt {
     pub(super) is_probe: bool,
 }
 
-/// The result of comparing a work unit's result with the earlier ones of its share.
+/// How a member's execution result compares with earlier results for the same transactions.
 #[derive(Debug)]
 pub(super) enum ResultComparison {
-    /// The first result of the share.
+    /// The first execution result for these transactions.
     First { indices: Vec<usize> },
-    /// Equal to the first result, or this node has taken over the share meanwhile.
+    /// The execution result equals the first one, or this node has taken over the transactions
+    /// meanwhile.
     Redundant,
-    /// Not equal to the first result.
+    /// The execution result differs from the first one for the same transactions.
     Mismatch {
         evidence: Box<MismatchEvidence>,
-        /// Whether the first result was undisputed until now.
+        /// Whether the first execution result was still in use, because no other had contradicted
+        /// it.
         was_stored: bool,
     },
 }
@@ -128,7 +134,8 @@ impl ExecutionJob {
         self.shares[share as usize].cost_us
     }
 
-    /// Returns whether a work unit belongs to this job: same job id and same fence.
+    /// Returns whether a request for remote execution belongs to this job: same job id and same
+    /// fencing token.
     pub(super) fn contains(&self, unit: &WorkUnitId) -> bool {
         unit.job == self.id && unit.fence == self.fence
     }
@@ -138,8 +145,8 @@ impl ExecutionJob {
         self.awaiting_parent_since = Some(now);
     }
 
-    /// Starts the deadlines if the block's parent is among the applied blocks, which reach up to
-    /// `height`. Returns how long the job waited for it, in microseconds.
+    /// Starts the deadlines for remote execution if the block's parent is among the applied blocks,
+    /// which reach up to `height`. Returns how long the job waited for it, in microseconds.
     pub(super) fn on_parent_applied(&mut self, now: MonotonicMicros, height: u64) -> Option<u64> {
         let since = self.awaiting_parent_since.take_if(|_| height + 1 >= self.fence.height)?;
         for attempt in self.shares.iter_mut().flat_map(|share| &mut share.attempts) {
@@ -148,7 +155,7 @@ impl ExecutionJob {
         Some(now.micros_since(since))
     }
 
-    /// Adds a waiting share and returns its index.
+    /// Adds a share of the block's transactions that waits to be executed, and returns its index.
     pub(super) fn add_share(&mut self, assignee: NodeId, indices: Vec<usize>, cost_us: u64) -> u32 {
         self.shares.push(TrackedShare {
             indices,
@@ -162,9 +169,9 @@ impl ExecutionJob {
         self.shares.len() as u32 - 1
     }
 
-    /// Returns the next share for a node, among those that it has not attempted: the first waiting
-    /// one that was planned for it. If there is none and `may_steal` is set, returns the last
-    /// waiting one of the member with the most work left.
+    /// Returns the next share of the block's transactions for a node to execute, among those that
+    /// it has not attempted: the first waiting one that was planned for it. If there is none and
+    /// `may_steal` is set, returns the last waiting one of the member with the most work left.
     pub(super) fn next_share_for(&self, node: NodeId, may_steal: bool) -> Option<u32> {
         let waiting = || {
             let shares = (0..).zip(&self.shares);
@@ -186,15 +193,15 @@ impl ExecutionJob {
         remaining.into_values().max().map(|(_, last)| last)
     }
 
-    /// Marks a share as running on this node and returns its transaction indices.
+    /// Marks a share of the block as running on this node and returns its transaction indices.
     pub(super) fn start_local_share(&mut self, share: u32) -> Vec<usize> {
         let share = &mut self.shares[share as usize];
         share.state = ShareState::RunningLocally;
         share.indices.clone()
     }
 
-    /// Marks a share as done by this node and returns its predicted cost; `None` if this node was
-    /// not working on it.
+    /// Marks a share of the block's transactions as executed by this node and returns its predicted
+    /// cost; `None` if this node was not working on it.
     pub(super) fn finish_local_share(&mut self, share: u32) -> Option<u64> {
         let share = self.shares.get_mut(share as usize)?;
         if share.state != ShareState::RunningLocally {
@@ -204,12 +211,13 @@ impl ExecutionJob {
         Some(share.cost_us)
     }
 
-    /// Returns the number of shares that this node is executing.
+    /// Returns the number of shares of the block's transactions that this node is executing.
     pub(super) fn running_local_count(&self) -> usize {
         self.shares.iter().filter(|share| share.state == ShareState::RunningLocally).count()
     }
 
-    /// Records a new attempt at a share, and returns the work unit to send.
+    /// Records a new attempt to execute a share of the block remotely, and returns the request to
+    /// send.
     pub(super) fn start_attempt(
         &mut self,
         share: u32,
@@ -232,7 +240,8 @@ impl ExecutionJob {
         WorkUnit { id, task: self.block.task_for(&self.shares[share as usize].indices) }
     }
 
-    /// Returns the number and the predicted cost of a member's outstanding work units.
+    /// Returns the number and the predicted run time of the execution requests that a member has
+    /// not responded to.
     pub(super) fn outstanding_load(&self, member: NodeId) -> (usize, u64) {
         let outstanding = self.shares.iter().filter(|share| {
             share.attempts.iter().any(|attempt| attempt.to == member && !attempt.has_ended)
@@ -240,8 +249,8 @@ impl ExecutionJob {
         outstanding.fold((0, 0), |(count, cost_us), share| (count + 1, cost_us + share.cost_us))
     }
 
-    /// Returns whether a share may be retried on this member: attempts remain, and the member has
-    /// neither attempted the share nor has another work unit.
+    /// Returns whether the execution of a share of the block may be retried on this member:
+    /// attempts remain, and the member has neither attempted the share nor has another work unit.
     pub(super) fn may_retry_on(&self, share: u32, member: NodeId) -> bool {
         let open = &self.shares[share as usize];
         open.attempts.len() < SHARE_ATTEMPT_COUNT_MAX
@@ -249,8 +258,8 @@ impl ExecutionJob {
             && self.outstanding_load(member).0 == 0
     }
 
-    /// Requeues a failed share if it may be retried, and otherwise gives it up. Returns whether it
-    /// was requeued.
+    /// Requeues a share of the block whose remote execution failed if it may be retried, and
+    /// otherwise leaves it to this node. Returns whether it was requeued.
     pub(super) fn requeue(&mut self, share: u32) -> bool {
         let share = &mut self.shares[share as usize];
         let may_wait = share.attempts.len() < SHARE_ATTEMPT_COUNT_MAX;
@@ -262,8 +271,8 @@ impl ExecutionJob {
         self.shares[share as usize].state = ShareState::GivenUp;
     }
 
-    /// Returns the attempt that a member's response refers to; `None` if no such work unit was sent
-    /// to that member.
+    /// Returns the attempt at remote execution that a member's response refers to; `None` if no
+    /// such work unit was sent to that member.
     pub(super) fn find_attempt(
         &self,
         unit: &WorkUnitId,
@@ -279,8 +288,8 @@ impl ExecutionJob {
         })
     }
 
-    /// Restarts the deadlines of a member's other work units after a response, because it can start
-    /// them only now.
+    /// Restarts the deadlines of a member's other execution requests after a response, because it
+    /// can start them only now.
     pub(super) fn on_member_free(&mut self, member: NodeId, now: MonotonicMicros) {
         let attempts = self.shares.iter_mut().flat_map(|share| &mut share.attempts);
         for attempt in attempts.filter(|attempt| attempt.to == member && !attempt.has_ended) {
@@ -288,8 +297,8 @@ impl ExecutionJob {
         }
     }
 
-    /// Records a result and compares it with the first one of its share. [`Self::find_attempt`]
-    /// must have found its work unit.
+    /// Records a member's execution result, and compares it with the first one for the same
+    /// transactions. [`Self::find_attempt`] must have found its work unit.
     pub(super) fn record_result(&mut self, response: &WorkUnitResult) -> ResultComparison {
         let unit = &response.unit_id;
         let share = &mut self.shares[unit.share as usize];
@@ -315,16 +324,16 @@ impl ExecutionJob {
         ResultComparison::Mismatch { evidence, was_stored }
     }
 
-    /// Ends an attempt without a result. Returns whether its share now has no outstanding work
-    /// unit.
+    /// Ends an attempt at remote execution without a result. Returns whether its share now has no
+    /// outstanding work unit.
     pub(super) fn end_attempt(&mut self, unit: &WorkUnitId) -> bool {
         let share = &mut self.shares[unit.share as usize];
         share.attempts[unit.attempt as usize - 1].has_ended = true;
         share.is_awaited() && share.attempts.iter().all(|attempt| attempt.has_ended)
     }
 
-    /// Returns the members that have missed a deadline, each with all its pending shares, because
-    /// it has not started the others either.
+    /// Returns the members that have missed an execution deadline, each with all its pending shares
+    /// of the block, because it has not started the others either.
     pub(super) fn late_members(&self, now: MonotonicMicros) -> BTreeMap<NodeId, Vec<u32>> {
         let late = self.pending_shares().filter(|(_, attempt)| self.deadline(attempt) <= now);
         let mut shares: BTreeMap<_, _> = late.map(|(_, late)| (late.to, Vec::new())).collect();
@@ -334,10 +343,10 @@ impl ExecutionJob {
         shares
     }
 
-    /// Records that this node has no share left to run; from now on work units may time out. Each
-    /// gets the longer of two timeouts: `timeout_us` for the member and the cumulative cost of its
-    /// work units, and the time that this node would need for all missing shares (`local_us` of
-    /// their cost), so that waiting at most doubles the time.
+    /// Records that this node has executed its own part of the block; from now on requests to other
+    /// members may time out. Each gets the longer of two timeouts: `timeout_us` for the member and
+    /// the cumulative cost of its work units, and the time that this node would need for all
+    /// missing shares (`local_us` of their cost), so that waiting at most doubles the time.
     pub(super) fn on_node_idle(
         &mut self,
         now: MonotonicMicros,
@@ -365,7 +374,8 @@ impl ExecutionJob {
         self.pending_shares().map(|(_, attempt)| self.deadline(attempt)).min()
     }
 
-    /// Returns the awaited shares, each with its latest work unit.
+    /// Returns the shares of the block whose remote results are awaited, each with its latest
+    /// execution request.
     fn pending_shares(&self) -> impl Iterator<Item = (u32, &SentWorkUnit)> {
         let awaited = (0..).zip(&self.shares).filter(|(_, share)| share.is_awaited());
         awaited.filter_map(|(index, share)| Some((index, share.attempts.last()?)))
@@ -378,12 +388,14 @@ impl ExecutionJob {
         attempt.sent_at.add_micros(timeout_us).min(attempt.hard_deadline)
     }
 
-    /// Whether every share is done or given up.
+    /// Returns whether every share of the block's transactions has been executed, or is no longer
+    /// offered to other members.
     pub(super) fn is_complete(&self) -> bool {
         self.shares.iter().all(|share| !share.is_awaited() && share.state != ShareState::Waiting)
     }
 
-    /// Whether a member may still respond, or this node is still working on a share.
+    /// Returns whether a member may still return an execution result, or this node is still
+    /// executing a share of the block.
     pub(super) fn expects_results(&self) -> bool {
         let mut attempts = self.shares.iter().flat_map(|share| &share.attempts);
         self.running_local_count() > 0 || attempts.any(|attempt| !attempt.has_ended)
@@ -391,7 +403,8 @@ impl ExecutionJob {
 }
 
 impl TrackedShare {
-    /// Whether the share was sent to a member that has not returned a result.
+    /// Returns whether this share of the block was sent to a member that has not returned its
+    /// execution result.
     fn is_awaited(&self) -> bool {
         self.first_result.is_none() && self.state == ShareState::Sent
     }

@@ -8,14 +8,16 @@ use super::{ExecutionJobId, JobCommand, JobTracker, MonotonicMicros};
 use crate::work_unit::WorkUnitId;
 use blockraft_primitives::NodeId;
 
-/// A member receives a share in advance only while its current shares take less than this many
-/// round trips, because any other member could run a share that it has not started.
+/// A member receives a further share of a block's transactions in advance only while its current
+/// shares take less than this many round trips, because any other member could run a share that it
+/// has not started.
 const SEND_AHEAD_ROUND_TRIPS_MAX: u64 = 4;
 
 impl JobTracker {
-    /// Sends a member as many shares as it may have in flight: as many as it runs concurrently and,
-    /// if these are short, one more of its planned shares, so that it is not idle during a round
-    /// trip. With `may_steal`, an idle thread may get a share that was planned for another member.
+    /// Sends a member as many shares of a block's transactions as it may have in flight: as many as
+    /// it runs concurrently and, if these are short, one more of its planned shares, so that it is
+    /// not idle during a round trip. With `may_steal`, an idle thread may get a share that was
+    /// planned for another member.
     pub(super) fn assign_shares(
         &mut self,
         now: MonotonicMicros,
@@ -44,7 +46,8 @@ impl JobTracker {
         }
     }
 
-    /// Gives more shares to a member that has returned a result.
+    /// Sends further shares of the block's transactions to a member that has returned an execution
+    /// result.
     pub(super) fn on_member_free(
         &mut self,
         now: MonotonicMicros,
@@ -57,7 +60,8 @@ impl JobTracker {
         self.close_or_set_timer(commands);
     }
 
-    /// Starts as many shares on this node as it can run concurrently.
+    /// Starts executing as many shares of the block's transactions as this node can run
+    /// concurrently.
     pub(super) fn start_local_shares(&mut self, commands: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open_job else { return };
         while open.running_local_count() < self.concurrent_shares {
@@ -67,9 +71,9 @@ impl JobTracker {
         }
     }
 
-    /// Starts the next local share after one has finished. If none is left, remote work units may
-    /// time out from now on, but not before this node could have executed the missing shares
-    /// itself, at its measured speed.
+    /// Starts executing this node's next share of the block after one has finished. If none is
+    /// left, remote work units may time out from now on, but not before this node could have
+    /// executed the missing shares itself, at its measured speed.
     pub(super) fn on_local_share_done(
         &mut self,
         now: MonotonicMicros,
@@ -101,7 +105,8 @@ impl JobTracker {
         self.close_or_set_timer(commands);
     }
 
-    /// Reassigns the shares of members that have missed their deadline, when the timer fires.
+    /// Reassigns the transactions of members that have missed their execution deadline, when the
+    /// timer fires.
     pub(super) fn reassign_late_shares(
         &mut self,
         now: MonotonicMicros,
@@ -114,7 +119,7 @@ impl JobTracker {
         self.close_or_set_timer(commands);
     }
 
-    /// Reassigns the share of a work unit that was refused or lost.
+    /// Reassigns the transactions of an execution request that was refused or lost.
     pub(super) fn on_work_unit_failed(
         &mut self,
         now: MonotonicMicros,
@@ -132,8 +137,8 @@ impl JobTracker {
         }
     }
 
-    /// Reassigns a share to an idle member, at most once. If there is none, the share waits for the
-    /// next free member, or is left to this node.
+    /// Reassigns a share of the block's transactions to an idle member, at most once. If there is
+    /// none, the share waits for the next free member, or is left to this node.
     fn reassign_share(&mut self, now: MonotonicMicros, share: u32, commands: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open_job else { return };
         let peers = self.members.iter().copied().filter(|member| *member != self.node);

@@ -8,38 +8,40 @@ use super::{
 };
 use blockraft_primitives::NodeId;
 
-/// Run times of the latest job.
+/// The execution times of the latest distributed block, from which the members' relative speeds are
+/// estimated.
 #[derive(Debug, Default)]
 pub(super) struct WorkerSpeedSamples {
     job: Option<ExecutionJobId>,
-    /// Remote run times that arrived before this node had finished a local share.
+    /// Other members' execution times that arrived before this node had measured its own for
+    /// comparison.
     deferred_samples: Vec<RunTimeSample>,
-    /// The actual and predicted run times of this node's own shares, in microseconds.
+    /// The actual and predicted run times of this node's own part of the block, in microseconds.
     local_times: Option<(u64, u64)>,
-    /// The actual and predicted local run times of the last job whose local shares ran long enough
-    /// to measure.
+    /// The actual and predicted local execution times of the last distributed block whose local
+    /// part ran long enough to measure.
     reference_times: Option<(u64, u64)>,
 }
 
-/// The measured run time of one work unit on a member.
+/// The measured time that another member took to execute one share of a block.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunTimeSample {
     pub(super) node: NodeId,
     pub(super) run_us: u64,
-    /// Predicted cost on this node.
+    /// The predicted time to execute the same transactions on this node, in microseconds.
     pub(super) cost_us: u64,
 }
 
 impl WorkerSpeedSamples {
-    /// Resets the samples for a new job.
+    /// Resets the execution time samples for a new distributed block.
     pub(super) fn start_job(&mut self, job: ExecutionJobId) {
         self.job = Some(job);
         self.deferred_samples.clear();
         self.local_times = None;
     }
 
-    /// Records the actual and the predicted run time of a local share. Its job may be closed by
-    /// now.
+    /// Records the actual and the predicted run time of a share of a block that this node executed.
+    /// Its job may be closed by now.
     pub(super) fn record_local_run(
         &mut self,
         job: ExecutionJobId,
@@ -76,7 +78,7 @@ impl WorkerSpeedSamples {
         }
     }
 
-    /// Corrects a predicted cost by the error of this node's last predictions.
+    /// Scales a predicted execution time by the error of this node's last predictions.
     pub(super) fn corrected_cost_us(&self, cost_us: u64) -> u64 {
         let (elapsed, predicted) = self.reference_times.unwrap_or((1, 1));
         let cost_us = u128::from(cost_us) * u128::from(elapsed) / u128::from(predicted);

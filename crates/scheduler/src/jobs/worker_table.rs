@@ -18,52 +18,55 @@ const ROUND_TRIP_US_DEFAULT: u64 = 1_000;
 /// Number of round-trip times retained for each member; with this few, the 99th percentile is the
 /// longest.
 const ROUND_TRIP_SAMPLE_COUNT_MAX: usize = 64;
-/// A new measurement has the weight 1 / `SMOOTHING_DIVISOR`.
+/// Each new measurement of a member has the weight 1 / `SMOOTHING_DIVISOR` in the moving average.
 const SMOOTHING_DIVISOR: u64 = 8;
 /// Relative run time of a member that is as fast as this node, in permille.
 const EQUAL_SPEED_PERMILLE: u64 = 1_000;
 /// Minimum run time from which a member's speed is estimated, in microseconds.
 pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
-/// Time for which a member gets no work after its first failure, in microseconds. It doubles with
-/// each further failure.
+/// Time for which a member gets no transactions to execute after its first failure, in
+/// microseconds. It doubles with each further failure.
 const FAILURE_BACKOFF_US: u64 = 250_000;
 /// Maximum number of times that a failed member's backoff doubles.
 const BACKOFF_DOUBLINGS_MAX: u32 = 7;
-/// Maximum number of times that the backoff of a partition owner doubles. It is low, so that the
-/// owner regains its partitions soon after a restart.
+/// Maximum number of times that a failed member's backoff doubles when transactions are assigned
+/// strictly by account partition. It is low, so that the owner regains its partitions soon after a
+/// restart.
 const OWNER_BACKOFF_DOUBLINGS_MAX: u32 = 2;
-/// Maximum relative run time of a member that gets work, in permille. A slower one would contribute
-/// too little to be worth waiting for.
+/// Maximum execution time of a member relative to this node's, in permille, at which it still gets
+/// transactions to execute. A slower one would contribute too little to be worth waiting for.
 const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
-/// The factor by which one probe can raise a member's slowness. The cost of a probe is only a guess
-/// if this node has never run its kind of call.
+/// The maximum factor by which one speed probe can raise a member's estimated execution time. The
+/// cost of a probe is only a guess if this node has never run its kind of call.
 const PROBE_SLOWDOWN_MAX: u64 = 4;
-/// Time without a work unit after which a member is probed.
+/// Time without execution requests after which a member's speed is probed, in microseconds.
 const PROBE_INTERVAL_US: u64 = 1_000_000;
 
-/// How a member's speed affects its work and its deadlines.
+/// How a member's measured execution speed affects the transactions and the deadlines that it gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkerSpeedPolicy {
     /// A member's work and deadlines follow its measured speed.
     Adaptive,
-    /// Every member counts as equally fast, and has the longest allowance for a round trip.
+    /// For assignment strictly by account partition: every member counts as equally fast, and has
+    /// the longest allowance for a round trip.
     PartitionOwners,
-    /// Every member counts as equally fast, and has the longest timeout.
+    /// For benchmarks: every member counts as equally fast, and has the longest timeout.
     Benchmark,
 }
 
-/// The speed, failures and outstanding work units of each other member.
+/// The execution speed, failures and outstanding execution requests of each other cluster member.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerStats>,
     pub(super) speed_policy: WorkerSpeedPolicy,
-    /// See [`JobEvent::UnresponsivePreviousLeader`](super::JobEvent::UnresponsivePreviousLeader).
+    /// The previous Raft leader, as long as it has not responded to this node. See
+    /// [`JobEvent::UnresponsivePreviousLeader`](super::JobEvent::UnresponsivePreviousLeader).
     pub(super) unresponsive_previous_leader: Option<NodeId>,
 }
 
 #[derive(Clone, Debug)]
 struct WorkerStats {
-    /// The latest round-trip times, excluding execution, in microseconds.
+    /// The latest round-trip times to the member, excluding execution, in microseconds.
     round_trips: VecDeque<u64>,
     /// The running mean of the round-trip times, in microseconds.
     mean_round_trip_us: u64,
@@ -71,7 +74,8 @@ struct WorkerStats {
     failures: u32,
     excluded_until: Option<MonotonicMicros>,
     contacted_at: Option<MonotonicMicros>,
-    /// Work units without a response, including those that are no longer awaited.
+    /// Execution requests that the member has not responded to, including those that are no longer
+    /// awaited.
     outstanding_work_units: Vec<WorkUnitId>,
 }
 
@@ -90,17 +94,18 @@ impl Default for WorkerStats {
 }
 
 impl WorkerTable {
-    /// Creates an empty table.
+    /// Creates a table without any measurements of other members.
     pub(super) const fn new(speed_policy: WorkerSpeedPolicy) -> Self {
         Self { records: BTreeMap::new(), speed_policy, unresponsive_previous_leader: None }
     }
 
-    /// Removes the records of former members.
+    /// Removes the speed and failure records of nodes that have left the cluster.
     pub(super) fn retain(&mut self, members: &[NodeId]) {
         self.records.retain(|node, _| members.contains(node));
     }
 
-    /// Returns the members that may get work now, this node (`local_node`) first.
+    /// Returns the members that may get transactions to execute now, this node (`local_node`)
+    /// first.
     pub(super) fn available_workers(
         &mut self,
         local_node: NodeId,
@@ -123,7 +128,7 @@ impl WorkerTable {
         workers
     }
 
-    /// Whether a member may get work now.
+    /// Returns whether the member may get transactions to execute now.
     pub(super) fn is_eligible(&self, node: NodeId) -> bool {
         self.unresponsive_previous_leader != Some(node)
             && self.records.get(&node).is_some_and(WorkerStats::is_eligible)
@@ -134,7 +139,8 @@ impl WorkerTable {
         self.records.get(&node).map_or(ROUND_TRIP_US_DEFAULT, |record| record.mean_round_trip_us)
     }
 
-    /// Returns how long to wait for a member's response before the share is reassigned.
+    /// Returns how long to wait for a member's execution result before its transactions are
+    /// reassigned.
     pub(super) fn timeout_us(&self, node: NodeId, cost_us: u64) -> u64 {
         match self.speed_policy {
             WorkerSpeedPolicy::Adaptive => self
@@ -151,7 +157,8 @@ impl WorkerTable {
         }
     }
 
-    /// Returns the eligible member with the shortest timeout, and that timeout.
+    /// Returns the available member that has the shortest timeout for executing some transactions,
+    /// and that timeout.
     pub(super) fn fastest_worker(
         &self,
         nodes: impl Iterator<Item = NodeId>,
@@ -162,8 +169,8 @@ impl WorkerTable {
         timeouts.min().map(|(timeout_us, node)| (node, timeout_us))
     }
 
-    /// Returns the members that are due for a probe, because they have had no work unit for a
-    /// while.
+    /// Returns the members that are due for a speed probe, because they have had nothing to execute
+    /// for a while.
     pub(super) fn probe_targets(
         &mut self,
         local_node: NodeId,
@@ -175,14 +182,14 @@ impl WorkerTable {
         peers.filter(is_due).collect()
     }
 
-    /// Records the time at which a work unit or a probe is sent to a member.
+    /// Records the time at which an execution request or a speed probe is sent to a member.
     pub(super) fn record_contact(&mut self, node: NodeId, now: MonotonicMicros) {
         if let Some(record) = self.records.get_mut(&node) {
             record.contacted_at = Some(now);
         }
     }
 
-    /// Records a work unit that is sent to a member.
+    /// Records an execution request that is sent to a member as outstanding.
     pub(super) fn record_work_unit(
         &mut self,
         node: NodeId,
@@ -195,14 +202,15 @@ impl WorkerTable {
         }
     }
 
-    /// Removes a work unit that has ended. Returns whether the member had it.
+    /// Removes a member's outstanding execution request once it has ended. Returns whether the
+    /// member had it.
     pub(super) fn finish_work_unit(&mut self, node: NodeId, unit: &WorkUnitId) -> bool {
         let Some(record) = self.records.get_mut(&node) else { return false };
         let position = record.outstanding_work_units.iter().position(|known| known == unit);
         position.map(|position| record.outstanding_work_units.swap_remove(position)).is_some()
     }
 
-    /// Whether a member is busy with work units of any job other than `except`.
+    /// Returns whether a member is still executing transactions for any job other than `except`.
     pub(super) fn has_outstanding_work(
         &self,
         node: NodeId,
@@ -214,8 +222,9 @@ impl WorkerTable {
             .is_some_and(|record| record.outstanding_work_units.iter().any(is_other))
     }
 
-    /// Readmits a member that has responded to a probe, which would have taken this node `cost_us`.
-    /// The measurement gets half the weight, because the older ones are out of date.
+    /// Makes a member eligible for execution again after it has responded to a speed probe, which
+    /// would have taken this node `cost_us`. The measurement gets half the weight, because the
+    /// older ones are out of date.
     pub(super) fn record_probe(
         &mut self,
         node: NodeId,
@@ -271,7 +280,8 @@ impl WorkerTable {
         };
     }
 
-    /// Excludes a member that was too late, refused, or could not be reached.
+    /// Excludes a member from executing transactions, because it was too late, refused, or could
+    /// not be reached.
     pub(super) fn record_failure(&mut self, node: NodeId, now: MonotonicMicros) {
         let Some(record) = self.records.get_mut(&node) else { return };
         let doublings_max = match self.speed_policy {
@@ -283,7 +293,7 @@ impl WorkerTable {
         record.excluded_until = Some(now.add_micros(backoff_us));
     }
 
-    /// Ends a member's exclusion.
+    /// Makes an excluded member eligible to execute transactions again.
     pub(super) fn readmit(&mut self, node: NodeId) {
         if let Some(record) = self.records.get_mut(&node) {
             record.excluded_until = None;
@@ -296,7 +306,7 @@ impl WorkerStats {
         self.excluded_until.is_some_and(|until| now < until)
     }
 
-    /// Whether the member may get work.
+    /// Returns whether the member may get transactions to execute now.
     const fn is_eligible(&self) -> bool {
         self.excluded_until.is_none() && self.slowness_permille <= SLOWNESS_PERMILLE_MAX
     }

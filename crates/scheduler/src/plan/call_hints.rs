@@ -12,26 +12,30 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256, map::HashMap};
 use blockraft_primitives::Transaction;
 
-/// Number of leading argument words that are hints.
+/// Number of leading calldata words that are used to predict conflicts between transactions.
 const HINT_ARGUMENT_COUNT_MAX: usize = 12;
-/// Maximum number of [nested addresses](nested_addresses) that are hints.
+/// Maximum number of [nested addresses](nested_addresses) in calldata that are used to predict
+/// conflicts between transactions.
 const NESTED_ADDRESS_COUNT_MAX: usize = 32;
-/// Number of leading argument bytes that are searched for nested addresses.
+/// Number of leading calldata bytes that are searched for addresses inside batched or wrapped
+/// calls.
 const ADDRESS_SEARCH_BYTES_MAX: usize = 8 * 1024;
 
-/// The part of a call that a hint combines with the call's kind.
+/// The part of a contract call that, combined with its callee and selector, is used to predict
+/// which state it writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallFeature {
     /// The callee and selector alone, in a call without address arguments.
     Callee,
     /// The sender, an address argument or a pair of them, with its fingerprint.
     Address(u32),
-    /// A [nested address](nested_addresses), with the id of the hint for its call's kind alone.
+    /// A [nested address](nested_addresses) in the calldata, with the id of the conflict hint for
+    /// the callee and selector alone.
     NestedAddress(u64),
     /// Any other argument, such as an amount or an identifier, with the id of the parameter in
     /// which it first occurs.
     Number(u64),
-    /// A feature that implies no conflict until one has been observed.
+    /// A call feature that implies no conflict between transactions until one has been observed.
     Other,
 }
 
@@ -41,24 +45,25 @@ impl CallFeature {
     }
 }
 
-/// A feature of calls in a block that may predict which locations they write.
+/// A feature that contract calls in a block share, such as a selector with an argument, and that
+/// may predict which accounts and slots they write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConflictHint {
     pub(super) id: u64,
     pub(super) feature: CallFeature,
-    /// A conflict key for the callee's storage that belongs to the feature. All selectors of the
-    /// callee share it.
+    /// A fingerprint for the callee's storage that belongs to this call feature; transactions that
+    /// share it are predicted to conflict. All selectors of the callee share it.
     pub(super) key: u32,
-    /// Number of calls that have the hint.
+    /// Number of the block's calls that have this feature.
     pub(super) call_count: u32,
 }
 
-/// The hints of a sequence of transactions.
+/// The call features (hints) of a block's transactions, from which their conflicts are predicted.
 #[derive(Debug, Default)]
 pub(super) struct BlockConflictHints {
-    /// The distinct hints, in order of first occurrence.
+    /// The distinct call features that predict conflicts, in order of first occurrence.
     pub(super) distinct: Vec<ConflictHint>,
-    /// The positions in `distinct` of each transaction's hints.
+    /// For each transaction, the positions of its call features in `distinct`.
     pub(super) by_transaction: FlatLists,
 }
 
@@ -97,7 +102,8 @@ pub(super) fn referenced_accounts(tx: &Transaction) -> impl Iterator<Item = Addr
     tx.to().into_iter().chain(addresses.map(|word| Address::from_word(B256::new(*word))))
 }
 
-/// Visits the hints of a transaction, beginning with the most general one.
+/// Visits the features of a transaction that may predict its writes, beginning with the most
+/// general one.
 fn visit_hints(tx: &Transaction, mut visit: impl FnMut(ConflictHint)) {
     let Some(callee) = callee(tx).map(hash_address) else { return };
     let (selector, arguments) = tx.input().split_at(tx.input().len().min(4));
@@ -140,8 +146,8 @@ fn visit_hints(tx: &Transaction, mut visit: impl FnMut(ConflictHint)) {
     add(sender, CallFeature::Address(sender as u32));
 }
 
-/// Returns the addresses that are not among the leading argument words: those of batches, and those
-/// of wrapped calls, which each selector shifts by four bytes.
+/// Returns the addresses in calldata that are not among the leading argument words: those of
+/// batches, and those of wrapped calls, which each selector shifts by four bytes.
 fn nested_addresses(arguments: &[u8]) -> impl Iterator<Item = &[u8; 32]> {
     let (chunks, _) = arguments[..arguments.len().min(ADDRESS_SEARCH_BYTES_MAX)].as_chunks::<4>();
     chunks.windows(8).enumerate().filter_map(|(position, word)| {
@@ -174,8 +180,8 @@ fn hash_word(word: &[u8; 32]) -> u64 {
     word.as_chunks().0.iter().copied().map(u64::from_be_bytes).fold(1, mix_hash)
 }
 
-/// Combines two values with a folded multiplication. It has no random seed, so that plans are
-/// reproducible.
+/// Hashes two values together with a folded multiplication. It has no random seed, so that plans
+/// are reproducible.
 const fn mix_hash(state: u64, value: u64) -> u64 {
     let product = (state.rotate_left(23) ^ value) as u128 * 0x9e37_79b9_7f4a_7c15;
     (product >> 64) as u64 ^ product as u64

@@ -8,17 +8,20 @@ use alloy_primitives::{
 use blockraft_primitives::Transaction;
 use std::cmp::Reverse;
 
-/// The predicted conflicts of a block: two transactions conflict if they have a key in common.
+/// The predicted conflicts of a block: two transactions conflict if they have a conflict key in
+/// common, which stands for state that both will probably write.
 #[derive(Debug)]
 pub(super) struct PredictedConflicts {
-    /// The keys of each transaction, numbered from zero.
+    /// The conflict keys of each transaction, numbered from zero; transactions that share one are
+    /// predicted to conflict.
     keys: FlatLists,
-    /// The total cost of the transactions that have each key.
+    /// The total predicted run time of the transactions that share each conflict key, in
+    /// nanoseconds.
     key_costs_ns: Vec<u64>,
     costs_ns: Vec<u64>,
-    /// Pairs of transactions that are never separated.
+    /// Pairs of transactions that must be executed in the same conflict group.
     inseparable: Vec<(usize, usize)>,
-    /// Ascending indices of the transactions that join no group. They have no keys.
+    /// Ascending indices of the transactions that join no conflict group. They have no keys.
     unplanned: Vec<usize>,
 }
 
@@ -31,7 +34,8 @@ pub(super) struct ConflictGroup {
 }
 
 impl PredictedConflicts {
-    /// Builds the conflicts from the key fingerprints and the cost of each transaction.
+    /// Builds a block's predicted conflicts from each transaction's conflict key fingerprints and
+    /// predicted run time.
     pub(super) fn new(fingerprints: &FlatLists, costs_ns: Vec<u64>) -> Self {
         let mut numbers: HashMap<u32, u32> =
             HashMap::with_capacity_and_hasher(costs_ns.len(), Default::default());
@@ -50,8 +54,9 @@ impl PredictedConflicts {
         Self { keys, key_costs_ns, costs_ns, inseparable: Vec::new(), unplanned: Vec::new() }
     }
 
-    /// Adds the constraints of legacy outcomes. A member can run a transaction only after the
-    /// earlier ones of its sender, and only the committer knows the fee recipient's balance.
+    /// Adds the grouping constraints that apply when members return execution results in the format
+    /// of release 0.3. A member can run a transaction only after the earlier ones of its sender,
+    /// and only the committer knows the fee recipient's balance.
     pub(super) fn add_legacy_constraints(
         &mut self,
         transactions: &[Transaction],
@@ -67,7 +72,8 @@ impl PredictedConflicts {
         }
     }
 
-    /// Groups the transactions, and returns the most expensive group first.
+    /// Groups the transactions that are predicted to conflict, and returns the most expensive group
+    /// first.
     ///
     /// A key joins groups only up to a cost of `bound_ns`, unless it alone exceeds the bound. The
     /// most used keys join first, so that groups are cut at their rare conflicts.
@@ -106,9 +112,9 @@ impl PredictedConflicts {
         groups
     }
 
-    /// Returns the cost of the transactions whose outcomes will be stale if these shares run on
-    /// private states. Once two shares have written a location, neither has its true value for the
-    /// rest of the block.
+    /// Returns the predicted time to re-execute the transactions that will read outdated values if
+    /// these shares of a block run on separate copies of the state. Once two shares have written a
+    /// location, neither has its true value for the rest of the block.
     pub(super) fn stale_ns<'a>(&self, shares: impl Iterator<Item = &'a [usize]>) -> u64 {
         const SEVERAL: usize = usize::MAX;
         let mut share_of = vec![0; self.costs_ns.len()];

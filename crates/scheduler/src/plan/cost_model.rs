@@ -7,42 +7,48 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Transaction, limits::COST_PREDICTION_COUNT_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Assumed time for 1000 gas before any call was measured, in nanoseconds.
+/// Assumed execution time for 1000 gas before any call was measured, in nanoseconds.
 const DEFAULT_NS_PER_KILOGAS: u64 = 250;
 /// Gas used by a value transfer to an account without code.
 pub(super) const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// Maximum gas that an unknown call is predicted to use.
 const UNKNOWN_CALL_GAS_MAX: u64 = 150_000;
-/// Approximate number of transactions from which a local block's work is estimated.
+/// Approximate number of transactions that are sampled to estimate the run time of a locally
+/// executed block.
 const WORK_SAMPLE_TX_COUNT: usize = 64;
-/// Minimum mean number of calls per kind in a block with [few kinds](has_few_call_kinds).
+/// Minimum mean number of calls per kind (callee and selector) in a block with
+/// [few kinds](has_few_call_kinds).
 const CALLS_PER_KIND_MIN: usize = 8;
-/// Each recorded local block removes 1 / `STALE_RATE_DECAY_DIVISOR` of its kinds' stale rates.
+/// Each locally executed block lowers the estimated re-execution rate of its kinds of calls by 1 /
+/// `STALE_RATE_DECAY_DIVISOR`.
 const STALE_RATE_DECAY_DIVISOR: u64 = 64;
-/// Approximate number of transactions that are sampled from a measured share to update the costs of
-/// their kinds.
+/// Approximate number of transactions that are sampled from a timed execution to update the
+/// predicted run time per callee and selector.
 const CALIBRATION_SAMPLE_TX_COUNT: usize = 256;
-/// In the long run, a new measurement has the weight 1 / `SMOOTHING_DIVISOR`.
+/// In the long run, a new run time measurement has the weight 1 / `SMOOTHING_DIVISOR` in the moving
+/// average.
 const SMOOTHING_DIVISOR: u64 = 8;
 /// Minimum part of the elapsed time that counts as CPU time. A coarse CPU clock reports zero for a
 /// short run.
 const CPU_PERMILLE_MIN: u64 = 50;
-/// Maximum predicted cost of a transaction, in nanoseconds.
+/// Maximum predicted run time of a transaction, in nanoseconds.
 const TX_COST_NS_MAX: u64 = 20_000_000_000;
 
-/// The predicted cost of a transaction.
+/// The predicted execution time of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PredictedTxCost {
-    /// The run time on this node.
+    /// The transaction's predicted run time on this node, in nanoseconds.
     pub(super) run_ns: u64,
-    /// The expected time for re-execution if the block is distributed.
+    /// The expected time to re-execute the transaction after a conflict if the block is executed
+    /// across members, in nanoseconds.
     pub(super) stale_ns: u64,
     /// Whether the transaction runs code, for much longer than planning and validating it takes.
     pub(super) is_heavy: bool,
     gas: u64,
 }
 
-/// The kind of a transaction. Transactions of one kind do the same with different arguments.
+/// The class of a transaction for predicting its run time: a value transfer, a creation, or a
+/// callee and selector. Transactions of one kind do the same with different arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CallKind {
     /// A value transfer without input.
@@ -54,7 +60,8 @@ enum CallKind {
 }
 
 impl CallKind {
-    /// Returns the kind of a transaction.
+    /// Classifies a transaction as a value transfer, a creation, or a call of some callee and
+    /// selector.
     fn of_transaction(tx: &Transaction) -> Self {
         match tx.to() {
             None => Self::Create,
@@ -69,7 +76,7 @@ impl CallKind {
     }
 }
 
-/// Returns whether a block's calls repeat a small number of kinds.
+/// Returns whether a block's calls repeat a small number of callees and selectors.
 pub(super) fn has_few_call_kinds(transactions: &[Transaction]) -> bool {
     let calls = transactions
         .iter()
@@ -103,7 +110,7 @@ impl RunningMean {
     }
 }
 
-/// Time per gas of all measured calls, weighted by their gas.
+/// Execution time per gas of all measured calls, weighted by their gas.
 #[derive(Clone, Copy, Debug, Default)]
 struct TimePerGas {
     ns: u128,
@@ -111,7 +118,7 @@ struct TimePerGas {
 }
 
 impl TimePerGas {
-    /// Adds a measurement; older ones decay.
+    /// Adds a measurement of execution time and gas; older ones decay.
     fn add(&mut self, ns: u128, gas: u128) {
         let fade = |sum: u128| sum - sum.div_ceil(u128::from(SMOOTHING_DIVISOR));
         *self = Self { ns: fade(self.ns) + ns, gas: fade(self.gas) + gas };
@@ -124,31 +131,35 @@ impl TimePerGas {
     }
 }
 
-/// The measurements of one kind of call.
+/// The measured gas, run time and re-execution rate of the calls with one callee and selector.
 #[derive(Clone, Debug, Default)]
 struct CallProfile {
     /// Gas used by the latest call.
     gas: u64,
     cost_ns: RunningMean,
-    /// The cost without the time in which the process was not running.
+    /// The mean run time in nanoseconds, without the time in which the process was not running.
     cpu_ns: RunningMean,
-    /// The recent rate of stale outcomes in distributed blocks.
+    /// How often such calls recently had to be re-executed after a conflict in distributed blocks,
+    /// in permille.
     stale_permille: u64,
-    /// The logical time of the kind's last use, by which the oldest profiles are evicted.
+    /// The logical time at which this call profile was last used, by which the oldest profiles are
+    /// evicted.
     used_at: u64,
 }
 
-/// Predicts transaction costs from the measurements of recently seen kinds of calls.
+/// Predicts the run times of transactions from measurements of recent calls with the same callee
+/// and selector.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TxCostModel {
     profiles: BTreeMap<CallKind, CallProfile>,
-    /// The time per gas, which predicts kinds that only other members have executed.
+    /// The execution time per gas, which predicts the run time of calls that only other members
+    /// have executed.
     time_per_gas: TimePerGas,
     clock: u64,
 }
 
 impl TxCostModel {
-    /// Returns the predicted cost of a transaction.
+    /// Returns the predicted run time and re-execution time of a transaction.
     pub(super) fn predict(&self, tx: &Transaction) -> PredictedTxCost {
         let kind = CallKind::of_transaction(tx);
         let profile = self.profiles.get(&kind);
@@ -166,7 +177,8 @@ impl TxCostModel {
         PredictedTxCost { run_ns, stale_ns, is_heavy, gas }
     }
 
-    /// Estimates the total cost of a block's heavy calls from a sample.
+    /// Estimates from a sample the total run time of a block's expensive contract calls, in
+    /// nanoseconds.
     pub(super) fn heavy_work_ns(&self, transactions: &[Transaction]) -> u64 {
         let step = (transactions.len() / WORK_SAMPLE_TX_COUNT) | 1;
         let costs = transactions.iter().step_by(step).map(|tx| self.predict(tx));
@@ -185,8 +197,8 @@ impl TxCostModel {
         profile.gas = gas_used;
     }
 
-    /// Updates the stale rates of known kinds with the transactions of a distributed block, and
-    /// whether each outcome passed validation.
+    /// Updates the re-execution rates of known callees and selectors with the transactions of a
+    /// distributed block, and whether each speculative result passed validation.
     pub(super) fn record_outcomes<'a>(
         &mut self,
         outcomes: impl Iterator<Item = (&'a Transaction, bool)>,
@@ -204,8 +216,8 @@ impl TxCostModel {
         }
     }
 
-    /// Lowers the stale rates of a local block's kinds, so that distribution is eventually tried
-    /// again.
+    /// Lowers the estimated re-execution rates of the calls in a locally executed block, so that
+    /// distribution is eventually tried again.
     pub(super) fn decay_stale_rates(&mut self, transactions: &[Transaction]) {
         for kind in transactions.iter().map(CallKind::of_transaction).collect::<BTreeSet<_>>() {
             if let Some(profile) = self.profiles.get_mut(&kind) {

@@ -13,22 +13,26 @@ use alloy_primitives::{
 use blockraft_primitives::Transaction;
 use std::cell::RefCell;
 
-/// The partition of one of a group's accounts, whose owner may execute the group.
+/// An account partition that a group of conflicting transactions touches, so that the member
+/// assigned to it may execute the group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GroupAnchor {
     pub(super) partition: PartitionId,
-    /// The position of the partition's owner among the workers.
+    /// The index, among the available members, of the member that is assigned the account
+    /// partition.
     pub(super) worker: usize,
 }
 
-/// The possible anchors of a block's groups.
+/// Finds the members that may execute each group of conflicting transactions: those assigned the
+/// partitions of its accounts.
 #[derive(Debug)]
 pub(super) struct GroupAnchorResolver<'a> {
     transactions: &'a [Transaction],
     partition_map: &'a PartitionMap,
     workers: &'a [AvailableWorker],
     repeated_senders: AddressSet,
-    /// The anchors of the accounts that have been hashed; `None` if the owner is not a worker.
+    /// The cached partition and assigned member of each account; `None` if that member is not
+    /// available.
     by_account: RefCell<AddressMap<Option<GroupAnchor>>>,
 }
 
@@ -48,7 +52,8 @@ impl<'a> GroupAnchorResolver<'a> {
         }
     }
 
-    /// Returns at most one anchor per worker for the group with these indices, senders first.
+    /// Returns the account partitions that the transactions at these indices touch: at most one per
+    /// available member, senders first.
     pub(super) fn anchors_of_group(&self, indices: &[usize]) -> Vec<GroupAnchor> {
         let group = indices.iter().map(|index| &self.transactions[*index]);
         let may_move =

@@ -9,46 +9,54 @@ use super::{
 use blockraft_primitives::{NodeId, limits::WORK_UNIT_QUEUE_LEN_MAX};
 use std::cmp::Reverse;
 
-/// Minimum work that justifies a share for another thread of a worker, in nanoseconds.
+/// Minimum predicted run time that justifies giving transactions to another thread of a member, in
+/// nanoseconds.
 const THREAD_SHARE_NS_MIN: u64 = 2_000_000;
-/// Minimum work that justifies a further share for the same thread, in nanoseconds.
+/// Minimum predicted run time that justifies queuing a further share of a block for the same
+/// thread, in nanoseconds.
 const QUEUED_SHARE_NS_MIN: u64 = 10_000_000;
-/// Maximum number of shares per thread. The last share delays the end by at most this fraction.
+/// Maximum number of shares into which one thread's part of a block is divided. The last share
+/// delays the end by at most this fraction.
 const SHARES_PER_THREAD_MAX: u64 = 8;
-/// The delay that is accepted to keep a group on an owner, in percent of an equal share.
+/// The delay that is accepted to execute transactions on the member that is assigned their
+/// accounts, in percent of an equal share of the block.
 const OWNER_SLACK_PERCENT: u64 = 10;
 
-/// Places a block's groups of transactions on workers.
+/// Assigns a block's groups of conflicting transactions to members or threads for execution.
 #[derive(Debug)]
 pub(super) struct GroupPlacer<'a> {
-    /// The available workers, beginning with this node.
+    /// The members or threads that can execute transactions, beginning with this node.
     pub(super) workers: &'a [AvailableWorker],
-    /// Number of shares that each worker runs at a time.
+    /// Number of shares of the block that each member executes concurrently.
     pub(super) threads: u64,
-    /// The time that the first worker needs for other duties.
+    /// The time that this node needs for duties other than executing transactions, in nanoseconds.
     pub(super) reserved_ns: u64,
-    /// The partition owners that may run each group; `None` if the workers are threads, which own
-    /// no partitions.
+    /// The partition owners that may run each group of conflicting transactions; `None` if the
+    /// workers are threads, which own no partitions.
     pub(super) anchors: Option<&'a GroupAnchorResolver<'a>>,
-    /// Whether groups stay with an owner regardless of its load.
+    /// Whether conflicting transactions go to a member that is assigned their accounts, regardless
+    /// of its load.
     pub(super) is_by_partition: bool,
 }
 
-/// A plan with its predicted times.
+/// An assignment of a block's transactions to members or threads, with its predicted execution
+/// times.
 #[derive(Debug)]
 pub(super) struct TimedPlacement {
     pub(super) plan: DistributionPlan,
-    /// The time at which the last worker finishes.
+    /// The predicted time at which the last member or thread finishes executing, in nanoseconds.
     pub(super) finish_ns: u64,
-    /// The time at which the first worker finishes.
+    /// The predicted time at which the first worker, which is this node, finishes executing, in
+    /// nanoseconds.
     pub(super) local_finish_ns: u64,
-    /// The cost of re-executions that result from cutting groups.
+    /// The predicted time for re-executions that result from splitting groups of conflicting
+    /// transactions, in nanoseconds.
     pub(super) stale_ns: u64,
 }
 
 impl GroupPlacer<'_> {
-    /// Places a block. A group that exceeds an equal share is cut if that saves time despite the
-    /// stale outcomes.
+    /// Assigns a block's groups of conflicting transactions to members or threads. A group that
+    /// exceeds an equal share is split if that saves time despite the re-executions.
     pub(super) fn place(&self, conflicts: &PredictedConflicts) -> TimedPlacement {
         let groups = conflicts.groups(u64::MAX);
         let total_ns: u64 = groups.iter().map(|group| group.cost_ns).sum();
@@ -63,7 +71,8 @@ impl GroupPlacer<'_> {
         if saves_enough_time(cut.finish_ns + cut.stale_ns, whole.finish_ns) { cut } else { whole }
     }
 
-    /// Gives each group, in descending order of cost, to the owner that would finish it first.
+    /// Gives each group of conflicting transactions, in descending order of cost, to the owner that
+    /// would finish it first.
     fn assign(&self, groups: Vec<ConflictGroup>, tx_count: usize, equal_ns: u64) -> TimedPlacement {
         let with_anchors = |group: ConflictGroup| {
             let anchors = self.anchors.map(|anchors| anchors.anchors_of_group(&group.indices));
@@ -114,9 +123,9 @@ impl GroupPlacer<'_> {
         TimedPlacement { plan, finish_ns, local_finish_ns: busy_ns[0], stale_ns: 0 }
     }
 
-    /// Packs a worker's groups into shares of similar cost, the most expensive first. Shares beyond
-    /// one per thread wait in a queue, from which a faster worker can take them; a strict placement
-    /// by partition therefore has none.
+    /// Packs a member's groups of conflicting transactions into shares of similar run time, the
+    /// most expensive first. Shares beyond one per thread wait in a queue, from which a faster
+    /// worker can take them; a strict placement by partition therefore has none.
     fn pack_into_shares(
         &self,
         node: NodeId,

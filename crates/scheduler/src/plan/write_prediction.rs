@@ -18,50 +18,53 @@ use alloy_primitives::map::{HashMap, HashSet};
 use blockraft_primitives::{Transaction, limits::WRITE_HINT_TABLE_BYTES_MAX};
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Number of calls after which an intersection is trusted.
+/// Number of similar calls after which the intersection of their write sets is trusted as a
+/// prediction.
 const TRUSTED_CALL_COUNT: u32 = 3;
-/// Number of calls after which a new intersection begins, so that a prediction can gain locations
-/// again.
+/// Number of calls after which the intersection of similar calls' write sets starts afresh, so that
+/// a prediction can gain locations again.
 const OBSERVATION_WINDOW_CALL_COUNT: u32 = 32;
-/// Maximum number of locations that one hint predicts.
+/// Maximum number of accounts and slots that one call feature is predicted to write.
 const PREDICTED_LOCATION_COUNT_MAX: usize = 8;
-/// Maximum number of hints in each of the two generations. A hash table allocates less than 2.5
-/// times the size of its entries.
+/// Maximum number of call features in each of the write predictor's two hash tables (young and
+/// old). A hash table allocates less than 2.5 times the size of its entries.
 const HINTS_PER_GENERATION_MAX: usize =
     WRITE_HINT_TABLE_BYTES_MAX / 5 / size_of::<(u64, HintWriteStats)>();
 
-/// The learned writes of recently seen hints. When the young generation is full, it replaces the
-/// old one.
+/// Predicts the accounts and slots that calls will write, from the writes of recent calls with the
+/// same features (hints). When the young generation is full, it replaces the old one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WritePredictor {
     young: HashMap<u64, HintWriteStats>,
     old: HashMap<u64, HintWriteStats>,
 }
 
-/// The observations of one hint, or the classification of one parameter.
+/// The observed writes of the calls that share one feature, or whether one call parameter predicts
+/// writes.
 #[derive(Clone, Copy, Debug, Default)]
 struct HintWriteStats {
     prediction: WritePrediction,
-    /// The intersection of the write sets in the current window.
+    /// The accounts and slots that every call in the current observation window wrote.
     common_writes: Option<StateLocationSet>,
-    /// Number of calls in the current window.
+    /// Number of calls in the current window of write observations.
     call_count: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 enum WritePrediction {
-    /// Too few calls have been observed.
+    /// Too few calls have been observed to predict their writes.
     #[default]
     Unknown,
-    /// The calls write no common location.
+    /// The calls with this feature write no common account or slot.
     Independent,
-    /// The calls write common locations. Those that a more frequent hint predicts are omitted.
+    /// The calls with this feature write common accounts or slots. Those that a more frequent hint
+    /// predicts are omitted.
     Writes(StateLocationSet),
     /// Calls with the same value of this parameter write common locations.
     KeyParameter,
 }
 
-/// A small set of location fingerprints.
+/// A small set of fingerprints of accounts and storage slots.
 #[derive(Clone, Copy, Debug, Default)]
 struct StateLocationSet {
     values: [u32; PREDICTED_LOCATION_COUNT_MAX],
@@ -108,7 +111,8 @@ impl WritePredictor {
         conflicts
     }
 
-    /// Returns the conflict keys of each distinct hint.
+    /// Returns, for each distinct call feature, the fingerprints of the state on which its calls
+    /// are predicted to conflict.
     fn keys_by_hint(
         &self,
         hints: &BlockConflictHints,
@@ -159,7 +163,7 @@ impl WritePredictor {
         keys
     }
 
-    /// Learns from the writes of a block's successful transactions.
+    /// Updates the write predictions with the actual writes of a block's successful transactions.
     pub(super) fn learn(&mut self, transactions: &[Transaction], writes: &[ObservedWrite]) {
         let (calls, write_sets) = write_sets(transactions, writes);
         let hints = BlockConflictHints::new(calls.into_iter());
@@ -197,8 +201,8 @@ fn observes_sender(tx: &Transaction) -> bool {
         || authorizations.any(|authorization| authorization.nonce == tx.nonce().wrapping_add(1))
 }
 
-/// Returns the calls among the writers, and the locations that each wrote besides its sender's
-/// account.
+/// Returns the contract calls among the transactions with recorded writes, and the accounts and
+/// slots that each wrote besides its sender's account.
 fn write_sets<'a>(
     transactions: &'a [Transaction],
     writes: &[ObservedWrite],
@@ -220,7 +224,7 @@ fn write_sets<'a>(
     (calls, if has_long_set { sort_by_frequency(&sets) } else { sets })
 }
 
-/// Sorts each set so that the locations with the most writers come first.
+/// Sorts each write set so that the accounts and slots with the most writers come first.
 fn sort_by_frequency(sets: &FlatLists) -> FlatLists {
     let mut counts: HashMap<u32, u32> = HashMap::default();
     sets.iter().flatten().for_each(|location| *counts.entry(*location).or_default() += 1);
@@ -234,9 +238,9 @@ fn sort_by_frequency(sets: &FlatLists) -> FlatLists {
     sorted
 }
 
-/// Attributes each location to the most frequent of a call's hints that predicts it. Otherwise a
-/// trader would predict its last pool, and would join that pool's group to the group of its next
-/// one.
+/// Attributes each written account or slot to the most frequent of a call's features that predicts
+/// it. Otherwise a trader would predict its last liquidity pool, and would join that pool's group
+/// to the group of its next one.
 fn attribute_locations(hints: &BlockConflictHints, records: &mut [HintWriteStats]) {
     let mut ranked = Vec::new();
     let mut taken = Vec::new();
@@ -256,8 +260,8 @@ fn attribute_locations(hints: &BlockConflictHints, records: &mut [HintWriteStats
     }
 }
 
-/// Returns a record for each parameter whose values recur in a block. It is a key if most of those
-/// values predict locations.
+/// Classifies each call parameter whose values recur in a block by whether it predicts writes. It
+/// is a key if most of those values predict locations.
 fn classify_parameters(
     hints: &BlockConflictHints,
     records: &[HintWriteStats],
@@ -304,7 +308,8 @@ impl HintWriteStats {
 }
 
 impl StateLocationSet {
-    /// Creates a set of the first [`PREDICTED_LOCATION_COUNT_MAX`] locations.
+    /// Creates a set of the first [`PREDICTED_LOCATION_COUNT_MAX`] fingerprints of accounts and
+    /// slots.
     fn new<'a>(locations: impl Iterator<Item = &'a u32>) -> Self {
         let mut set = Self::default();
         for (value, location) in set.values.iter_mut().zip(locations) {

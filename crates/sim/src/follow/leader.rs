@@ -21,7 +21,8 @@ use std::{collections::VecDeque, sync::Arc};
 #[derive(Debug)]
 pub(super) struct FollowingClusterLeader {
     follower: UpstreamFollower,
-    /// The command whose entry is proposed, and the outcome to report once it is applied.
+    /// The upstream sync command whose log entry is proposed, and the outcome to report once it is
+    /// applied.
     pending_command: Option<(UpstreamSyncCommand, UpstreamSyncOutcome)>,
     producer: BlockProducer<()>,
     producer_inputs: VecDeque<BlockProducerInput<()>>,
@@ -51,12 +52,12 @@ impl FollowingClusterLeader {
         }
     }
 
-    /// Returns whether every responding URL has a fault.
+    /// Returns whether following has halted, because every responding upstream URL has a fault.
     pub(super) fn is_halted(&self) -> bool {
         self.follower.halting_fault().is_some()
     }
 
-    /// Runs the producer, and returns the entries that it proposes.
+    /// Runs the block producer, and returns the log entries that it proposes.
     pub(super) fn run_producer(
         &mut self,
         chain: &SimulatedChain,

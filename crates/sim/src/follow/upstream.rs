@@ -42,7 +42,8 @@ pub(super) struct SimulatedUpstreamChain {
     /// The hashes of all valid blocks that were ever built.
     pub(super) valid_block_hashes: BTreeSet<B256>,
     pub(super) urls: Vec<SimulatedUpstreamUrl>,
-    /// Whether new blocks have the mark of a cluster, which makes them final at once.
+    /// Whether new upstream blocks are marked as built by a BlockRaFT cluster, which makes them
+    /// final at once.
     pub(super) builds_cluster_blocks: bool,
 }
 
@@ -118,7 +119,8 @@ impl SimulatedUpstreamChain {
         (0..rng.next_in_range(1..=head - ancestor + 1)).try_for_each(|_| self.mine_block(rng))
     }
 
-    /// Replaces the blocks above `ancestor` with `count` others at every URL, even final ones.
+    /// Replaces the blocks above `ancestor` with `count` others at every upstream URL, even
+    /// finalized ones.
     pub(super) fn reset(
         &mut self,
         ancestor: u64,
@@ -132,8 +134,8 @@ impl SimulatedUpstreamChain {
         Ok(())
     }
 
-    /// Updates a URL's view to the current chain. A lying URL changes the state root of a recent
-    /// block, and links the later ones to it.
+    /// Updates an upstream URL's view to the current chain. A lying URL changes the state root of a
+    /// recent block, and links the later ones to it.
     pub(super) fn refresh_url(&mut self, url: usize, lies: bool, rng: &mut SeededRng) {
         let mut blocks = self.ledger.blocks.clone();
         let first = blocks.len().saturating_sub(if lies { 1 + rng.next_index(3) } else { 0 });
@@ -154,14 +156,14 @@ impl SimulatedUpstreamChain {
         };
     }
 
-    /// Returns the block that a URL serves at a height, or `None` for the genesis or if the URL is
-    /// down.
+    /// Returns the block that an upstream URL serves at a height, or `None` for the genesis or if
+    /// the URL is down.
     pub(super) fn block(&self, url: usize, number: u64) -> Option<Arc<SealedBlock>> {
         let url = Some(&self.urls[url]).filter(|url| !url.is_down)?;
         url.blocks.get(number.checked_sub(1)? as usize).cloned()
     }
 
-    /// Returns the number and the hash of a URL's block.
+    /// Returns the number and the hash of a block that an upstream URL serves.
     pub(super) fn block_num_hash(&self, url: usize, number: u64) -> Option<BlockNumHash> {
         let genesis = (number == 0 && !self.urls[url].is_down).then(|| self.genesis.hash());
         let hash = self.block(url, number).map(|block| block.hash()).or(genesis)?;
@@ -181,7 +183,8 @@ impl SimulatedUpstreamChain {
     }
 }
 
-/// Appends a block directly, without a log entry. The ledger must not be a member's.
+/// Appends a block directly to a simulated ledger, without a log entry. The ledger must not be a
+/// member's.
 pub(super) fn append_to_ledger(
     ledger: &mut InMemoryLedger,
     block: Arc<SealedBlock>,
@@ -193,7 +196,8 @@ pub(super) fn append_to_ledger(
     ledger.write(&SimulatedStorageWrite { unwind_to: None, step });
 }
 
-/// Unwinds to the height `to` directly, without a log entry. The ledger must not be a member's.
+/// Unwinds a simulated ledger to the height `to` directly, without a log entry. The ledger must not
+/// be a member's.
 pub(super) fn unwind_ledger(ledger: &mut InMemoryLedger, to: u64) {
     let step = StateMachineStep::position_only(AppliedPosition::default());
     ledger.write(&SimulatedStorageWrite { unwind_to: Some(to), step });

@@ -8,8 +8,8 @@ use crate::{
 };
 use blockraft_replica::{FALLBACK_FINALITY_DEPTH, FollowerChainView};
 
-/// Simulates, from one seed, a following cluster whose upstream replaces finalized blocks. The
-/// cluster must keep its chain and halt; the error describes what it did instead.
+/// Simulates, from one seed, a cluster that follows an upstream chain which replaces finalized
+/// blocks. The cluster must keep its chain and halt; the error describes what it did instead.
 pub fn run_upstream_reset_simulation(seed: u64) -> Result<(), String> {
     let run = || -> Result<(), FatalNodeError> {
         let mut cluster = FollowingClusterSimulation::new(seed)?;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct LogIsHeld {
-    /// The log index and the expiry time of each hold, by process and pulling member.
+    /// The log index and the expiry time of each promise to retain the log for a state transfer, by
+    /// promising process and downloading member.
     holds: BTreeMap<(NodeId, u64), BTreeMap<NodeId, (u64, u64)>>,
 }
 

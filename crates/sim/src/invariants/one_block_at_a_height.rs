@@ -13,10 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct OneBlockAtAHeight {
-    /// Block hashes by the log index of the last development command, and height.
+    /// Block hashes by the log index of the last test method command (which may revert the chain),
+    /// and by height.
     blocks: BTreeMap<(u64, u64), B256>,
     /// Parents of blocks that were skipped because the parent was not applied yet, with the log
-    /// index of the last development command.
+    /// index of the last test method command.
     missing_parents: BTreeSet<(u64, B256)>,
     /// Outdated or rejected blocks, and their proposed descendants.
     discarded_blocks: BTreeSet<B256>,

@@ -11,7 +11,7 @@ pub(super) struct PoolsEqual {
     pools: BTreeMap<u64, Fingerprint>,
 }
 
-/// A hash of everything that decides a pool's behaviour.
+/// A hash of everything that decides a transaction pool's behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     records: usize,

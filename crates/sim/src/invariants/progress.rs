@@ -6,12 +6,14 @@ use super::{SimulationInvariant, SimulationObservation};
 use blockraft_replica::ChainView;
 use std::collections::BTreeMap;
 
-/// Number of builds that may fail at one head: those that were started before the head changed.
+/// Number of block builds that may fail at one head: those that were started before the head
+/// changed.
 const FAILED_BUILD_COUNT_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Failure counts by term, log index of the last development command, and height.
+    /// The number of failed block builds by term, log index of the last test method command, and
+    /// height.
     failed_builds: BTreeMap<(u64, u64, u64), u32>,
 }
 

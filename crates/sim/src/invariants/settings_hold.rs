@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct SettingsHold {
-    /// The settings records, by log index.
+    /// The cluster's replicated settings, by log index.
     records: BTreeMap<u64, SettingsRecord>,
 }
 

@@ -8,14 +8,16 @@ use blockraft_replica::{
     EntryRejection, LocalBlockOptions, ProposalFailure, ProposedEntryId,
 };
 
-/// A member's [`BlockProducer`], whose inputs and actions the chain's mutant may change. Without a
-/// mutant they pass unchanged.
+/// A member's [`BlockProducer`], whose inputs and actions a deliberately planted bug (a mutant) may
+/// change. Without a mutant they pass unchanged.
 #[derive(Debug)]
 pub(crate) struct MutatedBlockProducer {
     inner: BlockProducer<SubmittingGateway>,
-    /// The fitness that was reported last, which [`Mutant::NoBarrier`] repeats.
+    /// Whether the member was last reported as able to lead, which
+    /// [`ChainSimulationMutant::NoBarrier`] repeats.
     is_fit: bool,
-    /// The proposal that [`Mutant::ChildBeforeParent`] holds back until the next block or tick.
+    /// The proposal that [`ChainSimulationMutant::ChildBeforeParent`] holds back until the next
+    /// block or tick.
     delayed_block: Option<BlockProducerAction<SubmittingGateway>>,
 }
 
@@ -26,12 +28,13 @@ impl MutatedBlockProducer {
         Self { inner, is_fit: true, delayed_block: None }
     }
 
-    /// See [`Producer::leading_term`].
+    /// Returns the Raft term in which the wrapped block producer leads, if it does.
     pub(crate) fn leading_term(&self) -> Option<u64> {
         self.inner.leading_term()
     }
 
-    /// See [`Producer::step`].
+    /// Passes an input to the wrapped block producer, with the planted bug applied to the input and
+    /// the resulting actions.
     pub(crate) fn step(
         &mut self,
         chain: &SimulatedChain,

@@ -22,7 +22,7 @@ pub(crate) struct MutatedChainView<'a> {
 }
 
 impl<'a> MutatedChainView<'a> {
-    /// Returns the view that the block producer reads.
+    /// Returns the view of the chain that the block producer reads.
     pub(super) fn for_producer(chain: &'a SimulatedChain) -> Self {
         let mut view = Self::unchanged(chain);
         if chain.config.mutant == Some(ChainSimulationMutant::RevertsIgnored) {
@@ -31,7 +31,7 @@ impl<'a> MutatedChainView<'a> {
         view
     }
 
-    /// Returns the view from which a block is planned.
+    /// Returns the view of the chain from which a block's transactions are selected.
     pub(crate) fn for_planning(chain: &'a SimulatedChain) -> Self {
         let mut view = Self::unchanged(chain);
         if chain.config.mutant == Some(ChainSimulationMutant::OwnSettings) {
@@ -43,7 +43,7 @@ impl<'a> MutatedChainView<'a> {
         view
     }
 
-    /// Returns the view against which a committed entry is checked.
+    /// Returns the view of the chain against which a committed log entry is checked.
     pub(crate) fn for_entry(chain: &'a SimulatedChain, entry: &LogEntry) -> Self {
         let mut view = Self::unchanged(chain);
         if chain.config.mutant == Some(ChainSimulationMutant::HeadersUnchecked)

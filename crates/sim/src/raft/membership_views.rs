@@ -72,7 +72,8 @@ impl SimulatedRaft {
         }
     }
 
-    /// Replaces the log by that of a cluster of one, which continues a backup at `(index, term)`.
+    /// Replaces the Raft log by that of a single-member cluster, which continues a backup at
+    /// `(index, term)`.
     pub(crate) fn restore_from_backup(&mut self, position: (u64, u64)) {
         self.wipe_log();
         self.term = position.1;

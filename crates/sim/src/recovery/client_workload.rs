@@ -16,7 +16,7 @@ use blockraft_primitives::{
 use blockraft_replica::{BlockProposer, ChainView};
 
 impl RecoveryRunMachine {
-    /// Proposes a random entry, if this member may lead and has applied its log.
+    /// Proposes a random client log entry, if this member may lead and has applied its log.
     pub(super) fn propose_client_entry(
         &mut self,
         env: &mut RecoveryRunEnvironment,

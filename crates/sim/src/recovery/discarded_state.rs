@@ -42,12 +42,14 @@ impl RecoveryRunMachine {
         disk.ledger.tx_heights.keys().copied().chain(pool).chain(logged).collect()
     }
 
-    /// Retains the database and the log as a retired generation.
+    /// Sets the database and the log aside as a retired generation, so that their transactions
+    /// count as preserved.
     pub(super) fn retire_database(&self, env: &mut RecoveryRunEnvironment) {
         env.transactions.saved.extend(self.stored_transactions());
     }
 
-    /// Writes the entries that Raft has truncated to the evidence.
+    /// Records the transactions of the log entries that Raft has truncated as preserved for the
+    /// operator.
     pub(super) fn save_truncated_entries(&mut self, env: &mut RecoveryRunEnvironment) {
         let truncated = std::mem::take(&mut self.raft.truncated_entries);
         if env.disabled_safeguard != Some(DataLossSafeguard::TruncatedTail) {
@@ -57,7 +59,8 @@ impl RecoveryRunMachine {
         }
     }
 
-    /// Preserves the data that `successor` is about to replace, as the node does.
+    /// Preserves the local data that the transferred chain `successor` is about to replace, as the
+    /// real node does.
     pub(super) fn preserve_before_state_transfer(
         &self,
         successor: &SimulatedChain,
@@ -113,8 +116,8 @@ impl RecoveryRunMachine {
         }
     }
 
-    /// Counts this database in the summary if `successor` has all its blocks, and they differ only
-    /// in the pool or only in the settings.
+    /// Counts the local database in the run's summary if the transferred chain `successor` has all
+    /// its blocks, and they differ only in the pool or only in the settings.
     pub(super) fn count_non_block_difference(
         &self,
         successor: &InMemoryLedger,
@@ -131,8 +134,8 @@ impl RecoveryRunMachine {
         env.summary.pool_differences += u64::from(!missing.iter().any(is_settings_change));
     }
 
-    /// Returns the transactions of the entries that `pulled` skips, each with whether `pulled` is
-    /// proven to continue its entry.
+    /// Returns the transactions of the unapplied log entries that the transferred state `pulled`
+    /// skips, each with whether `pulled` is proven to continue its entry.
     fn log_tail_transactions(&self, pulled: &InMemoryLedger) -> Vec<(LogContinuity, Transaction)> {
         let mut leaderships = self.chain.ledger.settings.leaderships.clone();
         let mut tail = Vec::new();
@@ -159,8 +162,8 @@ impl ClusterRecoverySimulation {
         self.env.transactions.acknowledged.retain(|hash| stored.contains(hash));
     }
 
-    /// Checks at the end of a run that no member has discarded anything unsaved, or retired a chain
-    /// without a cause.
+    /// Checks at the end of a run that no member has discarded a transaction without saving it, or
+    /// abandoned a chain without a cause.
     pub(super) fn check_discarded_state_is_saved(&self) -> Result<(), InvariantViolation> {
         let TransactionLossTracker { acknowledged, dropped, saved } = &self.env.transactions;
         let stored = self.stored_transactions();
@@ -188,9 +191,9 @@ impl ClusterRecoverySimulation {
     }
 }
 
-/// Returns whether a state transfer saves a transaction of the pool or of the log tail as evidence.
-/// If the pulled log is proven to continue the local one, it does so only if the chain cannot
-/// unwind and no transaction has taken the nonce.
+/// Returns whether a state transfer saves a transaction of the replaced pool or of the unapplied
+/// log for the operator. If the pulled log is proven to continue the local one, it does so only if
+/// the chain cannot unwind and no transaction has taken the nonce.
 fn is_saved_as_evidence(
     tx: &Transaction,
     continuity: LogContinuity,
@@ -219,8 +222,8 @@ fn applied_log_summary(ledger: &InMemoryLedger) -> AppliedLogSummary<'_> {
     }
 }
 
-/// Returns whether a pulled chain continues the local head. Only its last `retained_block_count`
-/// blocks are visible.
+/// Returns whether the chain received in a state transfer continues the local head. Only its last
+/// `retained_block_count` blocks are visible.
 fn head_continuity(
     local: &InMemoryLedger,
     pulled: &InMemoryLedger,

@@ -10,7 +10,8 @@ use blockraft_membership::find_disputed_blocks;
 use blockraft_primitives::{NodeId, node_number};
 
 impl ClusterRecoverySimulation {
-    /// Returns whether the machine at `machine_index` accepts a donor's chain.
+    /// Returns whether the machine at `machine_index` accepts the chain that another member sends
+    /// in a state transfer.
     pub(super) fn verify_pulled_chain(
         &mut self,
         machine_index: usize,

@@ -10,19 +10,21 @@ use blockraft_membership::HeadAtLogIndex;
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The state of a recovery run outside its machines: time, randomness, network, scenario and
-/// records.
+/// The state of a cluster recovery simulation outside its machines: time, randomness, network,
+/// scenario and records.
 #[derive(Debug)]
 pub(super) struct RecoveryRunEnvironment {
     pub(super) now: u64,
     pub(super) rng: SeededRng,
     pub(super) network: SimulatedNetwork,
     pub(super) machine_count: u64,
-    /// The number of entries that a log retains before the persisted position.
+    /// The number of log entries that compaction retains below the index that is persisted in the
+    /// database.
     pub(super) retained_entry_count: u64,
-    /// The number of recent blocks that a donor retains, and that a pulled chain therefore shows.
+    /// The number of recent blocks that the sender of a state transfer retains, and that the
+    /// receiver can therefore see.
     pub(super) retained_block_count: usize,
-    /// The only kind of entry that leaders propose at present, if there is one.
+    /// The only kind of log entry that leaders propose at present, if there is one.
     pub(super) forced_entry_kind: Option<NonBlockEntryKind>,
     /// The kind of all entries that a disk rollback loses, or `None` for mixed kinds.
     pub(super) lost_entry_kind: Option<NonBlockEntryKind>,
@@ -34,19 +36,20 @@ pub(super) struct RecoveryRunEnvironment {
     /// The additional downtime of the machines that retain the entries which a rollback loses, so
     /// that they need a state transfer.
     pub(super) extra_downtime_ms: u64,
-    /// Whether machines write their applied steps to their databases at present.
+    /// Whether machines write their applied changes to their databases at present.
     pub(super) is_persisting: bool,
-    /// The last id that was prepared for a leadership. The counter replaces the real node's random
-    /// number.
+    /// The last id that was issued to identify one leader's time in office. The counter replaces
+    /// the real node's random number.
     pub(super) last_leadership_id: u64,
-    /// The first leadership id that any machine has applied for each term.
+    /// The id of the first leader's time in office that any machine has applied, for each Raft
+    /// term.
     pub(super) leadership_id_by_term: BTreeMap<u64, u64>,
     pub(super) transactions: TransactionLossTracker,
     pub(super) disabled_safeguard: Option<DataLossSafeguard>,
     pub(super) can_unwind: bool,
-    /// Whether some transactions are admitted. Otherwise all are in instant blocks.
+    /// Whether some transactions go through the pool. Otherwise all are in instant blocks.
     pub(super) uses_pool: bool,
-    /// The height to which clients revert.
+    /// The block height to which simulated clients revert the chain.
     pub(super) revert_target_height: u64,
     pub(super) mutant: Option<ClusterRecoveryMutant>,
     pub(super) is_injecting_faults: bool,
@@ -75,7 +78,7 @@ impl RecoveryRunEnvironment {
         self.trace.add_line(self.now, node, || text);
     }
 
-    /// Returns whether a history includes the block with a wrong state root.
+    /// Returns whether a machine's history of heads includes the block with a wrong state root.
     pub(super) fn includes_corrupted_block(&self, history: &[HeadAtLogIndex]) -> bool {
         self.corrupted_block.is_some_and(|hash| history.iter().any(|point| point.hash == hash))
     }
@@ -96,12 +99,13 @@ pub(super) struct TransactionLossTracker {
     pub(super) acknowledged: BTreeSet<B256>,
     /// Transactions that a log entry has removed from a chain or a pool.
     pub(super) dropped: BTreeSet<B256>,
-    /// Transactions in some machine's evidence or retired generations.
+    /// Transactions that some machine has preserved for the operator, in a file or in a database
+    /// that it set aside.
     pub(super) saved: BTreeSet<B256>,
 }
 
 impl TransactionLossTracker {
-    /// Records the transactions that a member has before and after an entry.
+    /// Records the transactions that a member has before and after it applies a log entry.
     pub(super) fn record_entry(&mut self, before: &BTreeSet<B256>, after: &BTreeSet<B256>) {
         self.acknowledged.extend(after.difference(before));
         self.dropped.extend(before.difference(after));

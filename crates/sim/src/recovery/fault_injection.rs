@@ -55,8 +55,8 @@ impl ClusterRecoverySimulation {
         Ok(())
     }
 
-    /// Restores the second machine's backup on the first. In most runs the others are down for a
-    /// while.
+    /// Restores a backup of the second machine in `order` on the first. In most runs the others are
+    /// down for a while.
     fn restore_backup(&mut self, order: &[usize]) {
         let env = &mut self.env;
         let source = &self.machines[order[1]].chain;
@@ -74,8 +74,8 @@ impl ClusterRecoverySimulation {
         machine.chain.disk = backup;
     }
 
-    /// Lets a bare majority commit entries. Its first machine then loses them, and starts together
-    /// with those that were down.
+    /// Simulates a disk rollback, after letting a bare majority commit entries. Its first machine
+    /// then loses them, and starts together with those that were down.
     fn roll_back_disk(&mut self, order: &[usize]) -> Result<(), InvariantViolation> {
         let (holders, absent) = order.split_at(order.len() / 2 + 1);
         let rolled_back = &self.machines[order[0]];

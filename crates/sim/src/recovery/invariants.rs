@@ -74,7 +74,8 @@ impl ClusterRecoverySimulation {
             && !self.env.includes_corrupted_block(&machine.chain.ledger.head_history)
     }
 
-    /// Returns whether the histories of a majority of the machines are prefixes of one of them.
+    /// Returns whether the chain histories of a majority of the machines are prefixes of one of
+    /// them.
     pub(super) fn has_agreeing_majority(&self) -> bool {
         self.machines.iter().any(|longest| {
             self.is_majority(|other| longest.chain.ledger.continues_history_of(&other.chain.ledger))
@@ -109,7 +110,7 @@ impl ClusterRecoverySimulation {
         )
     }
 
-    /// Returns whether two machines have had the same admissions and changes of the settings.
+    /// Returns whether two machines have had the same pool admissions and changes of the settings.
     ///
     /// A machine that has applied the block with a wrong root may have admitted other transactions.
     /// Logged unwinds can remove both the block and those transactions, which leaves no state that

@@ -32,7 +32,8 @@ pub(super) struct VolatileMachineState {
     pub(super) activity_while_unused: Option<ClientActivityCounters>,
     /// Whether client requests are delayed because of a second cluster, or the search for one.
     pub(super) are_clients_held: bool,
-    /// Whether this single-member cluster has found a cluster that takes precedence.
+    /// Whether this single-member cluster has found another cluster that takes precedence, and
+    /// which it must join.
     pub(super) must_join_other_cluster: bool,
     /// The time until which the state machine is stalled.
     stalled_until: u64,
@@ -92,7 +93,7 @@ impl RecoveryRunMachine {
         self.starts_at = Some(env.now + down_ms);
     }
 
-    /// Restarts the machine with an empty directory.
+    /// Restarts the machine with an empty data directory.
     pub(super) fn wipe_disk(&mut self, env: &mut RecoveryRunEnvironment) {
         self.crash(env.rng.next_in_range(100..=500), env);
         self.raft.wipe_log();
@@ -133,7 +134,7 @@ impl RecoveryRunMachine {
         self.start_probe_round(None, env);
     }
 
-    /// Opens a disk. Fails if its state does not have its head's root.
+    /// Opens the chain on a simulated disk. Fails if its state does not have its head's root.
     fn open_disk(
         &mut self,
         disk: SimulatedDisk,
@@ -160,7 +161,7 @@ impl RecoveryRunMachine {
         }
     }
 
-    /// Advances Raft, the state machine and the disk.
+    /// Advances the machine's Raft, state machine and disk by one simulation tick.
     pub(super) fn tick(&mut self, env: &mut RecoveryRunEnvironment) -> Result<(), FatalNodeError> {
         env.last_leadership_id += 1;
         self.raft.first_leader_payload =
@@ -207,7 +208,7 @@ impl RecoveryRunMachine {
         Ok(())
     }
 
-    /// Persists some of the applied steps, which may end within an entry.
+    /// Persists some of the applied storage writes, which may stop in the middle of a log entry.
     fn persist(&mut self, env: &mut RecoveryRunEnvironment) {
         if env.is_persisting {
             self.chain

@@ -9,7 +9,7 @@ use blockraft_membership::{
 };
 use std::rc::Rc;
 
-/// A message between the machines of a recovery run.
+/// A message between the machines of a cluster recovery simulation.
 #[derive(Clone, Debug)]
 pub(super) enum RecoveryRunPacket {
     Raft { term: u64, message: SimulatedRaftMessage },

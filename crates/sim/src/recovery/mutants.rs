@@ -9,27 +9,31 @@ use blockraft_membership::{
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::BTreeSet;
 
-/// A deliberate bug in the decisions about a member's place in its cluster.
+/// A deliberate bug in a member's decisions to bootstrap, join or leave a cluster, which the
+/// invariants must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterRecoveryMutant {
-    /// Only admissions count as use of a chain, so instant blocks do not.
+    /// Only admissions to the pool count as client use of a chain, so blocks built directly from
+    /// submitted transactions do not.
     InstantBlocksUnused,
     /// A leader counts followers that rejected its block as confirming it, and they abandon their
     /// chains on its report alone.
     LeaderOpinionTrusted,
-    /// The head of a half-applied entry is reported as the result of the previous entry.
+    /// The head in the middle of a partly applied log entry is reported as the result of the
+    /// previous entry.
     HalfAppliedIsExact,
     /// A head that is the same before and after a state transfer is assumed not to have moved in
     /// between.
     TransferKeepsHead,
-    /// A state transfer verifies only the root of its head.
+    /// A state transfer verifies only the state root of its head, and not those of disputed earlier
+    /// blocks.
     DisputesIgnored,
     /// A cluster is bootstrapped without the initial members that do not respond.
     SilentFoundersIgnored,
 }
 
-/// Adds the wrong records of a mutant to a member's head history. It is called before every use of
-/// the history, with the member's current head as `stored`.
+/// Adds the wrong records that a planted bug would make to a member's head history. It is called
+/// before every use of the history, with the member's current head as `stored`.
 pub(super) fn mutate_head_history(
     mutant: Option<ClusterRecoveryMutant>,
     head_history: &mut AppliedHeadHistory,
@@ -49,13 +53,14 @@ pub(super) fn mutate_head_history(
     }
 }
 
-/// The peers that [`RecoveryMutant::LeaderOpinionTrusted`] counts as confirming a member's chain:
-/// all that respond with a head that is not higher, even if they have rejected its block.
+/// The peers that the planted bug [`ClusterRecoveryMutant::LeaderOpinionTrusted`] counts as
+/// confirming a member's chain: all that respond with a head that is not higher, even if they have
+/// rejected its block.
 #[derive(Debug, Default)]
 pub(super) struct PresumedChainSupporters(BTreeSet<NodeId>);
 
 impl PresumedChainSupporters {
-    /// Evaluates a peer's response to a probe.
+    /// Counts a peer as a supporter if the head that it reports is not higher than this member's.
     pub(super) fn observe(
         &mut self,
         peer: NodeId,
@@ -73,7 +78,8 @@ impl PresumedChainSupporters {
         self.0.remove(&peer);
     }
 
-    /// Returns whether the peers and the member itself are a majority of the voting machines.
+    /// Returns whether the presumed supporters and the member itself are a majority of the voting
+    /// machines.
     pub(super) fn are_majority(&self, view: &MembershipView<'_>) -> bool {
         let all: BTreeSet<_> = view.voters().map(node_number).collect();
         let supporters = view.voters().filter(|id| *id == view.local_id || self.0.contains(id));

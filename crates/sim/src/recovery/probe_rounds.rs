@@ -19,10 +19,12 @@ use blockraft_primitives::{NodeId, node_number};
 use blockraft_replica::ChainView;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The duration of a round of peer probes. A later response is dropped.
+/// The duration of a round in which a machine queries its peers about their cluster and chain. A
+/// later response is dropped.
 const PROBE_ROUND_DURATION_MS: u64 = 160;
 
-/// The responses that a machine has collected in its current round of peer probes.
+/// The responses that a machine has collected in its current round of queries about its peers'
+/// cluster and chain.
 #[derive(Debug, Default)]
 pub(super) struct MembershipProbeRound {
     /// The end of the round, which also identifies it.
@@ -157,8 +159,8 @@ impl RecoveryRunMachine {
         }
     }
 
-    /// Evaluates the responses of the probe round, starts the next round, and returns the resulting
-    /// decision, if any.
+    /// Evaluates the responses of the current round of peer probes, starts the next round, and
+    /// returns the resulting decision, if any.
     pub(super) fn finish_probe_round(
         &mut self,
         env: &mut RecoveryRunEnvironment,

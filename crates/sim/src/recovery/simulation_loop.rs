@@ -22,7 +22,7 @@ use blockraft_membership::RaftLogIdReader;
 use blockraft_primitives::{NodeId, limits::POOL_TX_COUNT_MAX, node_number};
 use std::collections::BTreeMap;
 
-/// The interval at which every machine is advanced.
+/// The simulated time between two ticks of every machine, in milliseconds.
 const TICK_INTERVAL_MS: u64 = 20;
 /// The simulated time within which a cluster without faults must elect a leader, or converge.
 const CONVERGENCE_TIMEOUT_MS: u64 = 20_000;
@@ -139,8 +139,8 @@ impl ClusterRecoverySimulation {
         if self.env.summary.is_undecidable { Ok(()) } else { converged }
     }
 
-    /// Stops all machines but a bare majority of intact voters, if there is one, and waits until
-    /// that has elected a leader.
+    /// Stops all machines but a bare majority of voters with intact chains, if there is one, and
+    /// waits until they have elected a leader.
     fn run_bare_majority(&mut self) -> Result<(), InvariantViolation> {
         let mut chosen: Vec<_> =
             self.machines.iter().filter(|it| self.has_intact_chain(it)).collect();

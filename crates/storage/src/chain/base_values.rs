@@ -7,7 +7,7 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::ForkBaseValue;
 
 impl ChainDatabase {
-    /// Durably adds base values, skipping keys that already have one.
+    /// Durably stores values fetched from a fork's upstream, skipping keys that already have one.
     pub(crate) fn add_base_values(&self, values: &[ForkBaseValue]) -> Result<(), StorageError> {
         let tx = self.env.begin_write()?;
         for ForkBaseValue { key, bytes } in values {
@@ -25,15 +25,15 @@ impl ChainDatabase {
         tx.commit()
     }
 
-    /// Returns the base value with this key. A damaged one counts as missing: it is fetched and
-    /// added again.
+    /// Returns the stored value of the fork's upstream state with this key. A damaged one counts as
+    /// missing: it is fetched and added again.
     pub(crate) fn base_value(&self, key: &B256) -> Result<Option<Bytes>, StorageError> {
         let tx = self.env.begin_read()?;
         Ok(tx.get(BASE_VALUES, &key[..])?.and_then(|record| decode_base_value(key, &record)))
     }
 
-    /// Returns about `bytes_max` bytes of base values, starting at the key `from`, and the key of
-    /// the next value.
+    /// Returns about `bytes_max` bytes of a fork's stored upstream values, starting at the key
+    /// `from`, and the key of the next value.
     pub(crate) fn base_values(
         &self,
         from: &B256,

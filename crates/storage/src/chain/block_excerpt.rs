@@ -60,13 +60,13 @@ pub enum TransactionSelector<'a> {
 /// The addresses and topics of a [`EventLogQuery`], prepared for matching in many blocks.
 #[derive(Debug)]
 pub struct EventLogMatcher {
-    /// The query, with sorted lists.
+    /// The log filter, with its addresses and topics sorted.
     query: EventLogQuery,
     tags: Vec<Vec<SliceLookupTag>>,
 }
 
 impl EventLogMatcher {
-    /// Prepares a query. Its block range is ignored.
+    /// Prepares a log filter for matching. Its block range is ignored.
     pub fn new(mut query: EventLogQuery) -> Self {
         query.addresses.sort_unstable();
         query.topics.iter_mut().for_each(|topics| topics.sort_unstable());
@@ -142,7 +142,7 @@ impl BlockStore {
         self.index.lookup(index_keys::transaction_hash_key(hash), verify_candidate)
     }
 
-    /// See [`crate::Store::block_excerpt`].
+    /// Reads a block's header and the selected transactions. See [`crate::Store::block_excerpt`].
     pub(crate) fn excerpt(
         &self,
         number: u64,
@@ -174,7 +174,8 @@ impl BlockStore {
     }
 }
 
-/// Decodes the selected transactions of a block, from the slices that its outline points to.
+/// Decodes the selected transactions of a block, reading only the slices (groups of consecutive
+/// transactions) that may hold them.
 fn build_excerpt(
     header: Sealed<Header>,
     outline: &BlockOutline,
@@ -232,7 +233,8 @@ fn build_excerpt(
 /// Selects a transaction by its index, its stored bytes and its stored logs.
 type TransactionPredicate<'a> = dyn Fn(usize, &[u8], RlpItems<'_>) -> bool + 'a;
 
-/// Decodes the selected transactions of one slice; `None` if it is malformed.
+/// Decodes the selected transactions in one slice (a group of consecutive transactions) of a stored
+/// block; `None` if it is malformed.
 fn scan_slice(
     outline: &BlockOutline,
     slice_index: usize,

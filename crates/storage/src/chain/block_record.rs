@@ -24,7 +24,8 @@ pub(crate) enum BlockPart {
     Header,
     Body,
     Receipts,
-    /// The block's index keys. Segments do not hold them.
+    /// The fingerprints under which the search index lists the block. Segment files do not hold
+    /// them.
     IndexKeys,
 }
 
@@ -80,7 +81,8 @@ impl BlockPart {
 }
 
 impl BlockRecord {
-    /// Creates a record from stored values, after verifying them.
+    /// Creates a block record from a stored header, body and receipts, after verifying their
+    /// checksums.
     pub(super) fn new(
         number: u64,
         parts: EncodedBlockParts,
@@ -123,7 +125,7 @@ impl BlockRecord {
         self.parts.iter().chain(&self.access_list).map(|value| value.len()).sum()
     }
 
-    /// Encodes records for another member or a backup: a version, then RLP.
+    /// Encodes block records for another member or a backup: a version, then RLP.
     pub fn encode_all(records: &[Self]) -> Vec<u8> {
         let wire = |record: &Self| {
             let [header, body, receipts] = record.parts.clone();
@@ -227,8 +229,8 @@ pub(super) fn decode_block_hash(number: u64, value: &[u8]) -> Result<B256, Stora
         .ok_or_else(|| BlockPart::Header.corruption_error(number, "it is too short"))
 }
 
-/// Derives the index keys of a stored block. A damaged block has only the key
-/// [`index_keys::UNINDEXED_KEY`].
+/// Derives the fingerprints under which the search index lists a stored block. A damaged block has
+/// only the key [`index_keys::UNINDEXED_KEY`].
 pub(crate) fn derive_index_keys(number: u64, values: &EncodedBlockParts) -> Vec<IndexKey> {
     match decode_block_parts(number, values) {
         Ok((block, touched)) => index_keys::block_keys(&block, &touched),

@@ -10,7 +10,7 @@ use alloy_primitives::Address;
 use blockraft_primitives::CommittedBlock;
 use std::{collections::VecDeque, convert::Infallible, ops::Range, sync::Arc};
 
-/// The criteria of a block search.
+/// The criteria by which the block index is searched, such as a log filter or an account.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum BlockSearchCriteria<'a> {
     Logs(&'a EventLogQuery),
@@ -25,7 +25,7 @@ pub(crate) enum BlockSearchCriteria<'a> {
 pub struct BlockSearch {
     blocks: Arc<BlockStore>,
     constraints: Vec<Vec<IndexKey>>,
-    /// Whether the constraints name only the keys of logs.
+    /// Whether the search matches only log addresses and topics.
     is_for_logs: bool,
     order: SearchOrder,
     index_search: PostingIntersection,

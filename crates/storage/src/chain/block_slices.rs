@@ -16,7 +16,8 @@ use blockraft_keccak::keccak256_batch;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// Target size of a slice in bytes. A slice ends with the first transaction that reaches it.
+/// Target size in bytes of a block slice: consecutive transactions with their receipts, readable
+/// without the rest of the block. A slice ends with the first transaction that reaches it.
 pub(super) const SLICE_TARGET_BYTES: usize = 64 * 1024;
 /// The number of transactions that are hashed in one batch. A batch of this size is hashed on the
 /// calling thread.
@@ -37,31 +38,34 @@ fn tag_of_hash(hash: &B256) -> SliceLookupTag {
     [hash[30], hash[31]]
 }
 
-/// The table of contents of a block's slices.
+/// The table of contents of a stored block's slices, which are separately readable groups of
+/// transactions.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct BlockOutline {
     pub(super) slices: Vec<BlockSliceInfo>,
-    /// The tag of each transaction's hash, in block order.
+    /// A 16-bit fingerprint of each transaction's hash, in block order.
     hash_tags: Bytes,
-    /// The bytes before and after the list items, for the body and for the receipts.
+    /// The encoded bytes before and after the per-transaction RLP items, for the body and for the
+    /// receipts.
     margins: [(Bytes, Bytes); 2],
 }
 
-/// The position of a slice in its block.
+/// The position of a slice (a separately readable group of transactions) in its block.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct BlockSliceInfo {
     pub(super) first_index: usize,
     pub(super) first_log_index: usize,
-    /// The gas that the transactions of earlier slices used.
+    /// The gas that the block's transactions before this slice used.
     pub(super) gas_before: u64,
     /// The offset in the slice at which its receipts begin.
     pub(super) receipts_offset: usize,
-    /// The tags of the index keys of its logs, sorted.
+    /// 16-bit fingerprints of the log addresses and topics in the slice, sorted.
     log_tags: Bytes,
 }
 
 impl BlockSliceInfo {
-    /// Returns whether the slice's logs have at least one tag of each list.
+    /// Returns whether the slice's logs may match a filter: they have at least one fingerprint from
+    /// each list.
     pub(super) fn may_match(&self, constraints: &[Vec<SliceLookupTag>]) -> bool {
         let (slice_tags, _) = self.log_tags.as_chunks();
         constraints.iter().all(|tags| tags.iter().any(|tag| slice_tags.binary_search(tag).is_ok()))
@@ -80,7 +84,8 @@ impl BlockOutline {
         self.hash_tags.len() / size_of::<SliceLookupTag>()
     }
 
-    /// Returns the slices that hold the transactions at `indices`.
+    /// Returns the block's slices (separately readable groups of transactions) that hold the
+    /// transactions at `indices`.
     pub(super) fn slices_containing(&self, indices: &Range<usize>) -> Range<usize> {
         if indices.start >= indices.end.min(self.transaction_count()) {
             return 0..0;
@@ -89,7 +94,8 @@ impl BlockOutline {
         count_before(indices.start + 1).saturating_sub(1)..count_before(indices.end)
     }
 
-    /// Restores the body and the receipts. The caller verifies their checksums.
+    /// Reassembles a block's encoded body and receipts from its slices. The caller verifies their
+    /// checksums.
     pub(super) fn join_slices(&self, slices: &[Bytes]) -> [Bytes; 2] {
         [0, 1].map(|part| {
             let (before, after) = &self.margins[part];

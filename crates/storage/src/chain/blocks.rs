@@ -46,16 +46,16 @@ const SEGMENTS_FOLDER: &str = "segments";
 /// Memory of a decoded block, as a multiple of its stored size.
 const DECODED_SIZE_FACTOR: usize = 4;
 
-/// The blocks of one chain environment, with their index.
+/// The stored blocks of one chain database, with their search index.
 #[derive(Debug)]
 pub(crate) struct BlockStore {
     pub(super) env: Arc<MdbxEnv>,
     pub(super) segments: SegmentReader,
     pub(super) index: BlockIndex,
-    /// The lock for adding a file to the catalog or deleting one. It is taken before the
-    /// environment's write transaction.
+    /// The lock for adding a file to the catalog of block and index files, or deleting one. It is
+    /// taken before the environment's write transaction.
     pub(super) maintenance: Mutex<BlockMaintenanceState>,
-    /// Blocks that a read or a scrub has found damaged.
+    /// Blocks that a read or a background integrity check has found damaged.
     pub(super) damaged_blocks: Mutex<BTreeSet<u64>>,
     /// The number of unwinds so far. A block that was read before an unwind may no longer be
     /// canonical.
@@ -64,7 +64,8 @@ pub(crate) struct BlockStore {
     pub(crate) are_older_blocks_unavailable: AtomicBool,
     /// Cache of decoded blocks, keyed by unwind count and block number.
     decoded_blocks: BoundedCache<(u64, u64), SealedBlock>,
-    /// Cache of the slices of blocks that are stored whole, keyed by unwind count and block number.
+    /// Cache of blocks that are stored whole, split into separately readable groups of
+    /// transactions, keyed by unwind count and block number.
     pub(super) sliced_blocks: BoundedCache<(u64, u64), SlicedBlock>,
     /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether
     /// they are only those of logs.
@@ -74,7 +75,7 @@ pub(crate) struct BlockStore {
 /// The storage location of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockLocation {
-    /// The MDBX table of unsealed blocks.
+    /// The MDBX table of recent blocks, which have not been moved into a segment file yet.
     Table,
     /// A segment file, given by its id and its size in bytes.
     Segment(u64, u64),
@@ -121,7 +122,8 @@ impl BlockStore {
         Ok(extent.first..extent.end)
     }
 
-    /// Returns the first block after the genesis block that is not in a segment.
+    /// Returns the first block after the genesis block that has not been moved into an immutable
+    /// segment file.
     pub(crate) fn sealed_end(&self) -> Result<u64, StorageError> {
         Ok(BlockExtent::read(&self.env.begin_read()?)?.sealed)
     }
@@ -169,7 +171,7 @@ impl BlockStore {
         list.map(Option::flatten)
     }
 
-    /// See [`crate::Store::block_records`].
+    /// Reads consecutive stored blocks in their encoded form. See [`crate::Store::block_records`].
     pub(crate) fn read_records(
         &self,
         blocks: Range<u64>,
@@ -283,8 +285,8 @@ impl BlockStore {
         Ok(())
     }
 
-    /// Writes the rows of one block. Its postings become visible before the commit, which is safe
-    /// because searches verify each hit.
+    /// Writes the rows of one block. Its search index entries become visible before the commit,
+    /// which is safe because searches verify each hit.
     pub(super) fn put_block(
         &self,
         tx: &MdbxWriteTx<'_>,
@@ -338,7 +340,8 @@ impl BlockStore {
         Ok([header?, body?, receipts?])
     }
 
-    /// Returns the index keys of a block in the table, from their row if that is intact.
+    /// Returns the search index keys of a block in the MDBX table, from their row if that is
+    /// intact.
     pub(super) fn keys_in_table(
         &self,
         tx: &MdbxReadTx<'_>,

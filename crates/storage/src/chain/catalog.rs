@@ -26,18 +26,18 @@ pub(crate) struct BlockExtent {
     pub(crate) genesis: u64,
     /// The first stored block after the genesis block.
     pub(super) first: u64,
-    /// The first block after those in segment files.
+    /// The first block that has not been moved into an immutable segment file.
     pub(crate) sealed: u64,
     /// The first block in the table after the genesis block. It equals `sealed` once
     /// `migrate/blocks.rs` has run.
     pub(crate) table: u64,
-    /// The number after that of the head.
+    /// The head's block number plus one.
     pub(crate) end: u64,
     /// An upper bound on file ids: every file in the catalog has a lower one.
     pub(super) next_file: u64,
 }
 
-/// The catalog's description of a segment file or an index run.
+/// The database's record of one immutable file of blocks (a segment) or of the block index (a run).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CatalogEntry {
     pub(super) id: u64,
@@ -46,7 +46,7 @@ pub(super) struct CatalogEntry {
     pub(super) blocks: Range<u64>,
     /// The size of the file.
     pub(super) bytes: u64,
-    /// The number of postings in an index run; zero for a segment.
+    /// The number of (key, block) postings in an index file; zero for a file of blocks.
     pub(super) postings: u64,
 }
 
@@ -63,7 +63,7 @@ impl BlockExtent {
         [self.first, self.sealed, self.table] = [first; 3];
     }
 
-    /// Applies `change` to the stored extent and returns the result.
+    /// Applies `change` to the stored record of block ranges and returns the result.
     pub(crate) fn update(
         tx: &MdbxWriteTx<'_>,
         change: impl FnOnce(&mut Self),
@@ -81,7 +81,7 @@ impl BlockExtent {
     }
 }
 
-/// Returns the segment that holds a block.
+/// Returns the catalog entry of the segment file that holds a block.
 pub(super) fn find_segment(tx: &MdbxReadTx<'_>, number: u64) -> Result<CatalogEntry, StorageError> {
     let row = tx.cursor(SEGMENTS)?.seek(&number.to_be_bytes())?;
     let entry =
@@ -115,7 +115,8 @@ pub(super) fn put_segment_entry(
     tx.put(SEGMENTS, &key, &checksum::encode_with_checksum(&key, segment))
 }
 
-/// Returns the catalog entries of the index runs in block order, or `None` if their row is damaged.
+/// Returns the catalog entries of the block index's files (runs) in block order, or `None` if their
+/// row is damaged.
 pub(super) fn read_run_entries(
     tx: &MdbxReadTx<'_>,
 ) -> Result<Option<Vec<CatalogEntry>>, StorageError> {

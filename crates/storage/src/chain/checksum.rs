@@ -6,7 +6,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Length of a CRC-32C checksum in bytes.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// Appends the checksum to `bytes`.
+/// Appends the CRC-32C of `key` and `bytes` to `bytes`.
 pub(super) fn append_checksum(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend(compute_checksum(key, &bytes));
     bytes

@@ -12,7 +12,8 @@ impl BlockStore {
     /// Hard-links the catalog's segment files and index runs into the chain folder `to`, and
     /// returns the read transaction whose catalog lists them.
     ///
-    /// Unlisted files are left out: both generations may write a file of that name later.
+    /// Unlisted files are left out: both the old and the new database may write a file of that name
+    /// later.
     pub(crate) fn link_files(&self, to: &Path) -> Result<MdbxReadTx<'_>, StorageError> {
         let _guard = self.maintenance.lock();
         let tx = self.env.begin_read()?;

@@ -18,7 +18,7 @@ const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 const SYNC_INTERVAL_BYTES: u64 = 16 << 20;
 const TRAILER_LENGTH_BYTES: u64 = 4;
 
-/// Writes a segment file or an index run.
+/// Writes an immutable, checksummed file of blocks (a segment) or of the block index (a run).
 #[derive(Debug)]
 pub(super) struct ImmutableFileWriter {
     path: PathBuf,
@@ -75,7 +75,7 @@ impl ImmutableFileWriter {
     }
 }
 
-/// Reads a finished segment file or index run.
+/// Reads an immutable, checksummed file of blocks (a segment) or of the block index (a run).
 #[derive(Debug)]
 pub(super) struct ImmutableFileReader {
     path: PathBuf,
@@ -103,7 +103,7 @@ impl ImmutableFileReader {
         Ok((reader, trailer))
     }
 
-    /// Fails unless the file has the size that the catalog records.
+    /// Fails unless the file has the size that the database's catalog of block files records.
     pub(super) fn verify_size(&self, expected_bytes: u64) -> Result<(), StorageError> {
         if self.len == expected_bytes {
             return Ok(());

@@ -22,9 +22,9 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// The maximum number of blocks that one query of the in-memory postings returns.
+/// The maximum number of blocks that one query of the block index's in-memory part returns.
 const QUERY_BLOCK_COUNT_MAX: usize = 256;
-/// The maximum number of postings that are removed from memory under one lock.
+/// The maximum number of block index entries that are removed from memory under one lock.
 const REMOVAL_BATCH_LEN: usize = 4096;
 /// The number of steps after which a search yields a false positive, so that its caller can check
 /// for cancellation.
@@ -37,11 +37,11 @@ pub(super) struct IndexRun {
     file: Arc<IndexRunFile>,
 }
 
-/// The open file of an index run, and what is known about its damage.
+/// An open file of the block index (a run), and what is known about its damage.
 #[derive(Debug)]
 struct IndexRunFile {
     run: Option<IndexRunReader>,
-    /// The blocks that were unreadable when the run was written, in ascending order.
+    /// The blocks that were unreadable when this index file was written, in ascending order.
     unindexed_blocks: Vec<u64>,
     /// The first read error. A damaged run is dropped and rebuilt from its segments.
     damage: OnceLock<String>,
@@ -70,7 +70,8 @@ impl IndexRun {
         self.file.damage.get()
     }
 
-    /// Returns the blocks in the run's range whose keys the run lacks.
+    /// Returns the blocks in this index file's range that it does not index, because they were
+    /// unreadable.
     pub(super) fn unindexed_blocks(&self) -> impl Iterator<Item = u64> + '_ {
         self.file
             .unindexed_blocks
@@ -79,7 +80,7 @@ impl IndexRun {
             .filter(|number| self.catalog_entry.blocks.contains(number))
     }
 
-    /// Marks the run as damaged unless it lists an intact block under the block's hash.
+    /// Marks this index file as damaged unless it lists an intact block under the block's hash.
     pub(super) fn verify_block_indexed(&self, number: u64, hash: &B256) {
         // The result is recorded in `damage`.
         let _ = self.read(|run| {
@@ -92,8 +93,8 @@ impl IndexRun {
         });
     }
 
-    /// Reads from the run, and marks it as damaged if that fails. All later reads of a damaged run
-    /// fail.
+    /// Reads from this index file (a run), and marks it as damaged if that fails. All later reads
+    /// of a damaged run fail.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(&IndexRunReader) -> Result<T, StorageError>,
@@ -106,11 +107,11 @@ impl IndexRun {
     }
 }
 
-/// The location of the postings of a block range.
+/// Where the block index stores the (key, block) postings of a block range.
 #[derive(Clone, Debug)]
 enum PostingSource {
     Run(IndexRun),
-    /// The run was damaged and has not been rebuilt yet.
+    /// The range's index file was damaged and has not been rebuilt yet.
     Missing,
     Memory,
 }
@@ -118,15 +119,16 @@ enum PostingSource {
 /// Disjoint block ranges in ascending order, each with the location of its postings.
 type IndexSpans = Arc<[(Range<u64>, PostingSource)]>;
 
-/// Maps index keys to the blocks of one chain that contain them.
+/// The search index that maps fingerprints of hashes, addresses and topics to the blocks of one
+/// chain that contain them.
 #[derive(Debug)]
 pub(super) struct BlockIndex {
     state: RwLock<BlockIndexState>,
-    /// Cache of decoded pages, keyed by run and page. Scrubs and merges bypass it.
+    /// Cache of decoded pages, keyed by index file and page. Scrubs and merges bypass it.
     pub(super) page_cache: BoundedCache<(u64, u64), Vec<IndexPosting>>,
 }
 
-/// The part of the block index that changes when blocks are appended or sealed.
+/// The part of the block index that changes when blocks are appended or moved into segment files.
 #[derive(Debug, Default)]
 struct BlockIndexState {
     /// The indexed block ranges, in ascending order.
@@ -139,13 +141,13 @@ impl BlockIndex {
         Self { state: RwLock::default(), page_cache: BoundedCache::new(INDEX_CACHE_BYTES_MAX) }
     }
 
-    /// Returns the estimated memory of the postings of unsealed blocks, in bytes. Their tree is
-    /// about two thirds full.
+    /// Returns the estimated memory of the index entries of the blocks that are not in segment
+    /// files yet, in bytes. Their tree is about two thirds full.
     pub(super) fn memory_bytes(&self) -> usize {
         self.state.read().unsealed_postings.len() * size_of::<IndexPosting>() * 3 / 2
     }
 
-    /// Replaces the list of index runs that searches use.
+    /// Replaces the list of index files (runs) that searches use.
     pub(super) fn publish(&self, extent: BlockExtent, runs: Vec<IndexRun>) {
         let mut spans = Vec::new();
         let mut next = extent.first;
@@ -169,14 +171,15 @@ impl BlockIndex {
         self.state.read().spans.iter().filter_map(run).collect()
     }
 
-    /// Returns the highest range of sealed blocks that no run covers.
+    /// Returns the highest range of blocks in segment files that no index file covers.
     pub(super) fn last_missing_range(&self) -> Option<Range<u64>> {
         let state = self.state.read();
         let span = state.spans.iter().rfind(|(_, source)| matches!(source, PostingSource::Missing));
         span.map(|(blocks, _)| blocks.clone())
     }
 
-    /// Replaces the postings in memory.
+    /// Replaces the in-memory index entries, which cover the blocks that are not in segment files
+    /// yet.
     pub(super) fn load_unsealed_postings(&self, postings: Vec<IndexPosting>) {
         self.state.write().unsealed_postings = postings.into_iter().collect();
     }
@@ -267,8 +270,8 @@ impl BlockIndex {
         Ok(Vec::new())
     }
 
-    /// Reads the spans and the postings in memory under one lock: sealing moves postings from one
-    /// to the other.
+    /// Reads the indexed block ranges and the in-memory postings under one lock, because sealing
+    /// blocks moves postings from memory into files.
     fn snapshot(
         &self,
         key: IndexKey,

@@ -17,7 +17,8 @@ pub(super) const UNINDEXED_KEY: IndexKey = 0;
 
 const INDEX_KEY_BYTES: usize = 6;
 
-/// The key kind of a log's address. Kinds 0 to 3 are log topics, by position.
+/// The type code that marks a block index key as a log's address. Kinds 0 to 3 are log topics, by
+/// position.
 const KIND_LOG_ADDRESS: u8 = 4;
 const KIND_ANY_LOG: u8 = 5;
 const KIND_BLOCK_HASH: u8 = 6;
@@ -33,7 +34,8 @@ pub(super) fn transaction_hash_key(hash: &B256) -> IndexKey {
     fingerprint(KIND_TRANSACTION_HASH, hash.as_slice())
 }
 
-/// Returns the sorted index keys of a block. `touched` is the result of [`touched_account_keys`].
+/// Returns the sorted fingerprints under which the search index lists a block. `touched` is the
+/// result of [`touched_account_keys`].
 pub(super) fn block_keys(block: &SealedBlock, touched: &[IndexKey]) -> Vec<IndexKey> {
     let mut keys = [&[block_hash_key(&block.hash())], touched, &block_log_keys(block)].concat();
     for tx in &block.transactions {
@@ -52,7 +54,7 @@ pub(super) fn block_keys(block: &SealedBlock, touched: &[IndexKey]) -> Vec<Index
     keys
 }
 
-/// Returns the sorted index keys of a block's logs.
+/// Returns the sorted search index fingerprints of a block's log addresses and topics.
 pub(super) fn block_log_keys(block: &SealedBlock) -> Vec<IndexKey> {
     let mut keys = Vec::new();
     for log in block.receipts.iter().flat_map(|receipt| &receipt.logs) {
@@ -63,7 +65,7 @@ pub(super) fn block_log_keys(block: &SealedBlock) -> Vec<IndexKey> {
     keys
 }
 
-/// Returns the index keys of one event log.
+/// Returns the search index fingerprints of one event log's address and topics.
 pub(super) fn log_keys(
     address: Address,
     topics: impl Iterator<Item = B256>,
@@ -104,7 +106,8 @@ pub(super) fn log_constraints(query: &EventLogQuery) -> Vec<Vec<IndexKey>> {
     constraints
 }
 
-/// Returns the constraints of a search for an account's transactions.
+/// Returns the index keys that a block must contain to match a search for an account's
+/// transactions.
 pub(super) fn account_constraints(address: &Address) -> Vec<Vec<IndexKey>> {
     vec![
         [KIND_SENDER, KIND_ACCOUNT, KIND_LOG_ADDRESS]
@@ -113,7 +116,8 @@ pub(super) fn account_constraints(address: &Address) -> Vec<Vec<IndexKey>> {
     ]
 }
 
-/// Returns the constraints of a search for the transactions that an account has sent.
+/// Returns the index keys that a block must contain to match a search for the transactions that an
+/// account has sent.
 pub(super) fn sender_constraints(address: &Address) -> Vec<Vec<IndexKey>> {
     vec![vec![fingerprint(KIND_SENDER, address.as_slice())]]
 }
@@ -128,8 +132,9 @@ pub(super) fn decode_index_keys(bytes: &[u8]) -> Vec<IndexKey> {
     bytes.chunks_exact(INDEX_KEY_BYTES).map(key).collect()
 }
 
-/// Mixes the value word by word with the finaliser of SplitMix64. A collision costs one needless
-/// read of a block, so a cryptographic hash would buy nothing.
+/// Returns the index fingerprint of a hash, address or topic. It mixes the value word by word with
+/// the finaliser of SplitMix64. A collision costs one needless read of a block, so a cryptographic
+/// hash would buy nothing.
 fn fingerprint(kind: u8, value: &[u8]) -> IndexKey {
     let mix = |mut x: u64| {
         x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -8,18 +8,20 @@ use super::{
 use crate::StorageError;
 use std::{ops::Range, path::PathBuf};
 
-/// The range for the number of runs that one merge combines.
+/// The allowed number of sorted files (runs) of the block index that one merge combines.
 const MERGE_RUN_COUNTS: Range<usize> = 4..7;
-/// The minimum number of postings that a run counts for when runs are chosen for a merge.
+/// The minimum size, in (key, block) postings, that a file of the block index counts for when files
+/// are chosen for a merge.
 const RUN_POSTINGS_MIN: u64 = 1 << 16;
-/// The maximum number of postings in a merged run, which then takes about 7 GB. It bounds the free
-/// space that a merge needs.
+/// The maximum number of (key, block) postings in a merged file of the block index, which then
+/// takes about 7 GB. It bounds the free space that a merge needs.
 const RUN_POSTINGS_MAX: u64 = 1 << 30;
-/// The number of postings that one step of a merge processes.
+/// The number of (key, block) postings that one step of merging block index files processes.
 const POSTINGS_PER_STEP: usize = 1 << 19;
 
-/// Chooses adjacent runs to merge: the smallest group in which no run holds more than half of the
-/// postings. Every merge therefore at least doubles the size of a posting's run.
+/// Chooses adjacent runs (sorted files of the block index) to merge: the smallest group in which no
+/// run holds more than half of the postings. Every merge therefore at least doubles the size of a
+/// posting's run.
 pub(super) fn choose_runs_to_merge(runs: &[&CatalogEntry]) -> Option<Range<usize>> {
     let size = |group: &Range<usize>| {
         let runs = runs.get(group.clone())?;
@@ -35,8 +37,8 @@ pub(super) fn choose_runs_to_merge(runs: &[&CatalogEntry]) -> Option<Range<usize
     sized.min_by_key(|(size, _)| *size).map(|(_, group)| group)
 }
 
-/// A merge of index runs that is in progress. It runs incrementally, so that sealing and shutdown
-/// need not wait for it to finish.
+/// An unfinished merge of runs (sorted files) of the block index. It runs incrementally, so that
+/// sealing and shutdown need not wait for it to finish.
 #[derive(Debug)]
 pub(super) struct IndexRunMerge {
     pub(super) id: u64,
@@ -45,12 +47,12 @@ pub(super) struct IndexRunMerge {
     writer: IndexRunWriter,
 }
 
-/// The read position in one input run of a merge.
+/// The read position in one input file of a block index merge.
 #[derive(Debug)]
 struct MergeInputCursor {
     run: IndexRun,
     next_leaf: u64,
-    /// The rest of the current leaf, last posting first.
+    /// The unread (key, block) postings of the current leaf page, the last first.
     remaining_postings: Vec<IndexPosting>,
 }
 
@@ -65,7 +67,8 @@ impl IndexRunMerge {
         Ok(Self { id, path, inputs: runs.iter().map(input).collect(), writer })
     }
 
-    /// Merges the next batch of postings. Returns whether the merge is complete.
+    /// Merges the next batch of the block index's (key, block) postings. Returns whether the merge
+    /// is complete.
     pub(super) fn step(&mut self) -> Result<bool, StorageError> {
         for _ in 0..POSTINGS_PER_STEP {
             let mut smallest: Option<(IndexPosting, usize)> = None;
@@ -83,7 +86,7 @@ impl IndexRunMerge {
         Ok(false)
     }
 
-    /// Finishes the merged run's file and returns its catalog entry.
+    /// Finishes the merged file of the block index and returns its catalog entry.
     pub(super) fn finish(self) -> Result<CatalogEntry, StorageError> {
         let blocks = |input: &MergeInputCursor| input.run.catalog_entry.blocks.clone();
         let blocks = blocks(&self.inputs[0]).start..blocks(&self.inputs[self.inputs.len() - 1]).end;

@@ -22,32 +22,35 @@ use std::{ops::Range, path::PathBuf, sync::Arc};
 
 const PAGE_BYTES: usize = 4096;
 const POSTING_COUNT_BYTES: usize = 2;
-/// The maximum size of a posting: two varints of 48 and 64 bits.
+/// The maximum encoded size of a (key, block number) posting: two varints of 48 and 64 bits.
 const POSTING_BYTES_MAX: usize = 7 + 10;
-/// The number of postings in a fence page, which is the number that always fits into a page.
+/// The number of postings in a fence page (which lists the first posting of each leaf page), which
+/// is the number that always fits into a page.
 const FENCES_PER_PAGE: usize =
     (PAGE_BYTES - POSTING_COUNT_BYTES - CHECKSUM_BYTES) / POSTING_BYTES_MAX;
-/// The format identifier, which is included in the trailer's checksum.
+/// The format identifier of a block index file, which is included in the trailer's checksum.
 const RUN_FORMAT_ID: &[u8] = b"run 1";
 
 /// An index key and the number of a block that contains it.
 pub(super) type IndexPosting = (IndexKey, u64);
 
-/// A callback that returns the postings of a run's page, given the page number.
+/// A callback that returns the (key, block) postings in one page of a block index file, given the
+/// page number.
 type IndexPageReader<'a> = dyn Fn(u64) -> Result<Arc<Vec<IndexPosting>>, StorageError> + 'a;
 
-/// The trailer of an index run's file.
+/// The trailer of an index run: an immutable, sorted file of the block index.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct IndexRunTrailer {
     /// A lower bound on the block numbers of all postings.
     base: u64,
     /// The number of leaf pages.
     leaves: u64,
-    /// The first posting of each fence page.
+    /// The top level of the file's search tree: the first posting of each fence (inner) page.
     top: Vec<IndexPosting>,
 }
 
-/// Writes an index run from postings in ascending order.
+/// Writes an index run (an immutable file of the block index) from (key, block) postings in
+/// ascending order.
 #[derive(Debug)]
 pub(super) struct IndexRunWriter {
     file: ImmutableFileWriter,
@@ -60,7 +63,7 @@ pub(super) struct IndexRunWriter {
 }
 
 impl IndexRunWriter {
-    /// Creates a run whose postings refer to no block below `base_block`.
+    /// Creates a block index file whose postings refer to no block below `base_block`.
     pub(super) fn create(path: PathBuf, base_block: u64) -> Result<Self, StorageError> {
         let file = ImmutableFileWriter::create(path)?;
         let page = vec![0; POSTING_COUNT_BYTES];
@@ -130,7 +133,7 @@ impl IndexRunWriter {
     }
 }
 
-/// Reads the file of an index run.
+/// Reads an index run: an immutable, sorted file of the block index.
 #[derive(Debug)]
 pub(super) struct IndexRunReader {
     file: ImmutableFileReader,
@@ -156,7 +159,7 @@ impl IndexRunReader {
         Ok(())
     }
 
-    /// Returns the error for a block that the run should list and does not.
+    /// Returns the error for a block that this index file should list and does not.
     pub(super) fn missing_block_error(&self, number: u64) -> StorageError {
         self.file.corruption_error(format!("it does not index block {number}"))
     }

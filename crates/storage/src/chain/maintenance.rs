@@ -30,9 +30,9 @@ use std::{collections::BTreeSet, ops::Range, path::Path};
 /// Determines which blocks are moved from the MDBX table into immutable segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentSealPolicy {
-    /// Only blocks that fill a whole segment.
+    /// Move blocks only when they fill a whole segment file.
     FullSegments,
-    /// All blocks, even if the last segment is small.
+    /// Move all blocks into segment files, even if the last file is small.
     AllBlocks,
 }
 
@@ -100,7 +100,7 @@ impl BlockStore {
         })
     }
 
-    /// See [`crate::Store::backfill_blocks`].
+    /// Stores older blocks before the first stored one. See [`crate::Store::backfill_blocks`].
     pub(crate) fn prepend_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
         let Some(start) = records.first().map(BlockRecord::number) else { return Ok(()) };
         self.with_maintenance_lock(|state| {
@@ -119,15 +119,15 @@ impl BlockStore {
         })
     }
 
-    /// Waits for the work that is writing files, and refuses all further work.
+    /// Waits for the block maintenance that is writing files, and refuses all further maintenance.
     pub(crate) fn freeze(&self) {
         let mut state = self.maintenance.lock();
         state.abandon_merge();
         state.is_frozen = true;
     }
 
-    /// Runs work that writes files. Its files are deleted after a failure, because the disk may be
-    /// full.
+    /// Runs work that writes block or index files, under the maintenance lock. Its files are
+    /// deleted after a failure, because the disk may be full.
     pub(super) fn with_maintenance_lock<T>(
         &self,
         work: impl FnOnce(&mut BlockMaintenanceState) -> Result<T, StorageError>,
@@ -202,8 +202,9 @@ impl BlockStore {
         Ok(CatalogEntry { id, blocks, bytes: writer.finish()?, postings: 0 })
     }
 
-    /// Seals one segment of blocks that are not in the table, from the first unsealed block to at
-    /// most `limit`, and merges the runs. Returns the next block. The caller checks for disk space.
+    /// Writes one segment file of blocks that come from outside the block table, from the first
+    /// unsealed block to at most `limit`, and merges the runs. Returns the next block. The caller
+    /// checks for disk space.
     pub(crate) fn seal_external_blocks(
         &self,
         limit: u64,
@@ -222,7 +223,7 @@ impl BlockStore {
         })
     }
 
-    /// Seals the oldest blocks of the table, if that is due.
+    /// Moves the oldest blocks of the MDBX table into an immutable segment file, if that is due.
     fn seal_if_due(
         &self,
         state: &mut BlockMaintenanceState,
@@ -247,8 +248,8 @@ impl BlockStore {
         Ok(true)
     }
 
-    /// Moves the first blocks of a range into a segment, and their postings into a run. Returns the
-    /// next block.
+    /// Moves the first blocks of a range into an immutable segment file, and their index entries
+    /// into an index file. Returns the next block.
     ///
     /// Both files are read back before they are listed. Damaged values are copied unchanged, with
     /// their wrong checksums.
@@ -299,7 +300,7 @@ impl BlockStore {
         Ok(end)
     }
 
-    /// Deletes the first segment if all its blocks are below `retain_from`.
+    /// Deletes the oldest segment file if all its blocks are below `retain_from`.
     fn prune_oldest_segment(
         &self,
         state: &mut BlockMaintenanceState,
@@ -357,7 +358,7 @@ impl BlockStore {
         Ok(true)
     }
 
-    /// Builds an index run for the newest segment that has none.
+    /// Rebuilds the search index file for the newest segment file of blocks that has none.
     fn rebuild_missing_run(&self, state: &mut BlockMaintenanceState) -> Result<bool, StorageError> {
         let Some(missing) = self.index.last_missing_range() else { return Ok(false) };
         let blocks =
@@ -421,8 +422,8 @@ impl BlockStore {
         Ok(IndexRun::open(CatalogEntry { id, blocks, bytes, postings }, self.run_path(id)))
     }
 
-    /// Deletes the files that the catalog does not list. Nothing is deleted while the list of
-    /// segments has a gap, because a row may be damaged.
+    /// Deletes the block and index files that the database's catalog does not list. Nothing is
+    /// deleted while the list of segments has a gap, because a row may be damaged.
     fn remove_unlisted_files(&self, state: &mut BlockMaintenanceState) -> Result<(), StorageError> {
         state.abandon_merge();
         let (extent, segments, runs) = {
@@ -462,8 +463,8 @@ impl BlockStore {
     }
 }
 
-/// Writes the access lists of the records that are within the retention period of a chain of `end`
-/// blocks.
+/// Writes the block access lists of the blocks that are within the retention period of a chain of
+/// `end` blocks.
 pub(super) fn put_access_lists(
     tx: &MdbxWriteTx<'_>,
     records: &[BlockRecord],

@@ -9,10 +9,11 @@ use std::path::Path;
 pub(super) struct BlockMaintenanceState {
     pub(super) next_file_id: u64,
     pub(super) merge: Option<IndexRunMerge>,
-    /// Whether unlisted files, other than the current merge's output, have been deleted.
+    /// Whether the block and index files that the catalog does not list, other than the current
+    /// merge's output, have been deleted.
     pub(super) are_unlisted_files_removed: bool,
-    /// Whether the files have been handed over to a retired generation, so that their paths are no
-    /// longer valid.
+    /// Whether the block files have been moved to a database that was set aside, so that their
+    /// paths are no longer valid.
     pub(super) is_frozen: bool,
 }
 
@@ -21,7 +22,7 @@ impl BlockMaintenanceState {
         Self { next_file_id, merge: None, are_unlisted_files_removed: false, is_frozen: false }
     }
 
-    /// Abandons the merge in progress, because its input runs are about to change.
+    /// Abandons the merge of index files in progress, because its inputs are about to change.
     pub(super) fn abandon_merge(&mut self) {
         if let Some(merge) = self.merge.take() {
             remove_unlisted_file(&merge.path);

@@ -17,17 +17,17 @@ use crate::{
 };
 use std::{collections::VecDeque, ops::Range, sync::atomic::Ordering};
 
-/// Maximum number of blocks that one scrub step reads.
+/// Maximum number of blocks that one step of the background integrity check (scrub) reads.
 const SCRUB_STEP_BLOCKS_MAX: u64 = 1024;
-/// The number of block bytes after which a scrub step stops.
+/// The number of block bytes after which one step of the background integrity check (scrub) stops.
 const SCRUB_STEP_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of index pages that one scrub step reads.
+/// Maximum number of index pages that one step of the background integrity check (scrub) reads.
 const SCRUB_STEP_PAGES_MAX: u64 = 1024;
 /// The name of the block index in reports of damage and of sizes.
 const INDEX_TABLE_NAME: &str = "index";
 
-/// The position of a scrub in the stored blocks and their index. The default value starts a new
-/// scrub.
+/// The position of a background integrity check (scrub) in the stored blocks and their index. The
+/// default value starts a new scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockScrubCursor {
     /// The number of the next block to verify.
@@ -42,7 +42,7 @@ pub struct BlockScrubCursor {
 pub type BlockRecordFetcher<'a> = dyn FnMut(Range<u64>) -> Vec<BlockRecord> + 'a;
 
 impl BlockStore {
-    /// See [`crate::Store::scrub_blocks`].
+    /// Verifies the next stored blocks or index pages. See [`crate::Store::scrub_blocks`].
     pub(crate) fn scrub_step(
         &self,
         cursor: &mut BlockScrubCursor,
@@ -117,8 +117,8 @@ impl BlockStore {
         Ok(damage)
     }
 
-    /// Marks a run as damaged if it does not match its block range, or lacks blocks that have
-    /// become readable.
+    /// Marks a run (a file of the block index) as damaged if it does not match its block range, or
+    /// lacks blocks that have become readable.
     ///
     /// A run lists each block under its hash. The hashes of its first and last block therefore bind
     /// it to its range and its chain.
@@ -166,7 +166,7 @@ impl BlockStore {
         self.damaged_blocks.lock().contains(&number)
     }
 
-    /// See [`crate::Store::repair_blocks`].
+    /// Replaces damaged blocks with intact copies. See [`crate::Store::repair_blocks`].
     pub(crate) fn repair_damaged(
         &self,
         fetcher: &mut BlockRecordFetcher<'_>,
@@ -345,8 +345,8 @@ impl BlockStore {
         })
     }
 
-    /// Returns the records of a range: local ones where they are intact, and the others from
-    /// `fetcher`.
+    /// Returns the encoded blocks of a range that is being repaired: local ones where they are
+    /// intact, and the others from `fetcher`.
     fn collect_records(
         &self,
         blocks: Range<u64>,

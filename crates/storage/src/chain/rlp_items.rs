@@ -51,8 +51,8 @@ impl<'a> RlpTransactionView<'a> {
         u64::decode(&mut RlpItems(rlp_payload(fields)?).nth(tx_type.is_some().into())?).ok()
     }
 
-    /// Returns the first field that has the length of an address. It is the recipient of any
-    /// ordinary call.
+    /// Returns the transaction's first RLP field that has the length of an address. It is the
+    /// recipient of any ordinary call.
     pub(super) fn likely_recipient(&self) -> Option<Address> {
         // A type byte reads as an item of its own.
         let fields = rlp_payload(RlpItems(self.raw).last()?)?;

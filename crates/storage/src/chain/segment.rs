@@ -33,7 +33,8 @@ use std::{
 };
 use zstd::bulk::{Compressor, Decompressor};
 
-/// Target frame size in bytes. A frame is closed after the first value that reaches it.
+/// Target size in bytes of a zstd frame in a segment file of blocks. A frame is closed after the
+/// first value that reaches it.
 const FRAME_TARGET_BYTES: usize = 64 * 1024;
 const COMPRESSION_LEVEL: i32 = 3;
 /// The identifier of segment format 1. The checksum of the frame table includes the identifier.
@@ -41,9 +42,11 @@ const SEGMENT_FORMAT_1: &[u8] = b"segment 1";
 const SEGMENT_FORMAT_2: &[u8] = b"segment 2";
 /// The minimum combined size of body and receipts, in bytes, at which a block is stored in slices.
 const SLICED_BLOCK_BYTES_MIN: usize = 2 * SLICE_TARGET_BYTES;
-/// The kind of a frame that holds a block's outline. Lower kinds are those of [`Part::STORED`].
+/// The type code of a segment frame that holds a large block's outline: the table of contents of
+/// its slices. Lower kinds are those of [`BlockPart::STORED`].
 const OUTLINE_FRAME: u8 = 3;
-/// The kind of a frame that holds one slice of a large block.
+/// The type code of a segment frame that holds one slice (a group of consecutive transactions) of a
+/// large block.
 const SLICE_FRAME: u8 = 4;
 
 /// The location and size of one zstd frame in a segment file.
@@ -56,23 +59,23 @@ struct SegmentFrame {
     plain_bytes: usize,
 }
 
-/// The outline of a sliced block with the locations of its slices, as a segment frame stores it in
-/// postcard.
+/// The table of contents of a large block that is stored in slices, with the locations of its
+/// slices, as a segment frame stores it in postcard.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StoredBlockOutline {
     pub(super) outline: BlockOutline,
-    /// The compression dictionary of the slices.
+    /// The zstd dictionary with which the block's slices (groups of transactions) are compressed.
     dictionary: Bytes,
-    /// One frame for each slice.
+    /// The location of the zstd frame of each of the block's slices (groups of transactions).
     frames: Vec<SegmentFrame>,
 }
 
-/// Writes a segment, block by block.
+/// Writes a segment (an immutable, compressed file of consecutive blocks), block by block.
 pub(super) struct SegmentWriter {
     file: ImmutableFileWriter,
     compressor: Compressor<'static>,
     frames: Vec<SegmentFrame>,
-    /// For each part, the first block and the content of its unfinished frame.
+    /// For headers, bodies and receipts, the first block and the content of its unfinished frame.
     open_frames: [(u64, Vec<u8>); 3],
 }
 
@@ -183,7 +186,7 @@ fn write_frame(
 #[derive(Debug)]
 struct SegmentFile {
     file: ImmutableFileReader,
-    /// The frames, sorted by part and first block.
+    /// The file's zstd frames, sorted by block part (header, body or receipts) and first block.
     frames: Vec<SegmentFrame>,
 }
 
@@ -193,9 +196,9 @@ struct SegmentFile {
 pub(super) struct SegmentReader {
     folder: PathBuf,
     files: BoundedCache<u64, SegmentFile>,
-    /// Cache of frames, keyed by file and offset.
+    /// Cache of decompressed zstd frames, keyed by file and offset.
     pub(super) frames: BoundedCache<(u64, u64), Bytes>,
-    /// Cache of outlines, keyed by file and block.
+    /// Cache of the tables of contents of large blocks, keyed by file and block.
     pub(super) outlines: BoundedCache<(u64, u64), StoredBlockOutline>,
 }
 
@@ -222,7 +225,7 @@ impl SegmentReader {
         self.files.clear();
     }
 
-    /// Returns all parts of a block, with their checksums.
+    /// Returns the header, body and receipts of a block, with their checksums.
     pub(super) fn read_parts(
         &self,
         id: u64,
@@ -238,7 +241,8 @@ impl SegmentReader {
         Ok(values)
     }
 
-    /// Returns the outline of a block that is stored in slices.
+    /// Returns the table of contents of a large block that is stored in slices (groups of
+    /// transactions).
     pub(super) fn read_outline(
         &self,
         id: u64,
@@ -252,7 +256,7 @@ impl SegmentReader {
         self.outlines.get_or_load((id, number), load).map(Some)
     }
 
-    /// Returns one of the slices that an outline lists.
+    /// Reads one slice (a group of transactions with their receipts) of a large block.
     pub(super) fn read_slice(
         &self,
         id: u64,
@@ -262,8 +266,8 @@ impl SegmentReader {
         self.frame_content(id, &stored.frames[slice_index], &stored.dictionary)
     }
 
-    /// Returns a part of a block, with its checksum. Body and receipts are empty if the block has
-    /// an outline.
+    /// Returns the header, body or receipts of a block, with the checksum. Body and receipts are
+    /// empty if the block is stored in slices.
     pub(super) fn read_part(
         &self,
         id: u64,
@@ -331,7 +335,8 @@ impl SegmentFile {
         Ok(Self { file, frames })
     }
 
-    /// Returns the last frame of a part that begins at or before a block.
+    /// Returns the last zstd frame of headers, bodies or another block part that begins at or
+    /// before a block.
     fn find_frame(&self, part: u8, number: u64) -> Option<&SegmentFrame> {
         let after = self.frames.partition_point(|f| (f.part, f.first_block) <= (part, number));
         self.frames[..after].last().filter(|frame| frame.part == part)

@@ -15,7 +15,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The paths of one generation of chain and state.
+/// The paths of one generation of the chain and state database. Each state transfer or restore
+/// creates a new generation.
 #[derive(Clone, Debug)]
 pub(crate) struct DatabaseGeneration {
     /// The generation's number. It starts at 0, and each state transfer or restore increments it.
@@ -33,8 +34,8 @@ impl DataDir {
         DatabaseGeneration { number, root }
     }
 
-    /// Returns the generation in use. Fails unless it has a chain, because opening would create an
-    /// empty one.
+    /// Returns the paths of the chain and state database that is in use. Fails unless it has a
+    /// chain, because opening would create an empty one.
     pub(crate) fn current_generation(&self) -> Result<DatabaseGeneration, StorageError> {
         let text = read_text_if_exists(&self.root.join(CURRENT_GENERATION_FILE))?;
         let number = text.map_or(Some(0), |text| text.split_whitespace().next()?.parse().ok());
@@ -66,7 +67,7 @@ impl DataDir {
         StorageError::corrupt(path.display().to_string(), problem)
     }
 
-    /// Durably makes generation `number` the current one, which the next start opens.
+    /// Durably makes database generation `number` the current one, which the next start opens.
     pub(crate) fn set_current_generation(&self, number: u64) -> Result<(), StorageError> {
         // Earlier releases would delete the folders on volumes as generation 0. The suffix makes
         // them refuse the directory first.
@@ -79,7 +80,7 @@ impl DataDir {
         )
     }
 
-    /// Returns the generations above `number` that have a folder, in ascending order.
+    /// Returns the database generations above `number` that have a folder, in ascending order.
     pub(crate) fn later_generations(
         &self,
         number: u64,
@@ -104,8 +105,8 @@ impl DataDir {
             || later.iter().any(|later| FolderLayout::DataDir.has_managed_files(&later.root))
     }
 
-    /// Deletes the generations above 0 and the files that describe the chain, before another chain
-    /// is put in its place.
+    /// Deletes the databases from state transfers and restores (the generations above 0) and the
+    /// files that describe the chain, before another chain is put in its place.
     pub(crate) fn remove_chain_records(&self) -> Result<(), StorageError> {
         clear_folder(&self.snapshots_folder(), FolderLayout::Snapshots)?;
         remove_folder_if_empty(&self.snapshots_folder());
@@ -115,8 +116,8 @@ impl DataDir {
         self.later_generations(0)?.iter().try_for_each(DatabaseGeneration::remove)
     }
 
-    /// Removes the leftovers of interrupted work: other generations and half-written files.
-    /// `current` must have been opened.
+    /// Removes the leftovers of interrupted work: databases other than the current one, and
+    /// half-written files. `current` must have been opened.
     pub(crate) fn remove_leftovers(
         &self,
         current: &DatabaseGeneration,
@@ -151,15 +152,15 @@ impl DatabaseGeneration {
         self.root.join(format!("state-{shard:02}"))
     }
 
-    /// Returns whether the generation has a chain and is not being downloaded.
+    /// Returns whether this database generation has a chain and is not being downloaded.
     pub(crate) fn is_complete(&self) -> bool {
         matches!(describe_missing_or_empty(&self.chain_file()), Ok(None))
             && !self.root.join(DOWNLOAD_CURSOR_FILE).exists()
     }
 
-    /// Creates the folder of a generation above 0, if there is none. Where generation 0 has a
-    /// folder on a volume of its own, this one links to a subfolder there, so that its data stays
-    /// on that volume.
+    /// Creates the folder of a database generation other than the initial one (0), if there is
+    /// none. Where generation 0 has a folder on a volume of its own, this one links to a subfolder
+    /// there, so that its data stays on that volume.
     pub(crate) fn create(&self) -> Result<(), StorageError> {
         fs::create_dir_all(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
         for volume in self
@@ -182,7 +183,8 @@ impl DatabaseGeneration {
         sync_dir(&self.root)
     }
 
-    /// Replaces the content of a generation above 0 with that of the folder `built`.
+    /// Replaces the content of a database generation other than the initial one with that of the
+    /// folder `built`.
     pub(super) fn replace_with(&self, built: &Path) -> Result<(), StorageError> {
         self.remove()?;
         self.create()?;
@@ -192,8 +194,8 @@ impl DatabaseGeneration {
         sync_dir(&self.root)
     }
 
-    /// Deletes chain and shards. Open readers keep their files, and mount points and foreign files
-    /// stay.
+    /// Deletes this generation's chain database and state shards. Open readers keep their files,
+    /// and mount points and foreign files stay.
     pub(crate) fn remove(&self) -> Result<(), StorageError> {
         for folder in self.generation_zero_folders()? {
             if self.number > 0 {
@@ -206,7 +208,7 @@ impl DatabaseGeneration {
         if self.number > 0 { remove_folder(&self.root, FolderLayout::DataDir) } else { Ok(()) }
     }
 
-    /// Returns the folders of generation 0 that exist.
+    /// Returns the existing folders of the data directory's initial database (generation 0).
     fn generation_zero_folders(&self) -> Result<Vec<PathBuf>, StorageError> {
         let datadir =
             if self.number == 0 { self.root.clone() } else { self.root.with_file_name(".") };
@@ -215,7 +217,7 @@ impl DatabaseGeneration {
         Ok(entries.into_iter().map(|entry| entry.path).collect())
     }
 
-    /// Returns the subfolder of this generation on a volume.
+    /// Returns the subfolder of this database generation on a separately mounted volume.
     fn folder_on_volume(&self, volume: &Path) -> PathBuf {
         volume.join(format!("{GENERATION_PREFIX}{}", self.number))
     }

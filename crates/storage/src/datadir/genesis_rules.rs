@@ -4,7 +4,8 @@ use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{fs::File, os::unix::fs::FileExt};
 
-/// Number of bytes at each end of the file that are searched for the boundaries of the allocation.
+/// Number of bytes at each end of a genesis file that are searched for the boundaries of its
+/// account allocation.
 const SEARCH_WINDOW_BYTES: u64 = 64 << 10;
 /// The start of the configuration in a stored genesis. Every release writes the configuration
 /// first, then the allocation, and then only numbers and hashes.
@@ -12,7 +13,8 @@ const CONFIG_START: &str = "\n  \"config\": {";
 const ALLOCATION_START: &str = "\n  \"alloc\": {";
 const ALLOCATION_END: &str = "\n  }";
 
-/// Reads the rules from the two ends of a large file. A file in another layout is parsed whole.
+/// Reads a genesis without its accounts, from the two ends of a large genesis file. A file in
+/// another layout is parsed whole.
 pub(super) fn read_genesis_without_accounts(
     file: File,
     state_root: B256,

@@ -17,7 +17,7 @@ const SHOWN_KEY_COUNT_MAX: usize = 8;
 /// are hashed after it has changed.
 const ALWAYS_VERIFIED_BYTES_MAX: u64 = 256 << 10;
 
-/// The content of the `identity` file.
+/// The content of a data directory's `identity` file: its cluster id, node id and genesis rules.
 #[derive(Debug, Serialize, Deserialize)]
 struct IdentityFile {
     #[serde(flatten)]
@@ -37,8 +37,8 @@ struct RecordedRules {
     /// The size and modification time of a large genesis file when its accounts were verified.
     #[serde(skip_serializing_if = "Option::is_none")]
     verified: Option<GenesisFileVersion>,
-    /// Whether the accounts had already been edited under an earlier release. Such a directory
-    /// still starts.
+    /// Whether the accounts in `genesis.json` had already been edited under an earlier release.
+    /// Such a directory still starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_edited_accounts: bool,
 }
@@ -135,8 +135,8 @@ impl DataDir {
         Some(GenesisFileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
     }
 
-    /// Undoes the edits of `config` that do not affect the rules, because the cluster id is a hash
-    /// of that whole section.
+    /// Undoes the edits of the genesis file's `config` that do not affect the rules, because the
+    /// cluster id is a hash of that whole section.
     pub(super) fn without_neutral_edits(&self, mut file: ClusterGenesis) -> ClusterGenesis {
         if let Ok(Some(recorded)) = self.recorded_rules(file.hash())
             && changed_rules(&file, &recorded).is_empty()

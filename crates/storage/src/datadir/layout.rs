@@ -14,7 +14,8 @@ use std::{
 /// The marker files in a data directory that describe its chain, and become invalid when that chain
 /// is replaced.
 pub(crate) const CHAIN_MARKER_FILES: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
-/// The start of the name of a generation's folder, which the generation's number follows.
+/// The name prefix of the folder of a database from a state transfer or restore. The generation's
+/// number follows it.
 pub(super) const GENERATION_PREFIX: &str = "generation-";
 /// The files of an MDBX environment.
 pub(crate) const MDBX_FILES: [&str; 2] = [MDBX_DATA_FILE, "mdbx.lck"];
@@ -22,15 +23,16 @@ pub(crate) const MDBX_FILES: [&str; 2] = [MDBX_DATA_FILE, "mdbx.lck"];
 /// A kind of folder, which determines the names that the node writes in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FolderLayout {
-    /// A generation, or a data directory nested in another one.
+    /// The folder of a chain and state database (a generation), or a data directory nested in
+    /// another one.
     DataDir,
     /// The chain, a state shard, or a temporary MDBX environment.
     MdbxEnv,
-    /// The Raft log.
+    /// The folder of the Raft log's files.
     RaftLog,
-    /// The segments and index runs of a chain.
+    /// The folder of a chain's immutable block files (segments) and index files (runs).
     Segments,
-    /// The snapshots of disk format 3.
+    /// The folder of the snapshot files that earlier releases (disk format 3) wrote.
     Snapshots,
 }
 
@@ -145,7 +147,7 @@ pub(crate) fn parse_number_suffix(prefix: &str, path: &Path) -> Option<u64> {
     digits.parse().ok().filter(|_| !digits.starts_with(['0', '+']))
 }
 
-/// Returns the number in the name of a generation's folder.
+/// Returns the number in the name of a database folder `generation-N`.
 pub(super) fn parse_generation_number(path: &Path) -> Option<u64> {
     parse_number_suffix(GENERATION_PREFIX, path)
 }

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A marker file of a data directory.
+/// A small file in a data directory that records an unfinished command or a restored backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkerFile {
     /// Describes an unfinished `recover` or `snapshot restore`. It is written before the command's
@@ -20,18 +20,18 @@ pub enum MarkerFile {
 }
 
 impl MarkerFile {
-    /// Returns the content, or `None` if the file is missing or does not hold a `T`.
+    /// Returns the marker file's content, or `None` if the file is missing or does not hold a `T`.
     pub fn read<T: DeserializeOwned>(self, datadir: &Path) -> Option<T> {
         serde_json::from_slice(&fs::read(self.path(datadir)).ok()?).ok()
     }
 
-    /// Replaces the content durably.
+    /// Replaces the marker file's content durably.
     pub fn write(self, datadir: &Path, content: &impl Serialize) -> Result<(), StorageError> {
         let json = serde_json::to_vec_pretty(content).expect("a marker is plain data");
         write_file_durably(&self.path(datadir), &json)
     }
 
-    /// Removes the file. A power cut may bring it back, so readers must check that it still
+    /// Removes the marker file. A power cut may bring it back, so readers must check that it still
     /// applies.
     pub fn remove(self, datadir: &Path) -> Result<(), StorageError> {
         remove_file_if_exists(&self.path(datadir))

@@ -23,8 +23,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file of a data directory that holds the highest number of a retired generation, including
-/// removed ones.
+/// The file of a data directory that holds the highest number of a retired generation (a database
+/// that was set aside), including removed ones.
 const LAST_RETIRED_FILE: &str = "LAST_RETIRED";
 const RETIRED_GENERATION_PREFIX: &str = "chain-";
 const RETIRED_VOLUME_PREFIX: &str = "retired-";
@@ -52,7 +52,7 @@ pub enum RetiredDataKind {
     Blocks,
 }
 
-/// Describes a chain at the time of its retirement.
+/// Describes a chain at the time when its database was set aside in `retired/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RetiredChainInfo {
@@ -64,8 +64,8 @@ pub struct RetiredChainInfo {
     pub reason: String,
 }
 
-/// A temporary copy of a retired generation. Opening a database writes to it, which a full disk
-/// prevents. Dropping the copy deletes it.
+/// A temporary copy of a retired generation (a database that was set aside). Opening a database
+/// writes to it, which a full disk prevents. Dropping the copy deletes it.
 #[derive(Debug)]
 pub struct RetiredGenerationCopy {
     path: PathBuf,
@@ -103,7 +103,8 @@ impl Drop for RetiredGenerationCopy {
 }
 
 impl RetiredDataEntry {
-    /// Returns the description of a generation, unless it is missing or damaged.
+    /// Returns the recorded head and reason of a database that was set aside, unless it is missing
+    /// or damaged.
     pub fn chain_info(&self) -> Option<RetiredChainInfo> {
         serde_json::from_slice(&fs::read(self.path.join(RETIRED_INFO_FILE)).ok()?).ok()
     }
@@ -119,7 +120,8 @@ impl RetiredDataEntry {
         Ok(!linked_folders(&self.path, FolderLayout::DataDir)?.is_empty())
     }
 
-    /// Returns the number of a retired generation, or `None` if the entry is a file.
+    /// Returns the sequence number of a database that was set aside, or `None` if the entry is a
+    /// file.
     fn generation_number(&self) -> Option<u64> {
         parse_number_suffix(RETIRED_GENERATION_PREFIX, &self.path)
     }
@@ -134,8 +136,8 @@ impl DataDir {
         Self { root: self.retired_folder().join(format!("{RETIRED_GENERATION_PREFIX}{number}")) }
     }
 
-    /// Creates the folder of a retired generation, with copies of the files that describe the
-    /// current chain.
+    /// Creates the folder in `retired/` for a database that is being set aside, with copies of the
+    /// files that describe the current chain.
     pub(crate) fn create_retired_generation(&self, number: u64) -> Result<Self, StorageError> {
         let target = self.retired_generation(number);
         fs::create_dir_all(&target.root).map_err(|error| StorageError::io(&target.root, error))?;
@@ -152,7 +154,8 @@ impl DataDir {
         Ok(target)
     }
 
-    /// Durably reserves a number that no retired generation of this directory has had.
+    /// Durably reserves a number that no retired generation (a database that was set aside) of this
+    /// directory has had.
     pub(crate) fn issue_retired_number(&self) -> Result<u64, StorageError> {
         let paths = self.retired_paths()?;
         let existing =
@@ -162,7 +165,7 @@ impl DataDir {
         Ok(number)
     }
 
-    /// Returns whether `name` is that of a generation which this directory has had.
+    /// Returns whether `name` was ever given to a database that this directory has set aside.
     pub(crate) fn has_issued_retired_name(&self, name: &str) -> Result<bool, StorageError> {
         let number = parse_number_suffix(RETIRED_GENERATION_PREFIX, Path::new(name));
         let last = self.last_retired_number()?;
@@ -183,7 +186,8 @@ impl DataDir {
         write_file_durably(&self.root.join(LAST_RETIRED_FILE), format!("{number}\n").as_bytes())
     }
 
-    /// Durably deletes a retired generation or file. An interrupted call can be repeated.
+    /// Durably deletes a database or file that was set aside in `retired/`. An interrupted call can
+    /// be repeated.
     pub(crate) fn remove_retired(&self, entry: &RetiredDataEntry) -> Result<(), StorageError> {
         let Some(number) = entry.generation_number() else {
             remove_file_if_exists(&entry.path)?;
@@ -223,7 +227,8 @@ impl DataDir {
         Ok(taken.map(|taken| taken.saturating_add(1)).fold(number, u64::max))
     }
 
-    /// Returns the links of the generations whose numbers `is_wanted` accepts.
+    /// Returns the symbolic links to other volumes in the retired databases whose numbers
+    /// `is_wanted` accepts.
     fn retired_links(&self, is_wanted: impl Fn(u64) -> bool) -> Result<Vec<PathBuf>, StorageError> {
         let mut found = Vec::new();
         for path in self.retired_paths()? {
@@ -236,7 +241,8 @@ impl DataDir {
         Ok(found)
     }
 
-    /// Lists the retired data: first the files by name, then the generations from oldest to newest.
+    /// Lists the data that was set aside in `retired/`: first the files by name, then the
+    /// generations from oldest to newest.
     pub(crate) fn retired_entries(&self) -> Result<Vec<RetiredDataEntry>, StorageError> {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.to_owned();

@@ -19,7 +19,8 @@ use std::{
 /// The prefix of the names of files with discarded transactions. An ascending number and `.txt`
 /// follow.
 pub(crate) const LOG_TAIL_PREFIX: &str = "log-tail-";
-/// The minimum size in bytes that an evidence file counts for. It bounds the number of files.
+/// The minimum size in bytes that a file of discarded transactions counts for against the size
+/// limit. It bounds the number of files.
 const EVIDENCE_FILE_BYTES_MIN: u64 = 4096;
 
 impl RaftLog {
@@ -36,7 +37,8 @@ impl RaftLog {
 }
 
 impl DataDir {
-    /// Durably creates the folder of the evidence, and returns its path.
+    /// Durably creates the folder for diagnostic files about divergence and discarded log entries,
+    /// and returns its path.
     pub(crate) fn create_evidence_folder(&self) -> Result<PathBuf, StorageError> {
         let folder = self.evidence_folder();
         fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;

@@ -13,11 +13,12 @@ use std::{
 pub(crate) const FIRST_FILE_NUMBER: u32 = 1;
 /// The size in bytes at which a log file is sealed and the next one is started.
 pub(super) const LOG_FILE_BYTES: u64 = 16 << 20;
-/// The number of zero bytes that are preallocated after small frames. A flush within them changes
-/// neither the file's length nor its blocks, so it does not wait for the file system's journal.
+/// The number of zero bytes that are preallocated after small writes to a Raft log file. A flush
+/// within them changes neither the file's length nor its blocks, so it does not wait for the file
+/// system's journal.
 const PREALLOCATION_BYTES: u64 = 256 << 10;
-/// Frames of at least this length are not followed by zero padding, which would cost more than it
-/// saves.
+/// Writes (frames) to the Raft log of at least this length are not followed by zero padding, which
+/// would cost more than it saves.
 const SMALL_FRAME_BYTES: u64 = 32 << 10;
 /// Zeros are written a page at a time. A longer write makes Linux cache the file in larger units,
 /// and each small frame would then dirty a whole unit.
@@ -37,12 +38,12 @@ pub(crate) struct RaftLogFolder {
     pub(super) file_bytes: u64,
 }
 
-/// Appends frames to the last file of the Raft log.
+/// Appends frames to the last file of the Raft log. A frame is one write of entries and metadata.
 #[derive(Debug)]
 pub(crate) struct LogFileAppender {
     folder: RaftLogFolder,
     file: File,
-    /// The position at which the next frame is written.
+    /// The file position of the next write to the Raft log.
     end: LogFilePosition,
     /// The file's length. The bytes from `end` to this offset are preallocated zeros.
     preallocated_end: u64,
@@ -113,8 +114,8 @@ impl LogFileAppender {
         self.end.file_number
     }
 
-    /// Writes and flushes a frame, and returns the position of its first entry. After an error the
-    /// log is unchanged, and the call may be repeated.
+    /// Writes and flushes a frame (one write of entries and metadata), and returns the position of
+    /// its first entry. After an error the log is unchanged, and the call may be repeated.
     pub(crate) fn append<'e>(
         &mut self,
         frame: &LogFrame,
@@ -126,14 +127,14 @@ impl LogFileAppender {
         self.write(frame, entries, true)
     }
 
-    /// Writes a last frame without waiting for the disk. It shows that the frame before it was
-    /// complete.
+    /// Appends a closing frame (write record) to the log file without waiting for the disk. It
+    /// shows that the frame before it was complete.
     pub(super) fn close(&mut self, frame: &LogFrame) -> Result<(), StorageError> {
         self.write(frame, [].into_iter(), false).map(drop)
     }
 
-    /// Starts the next file. It is created before the current one is sealed, so a sealed file
-    /// without a successor proves that a file was lost.
+    /// Starts the Raft log's next file. It is created before the current one is sealed, so a sealed
+    /// file without a successor proves that a file was lost.
     fn start_next_file(&mut self) -> Result<(), StorageError> {
         let number = self.end.file_number + 1;
         let next = self.folder.open(number)?;

@@ -16,19 +16,20 @@ use std::{
     path::Path,
 };
 
-/// The format of the data directories that this program reads and writes.
+/// The disk format version of the data directories that this program reads and writes.
 const DIRECTORY_FORMAT: u32 = 4;
-/// The number that marks a directory of format 4 with retired data, which earlier releases would
-/// delete.
+/// The format number that keeps earlier releases from opening a format 4 directory, because they
+/// would delete the databases that were set aside in it.
 const DOWNGRADE_FENCE_FORMAT: u32 = 5;
 
 const VERSION_KEY: &[u8] = b"version";
 /// The folder in which a new MDBX environment is built before it replaces the old one.
 const TEMPORARY_FOLDER: &str = "format.tmp";
-/// The address space, and so the largest size, of an environment that holds only the format.
+/// The address space, and so the largest size, of the MDBX environment that holds only the format
+/// version.
 const FORMAT_MAP_BYTES: usize = 1 << 20;
 
-/// Checks the format of the log's folder, or writes it if the folder has none.
+/// Checks the disk format version in the Raft log's folder, or writes it if the folder has none.
 ///
 /// # Errors
 /// [`StorageError::UnsupportedVersion`] for another format.
@@ -85,7 +86,8 @@ pub(crate) fn open_format_env(
     MdbxEnv::open(path, LOG_TABLES, sync, map_bytes_max).map_err(StorageError::into_unrepairable)
 }
 
-/// Replaces the existing environment with one that holds only the current format version.
+/// Replaces the MDBX environment in the Raft log's folder with one that holds only the current
+/// format version.
 pub(crate) fn write_format(folder: &RaftLogFolder) -> Result<(), StorageError> {
     write_version(folder, DIRECTORY_FORMAT)
 }

@@ -13,9 +13,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The magic bytes at the start of every log frame.
+/// The magic bytes at the start of every frame (one write) in a Raft log file.
 pub(super) const FRAME_MAGIC: [u8; 4] = *b"\xb7log";
-/// The size in bytes of a frame's header, which precedes the record.
+/// The size in bytes of the header of a frame (one write to the Raft log), which precedes the
+/// record.
 pub(super) const FRAME_HEADER_BYTES: usize = 12;
 
 /// The record that describes one write to the Raft log. The bytes of its entries follow it in the
@@ -27,7 +28,7 @@ pub(crate) struct LogFrame {
     pub(crate) entries: Vec<LogEntryInfo>,
 }
 
-/// The effect of a frame on the entries before it.
+/// The effect of a frame (one write to the Raft log) on the entries before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogFrameAction {
     /// The entries are unchanged; only the metadata is updated.
@@ -67,7 +68,7 @@ pub(crate) struct LogFilePosition {
     pub(crate) offset: u64,
 }
 
-/// The parsed header of a log frame.
+/// The parsed header of a frame (one write) in a Raft log file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogFrameHeader {
     pub(super) record_bytes: usize,

@@ -4,7 +4,8 @@ use super::frame::{LogEntryInfo, LogFilePosition, LogFrame, LogFrameAction, Raft
 use crate::RaftLogBounds;
 use std::{collections::VecDeque, ops::Range};
 
-/// The log's state in memory: the result of applying all frames so far.
+/// The Raft log's metadata and the file position of each entry, held in memory: the result of
+/// applying all frames (writes) so far.
 #[derive(Debug, Default)]
 pub(crate) struct LogEntryIndex {
     pub(super) metadata: RaftLogMetadata,
@@ -24,8 +25,8 @@ pub(super) struct LogEntryLocation {
 }
 
 impl LogEntryIndex {
-    /// Applies a frame whose first entry is at `position`. Its entries must follow the log: see
-    /// [`Self::next_index`].
+    /// Updates the in-memory index with a frame (one write to the Raft log) whose first entry is at
+    /// `position`. Its entries must follow the log: see [`Self::next_index`].
     pub(super) fn apply(&mut self, frame: LogFrame, mut position: LogFilePosition) {
         if frame.action == LogFrameAction::Seal {
             return;
@@ -74,7 +75,8 @@ impl LogEntryIndex {
         ends.map_or(0, |(first, last)| last.cumulative_bytes - first.bytes_before())
     }
 
-    /// See [`super::RaftLog::first_index_within_bytes`].
+    /// Returns the lowest log index from which the remaining entries total at most `bytes`. See
+    /// [`super::RaftLog::first_index_within_bytes`].
     pub(super) fn first_index_within_bytes(&self, bytes: u64) -> Option<u64> {
         let end = self.entries.back()?.cumulative_bytes;
         Some(

@@ -7,7 +7,8 @@ use super::RaftLog;
 use crate::{StorageError, datadir};
 use std::{fs, path::PathBuf};
 
-/// The marker file that exists while the member is in quarantine.
+/// The marker file that exists while the member is in quarantine: its history contradicts the
+/// leader's, so it does not acknowledge entries.
 const QUARANTINE_FILE: &str = "QUARANTINE";
 /// The marker file that holds the index of a snapshot from the start of its installation until the
 /// log is purged up to it.
@@ -24,7 +25,8 @@ impl RaftLog {
         datadir::sync_dir(&self.inner.folder.path)
     }
 
-    /// Returns whether the member is in quarantine, as last stored by [`Self::set_quarantined`].
+    /// Returns whether the member is in quarantine (its history contradicts the leader's), as last
+    /// stored by [`Self::set_quarantined`].
     pub fn is_quarantined(&self) -> bool {
         self.marker_path(QUARANTINE_FILE).exists()
     }
@@ -44,7 +46,8 @@ impl RaftLog {
         fs::read_to_string(self.marker_path(INSTALLING_FILE)).ok()?.trim().parse().ok()
     }
 
-    /// Removes the marker of an installation that a purge up to `purged` has completed.
+    /// Removes the marker file of a snapshot installation that a purge up to `purged` has
+    /// completed.
     pub(super) fn finish_snapshot_install(&self, purged: u64) -> Result<(), StorageError> {
         match self.installing_snapshot_index() {
             Some(index) if index <= purged => {

@@ -16,7 +16,8 @@ pub(super) struct PendingAppends {
     changed: Condvar,
 }
 
-/// The submitted entries and the condition of the log's writer.
+/// The end of the entries submitted to the Raft log's writer, and whether that writer has stopped
+/// or found the disk full.
 #[derive(Debug, Default)]
 struct PendingAppendsState {
     /// The index after the last submitted entry.
@@ -28,12 +29,12 @@ struct PendingAppendsState {
 }
 
 impl PendingAppends {
-    /// Records the result of a write, and wakes the waiting threads.
+    /// Records the result of a write to the Raft log, and wakes the waiting threads.
     pub(super) fn record_write(&self, is_full: bool) {
         self.update(|state| state.is_disk_full = is_full);
     }
 
-    /// Forgets the submitted entries from `index` on.
+    /// Forgets the entries submitted to the Raft log's writer from `index` on.
     pub(super) fn truncate_from(&self, index: u64) {
         self.update(|state| state.submitted_end = state.submitted_end.min(index));
     }

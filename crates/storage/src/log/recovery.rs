@@ -81,11 +81,12 @@ struct LogFileScanner {
     path: PathBuf,
     file: BufReader<File>,
     length: u64,
-    /// The end of the frames that were applied.
+    /// The file position after the last write (frame) that log recovery has accepted.
     end: LogFilePosition,
 }
 
-/// A frame that was read from a log file, with the positions of its first entry and of its end.
+/// A frame (one write) that was read from a Raft log file, with the positions of its first entry
+/// and of its end.
 struct ScannedLogFrame {
     frame: LogFrame,
     entries_start: LogFilePosition,
@@ -101,7 +102,8 @@ impl LogFileScanner {
         Ok(Self { path, file: BufReader::new(file), length, end })
     }
 
-    /// Applies the file's complete frames to `index`. Returns whether the file is sealed.
+    /// Applies a log file's complete writes (frames) to `index`. Returns whether the file is
+    /// sealed, which means that the log continues in the next file.
     fn apply_frames(&mut self, index: &mut LogEntryIndex) -> Result<bool, StorageError> {
         let mut next = self.read_frame(self.end).map_err(|error| self.io_error(error))?;
         while let Some(scanned) = next {

@@ -63,9 +63,9 @@ pub(crate) struct MdbxEnv {
     databases: Vec<Database>,
     sync_mode: SyncMode,
     read_tx_pool: Mutex<ReadTxPool>,
-    /// Held by the write transaction until it is dropped. MDBX has one object for all write
-    /// transactions and unlocks it when a commit fails; the binding aborts it after that, when the
-    /// next writer could own it.
+    /// The lock that a write transaction holds until it is dropped. MDBX has one object for all
+    /// write transactions and unlocks it when a commit fails; the binding aborts it after that,
+    /// when the next writer could own it.
     write_lock: Mutex<()>,
     /// The MDBX environment. It is declared after the pooled transactions, so that it is dropped
     /// after them.
@@ -246,8 +246,8 @@ impl MdbxReadTx<'_> {
         Ok(MdbxTableSize { entries: stat.entries() as u64, bytes: (pages * PAGE_BYTES) as u64 })
     }
 
-    /// Returns the two numbers that `derive` computes from this snapshot. The result is cached for
-    /// as long as the pool reuses the transaction.
+    /// Memoizes two numbers that `derive` computes from this read transaction's snapshot. The
+    /// result is cached for as long as the pool reuses the transaction.
     pub(crate) fn memoize(
         &self,
         derive: impl FnOnce(&Self) -> Result<(u64, u64), StorageError>,

@@ -7,7 +7,7 @@
 use super::PAGE_BYTES;
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
-/// The number of meta pages at the start of a file.
+/// The number of meta pages at the start of an MDBX data file.
 const META_PAGE_COUNT: usize = 3;
 /// Identifies MDBX and version 3 of its file format, which the offsets below belong to.
 const MAGIC_AND_VERSION: u64 = 0x5965_9dbd_ef4c_1103;
@@ -17,11 +17,12 @@ const MAGIC_OFFSET: usize = 20;
 const TXN_ID_OFFSET: usize = 28;
 const SIGNATURE_OFFSET: usize = 188;
 const BOOT_ID_OFFSET: usize = 212;
-/// The highest signature of a commit that has not been synced.
+/// The highest value of an MDBX meta page's signature field that marks its commit as not synced.
 const UNSYNCED_SIGNATURE_MAX: u64 = 1;
 
-/// Clears the boot ids of a closed environment's file if its newest commit is unsynced and a synced
-/// one exists. Missing and unrecognised files are left to MDBX.
+/// Makes MDBX roll back unsynced commits: clears the kernel boot ids in a closed environment's file
+/// if its newest commit is unsynced and a synced one exists. Missing and unrecognised files are
+/// left to MDBX.
 #[expect(clippy::disallowed_methods, reason = "this changes a file of MDBX in place")]
 pub(super) fn force_rollback_of_unsynced_commits(path: &Path) -> io::Result<()> {
     let file = match File::options().read(true).write(true).open(path) {

@@ -20,7 +20,7 @@ const WINDOW_PAGES_MIN: usize = 128;
 const WINDOW_PAGES_MAX: usize = 16_384;
 /// The divisor of the available memory that gives the maximum size of a read-ahead window.
 const WINDOW_MEMORY_DIVISOR: u64 = 256;
-/// The maximum number of windows that [`Prefetcher::prefetch_from`] requests.
+/// The maximum number of windows that [`PagePrefetcher::prefetch_from`] requests.
 const LOADED_WINDOWS_MAX: usize = 16;
 /// The maximum number of pages in one read-ahead request. The kernel cuts longer requests to the
 /// read-ahead size of the device, 128 KiB by default.
@@ -34,7 +34,7 @@ const BRANCH_PAGE_TYPE: usize = 1;
 
 /// The exclusive end of a range of keys; `None` at the end of a table.
 type KeyRangeEnd = Option<Vec<u8>>;
-/// The ranges of a table that were requested, by their first key.
+/// The key ranges of an MDBX table whose pages were prefetched, by their first key.
 type PrefetchedKeyRanges = BTreeMap<Vec<u8>, KeyRangeEnd>;
 
 /// Prefetches MDBX pages into the page cache during one pass over the tables, a window of keys at a
@@ -42,7 +42,7 @@ type PrefetchedKeyRanges = BTreeMap<Vec<u8>, KeyRangeEnd>;
 #[derive(Debug)]
 pub struct PagePrefetcher {
     window_pages: usize,
-    /// The key ranges that were requested, by environment and table.
+    /// The key ranges whose pages were prefetched, by environment and table.
     windows: Mutex<BTreeMap<(usize, usize), PrefetchedKeyRanges>>,
 }
 
@@ -65,19 +65,19 @@ impl PagePrefetcher {
         Self { window_pages, windows: Mutex::default() }
     }
 
-    /// Starts another pass, in which all windows are requested again.
+    /// Starts another pass over the tables, in which all key ranges are prefetched again.
     pub(crate) fn restart(&self) {
         self.windows.lock().clear();
     }
 
-    /// Requests a bounded part of a table from `from` on, for lookups in no particular order.
+    /// Prefetches a bounded part of a table from `from` on, for lookups in no particular order.
     pub(crate) fn prefetch_from(&self, tx: &MdbxReadTx<'_>, table: TableDefinition, from: &[u8]) {
         (0..LOADED_WINDOWS_MAX)
             .try_fold(from.to_vec(), |from, _| self.prefetch_window(tx, table, &from));
     }
 
-    /// Requests a window that starts at `key`, unless an earlier window contains the key. Returns
-    /// the end of the window.
+    /// Prefetches the MDBX pages of a window of keys that starts at `key`, unless an earlier window
+    /// contains the key. Returns the end of the window.
     fn prefetch_window(
         &self,
         tx: &MdbxReadTx<'_>,
@@ -104,7 +104,7 @@ pub(crate) struct PrefetchingCursor<'tx> {
     tx: &'tx MdbxReadTx<'tx>,
     table: TableDefinition,
     prefetcher: Option<&'tx PagePrefetcher>,
-    /// The end of the current window.
+    /// The end of the key range that has been prefetched.
     window_end: KeyRangeEnd,
 }
 
@@ -143,8 +143,8 @@ impl<'tx> PrefetchingCursor<'tx> {
     }
 }
 
-/// Requests the leaves that hold the sorted `keys`, and up to `following` leaves after them.
-/// Returns the end of the last leaf.
+/// Prefetches the B-tree leaf pages that hold the sorted `keys`, and up to `following` leaves after
+/// them. Returns the end of the last leaf.
 pub(crate) fn prefetch_keys(
     tx: &MdbxReadTx<'_>,
     table: TableDefinition,
@@ -154,8 +154,8 @@ pub(crate) fn prefetch_keys(
     prefetch_leaves(tx, table, keys, following)?.pop()?.1
 }
 
-/// Requests the leaves for `keys`, and returns each leaf's page number and the end of its key
-/// range. It descends one level at a time, so that branch pages are requested together too.
+/// Prefetches the B-tree leaf pages for `keys`, and returns each leaf's page number and the end of
+/// its key range. It descends one level at a time, so that branch pages are requested together too.
 fn prefetch_leaves(
     tx: &MdbxReadTx<'_>,
     table: TableDefinition,
@@ -217,7 +217,7 @@ fn branch_node(page: &[u8], index: usize) -> Option<(u32, &[u8])> {
     Some((read_u32(node, 0)?, node.get(8..8 + read_u16(node, 6)?)?))
 }
 
-/// Requests pages in file order, adjacent ones together.
+/// Prefetches MDBX pages into the page cache in file order, adjacent ones together.
 fn prefetch_pages(file: &File, mut pages: Vec<u32>) {
     pages.sort_unstable();
     for run in pages.chunk_by(|a, b| {

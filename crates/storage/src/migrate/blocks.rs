@@ -34,8 +34,8 @@ use blockraft_primitives::{
     receipts_logs_bloom, receipts_root, transactions_root, without_blob_sidecar,
 };
 
-/// The tables of format 3. The first three hold the blocks, in the order of [`Part::STORED`]; the
-/// others are indices.
+/// The block tables of the earlier disk format 3. The first three hold the blocks, in the order of
+/// [`BlockPart::STORED`]; the others are indices.
 pub(super) const LEGACY_BLOCK_TABLES: [TableDefinition; 6] =
     [HEADERS, BODIES, RECEIPTS, BLOCK_HASHES, TRANSACTIONS, LOG_INDEX];
 /// Maximum number of rows that one MDBX transaction deletes.
@@ -75,8 +75,9 @@ pub(crate) fn register_legacy_blocks(chain: &ChainDatabase) -> Result<(), Storag
     tx.commit()
 }
 
-/// Seals the blocks that [`register_legacy_blocks`] has recorded, one segment at a time, and then
-/// clears the old tables. No block but the genesis block may be read before this has succeeded.
+/// Moves the blocks that [`register_legacy_blocks`] has recorded into segment files, one file at a
+/// time, and then clears the old tables. No block but the genesis block may be read before this has
+/// succeeded.
 ///
 /// # Errors
 /// [`StorageError::MigrationOutOfSpace`] if the disk is full. The next call continues after the
@@ -104,7 +105,8 @@ pub(crate) fn convert_legacy_blocks(chain: &ChainDatabase) -> Result<(), Storage
     Ok(())
 }
 
-/// Seals the remaining blocks of the old tables, which take `bytes` in all.
+/// Moves the remaining blocks of disk format 3's tables, which take `bytes` in all, into segment
+/// files.
 fn seal_legacy_blocks(
     chain: &ChainDatabase,
     extent: BlockExtent,
@@ -128,7 +130,7 @@ fn seal_legacy_blocks(
     Ok(())
 }
 
-/// Deletes the `total` rows of the old tables, in transactions of bounded size.
+/// Deletes the `total` rows of disk format 3's block tables, in transactions of bounded size.
 fn clear_legacy_tables(env: &MdbxEnv, total: u64) -> Result<(), StorageError> {
     let mut progress = MigrationProgress::start("old rows deleted", total);
     let mut deleted = 0;
@@ -152,8 +154,8 @@ fn clear_legacy_tables(env: &MdbxEnv, total: u64) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Returns a header as format 4 stores it. Its checksum is valid only if the header matches its
-/// hash.
+/// Reads a header from the tables of disk format 3, and returns it as format 4 stores it. Its
+/// checksum is valid only if the header matches its hash.
 fn read_legacy_header(tx: &MdbxReadTx<'_>, number: u64) -> Result<Bytes, StorageError> {
     let row = tx.get(HEADERS, &number.to_be_bytes())?.unwrap_or_default();
     let is_intact = row.split_first_chunk::<32>().is_some_and(|(hash, rlp)| keccak256(rlp) == hash);
@@ -161,8 +163,8 @@ fn read_legacy_header(tx: &MdbxReadTx<'_>, number: u64) -> Result<Bytes, Storage
     Ok(if is_intact { value } else { invalidate_checksum(&value) })
 }
 
-/// Returns a block as format 4 stores it. The checksums are valid only if the block matches its
-/// header.
+/// Reads a block from the tables of disk format 3, and returns it as format 4 stores it. The
+/// checksums are valid only if the block matches its header.
 pub(super) fn read_legacy_block(
     tx: &MdbxReadTx<'_>,
     number: u64,

@@ -57,7 +57,8 @@ pub(crate) fn with_log_migration<T>(
     open()
 }
 
-/// Copies the log into files. Entries keep their checksums, so a damaged one is still detected.
+/// Copies the Raft log from the MDBX table of disk format 3 into log files. Entries keep their
+/// checksums, so a damaged one is still detected.
 fn copy_legacy_log(tx: &MdbxReadTx<'_>, folder: &RaftLogFolder) -> Result<(), StorageError> {
     let total = tx.table_size(LOG_ENTRIES)?.entries;
     tracing::info!(

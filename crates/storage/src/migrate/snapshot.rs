@@ -31,7 +31,7 @@ use std::{
 const SNAPSHOT_MAGIC: [u8; 8] = *b"BRSNAP\0\0";
 const SNAPSHOT_EXTENSION: &str = "snapshot";
 const READ_BUFFER_BYTES: usize = 1 << 20;
-/// Maximum length of the header.
+/// Maximum length in bytes of the header of an earlier release's snapshot file.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// Maximum length of a key or value, as in `mdbx/env.rs`.
 const KEY_OR_VALUE_BYTES_MAX: u32 = 1 << 30;
@@ -41,8 +41,9 @@ const HASH_BYTES: u64 = 32;
 /// The tables of the chain that a snapshot begins with.
 const LEADING_CHAIN_TABLES: &[TableDefinition] = CHAIN_TABLES.split_at(8).0;
 
-/// Builds a complete generation in the current format from a snapshot file. Its environments are
-/// synced and closed when this returns. `expected` are the genesis hash and the number of shards.
+/// Builds a complete chain and state database in the current format from a snapshot file. Its
+/// environments are synced and closed when this returns. `expected` are the genesis hash and the
+/// number of shards.
 pub(crate) fn restore_legacy_snapshot(
     file: &Path,
     generation: &DatabaseGeneration,
@@ -244,7 +245,7 @@ impl<'a> LegacySnapshotReader<'a> {
         Ok(())
     }
 
-    /// Reads a table without keeping it.
+    /// Skips one table's records in the snapshot file.
     fn skip_table(&mut self) -> Result<(), StorageError> {
         loop {
             let key_length = self.read_length(KEY_OR_VALUE_BYTES_MAX)?;
@@ -300,7 +301,7 @@ impl<'a> LegacySnapshotReader<'a> {
         Ok(length > offset + HASH_BYTES)
     }
 
-    /// Checks the hash, and that nothing follows it.
+    /// Checks the hash at the end of the snapshot file, and that nothing follows it.
     fn verify_trailing_hash(mut self) -> Result<(), StorageError> {
         let computed = std::mem::take(&mut self.hasher).finalize();
         let stored = self.read_bytes(HASH_BYTES as usize)?;

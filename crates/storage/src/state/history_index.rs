@@ -18,19 +18,21 @@
 
 use crate::StorageError;
 
-/// Capacity of the first list. Every changed key has this list, so a small capacity keeps flat
-/// records small.
+/// Capacity of the first list in a state key's history index, which holds the blocks of its latest
+/// changes. Every changed key has this list, so a small capacity keeps flat records small.
 const FIRST_LIST_LEN_MAX: usize = 32;
-/// Capacity of the other lists. Only frequently changed keys have them, and a larger capacity keeps
-/// lookups short.
+/// Capacity of each list of block numbers after the first in a state key's history index. Only
+/// frequently changed keys have them, and a larger capacity keeps lookups short.
 const LIST_LEN_MAX: usize = 64;
-/// Maximum number of lists in a history index. No chain is long enough to fill them.
+/// Maximum number of lists of block numbers in a state key's history index. No chain is long enough
+/// to fill them.
 const LISTS_MAX: usize = 12;
 
 /// The decoded list of the blocks at which a state key changed. One value is reused for many keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HistoryIndex {
-    /// The blocks of all lists, newest first.
+    /// The numbers of the blocks at which the key changed, from all lists of the index, newest
+    /// first.
     blocks: Vec<u64>,
     list_lens: [usize; LISTS_MAX],
 }
@@ -91,7 +93,8 @@ impl HistoryIndex {
         self.list_lens[full_count] += 1;
     }
 
-    /// Undoes the last change, restoring the lists that its reverse diff stores in `spilled_lists`.
+    /// Removes a key's last change from its history index, restoring the lists that its reverse
+    /// diff stores in `spilled_lists`.
     pub(crate) fn pop(
         &mut self,
         number: u64,
@@ -138,13 +141,13 @@ impl HistoryIndex {
     }
 }
 
-/// The reverse diff that leads to the first change after a block.
+/// A pointer to the reverse diff to read next in the search for a key's first change after a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReverseDiffPointer {
     /// The block whose reverse diff is to be read next.
     pub(crate) block: u64,
-    /// The number of levels of spilled lists that remain to be searched. With 0, `block` is the
-    /// change itself.
+    /// The number of levels of the history index that were moved into reverse diffs and remain to
+    /// be searched. With 0, `block` is the change itself.
     pub(crate) levels_below: usize,
 }
 
@@ -201,8 +204,8 @@ pub(crate) fn descend_history_index(
     unreachable!("the loop returns at its last list")
 }
 
-/// Skips the spilled lists at the start of a reverse diff's record, and returns the remaining
-/// bytes.
+/// Skips the overflowed history index lists at the start of a reverse diff's record, and returns
+/// the remaining bytes.
 pub(crate) fn skip_spilled_lists(mut spilled_lists: &[u8]) -> Result<&[u8], StorageError> {
     for _ in 0..read_byte(&mut spilled_lists)? {
         for _ in 0..read_list_len(&mut spilled_lists)? {

@@ -23,7 +23,8 @@ pub(crate) struct StateOverlay {
     codes: RwLock<B256Map<(u64, Bytes)>>,
 }
 
-/// The overlay's versions of one account. Each list is in block order.
+/// The versions of one account and its storage that are not yet on disk. Each list is in block
+/// order.
 #[derive(Debug, Default)]
 struct AccountVersions {
     account: VersionedValue<Option<Account>>,
@@ -40,7 +41,8 @@ struct VersionedValue<T> {
 }
 
 impl StateOverlay {
-    /// Adds a block's changes. Readers below that block do not see them.
+    /// Adds a block's state changes to the in-memory overlay. Readers below that block do not see
+    /// them.
     pub(crate) fn insert(&self, number: u64, diff: &StateDiff) {
         for code in &diff.codes {
             self.codes.write().insert(keccak256(code), (number, code.clone()));
@@ -195,7 +197,7 @@ impl<T: Copy> VersionedValue<T> {
         self.last.is_none()
     }
 
-    /// Returns the last value at or below block `number`.
+    /// Returns a state key's latest value at or below block `number`.
     fn latest_at(&self, number: u64) -> Option<(u64, T)> {
         self.last
             .iter()

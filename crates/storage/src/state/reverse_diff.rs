@@ -7,7 +7,7 @@
 //! slot:     2, hashed slot (32), length (2), history index, value; of the last named account
 //! ```
 //! `history_index` is the data that
-//! [`HistoryIndex::push`](crate::log_contents::history_index::HistoryIndex::push) moves out of the
+//! [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) moves out of the
 //! index. `value` is the value before the block: account RLP or a number, empty if there was none.
 //! Accounts are sorted by key, and each precedes its slots. The keys of a block are therefore in
 //! order, and so are its chunks, which are stored under their highest key.
@@ -25,7 +25,8 @@ use alloy_primitives::B256;
 use signet_libmdbx::Ro;
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Maximum size of a chunk, chosen so that three chunks fill a page.
+/// Maximum size in bytes of one chunk of a block's reverse state diff, chosen so that three chunks
+/// fill a page.
 const CHUNK_BYTES_MAX: usize = 1240;
 const CRC_BYTES: usize = 4;
 const RECORD_HEADER_BYTES: usize = 1 + 32 + 2;
@@ -37,7 +38,8 @@ const KIND_SLOT_OWNER: u8 = 0;
 const KIND_ACCOUNT: u8 = 1;
 const KIND_SLOT: u8 = 2;
 
-/// Builds the reverse diffs of a range of blocks. Keys must be added in order.
+/// Builds the reverse diffs (the previous values of changed keys) of a range of blocks. Keys must
+/// be added in order.
 #[derive(Debug)]
 pub(crate) struct ReverseDiffBuilder {
     first_block: u64,
@@ -62,7 +64,8 @@ pub(crate) type HashedStateKey = (B256, Option<B256>);
 pub(crate) struct ReverseDiffRecord<'a> {
     /// The account or slot that the block changed.
     pub(crate) key: HashedStateKey,
-    /// The lists of the key's history index that were moved into this block's reverse diff.
+    /// Lists of earlier blocks that changed the key, which overflowed from its history index into
+    /// this block's reverse diff.
     pub(crate) spilled_lists: &'a [u8],
     /// The key's value before the block.
     pub(crate) value: &'a [u8],
@@ -82,7 +85,7 @@ impl ReverseDiffBuilder {
         chunks.push(number, key, record);
     }
 
-    /// Appends the chunks of all blocks to the table of reverse diffs.
+    /// Appends the encoded reverse diffs of all blocks to their MDBX table.
     pub(crate) fn append_to_table(mut self, tx: &MdbxWriteTx<'_>) -> Result<(), StorageError> {
         let mut table = tx.cursor(REVERSE_DIFFS)?;
         for (number, chunks) in (self.first_block..).zip(&mut self.blocks) {
@@ -206,7 +209,7 @@ pub(crate) struct ReverseDiffChunkReader<'a> {
 }
 
 impl<'a> ReverseDiffChunkReader<'a> {
-    /// Opens a chunk without verifying its checksum. See [`Self::new_verified`].
+    /// Opens a chunk of a reverse diff without verifying its checksum. See [`Self::new_verified`].
     pub(crate) fn new_unverified(block_number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
         let (_, rest) = chunk
             .split_at_checked(CRC_BYTES)
@@ -214,7 +217,7 @@ impl<'a> ReverseDiffChunkReader<'a> {
         Ok(Self { block_number, rest, account: None })
     }
 
-    /// Opens a chunk and verifies its checksum.
+    /// Opens a chunk of a reverse diff and verifies its checksum.
     pub(crate) fn new_verified(number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
         let records = Self::new_unverified(number, chunk)?;
         if chunk[..CRC_BYTES] != chunk_checksum(number, records.rest) {

@@ -56,7 +56,7 @@ pub(crate) struct StateShard {
 /// The block whose state a shard holds, and the start of the shard's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ShardMarker {
-    /// The number of the block after which the flat tables hold the state.
+    /// The number of the latest block whose changes the shard's account and storage tables contain.
     pub(crate) number: u64,
     /// The hash of the shard's latest block.
     pub(crate) hash: B256,
@@ -107,16 +107,17 @@ impl StateShard {
         &self.env
     }
 
-    /// Reads the shard's marker, or returns `None` if the shard was never written.
+    /// Reads the shard's marker (its latest block and the start of its history), or returns `None`
+    /// if the shard was never written.
     pub(crate) fn marker(&self) -> Result<Option<ShardMarker>, StorageError> {
         let tx = self.env.begin_read()?;
         let bytes = tx.get(SHARD_META, MARKER_KEY)?;
         bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
     }
 
-    /// Writes the changes of the blocks after the marker, up to `target`, and skips those of
-    /// earlier blocks. The changes are sorted by hashed address and block. Prunes the history up to
-    /// the oldest block of `target`.
+    /// Writes the changes of the blocks after the shard's latest block, up to `target`, and skips
+    /// those of earlier blocks. The changes are sorted by hashed address and block. Prunes the
+    /// history up to the oldest block of `target`.
     pub(crate) fn write_changes(
         &self,
         changes: &[HashedAccountChange<'_>],
@@ -153,7 +154,8 @@ impl StateShard {
         tx.commit()
     }
 
-    /// Writes accounts of block 0, sorted by hashed address, to a shard that has no marker yet.
+    /// Writes accounts of block 0, sorted by hashed address, to a shard that has not recorded any
+    /// block yet.
     pub(crate) fn write_genesis_part(
         &self,
         accounts: &[HashedAccountChange<'_>],
@@ -363,9 +365,9 @@ impl StateShard {
     }
 }
 
-/// A storage slot or a changed key that [`Shard::visit_changes_after`] passes to its visitor.
+/// A storage slot or a changed key that [`StateShard::visit_changes_after`] passes to its visitor.
 pub(crate) enum ChangeScanItem {
-    /// A slot of one of the enumerated accounts.
+    /// A stored slot of an account whose whole storage the scan lists.
     ExistingSlot(B256, U256),
     /// A block changed an account, or one of its slots.
     Change(u64, Address, Option<U256>),

@@ -43,7 +43,7 @@ impl Store {
     }
 
     /// Returns the header and the selected transactions of a block; `None` above the head. For a
-    /// sealed block, the cost follows the selection and not the size of the block.
+    /// block in a segment file, the cost follows the selection and not the size of the block.
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] below [`Self::first_available_block`].
@@ -70,8 +70,8 @@ impl Store {
         Some((recent.block(location.block)?.clone(), location.index))
     }
 
-    /// Returns whether the unpersisted steps consist only of empty blocks, of which there is at
-    /// least one.
+    /// Returns whether the applied data that is not on disk yet consists only of empty blocks, of
+    /// which there is at least one.
     pub fn has_only_empty_blocks_queued(&self) -> bool {
         let database = self.database();
         let live = database.live_state.read();
@@ -202,8 +202,8 @@ impl Store {
         self.database().chain.blocks.scrub_step(cursor, damage)
     }
 
-    /// Returns the number of blocks that reads and scrubs have found damaged and that are not
-    /// repaired yet.
+    /// Returns the number of blocks that reads and background integrity checks have found damaged
+    /// and that are not repaired yet.
     pub fn damaged_block_count(&self) -> usize {
         self.database().chain.blocks.damaged_count()
     }

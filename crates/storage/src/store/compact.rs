@@ -13,7 +13,7 @@ use std::path::Path;
 
 /// Name of the temporary subfolder into which an MDBX environment is copied.
 const COMPACTION_FOLDER_NAME: &str = "compact.tmp";
-/// Bytes that one MDBX transaction of the copy writes.
+/// Bytes that one MDBX transaction writes while a database is copied.
 const COPY_BATCH_BYTES: usize = 64 << 20;
 
 /// Disk usage of the chain and state before and after a compaction.
@@ -26,8 +26,9 @@ pub struct CompactionReport {
     pub bytes_after: u64,
 }
 
-/// Seals all blocks, then replaces each environment of chain and state with a copy that has no free
-/// pages. It may be interrupted at any point. `progress` gets a line for each step.
+/// Compacts a data directory: moves all blocks into segment files, then replaces each MDBX
+/// environment of chain and state with a copy that has no free pages. It may be interrupted at any
+/// point. `progress` gets a line for each step.
 ///
 /// # Errors
 /// [`StorageError::DataDirLocked`] while a node runs; [`StorageError::InsufficientSpace`] if a copy

@@ -33,8 +33,8 @@ use std::{
     },
 };
 
-/// The blocks and state of one generation, on disk and in memory. Installing a state transfer or a
-/// backup creates a new one, while existing readers continue on the old one.
+/// The blocks and state of one database generation, on disk and in memory. Installing a state
+/// transfer or a backup creates a new one, while existing readers continue on the old one.
 #[derive(Debug)]
 pub(crate) struct GenerationDatabase {
     pub(crate) generation: DatabaseGeneration,
@@ -50,17 +50,18 @@ pub(crate) struct GenerationDatabase {
     pub(crate) persisted_meta: RwLock<ChainMeta>,
     /// The oldest block whose state every shard has.
     pub(crate) oldest_state_block: AtomicU64,
-    /// Held while the environments are written, and while they must all stay at the same block.
+    /// The lock that is held while the MDBX environments are written, and while they must all stay
+    /// at the same block.
     pub(crate) write_lock: Mutex<()>,
     /// Records past unwinds, so that views can detect that their block was removed.
     pub(crate) unwind_tracker: UnwindTracker,
-    /// The number of state transfers and backups that are reading this generation. No history is
+    /// The number of state transfers and backups that are reading this database. No history is
     /// pruned unless it is zero.
     pub(crate) history_hold_count: AtomicU64,
     /// The state of the chain that a fork continues.
     pub(crate) fork_base: OnceLock<ForkBaseReader>,
-    /// The log that the queued steps come from. No step is persisted before its entry is durable
-    /// there.
+    /// The Raft log whose entries are applied to this database. No step is persisted before its
+    /// entry is durable there.
     pub(crate) raft_log: OnceLock<RaftLog>,
     /// Locks the data directory against other processes while an MDBX environment is open.
     _lock: Arc<DataDirLock>,
@@ -71,7 +72,7 @@ pub(crate) struct GenerationDatabase {
 pub(crate) struct LiveChainState {
     pub(crate) head: Arc<Sealed<Header>>,
     pub(crate) applied: AppliedPosition,
-    /// Steps that are not on disk, oldest first.
+    /// Applied state machine steps that are not on disk yet, oldest first.
     pub(crate) unpersisted_steps: VecDeque<Arc<StateMachineStep>>,
     pub(crate) backlog: PersistBacklog,
 }
@@ -87,7 +88,7 @@ impl fmt::Debug for ForkBaseReader {
 }
 
 impl GenerationDatabase {
-    /// Creates a new generation with the genesis block and its state.
+    /// Creates a new chain and state database with the genesis block and its state.
     pub(crate) fn create(
         generation: &DatabaseGeneration,
         genesis: &ClusterGenesis,
@@ -118,7 +119,7 @@ impl GenerationDatabase {
         chain.write(&[&block], &[], None, None, &meta)
     }
 
-    /// Opens a generation and unwinds any shard that is ahead of the chain.
+    /// Opens a chain and state database and unwinds any shard that is ahead of the chain.
     pub(crate) fn open(
         generation: DatabaseGeneration,
         genesis: Arc<ClusterGenesis>,
@@ -186,7 +187,8 @@ impl GenerationDatabase {
         })
     }
 
-    /// Applies a step in memory and queues it for persisting. See [`crate::Store::apply`].
+    /// Applies a state machine step in memory and queues it for persisting. See
+    /// [`crate::Store::apply`].
     pub(crate) fn apply(&self, step: StateMachineStep) {
         let step = Arc::new(step);
         if let Some(committed) = &step.block {

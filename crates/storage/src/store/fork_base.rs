@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 pub struct StoredForkBaseValues(Weak<StoreInner>);
 
 impl StoredForkBaseValues {
-    /// Returns the base value of a key, if a log entry has stored one.
+    /// Returns the value of a key in the fork's upstream state, if a log entry has stored one.
     pub fn get(&self, key: &B256) -> Result<Option<Bytes>, StateReadError> {
         let closed = || StateReadError::Remote("the node is stopping".to_owned());
         let store = Store { inner: self.0.upgrade().ok_or_else(closed)? };
@@ -24,12 +24,14 @@ impl StoredForkBaseValues {
 }
 
 impl Store {
-    /// Returns a reader of the base values that [`Self::add_fork_base_values`] has written.
+    /// Returns a reader of the fork's upstream values that [`Self::add_fork_base_values`] has
+    /// written.
     pub fn fork_base_values(&self) -> StoredForkBaseValues {
         StoredForkBaseValues(Arc::downgrade(&self.inner))
     }
 
-    /// Returns the stored base values with the lowest keys, about `bytes_max` bytes in total.
+    /// Returns the fork's stored upstream values with the lowest keys, about `bytes_max` bytes in
+    /// total.
     pub fn first_fork_base_values(
         &self,
         bytes_max: usize,
@@ -37,14 +39,15 @@ impl Store {
         Ok(self.database().chain.base_values(&B256::ZERO, bytes_max)?.0)
     }
 
-    /// Durably stores base values, skipping keys that already have one. Only the thread that calls
-    /// [`Self::apply`] may call this, before it applies the entry's step.
+    /// Durably stores values fetched from a fork's upstream, skipping keys that already have one.
+    /// Only the thread that calls [`Self::apply`] may call this, before it applies the entry's
+    /// step.
     pub fn add_fork_base_values(&self, values: &[ForkBaseValue]) -> Result<(), StorageError> {
         self.database().chain.add_base_values(values)
     }
 
     /// Returns those of `accounts` that the head's state has no local value for, so that reading
-    /// them may need the base.
+    /// them may need the fork's upstream state.
     pub fn accounts_without_local_state(
         &self,
         accounts: impl Iterator<Item = Address>,
@@ -55,7 +58,8 @@ impl Store {
         accounts.filter(|address| !is_local(*address)).collect()
     }
 
-    /// Returns whether this is a fork that has been reset to another block.
+    /// Returns whether this chain is a fork of another chain, and has been reset to fork from a
+    /// different block.
     pub fn was_fork_reset(&self) -> bool {
         self.genesis().options.fork.as_ref().is_some_and(|forked| forked.first_hashes.is_some())
     }

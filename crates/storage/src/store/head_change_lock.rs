@@ -13,7 +13,8 @@ const READ_ATTEMPTS_MAX: usize = 4;
 /// A seqlock that hides the intermediate steps of a change of the head from readers.
 #[derive(Debug, Default)]
 pub(crate) struct HeadChangeSeqLock {
-    /// Incremented when a change begins and when it ends, as in a seqlock.
+    /// The sequence counter, incremented when a change of the chain head begins and when it ends,
+    /// as in a seqlock.
     sequence: AtomicU64,
     /// The head block number from before the change in progress, if there is one.
     head_before_change: Mutex<Option<u64>>,

@@ -7,18 +7,20 @@ use crate::{
 };
 use std::{fs, path::PathBuf};
 
-/// The marker file. It is empty until a node starts on the directory, and then holds the height of
-/// the last imported block.
+/// The file that marks an imported chain whose block production another cluster had taken over. It
+/// is empty until a node starts on the directory, and then holds the height of the last imported
+/// block.
 const INHERITED_TAKE_OVER_FILE_NAME: &str = "INHERITED";
 
 impl Store {
-    /// Durably records that the imported chain was taken over by another cluster, not by this one.
+    /// Durably records that block production of the imported chain was taken over by another
+    /// cluster, not by this one.
     pub fn set_take_over_inherited(&self) -> Result<(), StorageError> {
         write_file_durably(&self.inherited_take_over_path(), &[])
     }
 
-    /// Records the current head in the marker, so that the take-over stops counting as inherited
-    /// with the next block.
+    /// Records the current head in the marker file of an imported chain, so that block production
+    /// counts as taken over by this cluster from the next block on.
     pub fn claim_inherited_take_over(&self) -> Result<(), StorageError> {
         write_file_durably(
             &self.inherited_take_over_path(),
@@ -26,7 +28,8 @@ impl Store {
         )
     }
 
-    /// Removes the marker of an inherited take-over, if there is one.
+    /// Removes the file which records that another cluster had taken over block production of the
+    /// imported chain, if there is one.
     pub fn clear_inherited_take_over(&self) -> Result<(), StorageError> {
         if !self.inherited_take_over_path().exists() {
             return Ok(());
@@ -35,8 +38,8 @@ impl Store {
         sync_dir(self.dir().root())
     }
 
-    /// Returns whether the chain was taken over by another cluster, and no block has been built
-    /// here since.
+    /// Returns whether block production of the imported chain was taken over by another cluster,
+    /// and no block has been built here since.
     pub fn is_take_over_inherited(&self) -> bool {
         let path = self.inherited_take_over_path();
         let imported = fs::read_to_string(&path).ok().and_then(|text| text.parse::<u64>().ok());

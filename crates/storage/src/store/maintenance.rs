@@ -449,7 +449,8 @@ impl MaintenanceStore {
         )
     }
 
-    /// Returns the rebuilt shard if there is one, and otherwise the live shard if it can be read.
+    /// Returns the rebuilt shard if there is one, and otherwise the original shard if it can be
+    /// read.
     fn readable_shard(&self, index: usize) -> Option<&StateShard> {
         self.rebuilt_shards[index].as_ref().or_else(|| self.shards[index].as_ref().ok())
     }

@@ -22,14 +22,15 @@ use std::sync::{Arc, atomic::Ordering};
 /// Maximum number of changed keys in one persisted batch; the last step may exceed it. This bounds
 /// the memory of an MDBX write transaction.
 const PERSIST_KEYS_MAX: usize = 500_000;
-/// Maximum number of steps in one persisted batch.
+/// Maximum number of applied state machine steps that are written to disk in one batch.
 const PERSIST_STEPS_MAX: usize = 10_000;
 /// How many more blocks of history a batch may prune than it writes. A shortened retention
 /// therefore takes effect gradually.
 const EXTRA_PRUNED_BLOCKS_MAX: u64 = 256;
 
 impl GenerationDatabase {
-    /// Persists a bounded batch of queued steps. See [`crate::Store::persist`].
+    /// Writes a bounded batch of applied state machine steps to disk. See
+    /// [`crate::Store::persist`].
     pub(crate) fn persist(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.write_lock.lock();
         let report = self.persist_locked()?;
@@ -37,7 +38,8 @@ impl GenerationDatabase {
         Ok(report)
     }
 
-    /// Persists queued steps up to the last block. See [`crate::Store::persist_blocks`].
+    /// Writes the applied state machine steps up to the last block to disk. See
+    /// [`crate::Store::persist_blocks`].
     pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.write_lock.lock();
         let mut steps = self.next_persist_batch();
@@ -51,7 +53,8 @@ impl GenerationDatabase {
         Ok(report)
     }
 
-    /// Persists a bounded batch of queued steps. The caller must hold [`Self::write_lock`].
+    /// Writes a bounded batch of applied state machine steps to disk. The caller must hold
+    /// [`Self::write_lock`].
     pub(crate) fn persist_locked(&self) -> Result<PersistReport, StorageError> {
         self.write_steps(&self.next_persist_batch())
     }
@@ -98,7 +101,7 @@ impl GenerationDatabase {
         Ok(persisted)
     }
 
-    /// Returns the oldest queued steps, as many as fit into one batch.
+    /// Returns the oldest state machine steps that are not on disk, as many as fit into one batch.
     fn next_persist_batch(&self) -> Vec<Arc<StateMachineStep>> {
         let live = self.live_state.read();
         let mut keys = 0;
@@ -144,7 +147,7 @@ impl GenerationDatabase {
         Ok(oldest_block)
     }
 
-    /// Evicts the persisted steps from memory.
+    /// Evicts the blocks and state changes that have been written to disk from memory.
     fn evict_persisted(&self, steps: &[Arc<StateMachineStep>], meta: ChainMeta, oldest: u64) {
         self.oldest_state_block.fetch_max(oldest, Ordering::AcqRel);
         let mut live = self.live_state.write();

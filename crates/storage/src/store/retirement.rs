@@ -30,39 +30,43 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Name of the file that records a retirement in progress.
+/// Name of the file which records that a database is being retired, that is, set aside in
+/// `retired/`.
 const RETIRING_FILE_NAME: &str = "RETIRING";
 /// Bytes of log entries that are copied at once.
 const LOG_COPY_BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// A retirement in progress: the content of the file [`RETIRING_FILE_NAME`], as JSON.
+/// An unfinished move of a database into `retired/`: the content of the file
+/// [`RETIRING_FILE_NAME`], as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PendingChainRetirement {
-    /// The number of the generation that was in use.
+    /// The generation number of the database that is being set aside.
     generation: u64,
-    /// The number that the generation gets in `retired/`.
+    /// The sequence number that the database gets in `retired/`.
     number: u64,
     genesis_hash: B256,
     chain: RetiredChainInfo,
-    /// The transferred generation that replaces it, if there is one. The log then stays in use.
+    /// The generation number of the database from a state transfer that replaces the retired one,
+    /// if there is one. The log then stays in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     successor: Option<u64>,
 }
 
 impl Store {
-    /// Returns whether this directory is itself a retired generation.
+    /// Returns whether this directory is itself a retired generation: a database that a node has
+    /// set aside.
     pub fn is_retired_generation(&self) -> bool {
         self.dir().root().join(RETIRED_INFO_FILE).exists()
     }
 
-    /// Returns the names of the retired generations and files, as in [`list_retired_generations`].
-    /// The result is empty if their folder cannot be read.
+    /// Returns the names of the databases and files that were set aside, as in
+    /// [`list_retired_generations`]. The result is empty if their folder cannot be read.
     pub fn retired_generation_names(&self) -> Vec<String> {
         self.dir().retired_entries().into_iter().flatten().map(|entry| entry.name).collect()
     }
 
-    /// Checks that the chain can be retired, and that every volume has room for another chain of
-    /// its size.
+    /// Checks that the chain's database can be set aside in `retired/`, and that every volume has
+    /// room for another chain of its size.
     ///
     /// # Errors
     /// [`StorageError::TooManyRetiredGenerations`] or [`StorageError::InsufficientSpace`].
@@ -79,8 +83,9 @@ impl Store {
         volumes.values().try_for_each(|(path, bytes)| disk::require_free_space(path, *bytes))
     }
 
-    /// Moves the database and the log into a retired generation, and returns its path. The
-    /// directory then holds only the genesis block. This must be the only handle of the store.
+    /// Sets the database and the Raft log aside in a new folder of `retired/`, and returns its
+    /// path. The directory then holds only the genesis block. This must be the only handle of the
+    /// store.
     pub fn retire_chain(self, reason: &str) -> Result<PathBuf, StorageError> {
         self.ensure_below_retired_limit()?;
         let dir = self.dir().clone();
@@ -94,8 +99,8 @@ impl Store {
         Ok(dir.retired_generation(retirement.number).root().to_owned())
     }
 
-    /// Checks that the directory may have another retired generation. The files of earlier releases
-    /// do not count.
+    /// Checks that the directory is below its limit of retired generations (databases that were set
+    /// aside). The files of earlier releases do not count.
     ///
     /// # Errors
     /// [`StorageError::TooManyRetiredGenerations`].
@@ -108,7 +113,7 @@ impl Store {
         Ok(())
     }
 
-    /// Prepares the retirement of the generation in use, before the switch to `successor`. The
+    /// Prepares to set the current database aside, before the switch to `successor`. The
     /// caller holds its writer lock.
     pub(super) fn begin_retirement_for(
         &self,
@@ -143,8 +148,8 @@ impl Store {
         })
     }
 
-    /// Copies the log from the applied entry on. The copy ends early at a damaged entry, or if the
-    /// disk is nearly full.
+    /// Copies the Raft log, from the last applied entry on, to the database that is being set
+    /// aside. The copy ends early at a damaged entry, or if the disk is nearly full.
     fn copy_log_tail(&self, target: &DataDir) -> Result<(), StorageError> {
         let log = self.raft_log();
         let applied = self.applied_index().unwrap_or(0);
@@ -173,7 +178,8 @@ impl Store {
     }
 }
 
-/// Returns the retired generations and files of a directory, in which a node may be running.
+/// Returns the databases and files that were set aside in a data directory, in which a node may be
+/// running.
 ///
 /// # Errors
 /// [`StorageError::DataDirLocked`] while that node is retiring its chain.
@@ -210,7 +216,8 @@ pub fn remove_retired_generation(datadir: &Path, name: &str) -> Result<bool, Sto
     Ok(true)
 }
 
-/// Finishes an interrupted retirement, if there is one. The caller holds the lock.
+/// Finishes an interrupted move of a database into `retired/`, if there is one. The caller holds
+/// the lock.
 pub(super) fn resume_retirement(dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
     let path = dir.root().join(RETIRING_FILE_NAME);
     let Some(text) = datadir::read_text_if_exists(&path)? else { return Ok(()) };
@@ -235,7 +242,7 @@ pub(super) fn resume_retirement(dir: &DataDir, options: StoreOptions) -> Result<
     complete_retirement(dir, options)
 }
 
-/// Fences the directory against earlier releases for as long as it has retired data on linked
+/// Keeps earlier releases from opening the directory for as long as it has retired data on linked
 /// volumes, which those releases would delete.
 pub(super) fn update_downgrade_fence(
     dir: &DataDir,
@@ -255,7 +262,8 @@ impl PendingChainRetirement {
         write_json(&dir.root().join(RETIRING_FILE_NAME), self)
     }
 
-    /// Moves the database and the log, and creates the genesis state in their place.
+    /// Moves the database and the Raft log into `retired/`, and creates the genesis state in their
+    /// place.
     fn finish_reset_to_genesis(
         &self,
         dir: &DataDir,
@@ -304,7 +312,8 @@ impl PendingChainRetirement {
         dir.retired_generation(self.number).root().join(RETIRED_INFO_FILE).exists()
     }
 
-    /// Moves folders into the retired generation, and then writes its description.
+    /// Moves a database's folders into its directory in `retired/`, and then writes its
+    /// description.
     fn move_folders(&self, dir: &DataDir, folders: &[ManagedDirEntry]) -> Result<(), StorageError> {
         let target = dir.retired_generation(self.number);
         // The environment in the log's folder holds only the directory's format.
@@ -317,7 +326,8 @@ impl PendingChainRetirement {
     }
 }
 
-/// Completes a retirement: removes its marker file and updates the fence against earlier releases.
+/// Completes setting a database aside: removes the marker file, and updates the format number that
+/// keeps earlier releases from opening the directory.
 fn complete_retirement(dir: &DataDir, options: StoreOptions) -> Result<(), StorageError> {
     fail::fail_point!("retire-step", |_| Err(StorageError::Injected { point: "retire-step" }));
     datadir::remove_file_if_exists(&dir.root().join(RETIRING_FILE_NAME))?;
@@ -325,14 +335,14 @@ fn complete_retirement(dir: &DataDir, options: StoreOptions) -> Result<(), Stora
     update_downgrade_fence(dir, options)
 }
 
-/// Returns the folders of a generation's chain and shards.
+/// Returns the folders of one database generation: those of its chain and of its state shards.
 fn database_folders(generation: &DatabaseGeneration) -> Result<Vec<ManagedDirEntry>, StorageError> {
     let mut folders = FolderLayout::DataDir.managed_entries(&generation.root)?;
     folders.retain(|entry| entry.layout == Some(FolderLayout::MdbxEnv));
     Ok(folders)
 }
 
-/// Returns the folders of a generation's database, and that of the log.
+/// Returns the folders of a chain and state database, and that of the Raft log.
 fn database_and_log_folders(
     dir: &DataDir,
     generation: &DatabaseGeneration,

@@ -17,8 +17,9 @@ struct ChangedStateKeys {
 }
 
 impl GenerationDatabase {
-    /// See [`crate::Store::reverse_diff_since`]. Collects the keys from memory and then from disk,
-    /// so that a concurrent persist cannot hide one, and then reads their earlier values.
+    /// Returns the earlier values of all keys that changed after a block: see
+    /// [`crate::Store::reverse_diff_since`]. Collects the keys from memory and then from disk, so
+    /// that a concurrent persist cannot hide one, and then reads their earlier values.
     pub(crate) fn reverse_diff_since(
         &self,
         number: u64,

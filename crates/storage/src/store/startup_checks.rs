@@ -10,8 +10,8 @@ use crate::{
 };
 use blockraft_primitives::{ClusterGenesis, limits::STARTUP_FREE_DISK_BYTES_MIN};
 
-/// Opens the chain of the current generation. This is the first use of a database in the directory,
-/// so it checks for disk space.
+/// Opens the chain database that the data directory currently uses. This is the first use of a
+/// database in the directory, so it checks for disk space.
 pub(super) fn open_current_chain(
     dir: &DataDir,
     current: &DatabaseGeneration,

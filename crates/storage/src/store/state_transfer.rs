@@ -37,10 +37,11 @@ const BLOCK_PROGRESS_WEIGHT: u64 = 16;
 /// An error that stops a state transfer or a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum StateTransferError {
-    /// The local disk failed, or a part is damaged.
+    /// The local disk failed, or a piece of the transferred data is damaged.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The source cannot be reached or does not have the part. Another source may.
+    /// The state transfer's source cannot be reached or does not have the requested data. Another
+    /// source may.
     #[error("{0}")]
     Unavailable(String),
     /// The source's chain does not contain this block of the copy, so the copy cannot be resumed.
@@ -76,7 +77,8 @@ impl StateTransferProgress {
 
 /// A local or remote store from which the parts of a state transfer are fetched.
 pub trait StateTransferSource {
-    /// Fetches the requested part. It may block.
+    /// Fetches one part of a state transfer, such as a range of the state or of blocks. It may
+    /// block.
     fn fetch(
         &mut self,
         request: &StateTransferRequest,
@@ -113,7 +115,7 @@ pub trait StateTransferSource {
     }
 }
 
-/// Fetches `first` and the parts that continue it.
+/// Fetches the part of a state transfer that `first` requests, and the ranges that continue it.
 pub(crate) fn for_each_part(
     source: &mut dyn StateTransferSource,
     first: StateTransferRequest,
@@ -128,8 +130,8 @@ pub(crate) fn for_each_part(
     Ok(())
 }
 
-/// Fetches the base values of a fork. Fails if a reset has changed the source's genesis hash from
-/// `genesis`, because the values would then belong to another block.
+/// Fetches the upstream values that a forked chain has stored. Fails if a reset has changed the
+/// source's genesis hash from `genesis`, because the values would then belong to another block.
 pub(crate) fn for_each_base_value_range(
     source: &mut dyn StateTransferSource,
     genesis: B256,

@@ -18,13 +18,13 @@ const HASH_CHUNK_LEN: usize = 256;
 
 /// A view of the state at one block, which stays consistent while other blocks are applied,
 /// persisted or installed. It holds no MDBX transaction between calls, so it may be long-lived. It
-/// returns [`StateError::Pruned`] once its block leaves the history window, and
-/// [`StateError::UnknownBlock`] once its block is unwound.
+/// returns [`StateReadError::Pruned`] once its block leaves the history window, and
+/// [`StateReadError::UnknownBlock`] once its block is unwound.
 #[derive(Clone)]
 pub struct StateView {
     database: Arc<GenerationDatabase>,
     number: u64,
-    /// The chain's unwind count when this view was created.
+    /// The number of times that the chain had been unwound when this view was created.
     unwind_count: usize,
     /// Changes on top of the block, which a client of a development chain has made.
     edits: Option<Arc<StateDiffIndex>>,
@@ -49,8 +49,8 @@ impl StateView {
         Ok(Self { database, number, unwind_count, edits, fork_base, allows_creation_over_storage })
     }
 
-    /// Returns the same view for applying the edits of test methods, which must see an account's
-    /// storage under all rules.
+    /// Returns the same view for applying the account edits of test RPC methods, which must see an
+    /// account's storage under all rules.
     pub fn for_state_edits(self) -> Self {
         Self { allows_creation_over_storage: false, ..self }
     }
@@ -71,8 +71,8 @@ impl StateView {
         Self { fork_base: None, ..self }
     }
 
-    /// Reads the stored state, ignoring the edits and falling back to the fork's base if there is
-    /// one.
+    /// Reads the stored state, ignoring the edits of test RPC methods, and falling back to the
+    /// upstream state on a forked chain.
     fn read_stored<T>(
         &self,
         read: impl FnOnce(&dyn StateReader) -> Result<T, StateReadError>,
@@ -88,7 +88,7 @@ impl StateView {
         }
     }
 
-    /// Looks up a value in the edits, if there are any.
+    /// Looks up a value in the account edits of test RPC methods, if there are any.
     fn read_edits<T>(&self, read: impl FnOnce(&StateDiffIndex) -> Option<T>) -> Option<T> {
         self.edits.as_deref().and_then(read)
     }

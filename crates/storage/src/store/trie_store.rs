@@ -29,8 +29,8 @@ use std::{
 /// normally has no more than 64.
 const SIBLING_SLOTS_MAX: usize = 128;
 
-/// The state trie's handle to one generation's flat state and trie table. It reads only persisted
-/// blocks; a higher block number reads the newest persisted state.
+/// The state trie's handle to one database's flat state and its table of stored trie nodes. It
+/// reads only persisted blocks; a higher block number reads the newest persisted state.
 #[derive(Clone, Debug)]
 pub struct TrieStore {
     database: Arc<GenerationDatabase>,
@@ -46,8 +46,8 @@ pub struct TrieTableLock<'a> {
 }
 
 impl Store {
-    /// Returns the state trie's handle to the store. It continues to read the current generation
-    /// after another one is installed.
+    /// Returns the state trie's handle to the store. It continues to read the current database even
+    /// after a state transfer has installed another one.
     pub fn trie_store(&self) -> TrieStore {
         TrieStore { database: self.database(), prefetcher: None }
     }
@@ -132,8 +132,8 @@ impl TrieStore {
         read
     }
 
-    /// Returns the path and value of the first record whose path starts with `prefix`, which has
-    /// two nibbles or more.
+    /// Returns the path and value of the first stored trie node whose path starts with `prefix`,
+    /// which has two nibbles or more.
     pub fn first_record_with_prefix(
         &self,
         prefix: &[u8],
@@ -157,10 +157,10 @@ impl TrieStore {
         self.database.shard_of_partition(partition).is_trie_intact(partition)
     }
 
-    /// Returns the keys whose values after a block may differ from those in the table. The result
-    /// is valid while the table's version is unchanged. Above `count_max` keys, the partitions with
-    /// the most keys are abandoned. All are abandoned if the search grows too long or `is_stopped`
-    /// returns `true`.
+    /// Returns the keys whose values after a block may differ from those that the stored trie nodes
+    /// reflect. The result is valid while the table's version is unchanged. Above `count_max` keys,
+    /// the partitions with the most keys are abandoned. All are abandoned if the search grows too
+    /// long or `is_stopped` returns `true`.
     pub fn stale_keys(
         &self,
         number: u64,
@@ -191,7 +191,7 @@ impl TrieStore {
             .insert(write.partition(), QueuedTrieFlush { write, block_number, tag });
     }
 
-    /// Returns the block number of a partition's queued flush, if there is one.
+    /// Returns the block number of a state partition's queued write of trie nodes, if there is one.
     pub fn queued_flush_block(&self, partition: u8) -> Option<u64> {
         self.database
             .trie_table
@@ -202,19 +202,20 @@ impl TrieStore {
             .map(|flush| flush.block_number)
     }
 
-    /// Returns the tag of each partition's last flush that was written since
-    /// [`TrieTableLock::clear_flush_queue`].
+    /// Returns the caller-chosen tag of each partition's last flush of trie nodes that was written
+    /// since [`TrieTableLock::clear_flush_queue`].
     pub fn written_flush_tags(&self) -> [Option<u32>; 256] {
         let queue = self.database.trie_table.flush_queue.lock();
         std::array::from_fn(|partition| queue.written_tags.get(&(partition as u8)).copied())
     }
 
-    /// Waits for the table's lock.
+    /// Acquires the exclusive lock on the table of stored trie nodes.
     pub fn lock(&self) -> TrieTableLock<'_> {
         TrieTableLock { database: &self.database, version: self.database.trie_table.version.lock() }
     }
 
-    /// Waits for the table's lock, but no longer than `timeout`.
+    /// Acquires the exclusive lock on the table of stored trie nodes, but waits no longer than
+    /// `timeout`.
     pub fn try_lock_for(&self, timeout: Duration) -> Option<TrieTableLock<'_>> {
         let version = self.database.trie_table.version.try_lock_for(timeout)?;
         Some(TrieTableLock { database: &self.database, version })
@@ -227,18 +228,19 @@ impl TrieTableLock<'_> {
         self.version.load(Ordering::Relaxed)
     }
 
-    /// Discards the queued flushes and the tags of written ones, before a new trie is built.
+    /// Discards the queued flushes of trie nodes and the tags of written ones, before a new trie is
+    /// built.
     pub fn clear_flush_queue(&self) {
         *self.database.trie_table.flush_queue.lock() = TrieFlushQueue::default();
     }
 
-    /// Applies the writes in order, in one MDBX transaction per shard.
+    /// Applies writes of trie nodes in order, in one MDBX transaction per shard.
     pub fn write(&self, writes: &[TrieTableWrite]) -> Result<(), StorageError> {
         self.write_shards(&writes.iter().collect::<Vec<_>>(), |_| {})
     }
 
-    /// Writes the queued flushes whose blocks are on disk. After an error the others are dropped;
-    /// later flushes include their changes.
+    /// Writes the queued flushes of trie nodes whose blocks are on disk. After an error the others
+    /// are dropped; later flushes include their changes.
     pub fn write_queued_flushes(&self) -> Result<(), StorageError> {
         let queue = &self.database.trie_table.flush_queue;
         let head = self.database.persisted_meta.read().head.0;
@@ -251,7 +253,7 @@ impl TrieTableLock<'_> {
         })
     }
 
-    /// Flushes the table to disk.
+    /// Syncs the table of stored trie nodes to disk.
     pub fn sync(&self) -> Result<(), StorageError> {
         self.database.shards.iter().try_for_each(|shard| shard.env().sync())
     }
@@ -281,8 +283,8 @@ impl TrieTableLock<'_> {
 }
 
 impl GenerationDatabase {
-    /// Writes the queued flushes whose blocks are on disk, unless the table is locked. A full disk
-    /// drops them.
+    /// Writes the queued flushes of trie nodes whose blocks are on disk, unless the table is
+    /// locked. A full disk drops them.
     pub(crate) fn write_trie_flushes(&self) -> Result<(), StorageError> {
         let Some(version) = self.trie_table.version.try_lock() else { return Ok(()) };
         match (TrieTableLock { database: self, version }).write_queued_flushes() {

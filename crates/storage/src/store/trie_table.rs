@@ -4,22 +4,23 @@ use crate::TrieTableWrite;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
-/// The lock, flush queue and read counter of a generation's trie table.
+/// The lock, flush queue and read counter of a database's table of stored trie nodes.
 #[derive(Debug, Default)]
 pub(crate) struct TrieTableState {
-    /// Number of writes to the table. Its mutex serves as the table's lock.
+    /// Number of writes to the table of stored trie nodes. Its mutex serves as the table's lock.
     pub(super) version: Mutex<AtomicU64>,
     pub(super) flush_queue: Mutex<TrieFlushQueue>,
-    /// See [`crate::TrieStore::read_count`].
+    /// The number of accounts, slots and trie records that the trie has read. See
+    /// [`crate::TrieStore::read_count`].
     pub(super) read_count: AtomicU64,
 }
 
 /// Flushes of trie nodes that wait until their block is persisted.
 #[derive(Debug, Default)]
 pub(super) struct TrieFlushQueue {
-    /// The queued flush of each partition that has one.
+    /// The queued write of trie nodes for each state partition that has one.
     pub(super) pending: BTreeMap<u8, QueuedTrieFlush>,
-    /// The tag of each partition's last written flush.
+    /// The caller-chosen tag of each state partition's last completed write of trie nodes.
     pub(super) written_tags: BTreeMap<u8, u32>,
 }
 

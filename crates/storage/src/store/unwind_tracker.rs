@@ -20,7 +20,7 @@ impl UnwindTracker {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Continues the count of a database that this one replaces.
+    /// Continues the unwind count of a database that this one replaces.
     pub(crate) fn continue_from(&self, earlier: &Self) {
         self.lowest_targets.write().clone_from(&earlier.lowest_targets.read());
         self.count.store(earlier.count(), Ordering::Release);

@@ -38,8 +38,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         sum
     }
 
-    /// Adds to `out` the branch records that changed after `since`, and marks the others as
-    /// unchanged. The trie must be hashed.
+    /// Adds to `out` the on-disk form of the trie branches that changed after `since`, and marks
+    /// the others as unchanged. The trie must be hashed.
     pub(crate) fn collect_records(
         &mut self,
         account: Option<B256>,
@@ -102,8 +102,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         }
     }
 
-    /// The tick of the last change below a branch, or of an account with storage; `None` for other
-    /// nodes.
+    /// Returns the logical time of the last change below a trie branch, or of an account with
+    /// storage; `None` for other nodes.
     pub(crate) fn last_change(&self, node: NodeHandle) -> Option<TrieTick> {
         match node.kind() {
             NodeKind::Branch(index) => Some(self.arena.branches[index as usize].changed_at),

@@ -8,11 +8,11 @@ use crate::{
 };
 use blockraft_keccak::KeccakBatcher;
 
-/// Number of nodes that are prefetched together. They must stay in the CPU cache until they are
-/// encoded.
+/// Number of trie nodes that are prefetched together. They must stay in the CPU cache until they
+/// are encoded.
 const PREFETCH_BATCH_NODES: usize = 64;
 
-/// Reusable buffers for [`Subtrie::hash_group`].
+/// Reusable buffers for hashing trie nodes in [`Subtrie::hash_group`].
 #[derive(Debug)]
 pub(crate) struct NodeHashBuffers {
     batch: KeccakBatcher,
@@ -34,13 +34,13 @@ impl NodeHashBuffers {
     }
 }
 
-/// A node whose reference must be recomputed.
+/// A trie node whose hash or inline RLP must be recomputed.
 #[derive(Clone, Copy, Debug)]
 struct DirtyNode {
     /// Index of the node's subtrie in the group being hashed.
     subtrie_index: u32,
     node: u32,
-    /// Index of the parent branch, which stores the reference.
+    /// Index of the parent branch, which stores the trie node's hash or inline RLP.
     parent: u32,
     /// The nibble that selects this node in its parent.
     nibble: u8,
@@ -51,7 +51,7 @@ struct DirtyNode {
 }
 
 impl<L: TrieLeaf> Subtrie<L> {
-    /// Recomputes all dirty references of these subtries bottom-up, and returns their tops. They
+    /// Rehashes all changed nodes of these subtries bottom-up, and returns their root nodes. They
     /// are hashed together because four messages of the same length cost little more than two.
     pub(crate) fn hash_group(
         subtries: &mut [&mut Self],
@@ -113,7 +113,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         Self::hash_roots(subtries, batch, rlp)
     }
 
-    /// Hashes the root nodes and returns the tops. All other references must be up to date.
+    /// Hashes the root node of each subtrie, and returns those nodes. All other references must be
+    /// up to date.
     fn hash_roots(
         subtries: &mut [&mut Self],
         batch: &mut KeccakBatcher,
@@ -199,7 +200,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         }
     }
 
-    /// Stores the reference to a branch, or to the extension that leads to it.
+    /// Stores in its parent the hash or inline RLP of a trie branch, or of the extension that leads
+    /// to it.
     fn store_branch_ref(&mut self, dirty_node: &DirtyNode, node: NodeRef, rlp: &mut Vec<u8>) {
         let depth = usize::from(self.arena.branches[dirty_node.node as usize].depth);
         let start = usize::from(dirty_node.start);
@@ -224,8 +226,9 @@ impl<L: TrieLeaf> Subtrie<L> {
     }
 }
 
-/// Collects the dirty nodes below the roots of `parts` and clears their marks. Branches are grouped
-/// in layers, with each layer's children in the next. Returns the layer boundaries.
+/// Collects the nodes that need rehashing below the roots of the subtries and clears their marks.
+/// Branches are grouped in layers, with each layer's children in the next. Returns the layer
+/// boundaries.
 fn collect_dirty_layers<L: TrieLeaf>(
     subtries: &mut [&mut Subtrie<L>],
     leaves: &mut Vec<DirtyNode>,

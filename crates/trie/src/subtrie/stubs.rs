@@ -15,12 +15,14 @@ use crate::{
 };
 use alloy_primitives::B256;
 
-/// The context of a change to a subtrie: the current tick, and a way to reload stubs.
+/// The context of a change to a subtrie: the current logical time, and a way to reload evicted
+/// nodes.
 pub(crate) trait UpdateContext<L: TrieLeaf>: Sync {
-    /// The tick of the change.
+    /// Returns the logical time of the trie change.
     fn clock(&self) -> TrieTick;
 
-    /// Loads the trie of a stub whose reference at nibble `start` is `expected`.
+    /// Loads from disk the subtrie of an evicted node, whose hash or inline RLP at nibble `start`
+    /// is `expected`.
     fn load_stub(
         &self,
         stub: &NodeStub,
@@ -43,17 +45,18 @@ impl<L: TrieLeaf> UpdateContext<L> for InMemoryUpdateContext {
     }
 }
 
-/// The bounds that determine which nodes may be evicted.
+/// The logical times up to which a trie's changes are on disk, which determine the nodes that may
+/// be evicted from memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EvictionBounds {
-    /// The tick up to which changes are in the flat state on disk.
+    /// The logical time up to which the trie's changes are in the flat state on disk.
     pub(crate) persisted: TrieTick,
-    /// The tick up to which changes are in the branch table on disk.
+    /// The logical time up to which the trie's changes are in the branches stored on disk.
     pub(crate) flushed: TrieTick,
 }
 
 impl<L: TrieLeaf> Subtrie<L> {
-    /// Walks towards `key`, reloading the stubs on the path.
+    /// Walks down the trie towards `key`, reloading the evicted nodes on the path.
     pub(crate) fn reload_path(
         &mut self,
         key: &B256,
@@ -87,8 +90,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         }
     }
 
-    /// Replaces a stub under the last branch of `path` by its node, whose children may be stubs
-    /// again.
+    /// Reloads an evicted trie node under the last branch of `path`; its children may remain
+    /// evicted.
     pub(crate) fn reload_stub(
         &mut self,
         path: &[u32],
@@ -150,8 +153,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         )
     }
 
-    /// Returns the stub that replaces a node, or `None` if the node must stay in memory. A leaf
-    /// without storage is no larger than a stub, and stays.
+    /// Returns the placeholder (stub) that replaces a trie node on eviction, or `None` if the node
+    /// must stay in memory. A leaf without storage is no larger than a stub, and stays.
     fn stub_if_evictable(&mut self, node: NodeHandle, bounds: &EvictionBounds) -> Option<NodeStub> {
         let changed = self.last_change(node).filter(|changed| *changed <= bounds.persisted)?;
         let key = *self.any_key_below(node.kind());

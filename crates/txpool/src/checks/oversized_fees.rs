@@ -15,7 +15,7 @@ use blockraft_primitives::limits::TX_SIZE_MAX;
 /// Number of RLP fields of the signature at the end of every transaction.
 const SIGNATURE_FIELD_COUNT: usize = 3;
 
-/// A valid transaction whose fee exceeds all ether.
+/// A well-formed transaction with a fee wider than 128 bits, which no account can pay.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UnpayableTransaction {
     /// The transaction hash.
@@ -44,7 +44,7 @@ pub fn validate_unpayable_transaction(
     }))
 }
 
-/// Returns the gateway's error for a transaction with a fee wider than 128 bits, or `None` for any
+/// Returns the pool's error for a transaction with a fee wider than 128 bits, or `None` for any
 /// other input.
 pub(super) fn oversized_fee_error(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
     let verdict = validate_unpayable_transaction(raw, rules)?;
@@ -106,8 +106,8 @@ impl OversizedFeeTransaction {
         Some(Self { with_clamped_fees, fee_cap, tip, signature_hash })
     }
 
-    /// Applies the same checks as for other transactions, in the same order. Returns the sender and
-    /// the cost.
+    /// Validates a transaction with an oversized fee by the same checks as other transactions, in
+    /// the same order. Returns the sender and the cost.
     fn validate(&self, rules: &AdmissionRules) -> Result<(Address, U256), PoolError> {
         let Self { with_clamped_fees: tx, fee_cap, tip, .. } = self;
         let gas = U256::from(tx.gas_limit());

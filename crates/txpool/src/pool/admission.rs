@@ -18,39 +18,42 @@ use blockraft_primitives::{
     Transaction, limits,
 };
 
-/// Largest distance of a nonce from the sender's next one in cluster version 1.
+/// Maximum distance of a pooled transaction's nonce from its sender's next one, under version 1 of
+/// the cluster's rules.
 const NONCE_GAP_MAX_V1: u64 = 64;
 
-/// The result of applying an `Admit` entry.
+/// The result of applying an `Admit` log entry, which adds a batch of transactions to the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolAdmissionResult {
-    /// The admission id or the error of each transaction, in batch order.
+    /// The pool sequence number or the error of each transaction, in batch order.
     pub verdicts: Vec<Result<AdmissionId, PoolError>>,
-    /// The changes for storage to write.
+    /// The changes to the pool's records, for storage to write.
     pub changes: Vec<StoredPoolChange>,
     /// Transactions that became executable: new ones, and older ones that waited for them.
     pub promoted: Vec<Transaction>,
 }
 
-/// A batch after the leader's early check, split into transactions to propose and refusals.
+/// A transaction batch after the leader's check ahead of the Raft log, split into transactions to
+/// propose and refusals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PrecheckedBatch {
-    /// The transactions that are proposed, in order.
+    /// The transactions that passed the leader's check and are proposed to the Raft log, in order.
     pub passed: Vec<Transaction>,
     /// For each transaction of the batch: its hash, and the refusal if it is not proposed.
     checked: Vec<(B256, Option<PoolError>)>,
 }
 
 impl PrecheckedBatch {
-    /// Returns the number of transactions that are not proposed.
+    /// Returns the number of transactions that the leader refused without proposing them to the
+    /// Raft log.
     pub fn refused_count(&self) -> usize {
         self.checked.len() - self.passed.len()
     }
 
-    /// Merges the verdicts on the proposed transactions with the early refusals. A "nonce too low"
-    /// error becomes "already known" if the transaction itself is in the chain, because resending
-    /// it is not an error. Only the leader can detect this, because other nodes may not have
-    /// applied that block yet.
+    /// Merges the pool's results for the proposed transactions with the refusals that the leader
+    /// made before proposing. A "nonce too low" error becomes "already known" if the transaction
+    /// itself is in the chain, because resending it is not an error. Only the leader can detect
+    /// this, because other nodes may not have applied that block yet.
     pub fn merge_verdicts(
         self,
         passed: Vec<Result<(), PoolError>>,
@@ -76,9 +79,9 @@ impl PrecheckedBatch {
 impl TransactionPool {
     /// The leader's check before it proposes a transaction. It rejects only transactions that would
     /// certainly be rejected when the entry is applied. Entries in flight may still close a nonce
-    /// gap, so gaps, replacements and cumulative costs are left to [`Pool::admit`]. So is a nonce
-    /// used in a proposed block, which may never join the chain. In a nearly full pool, it also
-    /// rejects a transaction that pays less than all others.
+    /// gap, so gaps, replacements and cumulative costs are left to [`TransactionPool::admit`]. So
+    /// is a nonce used in a proposed block, which may never join the chain. In a nearly full pool,
+    /// it also rejects a transaction that pays less than all others.
     pub fn precheck_transaction(
         &self,
         tx: &Transaction,
@@ -124,8 +127,8 @@ impl TransactionPool {
         prechecked
     }
 
-    /// Applies the `Admit` entry at log index `index`. `from_account_info` reads the state of the
-    /// last applied block, and `rules` are those on top of it.
+    /// Adds the transactions of the `Admit` entry at log index `index` to the pool. `account_of`
+    /// reads the state of the last applied block, and `rules` are those on top of it.
     pub fn admit(
         &mut self,
         index: u64,
@@ -167,7 +170,8 @@ impl TransactionPool {
         result
     }
 
-    /// Checks and inserts a transaction, and adds its changes and promotions to `result`.
+    /// Checks a transaction and inserts it into the pool, and adds the record changes and the newly
+    /// executable transactions to `result`.
     fn admit_transaction(
         &mut self,
         index: u64,
@@ -221,7 +225,7 @@ impl TransactionPool {
     }
 }
 
-/// Checks a transaction against its sender's account and queue.
+/// Checks a transaction against its sender's account and other pooled transactions.
 pub(super) fn check_sender(
     tx: &Transaction,
     account: Account,

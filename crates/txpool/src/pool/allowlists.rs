@@ -10,8 +10,9 @@ use blockraft_primitives::{AdmissionId, Allowlist, Allowlists, StoredPoolChange,
 const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
 
 impl TransactionPool {
-    /// Removes the transactions that the lists do not allow. No block can include them afterwards,
-    /// because a block that was cut before a change of settings is rejected.
+    /// Removes the pooled transactions that the allowlists of senders and deployers forbid. No
+    /// block can include them afterwards, because a block that was built before a change of
+    /// settings is rejected.
     pub fn remove_unauthorized(&mut self, lists: &Allowlists) -> Vec<StoredPoolChange> {
         let denied =
             self.live_transactions().filter(|(_, tx)| check_allowlists(tx, lists).is_err());
@@ -24,7 +25,7 @@ impl TransactionPool {
     }
 }
 
-/// Refuses a transaction whose sender may not send it.
+/// Refuses a transaction that the allowlists of senders and deployers forbid.
 pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
     let denies =
         |list: &Option<Allowlist>| list.as_ref().is_some_and(|list| !list.contains(&tx.signer()));

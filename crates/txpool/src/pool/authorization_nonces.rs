@@ -32,7 +32,7 @@ impl TransactionPool {
         nonce
     }
 
-    /// Returns whether a live transaction waits for a nonce that nothing in the pool will use.
+    /// Returns whether a pooled transaction waits for a nonce that nothing in the pool will use.
     pub fn is_behind_nonce_gap(&self, tx: &Transaction, base_fee: u128) -> bool {
         tx.nonce() >= self.pending_nonce(tx.signer(), 0, base_fee)
     }

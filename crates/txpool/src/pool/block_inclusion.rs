@@ -10,16 +10,16 @@ use blockraft_primitives::{
     Transaction, without_blob_sidecar,
 };
 
-/// Minimum number of changed accounts for which the selection index may be discarded instead of
-/// updated.
+/// Minimum number of changed accounts for which the pool's index of executable transactions may be
+/// discarded instead of updated.
 const INDEX_REBUILD_ACCOUNT_COUNT_MIN: usize = 64;
 
-/// The result of applying a `Block` entry.
+/// The result of removing a committed block's transactions from the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockInclusionResult {
     /// The block's transactions, in block order.
     pub transactions: Vec<Transaction>,
-    /// The changes for storage to write.
+    /// The changes to the pool's records, for storage to write.
     pub changes: Vec<StoredPoolChange>,
 }
 
@@ -32,7 +32,7 @@ pub enum BlockInclusionError {
     UnknownTransaction {
         /// The block number.
         number: u64,
-        /// The transaction's admission id.
+        /// The sequence number that the transaction got when it entered the pool.
         id: AdmissionId,
     },
     /// The block's diff does not advance the nonce of an included transaction.
@@ -40,14 +40,14 @@ pub enum BlockInclusionError {
     NonceNotAdvanced {
         /// The block number.
         number: u64,
-        /// The transaction's admission id.
+        /// The sequence number that the transaction got when it entered the pool.
         id: AdmissionId,
     },
 }
 
 impl TransactionPool {
-    /// Applies the `Block` entry at log index `index`: removes the transactions that it includes,
-    /// drops or makes stale. Changes nothing when it fails.
+    /// Updates the pool for the `Block` entry at log index `index`: removes the transactions that
+    /// it includes, drops or makes stale. Changes nothing when it fails.
     pub fn include_block(
         &mut self,
         index: u64,
@@ -119,7 +119,7 @@ impl TransactionPool {
         BlockInclusionResult { transactions, changes }
     }
 
-    /// Updates the queue of every sender whose account `diff` changes.
+    /// Updates the pooled transactions of every sender whose account `diff` changes.
     pub(super) fn update_senders(
         &mut self,
         index: u64,
@@ -151,7 +151,8 @@ impl TransactionPool {
         }
     }
 
-    /// Removes a transaction. An unknown id was already removed as stale.
+    /// Removes a transaction that a block drops from the pool. An unknown id was already removed as
+    /// stale.
     pub(super) fn drop_transaction(
         &mut self,
         id: AdmissionId,
@@ -166,10 +167,10 @@ impl TransactionPool {
         }
     }
 
-    /// Updates the indexes and records of a sender whose account now has `nonce`. Transactions with
-    /// used nonces are removed immediately, because no block can contain them any more. Those that
-    /// it cannot pay for are retired, because a block that was cut before this one was applied may
-    /// fund the sender first.
+    /// Updates the pool's indexes and records of a sender whose account now has `nonce`.
+    /// Transactions with used nonces are removed immediately, because no block can contain them any
+    /// more. Those that it cannot pay for are retired, because a block that was built before this
+    /// one was applied may fund the sender first.
     fn update_records(
         &mut self,
         index: u64,
@@ -189,8 +190,8 @@ impl TransactionPool {
         }
     }
 
-    /// Removes the transactions that were retired up to `pool_index`. No later block can contain
-    /// them.
+    /// Deletes the transactions that were replaced, evicted or otherwise retired up to log index
+    /// `pool_index`. No later block can contain them.
     pub(super) fn prune_retired(&mut self, pool_index: u64, changes: &mut Vec<StoredPoolChange>) {
         while let Some(&(retired_at, id)) = self.retired.first()
             && retired_at <= pool_index
@@ -201,8 +202,8 @@ impl TransactionPool {
     }
 }
 
-/// Removes the stale and the unaffordable transactions of a changed account. Returns the edit and
-/// the account's nonce.
+/// Removes a changed account's pooled transactions whose nonces are used, or that it can no longer
+/// pay for. Returns the edit and the account's nonce.
 fn update_sender_queue(
     partition: &mut SenderQueuePartition,
     diff: &AccountDiff,

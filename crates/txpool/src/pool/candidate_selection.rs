@@ -20,19 +20,21 @@ use std::{
     collections::{BTreeMap, vec_deque},
 };
 
-/// Gas assumed for a candidate, unless its limit is lower: that of a value transfer. The actual
-/// usage is known only after execution.
+/// Gas assumed for a transaction that is selected for a block, unless its limit is lower: that of a
+/// value transfer. The actual usage is known only after execution.
 const ASSUMED_CANDIDATE_GAS: u64 = 21_000;
 
-/// Number of senders that [`Pool::has_executable`] examines before it builds the selection index.
+/// Number of senders that [`TransactionPool::has_executable`] examines before it builds the
+/// selection index.
 const SAMPLE_SENDER_COUNT: usize = 8;
 
 /// An index of each sender's first executable transaction, by age and by fee.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TxSelectionIndex {
-    /// Sender and fee cap, by position in the selection order.
+    /// The sender and fee cap of each sender's first executable transaction, oldest first.
     by_age: BTreeMap<AdmissionId, (Address, u128)>,
-    /// Sender, by fee cap and id.
+    /// The sender of each first executable transaction, ordered by fee cap and pool sequence
+    /// number.
     pub(super) by_fee: BTreeMap<(u128, AdmissionId), Address>,
 }
 
@@ -72,22 +74,24 @@ impl TxSelectionIndex {
 /// The order in which executable transactions are selected for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockCandidateOrder {
-    /// Oldest admission first. A replacement keeps the position of the transaction that it
-    /// replaced.
+    /// Selects the transaction that entered the pool earliest first. A replacement keeps the
+    /// position of the transaction that it replaced.
     Age,
-    /// Highest tip first, then oldest. For development chains: the cost grows with the number of
-    /// senders.
+    /// Selects the transaction with the highest tip first, then the oldest. For development chains:
+    /// the cost grows with the number of senders.
     Tip,
-    /// Earliest executable first: anvil's `--order fifo`. A replacement counts from its own
-    /// admission, and a transaction behind a gap from the one that closed it.
+    /// Selects the transaction that became executable earliest first: anvil's `--order fifo`. A
+    /// replacement counts from its own admission, and a transaction behind a gap from the one that
+    /// closed it.
     FirstExecutable,
-    /// Highest fee cap first, then by [`Self::FirstExecutable`]: anvil's default. Selection costs
-    /// as much as with `Tip`.
+    /// Selects the transaction with the highest fee cap first, then by [`Self::FirstExecutable`]:
+    /// anvil's default. Selection costs as much as with `Tip`.
     FeeCap,
 }
 
 impl BlockCandidateOrder {
-    /// Returns the selection order that a chain's rules and its development settings prescribe.
+    /// Returns the order of selecting transactions for a block that a chain's rules and its
+    /// development settings prescribe.
     pub fn for_chain(spec: &ChainSpec, controls: &DevelopmentControls) -> Self {
         match (spec.rules().tx_order, controls.orders_by_tip) {
             (TxSelectionOrder::AgeOrTip, false) => Self::Age,
@@ -108,12 +112,12 @@ pub struct InFlightNonces {
 }
 
 impl InFlightNonces {
-    /// Creates an empty set, with no pending blocks.
+    /// Creates an empty set of nonces, for when no proposed block waits to be applied.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Records the transactions of a block that was cut and is not applied yet.
+    /// Records the sender nonces that a block uses which was built and is not applied yet.
     pub fn add_included<'a>(&mut self, transactions: impl IntoIterator<Item = &'a Transaction>) {
         for tx in transactions {
             let next = self.next_nonces.entry(tx.signer()).or_default();
@@ -138,7 +142,7 @@ impl TransactionPool {
         self.selection_index.get_or_init(|| TxSelectionIndex::new(&self.senders))
     }
 
-    /// Whether a block with this base fee would have anything to run.
+    /// Returns whether the pool has an executable transaction that pays this base fee.
     pub fn has_executable(&self, base_fee: u128) -> bool {
         // The sample can only confirm the result, so its order does not matter.
         let mut sample = self.senders.iter().take(SAMPLE_SENDER_COUNT);
@@ -264,11 +268,11 @@ impl TransactionPool {
 /// first. No two senders have the same position.
 type TxSelectionRank = (u128, Reverse<AdmissionId>);
 
-/// A cursor over a sender's executable transactions, in nonce order.
+/// A cursor over one sender's executable pool transactions, in nonce order.
 struct SenderQueueCursor<'a> {
     current: &'a SenderQueueEntry,
-    /// The latest selection position among the transactions that the cursor has passed. Until that
-    /// admission, the current transaction was behind a gap.
+    /// The latest pool entry order among the sender's transactions that the cursor has passed.
+    /// Until that admission, the current transaction was behind a gap.
     unblocked_at: AdmissionId,
     remaining: vec_deque::Iter<'a, SenderQueueEntry>,
 }

@@ -7,12 +7,14 @@ use alloy_primitives::{Address, B256};
 use blockraft_primitives::{Account, AdmissionBatch, AdmissionId, StoredPoolChange, Transaction};
 
 impl TransactionPool {
-    /// All live transactions, in the order of their admission.
+    /// Returns all transactions that the pool may still offer to a block, in the order in which
+    /// they entered it.
     pub fn transactions(&self) -> impl Iterator<Item = &Transaction> {
         self.live_transactions().map(|(_, tx)| tx)
     }
 
-    /// Removes the selected transactions at log index `index`, and returns their hashes.
+    /// Removes the selected transactions from the pool at log index `index`, and returns their
+    /// hashes.
     pub fn drop_transactions(
         &mut self,
         index: u64,
@@ -30,7 +32,7 @@ impl TransactionPool {
     }
 
     /// Replaces the pool's content with the valid ones of these transactions, at log index `index`.
-    /// `from_account_info` reads the state of the last block, and `rules` are those on top of it.
+    /// `account_of` reads the state of the last block, and `rules` are those on top of it.
     pub fn replace_content(
         &mut self,
         index: u64,

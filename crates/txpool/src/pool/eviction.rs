@@ -29,12 +29,13 @@ impl Default for PoolCapacity {
 }
 
 impl PoolCapacity {
-    /// The level above which eviction starts, before admission has to reject everything.
+    /// Returns the pool size above which eviction starts, before every new transaction has to be
+    /// refused.
     fn high_watermark(&self) -> Self {
         Self { count: self.count / 32 * 31, bytes: self.bytes / 32 * 31, ..*self }
     }
 
-    /// The level at which eviction stops.
+    /// Returns the pool size at which eviction stops.
     fn low_watermark(&self) -> Self {
         let Self { count, bytes, gapped } = self;
         Self { count: count / 16 * 15, bytes: bytes / 16 * 15, gapped: gapped / 16 * 15 }
@@ -48,7 +49,8 @@ impl TransactionPool {
         Self { capacity: PoolCapacity { count, gapped: count / 4, ..self.capacity }, ..self }
     }
 
-    /// Whether a `MakeRoom` entry is due.
+    /// Returns whether the pool is so full that the leader should propose an `EvictTransactions`
+    /// entry.
     pub fn needs_eviction(&self) -> bool {
         let PoolCapacity { count, bytes, gapped } = self.capacity.high_watermark();
         let is_full = self.records.len() > count || self.size_bytes > bytes;
@@ -57,8 +59,9 @@ impl TransactionPool {
         self.gapped_count() > gapped || (is_full && can_evict)
     }
 
-    /// Applies the `MakeRoom` entry at log index `index`. Every block that is applied later was cut
-    /// from a pool that had applied at least `pool_index`.
+    /// Evicts transactions down to the pool's low watermark, for the `EvictTransactions` entry at
+    /// log index `index`. Every block that is applied later was built from a pool that had applied
+    /// at least `pool_index`.
     pub fn evict_to_low_watermark(&mut self, index: u64, pool_index: u64) -> Vec<StoredPoolChange> {
         self.evict_down_to(&self.capacity.low_watermark(), index, pool_index)
     }
@@ -100,7 +103,7 @@ impl TransactionPool {
         if fee_cap > *lowest_fee_cap { Ok(()) } else { Err(PoolError::PoolFull) }
     }
 
-    /// Returns the live transactions behind nonce gaps, oldest first.
+    /// Returns the pooled transactions behind nonce gaps, oldest first.
     pub(super) fn gapped_ids(&self) -> impl Iterator<Item = AdmissionId> {
         let is_gapped =
             |tx: &Transaction| self.next_nonce(tx.signer()).is_some_and(|next| tx.nonce() > next);
@@ -113,7 +116,8 @@ impl TransactionPool {
         self.ids_by_hash.len() - self.executable_count
     }
 
-    /// Whether the live transactions exceed the capacity in number or bytes.
+    /// Returns whether the transactions that the pool still offers to blocks exceed the capacity in
+    /// number or bytes.
     fn exceeds_capacity(&self, capacity: &PoolCapacity) -> bool {
         self.ids_by_hash.len() > capacity.count
             || self.size_bytes - self.retired_bytes > capacity.bytes
@@ -124,7 +128,8 @@ impl TransactionPool {
         sender.entries.back().map(|entry| entry.id)
     }
 
-    /// Retires a transaction. Its record stays, because a proposed block may contain it.
+    /// Evicts a transaction, so that it is no longer offered to blocks. Its record stays, because a
+    /// proposed block may contain it.
     pub(super) fn evict(
         &mut self,
         id: AdmissionId,

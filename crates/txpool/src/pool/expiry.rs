@@ -9,21 +9,22 @@ use blockraft_primitives::{
 };
 use std::collections::VecDeque;
 
-/// Interval between samples of the pool's next id, in milliseconds. A transaction may outlive its
-/// lifetime by twice this.
+/// Interval at which the pool's next sequence number is sampled to estimate the age of
+/// transactions, in milliseconds. A transaction may outlive its lifetime by twice this.
 const ADMISSION_SAMPLE_INTERVAL_MS: u64 = 60_000;
 
-/// Samples of a pool's next admission id over time, from which the age of transactions follows.
-/// Every member keeps them, so that a leader change does not extend any lifetime; a restart does.
+/// Samples of a pool's next sequence number (admission id) over time, from which the age of
+/// transactions follows. Every member keeps them, so that a leader change does not extend any
+/// lifetime; a restart does.
 #[derive(Clone, Debug, Default)]
 pub struct PoolExpiryTracker {
-    /// The samples, oldest first.
+    /// Samples of the time and the pool's next sequence number, oldest first.
     samples: VecDeque<(MonotonicMillis, AdmissionId)>,
 }
 
 impl PoolExpiryTracker {
-    /// Takes a sample if one is due. Returns an id below which all transactions were admitted a
-    /// lifetime ago, at most once for each sample.
+    /// Samples the pool's next sequence number if a sample is due. Returns an id below which all
+    /// transactions were admitted a lifetime ago, at most once for each sample.
     pub fn advance(&mut self, now: MonotonicMillis, next_id: AdmissionId) -> Option<AdmissionId> {
         if self
             .samples
@@ -40,13 +41,14 @@ impl PoolExpiryTracker {
 }
 
 impl TransactionPool {
-    /// Returns whether an `Expire` entry with this id would remove a transaction.
+    /// Returns whether a transaction with a pool sequence number under `below` is behind a nonce
+    /// gap, so that an `ExpireTransactions` entry would remove it.
     pub fn has_expired_transactions(&self, below: AdmissionId) -> bool {
         self.gapped_ids().next().is_some_and(|id| id < below)
     }
 
-    /// Applies the `Expire` entry at log index `index`: retires the transactions behind nonce gaps
-    /// whose ids are below `below`.
+    /// Applies the `ExpireTransactions` entry at log index `index`: retires the transactions behind
+    /// nonce gaps whose ids are below `below`.
     pub fn expire_gapped(&mut self, index: u64, below: AdmissionId) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
         for id in self.gapped_ids().take_while(|id| *id < below).collect::<Vec<_>>() {

@@ -6,8 +6,8 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AdmissionBatch, StateDiff, StoredPoolChange, Transaction};
 
 impl TransactionPool {
-    /// Applies the `Payload` entry at log index `index`, whose block changes the state by `diff`.
-    /// Removes the included transactions and those that became invalid.
+    /// Updates the pool for the `Payload` entry at log index `index`, whose block changes the state
+    /// by `diff`. Removes the included transactions and those that became invalid.
     pub fn apply_state_diff(&mut self, index: u64, diff: &StateDiff) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
         self.update_senders(index, diff, None, &mut changes);
@@ -18,7 +18,7 @@ impl TransactionPool {
     }
 
     /// Unwinds blocks at log index `index`: their transactions, oldest first, are offered to the
-    /// pool again. `from_account_info` and `rules` are those of the block that is the head now.
+    /// pool again. `account_of` and `rules` are those of the block that is the head now.
     ///
     /// Blob transactions are lost: a block does not carry their blobs.
     pub fn unwind(

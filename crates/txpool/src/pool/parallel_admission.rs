@@ -29,7 +29,8 @@ struct OptimisticPoolInsertion {
 }
 
 impl TransactionPool {
-    /// Admits the leading transactions that do not affect any other, and adds them to `result`.
+    /// Adds a batch's leading transactions to the pool in parallel, as long as they affect no other
+    /// transaction, and records them in `result`.
     pub(super) fn admit_in_parallel(
         &mut self,
         index: u64,
@@ -71,7 +72,8 @@ impl TransactionPool {
         }
     }
 
-    /// Returns whether an insertion passes the checks that depend on other senders.
+    /// Returns whether a transaction that was optimistically inserted into the pool passes the
+    /// checks that depend on other senders.
     fn can_commit_insertion(
         &self,
         OptimisticPoolInsertion { record, bytes, .. }: &OptimisticPoolInsertion,

@@ -28,7 +28,8 @@ pub enum PoolRemovalReason {
     /// A client of a development chain removed the transaction, or its block was unwound and it was
     /// not readmitted.
     Removed,
-    /// An allowlist stopped allowing the transaction.
+    /// The transaction's sender was removed from the allowlist of senders or of contract deployers,
+    /// or that list was enabled without it.
     NotAuthorized,
 }
 
@@ -38,7 +39,7 @@ pub(super) struct PoolRemovalHistory {
     /// The sequence number and reason of each transaction's latest removal. A transaction that is
     /// resubmitted can be removed again.
     by_hash: B256Map<(u64, PoolRemovalReason)>,
-    /// The removals in order, oldest first.
+    /// The sequence number and transaction hash of each removal from the pool, oldest first.
     order: VecDeque<(u64, B256)>,
 }
 

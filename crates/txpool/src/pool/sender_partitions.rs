@@ -3,7 +3,8 @@
 use super::sender_queue::SenderQueue;
 use alloy_primitives::{Address, map::AddressMap};
 
-/// The number of partitions of the senders' queues. It affects no result.
+/// Number of parts into which the pool's senders are split for parallel updates. It affects no
+/// result.
 const SENDER_PARTITION_COUNT: usize = 16;
 
 /// The transaction queues of the senders in one partition, by address.
@@ -12,13 +13,14 @@ pub(super) type SenderQueuePartition = AddressMap<SenderQueue>;
 /// A part of a parallel pool update. It shares no mutable data with other tasks.
 pub type PoolUpdateTask<'a> = Box<dyn FnOnce() + Send + 'a>;
 
-/// The threads that apply a large entry to the pool. The result is the same as without them.
+/// A thread pool that applies a large Raft log entry to the transaction pool in parallel. The
+/// result is the same as without them.
 pub trait PoolTaskRunner {
     /// Runs every task, in any order, and returns when all have finished.
     fn run(&self, tasks: Vec<PoolUpdateTask<'_>>);
 }
 
-/// The queues of all senders that have live transactions.
+/// The pooled transactions of every sender, in one queue per sender.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct SenderQueues([SenderQueuePartition; SENDER_PARTITION_COUNT]);
 
@@ -35,13 +37,14 @@ impl SenderQueues {
         self.0.iter().map(SenderQueuePartition::len).sum()
     }
 
-    /// Returns the queues in no particular order.
+    /// Returns each sender's transaction queue, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Address, &SenderQueue)> {
         self.0.iter().flatten()
     }
 
-    /// Calls `edit` with the partition and the position of each address, and returns the results in
-    /// the order of the addresses. Calls for one partition are made in that order too.
+    /// Calls `edit` in parallel, with the map that holds each sender's transaction queue and the
+    /// sender's position, and returns the results in the order of the addresses. Calls for one
+    /// partition are made in that order too.
     pub(super) fn edit_in_parallel<T: Send>(
         &mut self,
         workers: &dyn PoolTaskRunner,

@@ -10,13 +10,13 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{AdmissionId, PoolTransactionRecord, Transaction};
 use std::collections::{VecDeque, vec_deque};
 
-/// A live transaction in its sender's queue. It repeats the fields that the indexes need, because
-/// reading the transaction is usually a cache miss.
+/// A pooled transaction in its sender's nonce-ordered queue. It repeats the fields that the indexes
+/// need, because reading the transaction is usually a cache miss.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct SenderQueueEntry {
     pub(super) id: AdmissionId,
-    /// The transaction's position in the selection order: its id, or the position of the
-    /// transaction that it replaced.
+    /// The transaction's position in the order of selection for blocks: its pool sequence number,
+    /// or the position of the transaction that it replaced.
     pub(super) selection_position: AdmissionId,
     pub(super) transaction: Transaction,
     pub(super) hash: B256,
@@ -29,7 +29,7 @@ pub(super) struct SenderQueueEntry {
     authorized_nonces: Box<[(Address, u64)]>,
 }
 
-/// One sender's live transactions, in nonce order. The next nonce and the costs are derived from
+/// One sender's pooled transactions, in nonce order. The next nonce and the costs are derived from
 /// them.
 #[derive(Clone, Debug)]
 pub(super) struct SenderQueue {
@@ -47,7 +47,7 @@ pub(super) struct SenderQueue {
     cost_bound: U256,
 }
 
-/// The values of a sender that the pool's indexes depend on.
+/// The values of a sender's transaction queue that the pool's indexes depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SenderQueueSummary {
     pub(super) head: Option<SenderQueueHead>,
@@ -114,7 +114,7 @@ impl SenderQueue {
         (self.next_nonce - self.state_nonce) as usize
     }
 
-    /// Returns the number of transactions below `nonce`.
+    /// Returns the number of the sender's pooled transactions with a nonce below `nonce`.
     pub(super) fn position(&self, nonce: u64) -> usize {
         match (self.entries.front(), self.entries.back()) {
             (Some(first), _) if nonce <= first.nonce => 0,
@@ -123,7 +123,7 @@ impl SenderQueue {
         }
     }
 
-    /// Returns the transactions from `nonce` on.
+    /// Returns the sender's pooled transactions from `nonce` on.
     pub(super) fn entries_from(&self, nonce: u64) -> vec_deque::Iter<'_, SenderQueueEntry> {
         self.entries.range(self.position(nonce)..)
     }
@@ -246,7 +246,7 @@ impl SenderQueue {
         }
     }
 
-    /// Keeps the allocation proportional to the number of transactions.
+    /// Shrinks the queue's allocation, so that it stays proportional to the number of transactions.
     fn shrink(&mut self) {
         if self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());
@@ -254,7 +254,8 @@ impl SenderQueue {
     }
 }
 
-/// Ignores `cost_bound`, which affects no result.
+/// Compares two senders' transaction queues, ignoring the cached `cost_bound`, which affects no
+/// result.
 impl PartialEq for SenderQueue {
     fn eq(&self, other: &Self) -> bool {
         self.state_nonce == other.state_nonce && self.entries == other.entries

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 
-/// The delay between two fetches of the values that a transaction waits for.
+/// The delay between two fetches of the upstream state that a deferred transaction waits for.
 const DEFERRED_FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of fetch attempts after which the builder checks the transaction again, since it may
 /// have left the pool.
@@ -16,7 +16,7 @@ const DEFERRED_FETCH_ATTEMPT_COUNT_MAX: usize = 30;
 
 #[derive(Debug, Default)]
 pub(crate) struct SendersAwaitingFetch {
-    /// The key that each sender waits for, and the reason.
+    /// The upstream state key that each deferred sender's transaction waits for, and the reason.
     reasons: Mutex<BTreeMap<Address, (UpstreamStateKey, String)>>,
 }
 
@@ -32,8 +32,8 @@ impl SendersAwaitingFetch {
 }
 
 impl ForkBackend {
-    /// Excludes a sender's transactions from blocks until the first of `keys`, which a trial run
-    /// has guessed, is fetched.
+    /// Excludes a sender's transactions from blocks until the first of `keys`, which speculative
+    /// execution found missing, is fetched from the upstream.
     pub fn defer_sender(
         &self,
         sender: Address,

@@ -14,13 +14,13 @@ use tokio::{
     time::timeout,
 };
 
-/// Counters that track how many fetched values have reached the log.
+/// Counters that track how many values fetched from a fork's upstream have reached the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BaseValueLogProgress {
     pub(crate) added_count: u64,
-    /// The number of additions whose values are all in the log.
+    /// The number of additions to the upstream value cache whose values are all in the Raft log.
     logged_count: u64,
-    /// Whether logging has stopped.
+    /// Whether the task that writes fetched values to the Raft log has stopped.
     is_closed: bool,
 }
 
@@ -74,8 +74,8 @@ impl ForkBackend {
         self.log_progress().is_some()
     }
 
-    /// Stops logging this backend's values, and switches the logging task to the backend that
-    /// replaces it.
+    /// Stops writing this backend's upstream values to the Raft log, and switches the logging task
+    /// to the backend that replaces it.
     pub fn switch_logging_to(&self, successor: BaseValueLogQueue) {
         // Without a receiver the node is stopping.
         let _ = self.successor_sender().lock().take().map(|sender| sender.send(successor));
@@ -95,8 +95,8 @@ impl ForkBackend {
         self.values().in_memory_values()
     }
 
-    /// Waits until every value that this member has read is in an applied entry. Returns at once on
-    /// a temporary fork.
+    /// Waits until every upstream value that this member has read is in an applied Raft log entry.
+    /// Returns at once on a temporary fork.
     pub async fn wait_until_logged(&self) -> Result<(), StateReadError> {
         let Some(mut progress) = self.log_progress().map(watch::Sender::subscribe) else {
             return Ok(());
@@ -126,7 +126,7 @@ impl ForkBackend {
 impl BaseValueLogQueue {
     /// Passes values to `log` as they are fetched, and never returns. Values that are still missing
     /// from the log afterwards are retried. The second argument of `log` must be the last value of
-    /// each entry, see [`Base::matches_origin_tag`].
+    /// each entry, see [`ForkBackend::matches_origin_tag`].
     pub async fn run_logging<F: Future<Output = ()> + Send>(
         mut self,
         log: impl Fn(Vec<ForkBaseValue>, ForkBaseValue) -> F + Send + Sync,

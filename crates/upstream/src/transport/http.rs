@@ -18,7 +18,7 @@ pub(crate) struct HttpTransport {
     headers: HeaderMap,
 }
 
-/// An HTTP response.
+/// An upstream's HTTP response, before its body is parsed as JSON-RPC.
 pub(crate) struct RawHttpResponse {
     pub(crate) status: u16,
     pub(crate) retry_after: Option<Duration>,
@@ -26,7 +26,7 @@ pub(crate) struct RawHttpResponse {
 }
 
 impl HttpTransport {
-    /// Creates a client. `url` must have no username or password.
+    /// Creates an HTTP client for one upstream endpoint. `url` must have no username or password.
     pub(crate) fn new(
         url: Url,
         headers: HeaderMap,
@@ -67,7 +67,7 @@ impl HttpTransport {
     }
 }
 
-/// Reads the body. The limit applies after decompression.
+/// Reads an HTTP response's body. The size limit applies after decompression.
 async fn read_response(mut response: Response) -> Result<RawHttpResponse, UpstreamTransportError> {
     if response.content_length() > Some(UPSTREAM_RESPONSE_BYTES_MAX as u64) {
         return Err(UpstreamTransportError::ResponseTooLarge);

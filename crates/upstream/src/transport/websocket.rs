@@ -41,7 +41,7 @@ impl WebSocketTransport {
         Self { tls: tls_config(), url, headers, timeout, client: Mutex::default() }
     }
 
-    /// Makes one call, and returns the server's result or error.
+    /// Makes one JSON-RPC call over the WebSocket, and returns the server's result or error.
     pub(crate) async fn call(
         &self,
         call: &UpstreamCall,

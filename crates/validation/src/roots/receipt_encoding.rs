@@ -80,11 +80,11 @@ fn is_single_byte_rlp(data: &[u8]) -> bool {
     matches!(data, [byte] if *byte < RLP_STRING_BASE)
 }
 
-/// First bytes of an empty string and of an empty list.
+/// First RLP bytes of an empty string and of an empty list.
 const RLP_STRING_BASE: u8 = alloy_rlp::EMPTY_STRING_CODE;
 const RLP_LIST_BASE: u8 = alloy_rlp::EMPTY_LIST_CODE;
 
-/// Payloads up to this length have a header of one byte.
+/// RLP payloads up to this length have a header of one byte.
 const RLP_SHORT_PAYLOAD_MAX: usize = 55;
 
 /// Returns the length of an RLP payload including its header.

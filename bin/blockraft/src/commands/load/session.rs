@@ -19,7 +19,8 @@ use std::time::Duration;
 
 const USER_COUNT: usize = 96;
 const SWAP_POOL_COUNT: u64 = 8;
-/// A session takes 1 / `FUNDING_DIVISOR` of its funder's balance.
+/// The load generator takes 1 / `FUNDING_DIVISOR` of the funding account's balance each time it
+/// sets up its senders.
 const FUNDING_DIVISOR: u64 = 50;
 /// Minimum balance of a funding account. The setup transactions reserve some ether for their fees.
 const FUNDER_BALANCE_WEI_MIN: u128 = 500 * ETHER;
@@ -40,7 +41,7 @@ pub(super) struct LoadSession {
     last_sender_index: usize,
 }
 
-/// The chain id, gas limit and fees that apply to all transactions of a session.
+/// The chain id, gas limit and fees that the load generator uses for all of its transactions.
 struct ChainTxParams {
     chain_id: u64,
     block_gas_limit: u64,
@@ -110,9 +111,9 @@ impl LoadSession {
         check_pending_nonce(client, address, next_nonce).await
     }
 
-    /// Funds user 0, which deploys the contracts, and returns the amount. If `funder` is given, it
-    /// is the only source. Otherwise the faucet, `anvil_setBalance` and the last development
-    /// account are tried in that order.
+    /// Funds the load generator's first account (user 0), which deploys the contracts, and returns
+    /// the amount. If `funder` is given, it is the only source. Otherwise the faucet,
+    /// `anvil_setBalance` and the last development account are tried in that order.
     async fn fund_deployer(
         &self,
         client: &mut RoundRobinClient,
@@ -144,8 +145,8 @@ impl LoadSession {
         })
     }
 
-    /// Transfers a part of an account's balance to user 0. Returns the amount, or `None` if the
-    /// balance is below the minimum.
+    /// Transfers a part of an account's balance to the contract deployer (user 0). Returns the
+    /// amount, or `None` if the balance is below the minimum.
     async fn fund_deployer_from(
         &self,
         client: &mut RoundRobinClient,

@@ -42,14 +42,15 @@ const EXECUTION_HEADER_FIELD_COUNT: usize = 5;
 pub(super) struct BlockReplayer {
     pub(super) spec: ChainSpec,
     pub(super) thread_pool: rayon::ThreadPool,
-    /// The cluster that runs the engine. If `None`, executors are simulated.
+    /// The cluster that executes the blocks in parallel. If `None`, remote executors are simulated
+    /// in this process.
     pub(super) cluster: Option<ReplayClusterClient>,
     pub(super) executor_count: usize,
     pub(super) thread_count: usize,
     pub(super) repetition_count: usize,
     /// Bytecode cache that is kept across blocks, as in a node.
     pub(super) code_cache: CodeCache,
-    /// The planner of the simulated executors.
+    /// The planner that assigns transactions to the simulated remote executors.
     pub(super) planner: Mutex<ExecutionPlanner>,
 }
 
@@ -61,7 +62,7 @@ struct EngineRunOutcome {
     seconds: f64,
 }
 
-/// The reason why a block's repetitions stopped early.
+/// The reason why the repeated executions of a replayed block stopped early.
 enum ReplayAbortReason {
     BlockFailed(BlockReplayFailure),
     /// The cluster cannot be used, so no further block can be replayed.
@@ -180,8 +181,8 @@ impl BlockReplayer {
         Ok(())
     }
 
-    /// Records the stage times of a repetition. The first repetition loads the block and
-    /// contributes only its load time.
+    /// Records how long each stage took in one execution of a block on the cluster. The first
+    /// repetition loads the block and contributes only its load time.
     fn record_stage_timings(
         &self,
         stages: &mut ClusterStageTimings,
@@ -197,8 +198,8 @@ impl BlockReplayer {
         }
     }
 
-    /// Returns the client variant under which a Clique, IBFT or QBFT block matches its header,
-    /// unless it is the default one.
+    /// Returns the client-specific variant of the Clique, IBFT or QBFT rules under which a block's
+    /// execution matches its header. Returns `None` if the default variant matches, or none does.
     fn find_client_variant(&self, block: &BlockWithPreState) -> Option<PoaClientVariant> {
         let matches_header = |spec: &ChainSpec| {
             Self::execute_reference(spec, block).is_ok_and(|(header, serial)| {
@@ -217,9 +218,9 @@ impl BlockReplayer {
             .find(|variant| matches_header(&self.spec.with_poa_variant(0, variant.clone())))
     }
 
-    /// Returns the reference executor's result and the header that it was checked against. If the
-    /// pre-state lacks the request contracts, the requests hash cannot be verified and is taken
-    /// from execution.
+    /// Executes a block serially as the reference, and returns the result and the header that it
+    /// was checked against. If the pre-state lacks the request contracts, the requests hash cannot
+    /// be verified and is taken from execution.
     fn execute_reference(
         spec: &ChainSpec,
         block: &BlockWithPreState,
@@ -366,7 +367,7 @@ impl BlockReplayer {
 
 /// Compares a cluster's result with the serial executor's, and returns the names of the fields that
 /// also match the header. Before Byzantium the receipts root is not among them: it covers state
-/// roots, which a pack cannot give.
+/// roots, which the recorded data cannot give.
 fn check_cluster_result(
     run: &BlockReplayResult,
     input: &BlockExecutionInput<'_>,
@@ -482,7 +483,7 @@ fn patch_header_with_executed_value(header: &mut Header, mismatch: &HeaderMismat
     }
 }
 
-/// Returns the first difference between the engine's result and the serial executor's.
+/// Returns the first difference between the parallel engine's result and the serial executor's.
 fn first_result_mismatch(
     transactions: &[Transaction],
     serial: &ExecutedBlock,

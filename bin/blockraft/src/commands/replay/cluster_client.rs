@@ -25,7 +25,8 @@ use std::{
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// Size of one upload chunk. Encoded as hexadecimal, a chunk fits into one RPC request.
+/// Size in bytes of the chunks in which a block and its pre-state are uploaded to a cluster.
+/// Encoded as hexadecimal, a chunk fits into one RPC request.
 const UPLOAD_CHUNK_BYTES: usize = 2 << 20;
 /// Ports for a temporary devnet. They lie above the kernel's range of ephemeral ports.
 const DEVNET_PORT_RANGE: std::ops::Range<u16> = 61_000..65_000;

@@ -52,8 +52,8 @@ pub(super) struct GeneratedChain<'a> {
 }
 
 impl<'a> GeneratedChain<'a> {
-    /// Deploys tokens and pools, and gives every user ether and tokens. A `pack` must be a new or
-    /// empty folder.
+    /// Creates the chain: deploys tokens and swap pools, and gives every user ether and tokens.
+    /// `pack_dir`, where the blocks are saved, must be a new or empty folder.
     pub(super) fn new(spec: &'a ChainSpec, pack_dir: Option<&'a Path>) -> anyhow::Result<Self> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?.to_genesis();
         let genesis = ClusterGenesis::new(Genesis { config: spec.config().clone(), ..built_in })?;
@@ -161,7 +161,7 @@ impl<'a> GeneratedChain<'a> {
     }
 }
 
-/// Returns a block as `eth_getBlockByNumber` does.
+/// Returns a block's JSON in the format of `eth_getBlockByNumber`.
 fn to_rpc_block(header: &Header, transactions: &[Transaction]) -> rpc::Block {
     let info = TransactionInfo { base_fee: header.base_fee_per_gas, ..TransactionInfo::default() };
     let convert = |tx: &Transaction| rpc::Transaction::from_transaction((**tx).clone(), info);

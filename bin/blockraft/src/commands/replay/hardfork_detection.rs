@@ -17,8 +17,8 @@ use std::ops::RangeInclusive;
 // A new hardfork must be detected as Amsterdam is, here and for the last block of a pack.
 const _: () = Hardfork::Amsterdam.assert_newest();
 
-/// Copies hardforks that an earlier run detected from the pack's saved configuration into `config`,
-/// where it lacks them.
+/// Copies hardforks that an earlier run detected from the configuration saved with the recorded
+/// blocks into `config`, where it lacks them.
 pub(super) fn copy_detected_hardforks(config: &mut ChainConfig, saved: &ChainConfig) {
     for hardfork in hardforks_after_mainnet() {
         let start =
@@ -63,7 +63,8 @@ pub(super) async fn add_upstream_hardforks(
     Ok(())
 }
 
-/// Makes `blobs` the blob schedule at `time`. The upstream has used it since `since`.
+/// Updates `config` so that the blob parameters `blobs` are active at timestamp `time`. The
+/// upstream chain has used them since timestamp `since`.
 fn add_blob_schedule(config: &mut ChainConfig, since: u64, time: u64, blobs: BlobParams) {
     let schedule = config.blob_schedule_blob_params();
     let scheduled = schedule.active_scheduled_params_at_timestamp(time);
@@ -92,8 +93,8 @@ fn hardforks_after_mainnet() -> impl Iterator<Item = Hardfork> {
     Hardfork::all().filter(|hardfork| *hardfork > Hardfork::NEWEST_ON_MAINNET)
 }
 
-/// Returns the time of the first of these blocks that has Amsterdam's header fields. The last
-/// block, at `time`, has them.
+/// Returns the timestamp of the first of the given blocks that has Amsterdam's header fields. The
+/// last block, at `time`, has them.
 async fn first_amsterdam_time(
     upstream: &UpstreamClient,
     blocks: RangeInclusive<u64>,

@@ -36,7 +36,8 @@ enum BarChartLayout {
 }
 
 impl ReplayEnvironment {
-    /// Describes a replay that ends now, on this machine.
+    /// Captures the chain, the machine and the current time for the report of a replay that has
+    /// just ended.
     pub(super) fn capture(replayer: &BlockReplayer, is_generated: bool) -> Self {
         let engine_location = match replayer.cluster {
             Some(_) => "on a cluster".to_owned(),
@@ -104,7 +105,8 @@ pub(super) fn render_html_report(
     )
 }
 
-/// Returns the totals of the blocks that passed, with the meaning of each speed.
+/// Renders the totals of the successfully replayed blocks as HTML, with an explanation of each
+/// throughput figure.
 fn render_totals(total: &ReplayTotals) -> String {
     let ReplayTotals { transactions, gas_used, conflicts, executed_again, .. } = total;
     let counts = format!(

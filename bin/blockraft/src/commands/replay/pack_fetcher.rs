@@ -45,13 +45,15 @@ const PRE_STATE_SOURCES: [ReplayPreStateSource; 4] = [
     ReplayPreStateSource::Reads,
 ];
 
-/// Downloads blocks and their pre-states from an upstream node into a pack folder.
+/// Downloads blocks and their pre-states from an upstream node into a pack, a folder of recorded
+/// blocks.
 pub(super) struct PackFetcher {
     upstream: Arc<UpstreamClient>,
     pack_dir: PathBuf,
     spec: Arc<ChainSpec>,
     pre_state_sources: Vec<ReplayPreStateSource>,
-    /// The number of pre-state sources, counted from the first, that the upstream does not support.
+    /// The number of leading entries of [`PRE_STATE_SOURCES`] that the upstream node does not
+    /// support.
     unsupported_source_count: AtomicUsize,
 }
 
@@ -71,8 +73,8 @@ struct BalSlotChange {
     key: U256,
 }
 
-/// Determines the configuration of the upstream's chain, and writes it into the pack. `given` is
-/// the configuration from `--genesis`, if any.
+/// Determines the configuration of the upstream's chain, and saves it with the recorded blocks.
+/// `given` is the configuration from `--genesis`, if any.
 pub(super) async fn resolve_and_save_chain_config(
     upstream: &UpstreamClient,
     chain_id: u64,
@@ -133,7 +135,8 @@ pub(super) async fn resolve_and_save_chain_config(
 }
 
 impl PackFetcher {
-    /// Creates a fetcher. Without a `source`, it uses the best one that the upstream supports.
+    /// Creates a fetcher. Without a pre-state `source`, it uses the best one that the upstream
+    /// supports.
     pub(super) fn new(
         upstream: Arc<UpstreamClient>,
         pack_dir: PathBuf,
@@ -151,7 +154,8 @@ impl PackFetcher {
         }
     }
 
-    /// Fetches the blocks that the pack lacks, and returns the folders of all requested blocks.
+    /// Fetches the blocks that are not recorded yet, and returns the folders of all requested
+    /// blocks.
     pub(super) async fn fetch_missing_blocks(
         &self,
         numbers: RangeInclusive<u64>,
@@ -171,8 +175,8 @@ impl PackFetcher {
         stream::iter(numbers).map(fetch_one).buffered(CONCURRENT_BLOCK_FETCHES).try_collect().await
     }
 
-    /// Fails if the last of these blocks in the pack differs from the upstream's, as happens when a
-    /// development chain was reset.
+    /// Fails if the last already recorded block among the requested ones differs from the
+    /// upstream's, as happens when a development chain was reset.
     async fn check_pack_matches_upstream(
         &self,
         numbers: RangeInclusive<u64>,
@@ -312,8 +316,8 @@ impl PackFetcher {
     }
 }
 
-/// Executes a block and returns its reads. A mismatch with the header is ignored here, because the
-/// replay reports it.
+/// Executes a block and returns the state values that it read. A mismatch with the header is
+/// ignored here, because the replay reports it.
 fn record_block_reads(
     spec: &ChainSpec,
     block: &ParsedRpcBlock,

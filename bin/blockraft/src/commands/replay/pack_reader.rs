@@ -108,8 +108,8 @@ pub(super) fn find_chain_config_file(folder: &Path) -> anyhow::Result<Option<Pat
     Ok(find_files_in_ancestors(folder, |name| name == CHAIN_CONFIG_FILE)?.into_iter().next())
 }
 
-/// Returns every block folder in or below `dirs`. Subfolders are sorted by name, and numeric names
-/// by value.
+/// Returns every folder of a recorded block in or below `dirs`. Subfolders are sorted by name, and
+/// numeric names by value.
 pub(super) fn find_block_folders(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for dir in dirs {

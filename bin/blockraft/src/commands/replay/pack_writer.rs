@@ -14,14 +14,14 @@ use blockraft_storage::create_dirs_durably;
 use serde::Serialize;
 use std::path::Path;
 
-/// Creates the folder of a pack, and writes the chain configuration into it.
+/// Creates a folder for recorded blocks (a pack), and writes the chain configuration into it.
 pub(super) fn save_chain_config(pack: &Path, config: &ChainConfig) -> anyhow::Result<()> {
     create_dirs_durably(pack).with_context(|| format!("cannot create {}", pack.display()))?;
     write_json_file(&pack.join(CHAIN_CONFIG_FILE), &chain_config::chain_config_to_json(config))
 }
 
-/// Writes the folder of one block. The block is written last, so that its presence shows that the
-/// folder is complete.
+/// Saves one block and its pre-state in the block's own folder. The block is written last, so that
+/// its presence shows that the folder is complete.
 pub(super) fn save_block_folder(
     folder: &Path,
     block: &impl Serialize,

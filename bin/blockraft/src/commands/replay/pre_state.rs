@@ -163,7 +163,7 @@ impl BlockPreState {
         Ok(Self { state, missing_bytecodes })
     }
 
-    /// Returns the known state, which lacks the missing bytecode.
+    /// Returns the recorded state, without the bytecodes that no file provides.
     pub(super) fn known_state(&self) -> &MemoryState {
         &self.state
     }

@@ -13,7 +13,7 @@ use std::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum BlockReplayStatus {
-    /// Both serial and engine execution match the header.
+    /// The results of both serial and parallel execution match the block header.
     #[default]
     Passed,
     /// An execution result differs from the header or from the serial executor's result.
@@ -61,7 +61,7 @@ pub(super) struct ExecutorShareReport {
     /// The executor's node id, if the block ran on a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) member: Option<u64>,
-    /// Indices of the transactions that this member ran in the last repetition.
+    /// Indices of the transactions that this member executed in the block's last replay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) indices: Option<Vec<usize>>,
 }
@@ -70,11 +70,13 @@ pub(super) struct ExecutorShareReport {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ClusterStageTimings {
-    /// Time to send the block and its state to the members, once. The speeds do not include it.
+    /// Time to send the block and its state to the members, once. The throughput figures do not
+    /// include this time.
     pub(super) load_seconds: f64,
-    /// Mean time per repetition to plan, run the parts on the members, and collect their outcomes.
+    /// Mean time per repetition to assign the block's transactions to members, execute them there,
+    /// and collect the outcomes.
     pub(super) dispatch_seconds: f64,
-    /// Mean time per repetition to commit the outcomes in block order.
+    /// Mean time per repetition to commit the transactions' execution outcomes in block order.
     pub(super) commit_seconds: f64,
 }
 
@@ -100,28 +102,29 @@ pub(super) struct BlockReplayReport {
     /// Names of the header fields that the cluster's result matches.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) as_in_header: Vec<&'static str>,
-    /// Number of outcomes per repetition that read a value which an earlier transaction then
-    /// changed.
+    /// Number of speculative executions per repetition that read a value which an earlier
+    /// transaction then changed.
     pub(super) conflicts: usize,
     /// Number of transactions per repetition that were re-executed.
     pub(super) executed_again: usize,
     pub(super) shares: Vec<ExecutorShareReport>,
 }
 
-/// Throughput, computed from the median times of the repetitions.
+/// Gas throughput of a replay, computed from the median times of the repetitions.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct GasThroughput {
     pub(super) plain_mgas_per_second: f64,
     pub(super) serial_mgas_per_second: f64,
     pub(super) engine_mgas_per_second: f64,
-    /// Speed-up of the engine over the serial executor.
+    /// Speed-up of the parallel execution engine over the serial executor.
     pub(super) speed_up: f64,
-    /// Speed-up of the engine over the revm baseline (the "plain loop" of the report).
+    /// Speed-up of the parallel execution engine over the revm baseline (the "plain loop" of the
+    /// report).
     pub(super) speed_up_over_plain: f64,
 }
 
-/// Totals over all blocks that passed.
+/// Totals over all replayed blocks whose results matched their headers.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ReplayTotals {
@@ -131,7 +134,7 @@ pub(super) struct ReplayTotals {
     plain_seconds: Vec<f64>,
     /// Time of the serial executor in each repetition.
     serial_seconds: Vec<f64>,
-    /// Time of the engine in each repetition.
+    /// Time of the parallel execution engine in each repetition.
     engine_seconds: Vec<f64>,
     #[serde(flatten)]
     pub(super) speed: Option<GasThroughput>,

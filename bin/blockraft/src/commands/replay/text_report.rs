@@ -25,7 +25,7 @@ pub(super) fn format_table_headings() -> String {
     format_table_line(REPORT_COLUMNS.map(|(heading, _)| heading.to_owned()), "shares")
 }
 
-/// Returns the row of a block, or the reason why it has not passed.
+/// Formats a replayed block as a row of the report, or as the reason why it has not passed.
 pub(super) fn format_block_row(report: &BlockReplayReport) -> String {
     let name = match report.block {
         Some(number) => number.to_string(),

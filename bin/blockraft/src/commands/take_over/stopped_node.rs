@@ -10,7 +10,8 @@ use blockraft_node::{offline, operator::TakeOverReport, settings_dropped_by_take
 use blockraft_primitives::node_number;
 use blockraft_storage::{StorageError, Store};
 
-/// Takes over the directory's chain. Returns `None` if a node runs on it.
+/// Switches a stopped node's followed or imported chain to local block production. Returns `None`
+/// if a node is running on the data directory.
 pub(super) fn take_over_stopped_datadir(
     args: &ChainTakeOverArgs,
 ) -> anyhow::Result<Option<TakeOverReport>> {

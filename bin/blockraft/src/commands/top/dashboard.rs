@@ -15,7 +15,7 @@ use ratatui::{
     widgets::{Cell, Paragraph, Row, Sparkline, SparklineBar, Table},
 };
 
-/// The time span of the timeline, in milliseconds.
+/// The time span of the dashboard's block timeline, in milliseconds.
 const TIMELINE_WINDOW_MS: u64 = 60_000;
 /// The window over which rates are averaged, in milliseconds.
 const RATE_WINDOW_MS: u64 = 5_000;
@@ -205,8 +205,8 @@ fn elections_and_blocks_panel(state: &DashboardState, area: Rect) -> Paragraph<'
     Paragraph::new(lines)
 }
 
-/// Describes a block and the members' shares of it. Shares that exceed `width` continue on further
-/// lines.
+/// Formats a block, and the share of its transactions that each member executed. Shares that exceed
+/// `width` continue on further lines.
 fn block_lines(block: &BlockReport, width: u16) -> Vec<Line<'static>> {
     let gas = 100 * block.gas_used / block.gas_limit.max(1);
     let count = block.transaction_count;

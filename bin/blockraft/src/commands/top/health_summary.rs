@@ -9,9 +9,10 @@ const AWAITING_ELECTION_MESSAGE: &str = "Reads continue; writes wait for an elec
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HealthLevel {
     Healthy,
-    /// The cluster serves, but a member is unreachable or behind.
+    /// The cluster serves requests, but a member is unreachable or behind.
     Degraded,
-    /// Writes wait, or a member reports a fault.
+    /// The cluster cannot commit writes or cannot follow its upstream chain, or a member reports a
+    /// fault.
     Failing,
 }
 

@@ -26,7 +26,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A future that serves an additional listener for as long as it is polled.
 pub(super) type ExtraListenerFuture = BoxFuture<'static, Infallible>;
 
-/// Listens at another address, and passes its connections to the RPC port.
+/// Listens on an additional TCP address, and relays its connections to the node's RPC port.
 pub(super) async fn listen_tcp(
     host: IpAddr,
     rpc_addr: SocketAddr,

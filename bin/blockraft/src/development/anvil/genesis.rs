@@ -115,7 +115,7 @@ fn built_in_genesis() -> anyhow::Result<Genesis> {
     Ok(Genesis { gas_limit: ANVIL_GAS_LIMIT, ..genesis })
 }
 
-/// Returns the options of a genesis file, overridden by the flags.
+/// Returns the BlockRaFT options of a genesis file, overridden by the flags.
 fn cluster_options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOptions {
     let interval_ms = args.block_time.map_or(0, |time| time.0);
     let code_size_limit =

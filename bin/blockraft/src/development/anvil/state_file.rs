@@ -23,14 +23,15 @@ const STATE_FILE_NAME: &str = "state.json";
 /// blocks meanwhile.
 const FINAL_SAVE_ATTEMPT_COUNT: usize = 3;
 
-/// A state file that has been indexed.
+/// An anvil state dump file, indexed so that it can be loaded into the chain.
 pub(super) struct AnvilStateFile {
     path: PathBuf,
     state: IndexedStateDump,
 }
 
 impl AnvilStateFile {
-    /// Reads the state that the flags name, if any. The file of `--state` need not exist yet.
+    /// Reads the anvil state dump that the flags name, if any. The file of `--state` need not exist
+    /// yet.
     pub(super) fn read(args: &AnvilArgs) -> anyhow::Result<Option<Self>> {
         let existing_state =
             args.state.as_deref().map(state_file_path).filter(|path| path.exists());
@@ -79,7 +80,7 @@ impl AnvilStateFile {
     }
 }
 
-/// Indexes a state in UTF-8 or UTF-16, compressed or not.
+/// Indexes an anvil state dump in UTF-8 or UTF-16, compressed or not.
 fn index_state_file(mut file: File) -> anyhow::Result<IndexedStateDump> {
     if !file.metadata()?.is_file() {
         // A pipe can be read only once.

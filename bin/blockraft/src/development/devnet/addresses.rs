@@ -29,8 +29,8 @@ pub(super) fn choose_node_ports(args: &DevnetArgs, count: u16) -> anyhow::Result
         .collect()
 }
 
-/// Binds the cluster address to a port outside `reserved`, and updates the `recorded` port unless
-/// it is the default.
+/// Binds the cluster address (the RPC endpoint that forwards to the members) to a port outside
+/// `reserved`, and updates the `recorded` port unless it is the default.
 pub(super) fn bind_cluster_address(
     args: &DevnetArgs,
     reserved: &[u16],

@@ -45,8 +45,8 @@ pub(super) struct DevnetLaunchPlan {
     pub(super) accounts: Vec<accounts::DevAccount>,
     pub(super) mnemonic: String,
     pub(super) nodes: Vec<DevnetNodePlan>,
-    /// The nodes' `--block-time`. If it is `None`, the followed chain's block time applies after a
-    /// take-over.
+    /// The nodes' `--block-time`. If it is `None`, the followed chain's block time applies once the
+    /// cluster takes over block production.
     pub(super) block_time_ms: Option<u64>,
     /// Whether `--block-time` is given for an existing chain, whose settings may override it.
     pub(super) warns_if_block_time_ignored: bool,
@@ -228,7 +228,8 @@ impl DevnetLaunchPlan {
         command
     }
 
-    /// Prepares the nodes' directories, and writes the files of this run.
+    /// Prepares the nodes' data directories, and writes their certificates, their `node.toml` files
+    /// and this run's settings.
     pub(super) fn write_files(&self) -> anyhow::Result<()> {
         self.nodes.iter().try_for_each(|node| self.prepare_directory(node))?;
         self.last_run.write(&self.root_dir);
@@ -332,7 +333,7 @@ struct NodeConfigFile<'a> {
     http_corsdomain: [&'a str; 1],
     #[serde(skip_serializing_if = "Vec::is_empty")]
     http_vhosts: Vec<String>,
-    /// Whether the node serves the cluster's live page.
+    /// Whether the node serves the cluster's live web dashboard.
     ui: bool,
     /// Always set, so that presigned deployments without replay protection are accepted.
     rpc_allow_unprotected_txs: bool,

@@ -13,7 +13,8 @@ use blockraft_primitives::NodeId;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How long the banner waits for every node to own partitions.
+/// How long the startup banner is delayed until every node has been assigned account partitions for
+/// execution.
 const PARTITION_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -103,8 +104,8 @@ fn agreed_leader_and_members(
     Ok((leader, ids))
 }
 
-/// Checks the block time, and completes once the leader's partition map, if it dispatches by one,
-/// includes all `members`.
+/// Warns if `--block-time` is overridden. Then, if the leader distributes execution by account
+/// partition, waits until each of `members` owns a partition.
 async fn check_block_time_and_await_partitions(
     plan: &DevnetLaunchPlan,
     members: &[NodeId],

@@ -43,11 +43,12 @@ use tokio::{
 
 /// How long the devnet outlives its last node, so that a user can start one again.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(8);
-/// How long a node may take to hand over, flush and exit before it is killed.
+/// How long a node may take to transfer leadership, flush and exit before it is killed.
 const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a restart waits for the exit of a member that has just been signalled.
 const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a client of the socket may take to send its request or to read the response.
+/// How long a client of the devnet's Unix socket may take to send its request or to read the
+/// response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which running members are checked for an exit.
 const PROCESS_WATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -61,12 +62,13 @@ pub(super) struct DevnetSupervisor<'a> {
     plan: &'a DevnetLaunchPlan,
     /// The devnet's Unix socket, or `None` if the directory cannot hold one.
     listener: Option<UnixListener>,
-    /// The processes whose exit has not been reported, oldest first.
+    /// The member processes whose exit has not been reported to the user, oldest first.
     processes: Vec<MemberProcess>,
     /// A task for each open connection to the socket.
     connections: JoinSet<()>,
     prints_activity: bool,
-    /// The printer of members' lines. It is set after the banner, and earlier lines are dropped.
+    /// The printer of the members' output lines. It is set after the banner, and earlier lines are
+    /// dropped.
     terminal_printer: Arc<OnceLock<mpsc::Sender<ActivityLogLine>>>,
 }
 
@@ -114,7 +116,8 @@ impl MemberProcess {
 }
 
 impl<'a> DevnetSupervisor<'a> {
-    /// Opens the socket. With `prints_activity`, members send `console.log` and revert reasons.
+    /// Creates the supervisor and opens the devnet's Unix socket. With `prints_activity`, members
+    /// send `console.log` and revert reasons.
     pub(super) fn new(plan: &'a DevnetLaunchPlan, prints_activity: bool) -> Self {
         let listener = bind_devnet_socket(&plan.root_dir).inspect_err(|error| {
             output::print_warning(&format!(
@@ -312,7 +315,8 @@ impl<'a> DevnetSupervisor<'a> {
     }
 }
 
-/// Sends a response. Fails if that is an error, which ends the connection.
+/// Sends a response over the devnet's socket. An error response is also returned as an error, which
+/// ends the connection.
 async fn respond<T: Serialize + Send>(
     connection: &mut MemberSocketConnection,
     response: anyhow::Result<T>,
@@ -323,7 +327,7 @@ async fn respond<T: Serialize + Send>(
     response.map(drop)
 }
 
-/// Passes a member's lines to the terminal until its connection is closed.
+/// Relays a member's output lines to the terminal until its connection is closed.
 async fn relay_activity(
     mut connection: MemberSocketConnection,
     terminal: Arc<OnceLock<mpsc::Sender<ActivityLogLine>>>,

@@ -23,7 +23,8 @@ use std::{
     time::SystemTime,
 };
 
-/// A folder that caches upstream values, with one file for each forked block.
+/// A folder that caches the state values read from an upstream node, with one file for each forked
+/// block.
 #[derive(Clone, Debug)]
 pub(super) struct ForkDiskCache {
     folder: PathBuf,
@@ -55,7 +56,8 @@ impl ForkDiskCache {
         created.ok().map(|()| Self { folder })
     }
 
-    /// Returns the origin block that an earlier run fetched from this URL at this block number.
+    /// Returns the origin block (the upstream block that is forked) that an earlier run fetched
+    /// from this URL at this block number.
     pub(super) fn origin_for_endpoint(
         &self,
         url: &EndpointUrl,
@@ -64,7 +66,7 @@ impl ForkDiskCache {
         read_origin(&self.folder.join(fs::read_to_string(self.endpoint_file(url, number)).ok()?))
     }
 
-    /// Returns the cached origin block with this number and, if given, this chain id. Returns
+    /// Returns the cached upstream block with this number and, if given, this chain id. Returns
     /// `None` unless exactly one matches.
     pub(super) fn find_unique_origin(
         &self,
@@ -78,7 +80,8 @@ impl ForkDiskCache {
         matching.next().filter(|_| matching.next().is_none())
     }
 
-    /// Returns the cached records of an origin block, and a callback that appends new ones.
+    /// Returns the cached state records of a forked upstream block, and a callback that appends new
+    /// ones.
     #[expect(
         clippy::disallowed_methods,
         reason = "a cache is not synced, and evicts by time of use"
@@ -123,8 +126,8 @@ impl ForkDiskCache {
             .join(format!("{:x}", keccak256(format!("{}@{number}", url.expose_with_secrets()))))
     }
 
-    /// Returns the files that this cache has written, with their origins. The folder may hold other
-    /// files too.
+    /// Returns the files that this cache has written, with the forked upstream block of each. The
+    /// folder may hold other files too.
     fn cache_files(&self) -> impl Iterator<Item = (PathBuf, ForkOriginBlock)> {
         fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(|entry| {
             let name = entry.file_name().into_string().ok()?;
@@ -206,7 +209,7 @@ fn read_origin(path: &Path) -> Option<ForkOriginBlock> {
     read_verified_lines(path).ok()?.flatten().find_map(|json| decode(&json))
 }
 
-/// Returns the intact records. Damaged ones are fetched again when they are needed.
+/// Returns the intact records of a cache file. Damaged ones are fetched again when they are needed.
 fn read_records(path: &Path) -> io::Result<Vec<FetchedUpstreamValue>> {
     let lines: Vec<_> = match read_verified_lines(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 const _: () = Hardfork::Amsterdam.assert_newest();
 
 /// The system contracts that every block calls, each with the hardfork that introduces it. The ring
-/// buffers come first, then the request queues.
+/// buffers (EIP-4788, EIP-2935) come first, then the request queues.
 pub(super) const SYSTEM_CONTRACTS: [(Hardfork, Address); 6] = [
     (Hardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
     (Hardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),

@@ -57,7 +57,7 @@ impl PartialUpstreamBlock {
         })
     }
 
-    /// Raises the block's hard fork to that of its parent.
+    /// Raises the block's detected hardfork to its parent block's, if that is newer.
     pub(super) fn with_parent_hardfork(self, parent: Hardfork) -> Self {
         Self { hardfork: self.hardfork.max(parent), ..self }
     }

@@ -21,15 +21,16 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 #[derive(Debug)]
 pub(crate) struct PersistentForkSetup {
     pub(crate) genesis: ClusterGenesis,
-    /// The upstream and the initial base values. They are empty unless the chain is a fork.
+    /// The upstream node, and the state values already read from it. They are empty unless the
+    /// chain is a fork.
     pub(crate) options: PersistentForkOptions,
 }
 
 impl PersistentForkSetup {
-    /// Returns the chain of `dev` or `devnet`. `unforked_genesis` is the genesis that it would have
-    /// if it were not a fork, and `local_addr` is this node's RPC address. A directory or a genesis
-    /// file that holds a fork is continued even if the upstream is down, and a directory also
-    /// without a URL.
+    /// Returns the genesis and the upstream options for the chain of `dev` or `devnet`.
+    /// `unforked_genesis` is the genesis that it would have if it were not a fork, and `local_addr`
+    /// is this node's RPC address. A directory or a genesis file that holds a fork is continued
+    /// even if the upstream is down, and a directory also without a URL.
     pub(crate) async fn for_development_chain(
         args: &ForkArgs,
         chain: &DevChainArgs,
@@ -137,8 +138,8 @@ impl PersistentForkSetup {
     }
 }
 
-/// Returns the options that continue the fork of an existing genesis. Fails if an endpoint is known
-/// to serve another chain.
+/// Returns the upstream options with which an existing forked chain is resumed from its genesis.
+/// Fails if an endpoint is known to serve another chain.
 pub(crate) async fn fork_options_for_stored_genesis(
     genesis: &ClusterGenesis,
     upstream: Arc<UpstreamClient>,

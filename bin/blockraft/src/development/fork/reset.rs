@@ -13,7 +13,8 @@ use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock, Hardfork
 use blockraft_upstream::{ForkBackend, ForkBlockSelector, UpstreamClient};
 use std::sync::Arc;
 
-/// The number of well-known development accounts that are checked for a delegation.
+/// The number of well-known development accounts that are checked for an EIP-7702 delegation on the
+/// upstream chain.
 const PUBLIC_TEST_ACCOUNT_COUNT: u32 = 20;
 const UPSTREAM_CHANGE_ERROR: &str =
     "a persistent fork keeps its upstream: restart the node with another --fork-url";

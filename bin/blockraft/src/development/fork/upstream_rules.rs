@@ -12,7 +12,7 @@ pub(super) const ARB_SYS_ADDRESS: Address = address!("00000000000000000000000000
 pub(super) const ARB_SYS_STUB_CODE: Bytes =
     bytes!("60003560e01c63a3b1b31d14601357600080fd5b4360005260206000f3");
 
-/// The chain families that a fork treats differently, or warns about.
+/// The families of upstream chains that need special handling or a warning when they are forked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpstreamChainFamily {
     Ethereum,

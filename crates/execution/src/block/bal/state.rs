@@ -25,7 +25,8 @@ use std::{
 };
 
 /// The state that a block access list (BAL) describes: the parent state's value of each account and
-/// slot in it, and their changes by step.
+/// slot in it, and their changes by step (a transaction, or the system calls before or after all
+/// transactions).
 pub(super) struct BalState<'a> {
     reader: &'a dyn StateReader,
     /// The accounts, in access list order.
@@ -80,7 +81,8 @@ impl<T: Copy + PartialEq> BalValueTimeline<T> {
         Self { parent_value, changes: changes.collect() }
     }
 
-    /// Returns the value before the block executes `step`.
+    /// Returns the balance, nonce, code or slot value that applies just before the block access
+    /// index `step`.
     fn value_before_step(&self, step: u64) -> T {
         match self.changes.partition_point(|(change_step, _)| *change_step < step) {
             0 => self.parent_value,
@@ -98,8 +100,9 @@ impl<T: Copy + PartialEq> BalValueTimeline<T> {
         self.changes.iter().all(|(_, next)| std::mem::replace(&mut value, *next) != *next)
     }
 
-    /// Checks the value after `step` against the block access list. Returns the number of changes
-    /// that the list has for the step (0 or 1), or `None` on a mismatch.
+    /// Checks an account field or slot after the block access index `step` against the block access
+    /// list. Returns the number of changes that the list has for the step (0 or 1), or `None` on a
+    /// mismatch.
     fn verify_after_step(&self, step: u64, value: T) -> Option<usize> {
         let earlier_count = self.changes.partition_point(|(change_step, _)| *change_step <= step);
         match self.changes[..earlier_count].last() {
@@ -438,8 +441,8 @@ fn compute_code_hash(code: &Bytes) -> B256 {
     if code.is_empty() { KECCAK256_EMPTY } else { keccak256(code) }
 }
 
-/// Sets a flag unless it is already set. Most are, and a write would invalidate the cache line for
-/// the other threads.
+/// Sets a flag unless it is already set. Most flags are already set, and a write would invalidate
+/// the cache line for the other threads.
 fn set_flag_if_unset(flag: &AtomicBool) {
     if !flag.load(Ordering::Relaxed) {
         flag.store(true, Ordering::Relaxed);

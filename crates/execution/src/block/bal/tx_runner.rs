@@ -39,7 +39,7 @@ pub(super) struct BalTxResult {
 }
 
 /// Runs transactions in any order on the state that a block access list gives for each. It uses the
-/// same fast paths as a speculative worker.
+/// same fast paths as optimistic parallel execution.
 pub(super) struct BalTxRunner<'a> {
     evm: BlockEvm<BalStepDatabase<'a>>,
     transfer_rules: ValueTransferRules,

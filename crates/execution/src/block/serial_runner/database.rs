@@ -36,7 +36,8 @@ pub(super) struct SerialRunnerDatabase<'a> {
     storage_prevents_creation: bool,
 }
 
-/// Required by alloy-evm. It cannot be derived, because the reader is not `Debug`.
+/// alloy-evm requires its database to implement `Debug`. It cannot be derived, because the reader
+/// is not `Debug`.
 impl fmt::Debug for SerialRunnerDatabase<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SerialRunnerDatabase")
@@ -93,7 +94,8 @@ impl<'a> SerialRunnerDatabase<'a> {
         self.record_error(account)
     }
 
-    /// Records the error of `result` if it is the first, and passes `result` through.
+    /// Records the error of `result` if it is the block's first failed state read, and passes
+    /// `result` through.
     fn record_error<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         if let Err(error) = &result {
             self.first_error.get_or_insert_with(|| error.clone());
@@ -101,7 +103,8 @@ impl<'a> SerialRunnerDatabase<'a> {
         result
     }
 
-    /// Applies one account of revm's state after a transaction or system call.
+    /// Commits the changes that a transaction or system call made to one account to the block's
+    /// state.
     fn commit_account(&mut self, address: Address, account: EvmAccount) {
         if let Some(bal) = &mut self.access_list {
             bal.add_evm_account(address, &account);

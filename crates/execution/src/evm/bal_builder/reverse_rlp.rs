@@ -4,7 +4,7 @@
 use alloy_primitives::U256;
 use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE};
 
-/// Minimum payload length that uses the long header form, in which the length follows the first
+/// Minimum RLP payload length that uses the long header form, in which the length follows the first
 /// byte.
 const RLP_LONG_FORM_LEN_MIN: usize = 56;
 

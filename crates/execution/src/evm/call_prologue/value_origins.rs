@@ -6,10 +6,12 @@ use revm::{
     interpreter::{Interpreter, interpreter_types::Jumps},
 };
 
-/// Number of leading bytes of EVM memory whose origins are tracked.
+/// Number of leading bytes of EVM memory for which the source of each word (constant, caller or
+/// calldata) is tracked.
 const TRACKED_MEMORY_BYTES_MAX: usize = 1024;
 
-/// The source of a value on the EVM's stack or in its memory during a call's prologue.
+/// The source of a value on the EVM's stack or in its memory during a call's prologue (function
+/// dispatch and argument checks).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StackValueOrigin {
     /// The value is the same in each call of the function with an input of this length.
@@ -23,11 +25,13 @@ pub(crate) enum StackValueOrigin {
 /// The calldata word that begins with the function's selector.
 const SELECTOR_WORD: StackValueOrigin = StackValueOrigin::Calldata(0);
 
-/// Tracks the origin of each value on the stack and in memory, for as long as all are known.
+/// Tracks whether each value on the EVM's stack and in its memory is a constant, the caller or
+/// calldata, for as long as that is known for all values.
 #[derive(Debug, Default)]
 pub(crate) struct ValueOriginTracker {
     pub(crate) stack: Vec<StackValueOrigin>,
-    /// Memory words that vary between calls, with their origins.
+    /// EVM memory words that vary between calls, each with its source: the caller's address or a
+    /// calldata word.
     pub(crate) variable_memory_words: Vec<(usize, StackValueOrigin)>,
     /// Calldata offsets of the arguments that must be valid addresses. The tracked origins hold
     /// only if they are.
@@ -35,8 +39,8 @@ pub(crate) struct ValueOriginTracker {
 }
 
 impl ValueOriginTracker {
-    /// Tracks the next instruction. Returns `None` and changes nothing if its effect may differ
-    /// from call to call.
+    /// Updates the tracked sources of stack and memory values for the next EVM instruction. Returns
+    /// `None` and changes nothing if its effect may differ from call to call.
     pub(crate) fn track_next_instruction(&mut self, interpreter: &Interpreter) -> Option<()> {
         let opcode = interpreter.bytecode.opcode();
         match opcode {
@@ -97,15 +101,15 @@ impl ValueOriginTracker {
         self.stack[top..].iter().all(|origin| *origin == StackValueOrigin::Constant).then_some(())
     }
 
-    /// Replaces the origins of the top `count` stack values with one `origin`.
+    /// Pops the tracked sources of the top `count` EVM stack values, and pushes `origin`.
     fn replace_top(&mut self, count: usize, origin: StackValueOrigin) {
         self.stack.truncate(self.stack.len() - count);
         self.stack.push(origin);
     }
 
-    /// Returns the origin of a binary operation's result, or `None` if it is unknown. It recognises
-    /// how compilers extract the selector from the first word of the input, and check that
-    /// arguments are addresses.
+    /// Returns the source (constant, caller or calldata) of a binary EVM operation's result, or
+    /// `None` if it is unknown. It recognises how compilers extract the selector from the first
+    /// word of the input, and check that arguments are addresses.
     fn result_origin(&mut self, opcode: u8, interpreter: &Interpreter) -> Option<StackValueOrigin> {
         let top = self.peek(0)?;
         let second = self.peek(1)?;

@@ -23,12 +23,12 @@ use std::cell::RefCell;
 /// number.
 pub(crate) type MappingPreimage = [u8; 64];
 
-/// Size of a thread's first-level hash cache, a power of two.
+/// Size of a thread's first-level cache of keccak256 results, a power of two.
 const FIRST_LEVEL_CACHE_LEN: usize = 64;
 
-/// Number of two-way sets in the second-level cache, a power of two. Its 384 KiB fit into the L2
-/// cache. If it were direct-mapped, a tenth of a call's 450 keys would evict each other in every
-/// call.
+/// Number of two-way sets in the second-level cache of keccak256 results, a power of two. Its 384
+/// KiB fit into the L2 cache. If it were direct-mapped, a tenth of a call's 450 keys would evict
+/// each other in every call.
 const SECOND_LEVEL_SET_COUNT: usize = 2048;
 
 /// Maximum number of cache misses that a thread records between calls of [`drain_cache_misses`].
@@ -36,7 +36,8 @@ const RECORDED_MISSES_MAX: usize = 16;
 
 struct MappingKeccakCache {
     first_level: Box<[(MappingPreimage, B256)]>,
-    /// The second-level cache. The newer entry of each set comes first.
+    /// The second-level cache of keccak256 results, in two-way sets. The newer entry of each set
+    /// comes first.
     second_level: Box<[[(MappingPreimage, B256); 2]]>,
     misses: Vec<MappingPreimage>,
 }
@@ -49,7 +50,7 @@ thread_local! {
     });
 }
 
-/// Inserts predicted hashes into this thread's cache.
+/// Inserts the predicted keccak256 hashes of Solidity mapping entries into this thread's cache.
 pub(crate) fn cache_predicted_hashes<'a>(
     hashes: impl Iterator<Item = (&'a MappingPreimage, B256)>,
 ) {
@@ -60,7 +61,7 @@ pub(crate) fn cache_predicted_hashes<'a>(
     });
 }
 
-/// Calls `on_miss` with each recorded cache miss since the last call.
+/// Calls `on_miss` with each recorded miss of this thread's keccak256 cache since the last call.
 pub(crate) fn drain_cache_misses(on_miss: impl FnMut(&MappingPreimage)) {
     KECCAK_CACHE.with_borrow_mut(|cache| {
         cache.misses.iter().for_each(on_miss);

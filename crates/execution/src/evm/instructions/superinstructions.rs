@@ -61,7 +61,7 @@ chain!(swap<N>: stack::swap::<N, _, _>, POP => pop);
 chain!(dup<N>: stack::dup::<N, _, _>, AND => and, LT => lt, ADD => arithmetic::add);
 chain!(push1: stack::push::<1, _, _>, ADD => arithmetic::add, DUP2 => dup::<2, _>, DUP3 => dup::<3, _>);
 
-/// Installs the superinstructions in an instruction table.
+/// Installs the superinstructions, which fuse common opcode sequences, in revm's instruction table.
 pub(crate) fn install_superinstructions<DB: InstrumentedDatabase>(
     table: &mut InstructionTable<EthInterpreter, EthEvmContext<DB>>,
 ) {

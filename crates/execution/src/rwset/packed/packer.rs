@@ -163,8 +163,8 @@ impl ReadWriteSetPacker {
         }
     }
 
-    /// Begins a record and returns the byte length of its numbers. `numbers` is the bitwise OR of
-    /// all of them.
+    /// Begins an account or slot record of a packed read/write set, and returns the byte length of
+    /// its numbers. `numbers` is the bitwise OR of all of them.
     fn start_record(&mut self, read: u8, write: u8, numbers: U256) -> usize {
         let [_, _, third, fourth] = numbers.into_limbs();
         let (wide, len) = if third | fourth == 0 { (0, 16) } else { (read_kind::WIDE_NUMBERS, 32) };
@@ -241,7 +241,8 @@ fn encode_read_kind(read: &StateRead) -> u8 {
     }
 }
 
-/// Maximum length of a list that is searched linearly. Longer lists are sorted.
+/// Maximum length of a transaction's list of writes that is searched linearly. Longer lists are
+/// sorted.
 const UNSORTED_LEN_MAX: usize = 8;
 
 fn find_position<T, K: Ord>(key: &K, items: &[T], key_of: impl Fn(&T) -> &K) -> Option<usize> {

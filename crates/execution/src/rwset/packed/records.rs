@@ -33,7 +33,7 @@ pub(crate) struct PackedSlotRecord<'a> {
     values: &'a [u8],
 }
 
-/// Length of a packed set's header: gas limit, blob gas and tip.
+/// Length in bytes of a packed read/write set's header: gas limit, blob gas and tip.
 const SET_HEADER_LEN: usize = 2 * 8 + 16;
 
 /// Length of an account record's head: three bytes and an address.
@@ -136,13 +136,14 @@ impl<'a> PackedAccountRecord<'a> {
         })
     }
 
-    /// Returns whether the record is a read of the transaction's sender ([`Read::Sender`]).
+    /// Returns whether the record is a read of the transaction's sender ([`StateRead::Sender`]).
     #[inline]
     pub(crate) fn is_sender(&self) -> bool {
         self.read_kind() & read_kind::SENDER != 0
     }
 
-    /// Returns the account that the final value is relative to, if the read is a [`Read::Sender`].
+    /// Returns the sender's account as speculative execution assumed it, to which the written value
+    /// is relative, if the read is a [`StateRead::Sender`].
     #[inline]
     pub(crate) fn assumed_sender(&self) -> Option<Account> {
         self.is_sender().then(|| self.old_value())
@@ -346,7 +347,8 @@ fn decode_code_hash(bytes: &[u8]) -> B256 {
 const LENGTHS_CHECKED_ON_DECODE: &str = "lengths are checked when a set is decoded";
 
 impl PackedReadWriteSet {
-    /// Decodes a set received from another member. Returns `None` if the bytes are malformed.
+    /// Decodes a packed read/write set received from another member. Returns `None` if the bytes
+    /// are malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut records = PackedRecordCursor(bytes.get(SET_HEADER_LEN..)?);
         while !records.0.is_empty() {
@@ -361,13 +363,14 @@ impl PackedReadWriteSet {
         Some(Self(bytes.into()))
     }
 
-    /// Returns the records, in the order of the transaction's reads.
+    /// Returns the read/write set's account and slot records, in the order of the transaction's
+    /// reads.
     #[inline]
     pub(crate) fn records(&self) -> PackedRecordCursor<'_> {
         PackedRecordCursor(&self.0[SET_HEADER_LEN..])
     }
 
-    /// Returns whether the set has a relaxed read of the sender ([`Read::Sender`]).
+    /// Returns whether the set has a relaxed read of the sender ([`StateRead::Sender`]).
     pub(crate) fn has_sender_read(&self) -> bool {
         self.records().any(
             |record| matches!(record, PackedAccessRecord::Account(account) if account.is_sender()),

@@ -41,7 +41,8 @@ pub(super) struct BlockStateChanges {
     slot_hasher: FbBuildHasher<32>,
 }
 
-/// Metadata about a changed account.
+/// Bookkeeping for an account that the block has changed, used for slot lookups and for computing
+/// the net diff.
 #[derive(Debug, Default)]
 pub(super) struct ChangedAccountMetadata {
     /// Whether the account must be compared with the parent state to compute the net change.
@@ -67,7 +68,7 @@ impl BlockStateChanges {
         }
     }
 
-    /// Searches for an account in the list of changes.
+    /// Searches for an account among those that the block has changed.
     #[inline]
     pub(super) fn find_account(&self, address: &Address) -> HashIndexProbe {
         let hash = self.address_hasher.hash_one(address);
@@ -151,7 +152,7 @@ impl BlockStateChanges {
         self.metadata[position].needs_parent_comparison = true;
     }
 
-    /// Writes an account. Its slots are written separately.
+    /// Records an account's new value among the block's changes. Its slots are written separately.
     #[inline]
     pub(super) fn write_account(
         &mut self,
@@ -191,7 +192,8 @@ impl BlockStateChanges {
         account.storage_wiped = true;
     }
 
-    /// Writes a slot. `probe` is the result of [`Self::find_slot`].
+    /// Records a storage slot's new value among the block's changes. `probe` is the result of
+    /// [`Self::find_slot`].
     #[inline]
     pub(super) fn write_slot(
         &mut self,

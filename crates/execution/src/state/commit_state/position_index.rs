@@ -4,7 +4,8 @@
 /// are never removed; the caller compares the items themselves.
 #[derive(Debug)]
 pub(super) struct PositionHashIndex {
-    /// Each cell has 32 bits of the hash and the position plus one; 0 is free.
+    /// The hash table's cells. Each has 32 bits of an item's hash and its list position plus one; 0
+    /// is free.
     cells: Vec<u64>,
     len: usize,
 }
@@ -13,7 +14,7 @@ pub(super) struct PositionHashIndex {
 /// it, without another search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HashIndexProbe {
-    /// The cell's value, without a position if the item was not found.
+    /// The value of the hash table's cell, without a position if the item was not found.
     cell: u64,
     /// Index of the item's cell, or of a free cell if the item was not found.
     cell_index: usize,
@@ -43,7 +44,7 @@ fn encode_position(position: usize) -> u64 {
     u32::try_from(position + 1).expect("a block has fewer locations").into()
 }
 
-/// Growth factor of the table. It is large because rehashing costs more than the memory.
+/// Growth factor of the hash table. It is large because rehashing costs more than the memory.
 const TABLE_GROWTH_FACTOR: usize = 4;
 
 /// Minimum number of cells in the hash table.
@@ -90,7 +91,7 @@ impl PositionHashIndex {
         self.len += 1;
     }
 
-    /// Inserts an item without a search.
+    /// Inserts an item's list position into the hash table, without checking whether it is present.
     pub(super) fn insert_by_hash(&mut self, hash: u64, position: usize) {
         self.place_cell(hash >> 32 << 32 | encode_position(position));
         self.len += 1;

@@ -63,7 +63,8 @@ impl CommittedBlockState<'_> {
         Ok(true)
     }
 
-    /// Commits the records of an account that is not in the list of changes.
+    /// Validates and commits a transaction's accesses to an account that the block has not changed
+    /// yet.
     #[inline]
     fn commit_new_account(
         &self,
@@ -95,7 +96,8 @@ impl CommittedBlockState<'_> {
         Ok(true)
     }
 
-    /// Commits the records of an account that is in the list of changes.
+    /// Validates and commits a transaction's accesses to an account that is already among the
+    /// block's changes.
     #[inline]
     fn commit_known_account(
         &self,
@@ -129,9 +131,9 @@ impl CommittedBlockState<'_> {
         Ok(true)
     }
 
-    /// Writes an account. A balance delta needs the present account, which is read from the parent
-    /// state if neither the changes nor the record have it. A sender's balance changes by the same
-    /// amount as on its worker.
+    /// Applies a transaction's write to an account of the committed state. A balance delta needs
+    /// the present account, which is read from the parent state if neither the changes nor the
+    /// record have it. A sender's balance changes by the same amount as on its worker.
     #[inline]
     fn apply_account(
         &self,
@@ -150,7 +152,8 @@ impl CommittedBlockState<'_> {
         Ok(())
     }
 
-    /// Writes a sender whose actual balance may differ from the one that its worker saw.
+    /// Applies a transaction's write to its sender, whose actual balance may differ from the one
+    /// that speculative execution saw.
     fn apply_sender(
         &self,
         changes: &mut BlockStateChanges,

@@ -33,8 +33,8 @@ struct DiscardedTransactions {
 }
 
 impl StateReplacement {
-    /// Returns why installing this state would retire the `local` database, or `None` if it would
-    /// not.
+    /// Returns why installing this state would retire (set aside instead of delete) the `local`
+    /// database, or `None` if it would not.
     pub(crate) fn retirement_cause(
         &self,
         local: &Store,
@@ -42,8 +42,8 @@ impl StateReplacement {
         Ok(self.compare_with_local(local)?.retirement_cause())
     }
 
-    /// Saves the transactions that the installation would lose, and returns the state to install.
-    /// No entry may be applied between this call and the installation.
+    /// Saves the transactions that installing another member's state would lose, and returns the
+    /// state to install. No entry may be applied between this call and the installation.
     pub(super) fn prepare_install(
         self,
         chain: &ReplicatedChain,

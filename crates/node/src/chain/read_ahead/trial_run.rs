@@ -9,11 +9,11 @@ use blockraft_primitives::{Account, StateReadError, StateReader, Transaction};
 use blockraft_storage::{StateView, Store};
 use parking_lot::Mutex;
 
-/// The highest gas limit of a call that gets a trial run. It bounds the time and the memory of one
-/// run.
+/// The highest gas limit of a call that gets a trial run, which finds the storage slots to
+/// prefetch. It bounds the time and the memory of one run.
 pub(super) const TRIAL_RUN_GAS_LIMIT_MAX: u64 = 1 << 25;
 
-/// How a trial run reads slots.
+/// How a call that is executed only to find the storage slots to prefetch reads those slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrialRunMode {
     /// Assumes that every slot is zero without waiting for the disk, so that all of them can be
@@ -23,8 +23,8 @@ pub(super) enum TrialRunMode {
     ReadStoredSlots,
 }
 
-/// Runs a call on the head's state. Returns the follow-up jobs, and the gas to
-/// charge for the call's runs, which is zero until the last one.
+/// Runs a call on the head's state to find the storage slots to prefetch. Returns the follow-up
+/// jobs, and the gas to charge for the call's runs, which is zero until the last one.
 pub(super) fn execute_trial_run(
     store: &Store,
     tx: &Transaction,
@@ -73,7 +73,8 @@ pub(super) fn execute_trial_run(
     }
 }
 
-/// The head's state for a trial run, with the sender's nonce set to that of the call.
+/// The head's state for a prefetching trial run of a call, with the sender's nonce set to that of
+/// the call.
 struct TrialRunStateReader<'a> {
     view: StateView,
     tx: &'a Transaction,

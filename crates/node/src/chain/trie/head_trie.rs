@@ -36,7 +36,7 @@ pub(crate) struct HeadStateTrie {
     memory_bytes_max: usize,
     /// The trie and its state. This lock is acquired before the pool's.
     slot: Mutex<HeadTrieCell>,
-    /// Signals that a lease has ended.
+    /// Signals that the trie was returned after exclusive use by a [`TrieLease`].
     lease_returned: Condvar,
     /// Tries of earlier blocks, for proofs.
     pub(super) historical_tries: HistoricalTrieCache,
@@ -58,7 +58,8 @@ pub(crate) struct HeadTrieCell {
 #[derive(Debug)]
 enum TrieCellContent {
     Available(StateTrie),
-    /// The trie is leased. Holds its touched key count at the start of the lease.
+    /// The trie is checked out by a [`TrieLease`]. Holds the number of keys that it had written or
+    /// proved by then.
     Leased(u64),
     /// The trie's content is unknown after a failure.
     Invalidated,
@@ -151,7 +152,7 @@ impl HeadTrieCell {
 pub(crate) struct TrieLease<'a> {
     owner: &'a HeadStateTrie,
     trie: StateTrie,
-    /// Changes written since the lease began.
+    /// The state changes written to the trie since it was checked out.
     written: Option<UnappliedBlockDiff>,
     /// Whether the trie's content matches the bookkeeping of its [`HeadTrieCell`]. If not, the trie
     /// is discarded when the lease ends.
@@ -172,7 +173,8 @@ impl TrieLease<'_> {
         }
     }
 
-    /// Ends the lease and records the written changes as those of the block `hash`.
+    /// Ends the exclusive use of the trie, and records the written changes as those of the block
+    /// `hash`.
     pub(crate) fn finish_with_block(mut self, hash: B256, diff: Arc<StateDiff>) {
         self.written = Some(UnappliedBlockDiff { hash, diff });
         self.is_consistent = true;
@@ -218,8 +220,8 @@ impl HeadStateTrie {
         })
     }
 
-    /// Locks the trie, waiting for any lease to end. The store's head does not change while the
-    /// lock is held.
+    /// Locks the trie, waiting for any [`TrieLease`] to end. The store's head does not change while
+    /// the lock is held.
     pub(crate) fn lock(&self) -> MutexGuard<'_, HeadTrieCell> {
         let mut cell = self.slot.lock();
         self.wait_for_lease_end(&mut cell);
@@ -296,7 +298,8 @@ impl HeadStateTrie {
         }
     }
 
-    /// Performs maintenance between blocks: flushes records and evicts nodes.
+    /// Performs trie maintenance between blocks: flushes node records to disk and evicts nodes from
+    /// memory.
     pub(crate) fn maintain_after_block(&self) -> Result<(), NodeError> {
         let mut cell = self.slot.lock();
         let leased = matches!(cell.content, TrieCellContent::Leased(_));
@@ -312,7 +315,7 @@ impl HeadStateTrie {
         self.run_maintenance(&mut cell)
     }
 
-    /// Runs the flushes and evictions that are due.
+    /// Runs the trie's flushes and evictions that are due.
     pub(super) fn run_maintenance(&self, cell: &mut HeadTrieCell) -> Result<(), NodeError> {
         let block = self.last_block(cell);
         let (trie, maintenance) = cell.trie_and_maintenance()?;
@@ -327,8 +330,8 @@ impl HeadStateTrie {
         (head.number + cell.unapplied_changes.len() as u64, hash)
     }
 
-    /// Leases the trie with the state after `parent`. `blocks` are the unapplied blocks that lead
-    /// to it.
+    /// Checks out the trie for exclusive use, with the state after `parent`. `blocks` are the
+    /// unapplied blocks that lead to it.
     pub(crate) fn lease(
         &self,
         blocks: &[Arc<UnappliedBlock>],
@@ -380,8 +383,8 @@ impl HeadStateTrie {
     }
 
     /// Unwinds the trie to an earlier block. This must precede the store's unwind, while stubs
-    /// still match the flat state. Returns `false` if too much has changed; the trie must then be
-    /// reopened after the store's unwind.
+    /// (evicted subtries) still match the flat state. Returns `false` if too much has changed; the
+    /// trie must then be reopened after the store's unwind.
     pub(crate) fn unwind(
         &self,
         cell: &mut HeadTrieCell,
@@ -401,8 +404,8 @@ impl HeadStateTrie {
         Ok(trie.try_update(&unwind_diff).is_ok() && trie.root() == target.state_root)
     }
 
-    /// Queues a flush of all partitions and writes its block to disk, if the table may lack more
-    /// than `key_count_max` keys.
+    /// Queues a flush of all trie partitions and writes its block to disk, if the trie table may
+    /// lack more than `key_count_max` keys.
     pub(super) fn flush_if_unflushed_exceeds(&self, key_count_max: u64) -> Result<(), NodeError> {
         let mut cell = self.lock();
         let (trie, maintenance) = cell.trie_and_maintenance()?;
@@ -417,8 +420,8 @@ impl HeadStateTrie {
         self.persist_up_to(block.0)
     }
 
-    /// Writes the head's records to disk, so that the next start has nothing to catch up on. All
-    /// blocks must be on disk.
+    /// Writes the node records of the head's trie to disk, so that the next start has nothing to
+    /// catch up on. All blocks must be on disk.
     pub(crate) fn flush(&self) -> Result<(), NodeError> {
         let mut cell = self.lock();
         self.revert_unapplied_blocks(&mut cell)?;
@@ -488,7 +491,8 @@ impl HeadStateTrie {
         Ok(())
     }
 
-    /// Reverts a block that will not be part of the chain, along with its descendants.
+    /// Reverts the trie changes of a block that will not be part of the chain, along with its
+    /// descendants.
     pub(crate) fn abandon_block(&self, hash: B256) -> Result<(), NodeError> {
         let mut cell = self.lock();
         match cell.unapplied_changes.iter().position(|unapplied| unapplied.hash == hash) {

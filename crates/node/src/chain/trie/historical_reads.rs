@@ -20,7 +20,8 @@ use std::{
     time::Duration,
 };
 
-/// Maximum number of the head's keys that may be unflushed before a request triggers a flush.
+/// Maximum number of the head trie's changed keys that may be unflushed before a historical read
+/// triggers a flush.
 const UNFLUSHED_KEY_COUNT_MAX: u64 = 4_096;
 /// How often a waiting request checks whether it was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);

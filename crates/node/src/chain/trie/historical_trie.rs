@@ -18,8 +18,9 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-/// Maximum number of stale keys for a historical trie. Above it, the partitions with the most stale
-/// keys are rebuilt from the flat state.
+/// Maximum number of stale keys (keys that differ between the stored trie and the block) for a
+/// historical trie. Above it, the partitions with the most stale keys are rebuilt from the flat
+/// state.
 const STALE_KEY_COUNT_MAX: usize = 500_000;
 /// Memory that a historical trie may use in addition to its partition roots and the requested
 /// paths.
@@ -39,14 +40,16 @@ pub(super) struct HistoricalTrie {
     /// The store's unwind count before the first partition was loaded.
     pub(super) unwind_count: usize,
     partitions: Vec<Option<BuiltSubtrie>>,
-    /// The stale keys, with the version of the table for which they hold.
+    /// The keys that differ between the trie table and the block, with the table version for which
+    /// they hold.
     cached_stale_keys: Option<(u64, Arc<StaleTrieKeys>)>,
-    /// Whether the table produced a wrong root.
+    /// Whether the stored trie table produced a wrong state root.
     is_table_suspect: bool,
 }
 
 impl HistoricalTrieCache {
-    /// Drops the cached trie, because table versions are not comparable across generations.
+    /// Drops the cached trie, because table versions are not comparable across database generations
+    /// (a state transfer installs a new one).
     pub(super) fn clear(&self) {
         *self.last_trie.lock() = None;
     }
@@ -64,8 +67,8 @@ impl HistoricalTrie {
         }
     }
 
-    /// Loads the missing partitions using the table of records. If that gives a wrong root, loads
-    /// all of them without the table.
+    /// Loads the missing trie partitions using the stored trie table. If that gives a wrong root,
+    /// loads all of them without the table.
     pub(super) fn open(
         &mut self,
         trie_store: &TrieStore,

@@ -12,18 +12,20 @@ use blockraft_storage::{StorageError, Store, TrieStore, TrieWriteKind};
 use blockraft_trie::{StateTrie, TrieTick};
 use std::{collections::VecDeque, time::Duration};
 
-/// Number of changed keys per partition flush. A full round takes 256 times as many.
+/// Number of changed state keys after which one more trie partition is flushed to disk. A full
+/// round takes 256 times as many.
 const KEYS_PER_PARTITION_FLUSH: u64 = 1024;
-/// Minimum number of partitions that are flushed together.
+/// Minimum number of trie partitions that are flushed together.
 const FLUSH_PARTITION_COUNT_MIN: u64 = 8;
-/// Number of keys that each block counts as, so that flush markers stay within the retained history
-/// on an idle chain too.
+/// Number of changed keys that each block counts as when trie flushes are scheduled, so that the
+/// partitions' last flushed blocks stay within the retained history on an idle chain too.
 const KEYS_COUNTED_PER_BLOCK: u64 = 8;
-/// Approximate memory that one key adds, with the nodes that are read back around it.
+/// Approximate memory that one key adds to the trie, with the nodes that are read back around it.
 const TRIE_MEMORY_PER_KEY_BYTES: u64 = 2048;
-/// Memory is measured whenever new keys may have added this fraction of the limit (1/n).
+/// The trie's memory is measured whenever new keys may have added this fraction of the limit (1/n).
 const MEMORY_MEASUREMENT_DIVISOR: u64 = 32;
-/// Maximum number of keys between memory measurements, which keeps the metric current.
+/// Maximum number of keys between measurements of the trie's memory, which keeps the metric
+/// current.
 const KEYS_PER_MEMORY_MEASUREMENT_MAX: u64 = 65_536;
 
 /// The bookkeeping of one trie's flushes and evictions.
@@ -32,15 +34,17 @@ pub(crate) struct TrieMaintenance {
     trie_store: TrieStore,
     /// The trie's memory limit.
     memory_bytes_max: usize,
-    /// The recorded ticks whose blocks were not on disk yet, oldest first.
+    /// The trie's logical timestamps for the blocks that were not on disk yet, oldest first.
     unpersisted_ticks: VecDeque<TrieTickAtBlock>,
-    /// The flat state has all changes up to this tick.
+    /// The trie's logical timestamp up to which the flat state on disk has all changes.
     persisted_tick: TrieTick,
-    /// The trie's touched key count when its memory was last measured.
+    /// The number of keys that the trie had written or proved when its memory was last measured.
     keys_at_last_measurement: Option<u64>,
-    /// The trie's touched key count and block number at the last round-robin flush.
+    /// The number of keys that the trie had written or proved, and its block number, at the last
+    /// round-robin flush.
     flushed_at: (u64, u64),
-    /// The trie's touched key count when all partitions were last flushed together.
+    /// The number of keys that the trie had written or proved when all partitions were last flushed
+    /// together.
     keys_at_last_full_flush: u64,
     next_flush_partition: u8,
     is_above_limit: bool,
@@ -76,8 +80,8 @@ impl TrieMaintenance {
         self.is_measuring_due(keys) || self.due_flush_count(keys, number) > 0
     }
 
-    /// Runs the flushes and evictions that are due. The trie holds the state after `block`: the
-    /// store's head, or a block on top of it. The head must not change meanwhile.
+    /// Runs the trie's flushes and evictions that are due. The trie holds the state after `block`:
+    /// the store's head, or a block on top of it. The head must not change meanwhile.
     pub(crate) fn run(
         &mut self,
         trie: &mut StateTrie,
@@ -137,7 +141,7 @@ impl TrieMaintenance {
         self.keys_at_last_measurement.is_none_or(|measured| keys.abs_diff(measured) >= interval)
     }
 
-    /// Returns the number of partitions to flush now.
+    /// Returns the number of trie partitions to flush now.
     fn due_flush_count(&self, keys: u64, number: u64) -> u64 {
         let (flushed_keys, flushed_number) = self.flushed_at;
         let work = keys.abs_diff(flushed_keys)
@@ -155,7 +159,8 @@ impl TrieMaintenance {
         now
     }
 
-    /// Advances [`Self::persisted_tick`] to the last recorded tick whose block is on disk.
+    /// Advances [`Self::persisted_tick`] to the last recorded logical timestamp whose block is on
+    /// disk.
     fn update_persisted_tick(&mut self, store: &Store) -> Result<(), StorageError> {
         let on_disk = store.persisted_head_number();
         while let Some(block_tick) =
@@ -171,7 +176,8 @@ impl TrieMaintenance {
         Ok(())
     }
 
-    /// Returns, for each partition, the tick up to which the trie table has its changes.
+    /// Returns, for each partition, the logical timestamp up to which the trie table has its
+    /// changes.
     fn flushed_ticks(&self) -> [TrieTick; 256] {
         self.trie_store.written_flush_tags().map(|tag| tag.map_or(TrieTick::LOADED, TrieTick))
     }
@@ -190,8 +196,8 @@ impl TrieMaintenance {
         );
     }
 
-    /// Queues a flush of a partition unless one is already queued. A flush that was replaced after
-    /// every block would never be written.
+    /// Queues a flush of a trie partition unless one is already queued. A flush that was replaced
+    /// after every block would never be written.
     fn flush_unless_queued(&self, trie: &mut StateTrie, prefix: u8, now: TrieTickAtBlock) {
         if self.trie_store.queued_flush_block(prefix).is_none_or(|queued| queued > now.number) {
             self.queue_partition_flush(
@@ -232,9 +238,9 @@ impl TrieMaintenance {
         Ok(())
     }
 
-    /// Evicts partitions round-robin until the trie uses at most `target_bytes` or every partition
-    /// was visited. Each is also flushed, so that its heavy branches can be evicted in the next
-    /// round. Returns the bytes that remain in use.
+    /// Evicts trie partitions round-robin until the trie uses at most `target_bytes` or every
+    /// partition was visited. Each is also flushed, so that its heavy branches can be evicted in
+    /// the next round. Returns the bytes that remain in use.
     fn evict(
         &self,
         trie: &mut StateTrie,
@@ -258,7 +264,8 @@ impl TrieMaintenance {
         bytes
     }
 
-    /// Writes the applied blocks and the queued flushes, without waiting for a reader of the table.
+    /// Writes the applied blocks and the queued trie flushes to disk, without waiting for a reader
+    /// of the trie table.
     fn persist_blocks_and_flushes(&self, store: &Store) -> Result<(), StorageError> {
         while store.unpersisted_backlog().block_count > 0 {
             store.persist_blocks()?;

@@ -21,10 +21,11 @@ use std::{
 
 /// The trie's default memory limit is the available memory divided by this.
 const DEFAULT_TRIE_MEMORY_DIVISOR: u64 = 4;
-/// Maximum number of stale keys when the trie is opened, which equals several rounds of flushes.
-/// Above it, the partitions with the most stale keys are rebuilt from the flat state.
+/// Maximum number of stale keys (keys that differ between the stored trie and the head) when the
+/// trie is opened, which equals several rounds of flushes. Above it, the partitions with the most
+/// stale keys are rebuilt from the flat state.
 const STALE_KEY_COUNT_MAX: usize = 1_000_000;
-/// Duration after which a load starts to report its progress.
+/// Duration after which loading the trie starts to report its progress.
 const PROGRESS_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the trie's default memory limit, a fraction of the machine's or the container's memory.

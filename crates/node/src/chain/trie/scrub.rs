@@ -24,8 +24,8 @@ impl HeadStateTrie {
         Ok(built.map_err(|error| source.to_node_error(error))?.root())
     }
 
-    /// Runs `work` on the scrub's single thread, which confines the trie's parallel code to one
-    /// core. Nested calls run in place.
+    /// Runs `work` on the single thread of the scrub (the background state check), which confines
+    /// the trie's parallel code to one core. Nested calls run in place.
     pub(crate) fn on_scrub_thread<T: Send>(
         &self,
         work: impl FnOnce() -> T + Send,
@@ -33,8 +33,8 @@ impl HeadStateTrie {
         Ok(self.scrub_pool.get_or_start("scrub", 1)?.install(work))
     }
 
-    /// Rebuilds a partition's records from the flat state, unless they are intact. Returns whether
-    /// it did.
+    /// Rebuilds a partition's stored trie records from the flat state, unless they are intact.
+    /// Returns whether it did.
     pub(crate) fn repair_partition_records(&self, prefix: u8) -> Result<bool, NodeError> {
         let trie_store = self.store.trie_store();
         let table = trie_store.lock();
@@ -60,8 +60,8 @@ impl HeadStateTrie {
         Ok(true)
     }
 
-    /// Removes the marker of a partition whose flat state is damaged: the next start reads all of
-    /// it, and so finds the damage.
+    /// Removes the marker (which names the block of the stored trie records) of a partition whose
+    /// flat state is damaged: the next start reads all of it, and so finds the damage.
     pub(crate) fn invalidate_partition_marker(&self, prefix: u8) -> Result<(), NodeError> {
         let trie_store = self.store.trie_store();
         let prefix = vec![prefix >> 4, prefix & 0x0f];

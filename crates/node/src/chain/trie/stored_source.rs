@@ -16,7 +16,7 @@ use std::{
     },
 };
 
-/// Number of records that are buffered before they are written, in one transaction per shard.
+/// Number of trie records that are buffered before they are written, in one transaction per shard.
 const RECORD_WRITE_BATCH_LEN: usize = 16_384;
 
 /// Loads trie nodes from the store: from the flat state after one block, and from the trie table.
@@ -32,7 +32,7 @@ pub(super) struct StoredTrieSource {
 }
 
 impl StoredTrieSource {
-    /// Creates a source for the state after a persisted block.
+    /// Creates a trie node source for the state after a persisted block.
     pub(super) fn at_block(
         store: &TrieStore,
         block_number: u64,
@@ -47,13 +47,13 @@ impl StoredTrieSource {
         }
     }
 
-    /// Creates a source for the state after a persisted block that ignores the trie table.
+    /// Creates a trie node source for the state after a persisted block. It ignores the trie table.
     pub(super) fn flat_state_only(store: &TrieStore, number: u64) -> Self {
         Self::at_block(store, number, Arc::new(vec![None; 256]))
     }
 
-    /// Creates a source for the newest persisted state. It serves the head's trie, which evicts
-    /// only nodes that the flat state and the table can restore.
+    /// Creates a trie node source for the newest persisted state. It serves the head's trie, which
+    /// evicts only nodes that the flat state and the table can restore.
     pub(super) fn latest_persisted(store: &TrieStore) -> Self {
         Self::at_block(store, u64::MAX, Arc::new(vec![Some(BTreeSet::new()); 256]))
     }
@@ -63,7 +63,8 @@ impl StoredTrieSource {
         self.first_error.lock().take().map_or(NodeError::Trie(error), NodeError::State)
     }
 
-    /// Loads a partition on the rayon pool of the caller, and writes its records.
+    /// Loads a trie partition on the rayon pool of the caller, and writes its records to the trie
+    /// table.
     pub(super) fn load_partition_and_write_records(
         &self,
         prefix: u8,
@@ -145,7 +146,8 @@ impl TrieSource for StoredTrieSource {
     }
 }
 
-/// Writes the records of loading threads to the table, in the order in which they come.
+/// Writes the trie records that the loading threads produce to the trie table, in the order in
+/// which they come.
 pub(super) struct TrieRecordWriter<'a> {
     table: &'a TrieTableLock<'a>,
     /// The buffered writes and their total number of records.
@@ -157,7 +159,7 @@ impl<'a> TrieRecordWriter<'a> {
         Self { table, batch: Mutex::default() }
     }
 
-    /// Writes the buffered records.
+    /// Writes the buffered trie records to the trie table.
     pub(super) fn finish(self) -> Result<(), NodeError> {
         Ok(self.table.write(&self.batch.into_inner().0)?)
     }

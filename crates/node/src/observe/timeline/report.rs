@@ -16,7 +16,8 @@ use std::{collections::VecDeque, sync::atomic::Ordering};
 
 /// Window of recent blocks over which stage durations are reported, in microseconds.
 const STAGE_REPORT_WINDOW_US: TimelineMicros = 10_000_000;
-/// Time after a report during which changed partitions are recorded, in microseconds.
+/// Time after a status report during which the state partitions that blocks change are recorded, in
+/// microseconds.
 const PARTITION_RECORDING_PERIOD_US: TimelineMicros = 10_000_000;
 
 /// The most recent leader changes.
@@ -96,7 +97,8 @@ impl TimelineRecorder {
         self.elections.lock().0.iter().map(report).collect()
     }
 
-    /// Returns the partition map of the last block that this node planned.
+    /// Returns the assignment of account partitions to members for the last block that this node
+    /// planned.
     pub(crate) fn partition_map(&self) -> Option<PartitionMapReport> {
         self.partition_map.lock().as_ref().map(PlannedPartitionMap::report)
     }
@@ -152,7 +154,8 @@ impl TimelineRecorder {
         built.map(|block| (block.hash, build_report(block))).collect()
     }
 
-    /// Returns the stage durations of the last few seconds.
+    /// Returns the durations of the transaction and block processing stages of the last few
+    /// seconds.
     pub(crate) fn stage_reports(&self) -> Vec<StageLatencyReport> {
         let since = self.now().saturating_sub(STAGE_REPORT_WINDOW_US);
         let blocks = self.blocks.lock();

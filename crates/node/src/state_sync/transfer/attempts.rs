@@ -5,14 +5,14 @@ use blockraft_primitives::NodeId;
 use blockraft_storage::state_transfer::{LocalDataReuse, SourceChainSummary};
 use std::collections::BTreeMap;
 
-/// Number of refusals after which a donor is skipped. A donor of release 0.2.0 responds even while
-/// it waits for state itself.
+/// Number of refusals after which a state transfer donor is skipped. A donor of release 0.2.0
+/// responds even while it waits for state itself.
 const DONOR_REFUSAL_COUNT_MAX: u32 = 3;
 
 /// The outcomes of the earlier attempts of one state transfer.
 #[derive(Debug, Default)]
 pub(super) struct TransferAttemptHistory {
-    /// The number of failed attempts for each donor.
+    /// The number of failed state transfer attempts for each serving member.
     pub(super) failures: BTreeMap<NodeId, u32>,
     /// For each donor, the number of attempts in which it was too far behind or could not be
     /// compared with this member's chain.
@@ -34,8 +34,8 @@ impl TransferAttemptHistory {
         }
     }
 
-    /// Returns the donors in the order in which they are tried. Those that keep refusing are left
-    /// out while others remain.
+    /// Returns the members that could serve the state, in the order in which they are tried. Those
+    /// that keep refusing are left out while others remain.
     pub(super) fn rank_donors(
         &mut self,
         donors: &[(NodeId, SourceChainSummary)],

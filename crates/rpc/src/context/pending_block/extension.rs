@@ -26,10 +26,10 @@ use std::sync::Arc;
 const EXTENSION_LAYER_COUNT_MAX: usize = 128;
 /// The maximum size of the transactions in an extended block, safely below the limit of EIP-7934.
 const EXTENDED_BLOCK_TX_BYTES_MAX: usize = 7 * 1024 * 1024;
-/// The maximum gas that the pool assumes for a transaction when it offers candidates.
+/// The maximum gas that the pool assumes for a transaction when it selects candidates for a block.
 const CANDIDATE_GAS_MAX: u64 = 21_000;
 
-/// The rules and the pool that a pending state was computed from.
+/// The chain settings and the pool's state from which a pending state was computed.
 #[derive(Debug)]
 pub(super) struct PendingBlockInputs {
     settings: Arc<ReplicatedSettings>,
@@ -45,17 +45,17 @@ pub(super) struct PendingBlockInputs {
 pub(super) struct ExtendableBlock {
     inputs: PendingBlockInputs,
     attributes: BlockAttributes,
-    /// The changes on top of the head's state.
+    /// The pending block's state changes on top of the head's state.
     changes: Arc<StateDiffIndex>,
     layer_count: usize,
     tx_count: usize,
     tx_bytes: usize,
     gas_left: u64,
-    /// The lowest priority of any candidate so far.
+    /// The lowest ordering fee of any candidate transaction so far.
     priority_min: u128,
-    /// Whether every candidate so far was included.
+    /// Whether every candidate transaction so far was included in the pending block.
     includes_all_candidates: bool,
-    /// Whether the time limit has closed the block.
+    /// Whether building the pending block stopped at its time limit.
     has_timed_out: bool,
 }
 
@@ -87,7 +87,7 @@ impl PendingBlockInputs {
 }
 
 impl ExtendableBlock {
-    /// Describes a block that was just built; `None` if it cannot be extended.
+    /// Returns the totals of a pending block that was just built; `None` if it cannot be extended.
     pub(super) fn new(
         inputs: PendingBlockInputs,
         input: &BlockBuildInput<'_>,
@@ -112,7 +112,8 @@ impl ExtendableBlock {
         })
     }
 
-    /// Adds transactions to the totals, and returns whether they certainly fit.
+    /// Adds transactions to the pending block's totals, and returns whether they certainly fit into
+    /// it.
     fn try_reserve(&mut self, header: &Header, admitted: &[Transaction]) -> bool {
         self.layer_count += 1;
         self.tx_count += admitted.len();

@@ -13,16 +13,17 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// The request header with a [`RequestStamp`].
+/// The HTTP header in which a forwarder sends a request's id and deadline, as a [`RequestStamp`].
 pub(crate) const STAMP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-stamp");
-/// The header of a probe with a [`DeadlineExtension`].
+/// The HTTP header in which a forwarder's health probe extends request deadlines, as a
+/// [`DeadlineExtension`].
 pub(crate) const DEADLINE_EXTENSION_HEADER: HeaderName =
     HeaderName::from_static("x-blockraft-extension");
-/// The header of `/readyz` with a [`ClockReport`].
+/// The `/readyz` response header in which a member reports its clock, as a [`ClockReport`].
 pub(crate) const CLOCK_HEADER: HeaderName = HeaderName::from_static("x-blockraft-clock");
 
-/// How long a request that arrives after its deadline, such as a large one, waits for the next
-/// probe to extend it.
+/// How long a forwarded request that arrives after its deadline, such as a large one, waits for the
+/// next probe to extend it.
 const DEADLINE_EXTENSION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between checks of whether an expired deadline has been extended.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,9 +35,9 @@ tokio::task_local! {
 /// Identifies one attempt of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ForwardedRequestId {
-    /// A random number that identifies one run of a forwarder.
+    /// A random number that identifies one run of a forwarder, the proxy in front of the members.
     pub(crate) forwarder: u64,
-    /// The request's number within that run.
+    /// The request's sequence number within the forwarder's run.
     pub(crate) sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub(crate) attempt: u32,
@@ -45,7 +46,7 @@ pub(crate) struct ForwardedRequestId {
     pub(crate) lost_poll_count: u64,
 }
 
-/// The id and deadline that a forwarder attaches to a request.
+/// The id and deadline that a forwarder (the proxy in front of the members) attaches to a request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestStamp {
     pub(crate) id: ForwardedRequestId,
@@ -61,11 +62,11 @@ pub(crate) struct DeadlineExtension {
     pub(crate) until: ProcessClockTime,
 }
 
-/// A member's clock, from which a forwarder computes deadlines.
+/// A member's report of its clock, from which the forwarding proxy computes request deadlines.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ClockReport {
     pub(crate) now: ProcessClockTime,
-    /// Whether every member that can become the leader checks deadlines.
+    /// Whether every member that can become the leader checks the deadlines of forwarded requests.
     pub(crate) are_deadlines_enforced: bool,
 }
 
@@ -86,8 +87,8 @@ struct DeadlineRegistration<'a> {
 }
 
 impl RequestDeadlines {
-    /// Runs the calls of a stamped request, which must not leave this task. Returns `None`, and
-    /// runs nothing, if its deadline has passed.
+    /// Runs the calls of a forwarded request under its deadline. They must not leave this task.
+    /// Returns `None`, and runs nothing, if its deadline has passed.
     pub(crate) async fn run<T>(
         &self,
         store: &Store,
@@ -129,17 +130,19 @@ impl Drop for DeadlineRegistration<'_> {
     }
 }
 
-/// Returns the id of the running request, if it came through the cluster address.
+/// Returns the id of the running request, if it came through the forwarding proxy.
 pub(crate) fn forwarded_request_id() -> Option<ForwardedRequestId> {
     REQUEST.try_with(|request| request.id).ok()
 }
 
-/// Returns whether every member that can become the leader checks deadlines.
+/// Returns whether every member that can become the leader checks the deadlines of forwarded
+/// requests.
 pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
     store.settings().cluster_version() >= ClusterVersion::V5
 }
 
-/// Returns the advice for a request that must not run twice and whose outcome is unknown.
+/// Returns the error message's advice to the client of a request that must not run twice and whose
+/// outcome is unknown.
 pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
     // An admitted transaction is invisible at `latest` until a block includes it.
     let check = "check the chain with a read that has the header `x-blockraft-consistency: linearizable` \
@@ -153,7 +156,8 @@ pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
     }
 }
 
-/// Returns the [`unknown_outcome_advice`] for the running request.
+/// Returns the advice to the client of the running request if its outcome is unknown; see
+/// [`unknown_outcome_advice`].
 pub(crate) fn current_unknown_outcome_advice() -> String {
     unknown_outcome_advice(
         REQUEST.try_with(|request| request.has_enforced_deadline).unwrap_or(false),

@@ -11,33 +11,34 @@ use blockraft_api::HeadHistoryCursor;
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The handshake header that requests and confirms a resumable WebSocket. An incompatible change
-/// needs another name.
+/// The handshake header that requests and confirms a WebSocket whose subscriptions can be resumed
+/// on another member. An incompatible change needs another name.
 pub(crate) const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-resumable");
 /// An upper bound on the encoded size of a [`ForwarderControlLine`], in bytes.
 pub(crate) const CONTROL_LINE_BYTES_MAX: usize = 1024;
 
-/// The control line that starts each WebSocket message from a forwarder to a member.
+/// The JSON line that starts each WebSocket message from the forwarding proxy to a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ForwarderControlLine {
-    /// The body is a client's message.
+    /// The rest of the WebSocket message is a client's JSON-RPC request.
     Request(RequestStamp),
     /// Continues a subscription of another member. The body holds the parameters of its
     /// `eth_subscribe`.
     Resume { id: U128, cursor: Option<HeadHistoryCursor> },
-    /// Requests a [`ToForwarder::Pong`], optionally after a read barrier.
+    /// Requests a [`MemberControlLine::Pong`], optionally after a read barrier.
     Ping { barrier: bool },
 }
 
-/// The control line that starts each WebSocket message from a member to a forwarder.
+/// The JSON line that starts each WebSocket message from a member to the forwarding proxy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum MemberControlLine {
-    /// The body is the response to a request, and is empty if that had only notifications.
+    /// The rest of the WebSocket message is the response to a request, and is empty if that had
+    /// only notifications.
     Response {
         sequence: u64,
         changes: SubscriptionChanges,
     },
-    /// The body is a notification of this subscription.
+    /// The rest of the WebSocket message is a notification of this subscription.
     Notification(U128),
     /// All notifications of a subscription up to this cursor have been sent.
     Checkpoint {
@@ -65,7 +66,7 @@ pub(crate) struct SubscriptionChanges {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ResumableSubscription {
     pub(crate) id: U128,
-    /// The JSON of the parameters of `eth_subscribe`.
+    /// The JSON parameters of the `eth_subscribe` call that created the subscription.
     pub(crate) params: String,
     /// The position from which notifications continue; `None` unless the subscription follows the
     /// head.

@@ -33,7 +33,7 @@ pub(super) struct WorkerPool {
     /// memory and one of the runtime's blocking threads; if those ran out, queued jobs would hold
     /// the permits that the others need to finish.
     pub(super) start_permits: TrackedSemaphore,
-    /// Admits one job that has yielded to the queue for a thread, so that a new job waits behind at
+    /// Lets only one yielded job at a time queue for a thread, so that a new job waits behind at
     /// most one of them.
     resume_permit: Semaphore,
 }
@@ -45,7 +45,7 @@ pub(crate) struct CancelToken(Option<Arc<JobControl>>);
 #[derive(Debug)]
 struct JobControl {
     signal: AtomicU8,
-    /// Ends the job's waits when `signal` becomes [`SIGNAL_STOP`].
+    /// Interrupts the job's blocking waits when `signal` becomes [`SIGNAL_STOP`].
     stopped: CancellationToken,
     pool: Arc<WorkerPool>,
     /// The job's permit to run; `None` while it waits for its next time slice.
@@ -75,15 +75,15 @@ impl JobClock {
     }
 }
 
-/// The job may continue.
+/// The signal that a worker job may continue.
 const SIGNAL_CONTINUE: u8 = 0;
-/// The job must yield its thread, because other jobs are waiting.
+/// The signal that a worker job must yield its thread, because other jobs are waiting.
 const SIGNAL_YIELD: u8 = 1;
-/// The job must stop, because it has timed out or its client has disconnected.
+/// The signal that a worker job must stop, because it has timed out or its client has disconnected.
 const SIGNAL_STOP: u8 = 2;
 
 impl CancelToken {
-    /// The token of work that runs on the caller's thread, which nothing interrupts.
+    /// The token that is never cancelled, for work that runs on the caller's thread.
     pub(crate) const NEVER: Self = Self(None);
 
     /// Returns how long the job has run, without the time that it has waited for a thread.
@@ -256,7 +256,7 @@ impl WorkerPool {
     }
 }
 
-/// Stops the work when the waiting side is dropped.
+/// Cancels a worker job when the future that waits for its result is dropped.
 struct CancelOnDropGuard(Arc<JobControl>);
 
 impl Drop for CancelOnDropGuard {

@@ -93,8 +93,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
     }
 }
 
-/// Returns the upstream's page without the transactions above the forked block; `None` if it lacks
-/// the method.
+/// Returns the upstream node's page of an Otterscan address search, without the transactions after
+/// the fork point; `None` if it lacks the method.
 async fn fetch_upstream_page(
     base: &ForkBackend,
     call: UpstreamCall,

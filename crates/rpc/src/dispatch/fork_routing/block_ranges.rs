@@ -17,7 +17,8 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};
 use std::collections::VecDeque;
 
-/// The filters that begin at or below the forked block, oldest first.
+/// The installed log filters whose range begins at or before the block from which the chain was
+/// forked, oldest first.
 pub(super) type PreForkFilters = Mutex<VecDeque<PreForkFilter>>;
 
 #[derive(Clone)]
@@ -127,7 +128,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         to_raw_json(&items).map(Some)
     }
 
-    /// Returns the range of a well-formed filter that begins at or below the forked block.
+    /// Returns the block range of a well-formed filter that begins at or below the forked block.
     fn pre_fork_range(&self, base: &ForkBackend, filter: &Value) -> Option<(u64, u64)> {
         let bound = |key| {
             Some(

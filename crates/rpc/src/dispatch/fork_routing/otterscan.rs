@@ -21,11 +21,12 @@ use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The length of `0x` and four bytes in hexadecimal.
+/// The length of a function selector in hexadecimal, including `0x`.
 const SELECTOR_HEX_LEN: usize = 10;
 
 impl<S: InnerRpcService> ForkRoutingLayer<S> {
-    /// Serves the Otterscan methods that take a block.
+    /// Serves the Otterscan methods that take a block, from the upstream node if the block precedes
+    /// the fork.
     pub(super) async fn route_explorer_block(
         &self,
         base: &ForkBackend,
@@ -113,7 +114,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
     }
 }
 
-/// Returns the result of `ots_getBlockDetails`. The issuance is zero, because the other chain's
+/// Returns the result of `ots_getBlockDetails`. The issuance is zero, because the upstream chain's
 /// rewards are unknown.
 async fn compose_block_details(base: &ForkBackend, mut block: Value) -> RpcResult<Value> {
     if !block.is_object() {

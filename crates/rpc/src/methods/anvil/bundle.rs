@@ -22,7 +22,8 @@ use revm::context::TxEnv;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The default time between the state's block and the bundle's.
+/// The default number of seconds between the block whose state `eth_callBundle` uses and the
+/// bundle's block.
 const DEFAULT_BLOCK_TIME_SECONDS: u64 = 12;
 
 /// The parameter of `eth_callBundle`: the transactions, and the header fields in which their block
@@ -40,7 +41,7 @@ struct Bundle {
     base_fee: Option<Quantity>,
 }
 
-/// The limit on the transactions of a bundle.
+/// The limit on the number of transactions in an `eth_callBundle` request.
 const BUNDLE_TX_LIMIT: ParamListLimit = ParamListLimit {
     item_name: "transactions",
     count_max: RPC_SIMULATED_CALL_COUNT_MAX,
@@ -138,7 +139,7 @@ struct CoinbasePayment {
 }
 
 impl CoinbasePayment {
-    /// Adds the amounts to a result, as decimal strings.
+    /// Adds the coinbase payment's amounts to an `eth_callBundle` result, as decimal strings.
     fn add_to_result(&self, mut result: Value) -> Value {
         result["coinbaseDiff"] = self.received.to_string().into();
         result["ethSentToCoinbase"] =

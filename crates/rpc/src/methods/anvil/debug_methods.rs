@@ -77,7 +77,8 @@ fn raw_transactions(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Vec<Bytes>> {
     Ok(transactions.map(|tx| tx.inner().encoded_2718().into()).collect())
 }
 
-/// Returns code by its key in geth's database: `c` and the code's hash.
+/// Serves `debug_dbGet`: returns contract code by its key in geth's database: `c` and the code's
+/// hash.
 fn db_get(api: &RpcApi, (key,): (Bytes,)) -> RpcResult<Option<Bytes>> {
     let hash = key.strip_prefix(b"c").and_then(|hash| B256::try_from(hash).ok());
     let hash =

@@ -7,10 +7,11 @@ use serde_json::{
     value::{RawValue, to_raw_value},
 };
 
-/// Changes one parameter in place; returns `None` if it needs no change.
+/// A function that rewrites one RPC parameter in place; it returns `None` if no change is needed.
 type ParamRewriteFn = fn(&mut Value) -> Option<()>;
 
-/// The methods with a parameter to rewrite, each with the index of that parameter.
+/// The methods with a parameter that is rewritten from anvil's form to the standard one, each with
+/// the index of that parameter.
 const PARAM_REWRITES: [(&str, usize, ParamRewriteFn); 9] = [
     ("eth_getBlockByNumber", 0, number_as_quantity),
     ("eth_getHeaderByNumber", 0, number_as_quantity),

@@ -12,7 +12,8 @@ use serde_json::{
 };
 use std::sync::Arc;
 
-/// Returns anvil's form of a method's result; `None` if it is the same.
+/// A function that converts a method's result to anvil's form; it returns `None` if that is the
+/// same.
 type ResultRewriteFn = fn(&RpcApi, &str) -> Option<Box<RawValue>>;
 
 /// The fields of a JSON object. They keep their order, which snapshots in test suites compare.
@@ -36,7 +37,8 @@ const RESULT_REWRITES: [(&str, ResultRewriteFn); 9] = [
     ("txpool_inspect", lowercase_txpool_addresses),
 ];
 
-/// Returns the method with anvil's errors, and with the fields that anvil adds to its result.
+/// Wraps a method's callback so that it returns anvil's errors, and the fields that anvil adds to
+/// its result.
 pub(super) fn with_anvil_responses(
     api: &Arc<RpcApi>,
     name: &str,
@@ -94,12 +96,13 @@ fn rewrite_response(
         .map_or(response, |rewritten| ResponseEncoder::new(id, bytes_max).respond(Ok(rewritten)))
 }
 
-/// Returns a field; `None` if it is absent or null.
+/// Decodes a field of a JSON object; `None` if it is absent or null.
 fn decode_field<T: DeserializeOwned>(fields: &OrderedJsonFields, name: &str) -> Option<T> {
     serde_json::from_str(fields.get(name)?.get()).ok()
 }
 
-/// Sets a field, keeping its position. A new field goes before the field `next`, or to the end.
+/// Sets a field of a JSON object, keeping its position. A new field goes before the field `next`,
+/// or to the end.
 fn set_field(
     fields: &mut OrderedJsonFields,
     name: &str,

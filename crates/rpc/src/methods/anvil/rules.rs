@@ -35,7 +35,7 @@ const ANVIL_RPC_RULES: RpcRules = RpcRules {
     prefers_fixed_timestamp_interval: true,
 };
 
-/// Returns the chain's anvil options; `None` if it does not use anvil's dialect.
+/// Returns the chain's anvil options; `None` if it does not emulate anvil.
 pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
     let options = store.settings().options_at(0);
     match options.dialect {
@@ -44,7 +44,7 @@ pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
     }
 }
 
-/// Returns the RPC rules that the chain's dialect selects.
+/// Returns the RPC rules of the client that the chain emulates: anvil or geth.
 pub(crate) fn rpc_rules_for_chain(store: &Store) -> RpcRules {
     anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES)
 }

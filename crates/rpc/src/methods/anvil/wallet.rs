@@ -30,7 +30,7 @@ use blockraft_txpool::raw_transaction_hash;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Adds the methods that need no test key.
+/// Registers anvil's transaction methods that need no test key.
 pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     module.add_cancellable(
         MethodRunMode::EvmCall,

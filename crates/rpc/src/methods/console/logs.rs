@@ -74,7 +74,7 @@ static CONSOLE_LOG_ARGUMENT_TYPES: LazyLock<BTreeMap<Selector, DynSolType>> = La
     logs
 });
 
-/// Returns the text of a call to the console; `None` for any other input.
+/// Returns the text of a `console.log` call; `None` for any other input.
 fn decode_console_log(input: &[u8]) -> Option<String> {
     let (selector, data) = input.split_first_chunk::<4>()?;
     let DynSolValue::Tuple(values) =

@@ -56,7 +56,7 @@ fn encode_calldata(selector: [u8; 4], addresses: &[Address]) -> Bytes {
 }
 
 impl RpcApi {
-    /// Sets the slot that `balanceOf` reads.
+    /// Sets an account's ERC-20 balance by writing the storage slot that `balanceOf` reads.
     pub(super) async fn set_token_balance(
         self: &Arc<Self>,
         token: Address,
@@ -66,7 +66,8 @@ impl RpcApi {
         self.set_first_fitting_token_balance(token, holder, vec![amount]).await
     }
 
-    /// Sets the slot that `balanceOf` reads to the first of `amounts` that the token can hold.
+    /// Sets the ERC-20 storage slot that `balanceOf` reads to the first of `amounts` that the token
+    /// can hold.
     pub(super) async fn set_first_fitting_token_balance(
         self: &Arc<Self>,
         token: Address,
@@ -81,7 +82,7 @@ impl RpcApi {
         .await
     }
 
-    /// Returns the result of `balanceOf` at the head.
+    /// Returns an account's ERC-20 balance at the head, by calling `balanceOf`.
     pub(super) async fn token_balance(
         self: &Arc<Self>,
         token: Address,

@@ -100,7 +100,8 @@ fn fork_opener(api: &RpcApi) -> RpcResult<Arc<dyn ForkOpener>> {
     api.development_backend()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
 }
 
-/// Returns the fork that the argument of a reset names; `None` if it names none.
+/// Returns the upstream URL and block that the argument of a reset method names; `None` if it names
+/// none.
 fn parse_fork_target(options: &Value) -> RpcResult<Option<ForkTarget>> {
     let fields = match options.get("forking") {
         Some(Value::Null) => return Ok(None),

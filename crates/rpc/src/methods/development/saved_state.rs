@@ -14,7 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use serde_json::{Map, Value};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-/// The fork block on which the saved changes are based. anvil neither writes nor reads this.
+/// The upstream block from which the chain in a state dump was forked. anvil neither writes nor
+/// reads this.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedForkOrigin {
     chain_id: u64,
@@ -42,7 +43,7 @@ pub(super) struct SavedHead {
     pub(super) timestamp: U64,
 }
 
-/// An account in a saved state. Slots are written as 32 bytes, and read as numbers of any length.
+/// An account in a state dump. Slots are written as 32 bytes, and read as numbers of any length.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct SavedAccount<W: Ord> {
     pub(super) nonce: u64,
@@ -91,7 +92,7 @@ fn deserialize_envelope<'de, D: Deserializer<'de>>(
     TxEnvelope::deserialize(Value::Object(fields)).map_err(D::Error::custom)
 }
 
-/// The outcome of a transaction in a block.
+/// A transaction's sender, receipt and position in its block, as a state dump stores them.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedTxOutcome {
     pub(super) info: SavedTxInfo,
@@ -110,7 +111,8 @@ pub(super) struct SavedTxInfo {
 }
 
 impl SavedBlock {
-    /// Returns the block with as many of its transactions as there are outcomes.
+    /// Converts a state dump's block into one to restore, with as many of its transactions as there
+    /// are receipts in `outcomes`.
     pub(super) fn into_restored_block(self, outcomes: Vec<SavedTxOutcome>) -> SavedStateBlock {
         let pair = |(tx, outcome): (SavedTransaction, SavedTxOutcome)| {
             (tx.into_transaction(outcome.info.from), outcome.receipt.into_receipt())

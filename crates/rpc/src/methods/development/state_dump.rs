@@ -26,7 +26,8 @@ use std::io::{self, BufWriter, IntoInnerError, Write};
 /// The maximum number of attempts to read all accounts while the head does not move. The last
 /// attempt is always accepted.
 const STATE_READ_ATTEMPTS_MAX: usize = 4;
-/// The maximum size of a fork's base values in a dump.
+/// The maximum size in bytes of the state fetched from a fork's upstream that a state dump
+/// includes.
 const BASE_VALUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Serves `anvil_dumpState`. It refuses a state that `anvil_loadState` would refuse.
@@ -116,7 +117,7 @@ fn include_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
     }
 }
 
-/// Writes a prefix and a value, and makes a comma the next prefix.
+/// Writes `prefix` and a JSON value, then sets the prefix to a comma for the next list item.
 fn write_prefixed_json(
     out: &mut dyn Write,
     prefix: &mut &str,
@@ -140,8 +141,8 @@ fn write_accounts(out: &mut dyn Write, mut state: MemoryState) -> io::Result<()>
     Ok(())
 }
 
-/// Visits the blocks that are saved, in ascending order. Fails unless they are the ancestors of
-/// `head`.
+/// Visits the blocks that go into the state dump, in ascending order. Fails unless they are the
+/// ancestors of `head`.
 fn for_each_saved_block(
     api: &RpcApi,
     head: &Sealed<Header>,
@@ -165,8 +166,8 @@ fn for_each_saved_block(
     if parent == Some(head.hash()) { Ok(()) } else { Err(unwound()) }
 }
 
-/// Returns the known values of a fork's base, as far as they fit. Codes have the lowest keys, so no
-/// account comes without its code.
+/// Returns the state that a fork has fetched from its upstream, as far as it fits into a dump.
+/// Codes have the lowest keys, so no account comes without its code.
 fn known_base_values(api: &RpcApi) -> RpcResult<Vec<ForkBaseValue>> {
     let Some(base) = api.fork_backend() else { return Ok(Vec::new()) };
     // Values move from memory to the store, so this order misses none.

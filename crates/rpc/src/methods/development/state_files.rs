@@ -18,18 +18,18 @@ impl StateFileHandle {
         Self(api)
     }
 
-    /// Returns a number that changes whenever the state does.
+    /// Returns a number that changes whenever the development chain's state does.
     pub fn state_version(&self) -> u64 {
         self.0.store.applied_position().position.map_or(0, |position| position.index)
     }
 
-    /// Writes the state's JSON, one block at a time. Fails if blocks are unwound meanwhile.
-    /// Blocking.
+    /// Writes the chain's state as JSON in anvil's format, one block at a time. Fails if blocks are
+    /// unwound meanwhile. Blocking.
     pub fn save(&self, out: &mut dyn Write) -> io::Result<()> {
         state_dump::write_state_json(&self.0, out)
     }
 
-    /// Loads a saved state into the chain. Returns whether the chain now has all of its history.
+    /// Loads a state dump into the chain. Returns whether the chain now has all of its history.
     pub fn load(&self, state: IndexedStateDump) -> BoxFuture<'_, io::Result<bool>> {
         Box::pin(async {
             state_load::apply_saved_state(&self.0, state).await.map_err(io::Error::other)

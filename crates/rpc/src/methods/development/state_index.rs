@@ -22,22 +22,23 @@ use std::{
     ops::Range,
 };
 
-/// The size of the read buffer of the indexing pass.
+/// The size of the read buffer for indexing a state dump's JSON.
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
-/// A seekable reader of a saved state's JSON.
+/// A seekable reader of a state dump's JSON.
 trait SeekableJsonSource: Read + Seek + Send + Sync {}
 
 impl<T: Read + Seek + Send + Sync> SeekableJsonSource for T {}
 
-/// A state in anvil's format, ready to be loaded. Its memory grows with the accounts, and by some
-/// bytes for each transaction.
+/// A state dump in anvil's format, indexed and ready to be loaded. Its memory grows with the
+/// accounts, and by some bytes for each transaction.
 pub struct IndexedStateDump {
     source: Box<dyn SeekableJsonSource>,
     pub(super) index: StateDumpIndex,
 }
 
-/// The accounts of a saved state, and the positions of its blocks and transaction outcomes.
+/// The accounts of a state dump, and the byte ranges of its blocks and transaction receipts in the
+/// JSON.
 #[derive(Default)]
 pub(super) struct StateDumpIndex {
     pub(super) head: Option<SavedHead>,
@@ -50,17 +51,17 @@ pub(super) struct StateDumpIndex {
     /// The byte range of each transaction outcome in the JSON, by block number and transaction
     /// index.
     pub(super) outcome_ranges: BTreeMap<(u64, usize), Range<u64>>,
-    /// Whether the state has history that cannot be loaded: anvil's earlier states, records of an
-    /// unknown form, or transactions without an outcome.
+    /// Whether the state dump has history that cannot be loaded: anvil's earlier states, records of
+    /// an unknown form, or transactions without an outcome.
     pub(super) has_unloadable_history: bool,
     genesis_timestamp: Option<u64>,
-    /// The most blob gas that one block has used.
+    /// The most blob gas that one block of the state dump has used.
     blob_gas_max: u64,
     has_excess_blob_gas: bool,
 }
 
 impl IndexedStateDump {
-    /// Indexes the UTF-8 JSON that begins at the source's position. Blocking.
+    /// Indexes a state dump, whose UTF-8 JSON begins at the source's position. Blocking.
     pub fn read(mut source: impl Read + Seek + Send + Sync + 'static) -> io::Result<Self> {
         let position = Cell::new(source.stream_position()?);
         let index = build_index(&mut source, &position)?;
@@ -72,7 +73,7 @@ impl IndexedStateDump {
         self.index.fork.map(|fork| fork.number)
     }
 
-    /// Returns the timestamp of the genesis block, if the state contains it.
+    /// Returns the timestamp of the genesis block, if the state dump contains it.
     pub fn genesis_timestamp(&self) -> Option<u64> {
         self.index.genesis_timestamp
     }
@@ -87,7 +88,8 @@ impl IndexedStateDump {
             && index.blob_gas_max < blobs.target_blob_gas_per_block()
     }
 
-    /// Reads an indexed block, and returns it with the number of its transactions. Blocking.
+    /// Reads a block from the state dump, and returns it with the number of its transactions.
+    /// Blocking.
     pub(super) fn read_block(&mut self, number: u64) -> io::Result<(SavedStateBlock, usize)> {
         let source = &mut *self.source;
         let block: SavedBlock = read_record(source, &self.index.block_ranges[&number])?;
@@ -141,7 +143,7 @@ impl<R: Read> Read for PositionTrackingReader<'_, R> {
     }
 }
 
-/// Visits the top-level JSON object of a saved state, and builds its index.
+/// Visits the top-level JSON object of a state dump, and builds its index.
 struct StateDumpVisitor<'a>(&'a Cell<u64>);
 
 impl<'de> Visitor<'de> for StateDumpVisitor<'_> {

@@ -60,7 +60,7 @@ fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
     IndexedStateDump::read(Cursor::new(dump)).map_err(invalid)
 }
 
-/// Loads a saved state into the chain. Returns whether the chain now has all of its history.
+/// Loads a state dump into the chain. Returns whether the chain now has all of its history.
 pub(super) async fn apply_saved_state(
     api: &Arc<RpcApi>,
     mut state: IndexedStateDump,
@@ -114,16 +114,17 @@ async fn run_blocking<T: Send + 'static>(
     result.map_err(RpcError::internal)?
 }
 
-/// Appends the blocks of a saved state to the chain. The state's index lists the remaining blocks.
+/// Appends the blocks of a state dump to the chain. The state's index lists the remaining blocks.
 struct SavedBlockLoader {
     api: Arc<RpcApi>,
     state: IndexedStateDump,
-    /// The number of the saved transactions that the chain now contains.
+    /// The number of the state dump's transactions that the chain now contains.
     restored_tx_count: usize,
 }
 
 impl SavedBlockLoader {
-    /// Selects the blocks to append, and reconciles the accounts with the chain. Blocking.
+    /// Selects the state dump's blocks to append, and reconciles its accounts with the chain.
+    /// Blocking.
     fn prepare(mut self, height: u64) -> RpcResult<Self> {
         let store = &self.api.store;
         let index = &mut self.state.index;
@@ -144,8 +145,8 @@ impl SavedBlockLoader {
         Ok(self)
     }
 
-    /// Advances the chain to the saved height and time, and never moves either backwards. Blocks
-    /// that are missing or cannot be restored are replaced by empty ones.
+    /// Advances the chain to the state dump's height and time, and never moves either backwards.
+    /// Blocks that are missing or cannot be restored are replaced by empty ones.
     async fn advance_chain(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
         let api = self.api.clone();
         let before = api.store.head_number();
@@ -193,8 +194,8 @@ impl SavedBlockLoader {
         Ok(self)
     }
 
-    /// Reads the next consecutive blocks, as many as fit into a log entry, and counts their
-    /// transactions. Blocking.
+    /// Reads the next consecutive blocks of the state dump, as many as fit into a log entry, and
+    /// counts their transactions. Blocking.
     fn read_block_batch(&mut self) -> (Vec<SavedStateBlock>, usize) {
         let mut blocks = Vec::<SavedStateBlock>::new();
         let mut count = 0;
@@ -237,7 +238,7 @@ impl SavedBlockLoader {
     }
 }
 
-/// Returns the edits that produce the saved accounts, in batches that each fit a log entry.
+/// Returns the edits that produce the state dump's accounts, in batches that each fit a log entry.
 /// Blocking.
 fn batched_account_edits(
     api: &RpcApi,
@@ -298,8 +299,8 @@ fn account_edits(
     Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
 }
 
-/// Mines empty blocks with one timestamp up to a height. Returns whether there were any, and so
-/// whether it set the clock.
+/// Mines empty blocks with one timestamp up to a height. Returns whether it mined any, in which
+/// case it has also set the chain's clock.
 async fn mine_up_to(api: &RpcApi, height: u64, timestamp: u64) -> RpcResult<bool> {
     let head = api.store.head();
     if height > head.number {

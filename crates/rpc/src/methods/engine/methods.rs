@@ -66,7 +66,7 @@ struct ClientVersion(Value);
 /// beacon block root, and the execution requests.
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
 
-/// Adds the Engine API's methods and the services that they use.
+/// Registers the Engine API's methods and the node services that they use.
 pub(crate) fn register(module: &mut MethodRegistry, config: &EngineConfig) {
     module.provide_service(EngineTaskHandle(config.calls.clone()));
     // The specification requires a two-letter code that no other client uses.
@@ -79,7 +79,7 @@ pub(crate) fn register(module: &mut MethodRegistry, config: &EngineConfig) {
     register_methods(module);
 }
 
-/// Adds the methods without the services that they use.
+/// Registers the Engine API's methods without the node services that they use.
 pub(crate) fn register_methods(module: &mut MethodRegistry) {
     module.add(
         MethodRunMode::Inline,
@@ -126,7 +126,7 @@ pub(crate) fn register_methods(module: &mut MethodRegistry) {
     register_body_methods(module, names, payload_bodies::payload_body_v2);
 }
 
-/// Adds the methods that the node's engine task executes.
+/// Registers the Engine API methods that the node's engine task executes.
 fn register_engine_task_methods(module: &mut MethodRegistry) {
     reth_extensions::register(module);
     for (version, name) in method_versions("engine_newPayloadV") {

@@ -58,7 +58,7 @@ impl RpcParam for RethBlockParam {
     }
 }
 
-/// A block with its hash and its access list, or the reason why it is invalid.
+/// A decoded block with its hash and its access list, or the reason why it is invalid.
 type DecodedBlockResult =
     Result<(B256, Block<TxEnvelope>, Option<BlockAccessList>), InvalidPayloadError>;
 

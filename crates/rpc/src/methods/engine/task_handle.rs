@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The channel to the node's engine task.
+/// The channel to the node's task that executes Engine API calls.
 #[derive(Clone)]
 pub(super) struct EngineTaskHandle(pub(super) mpsc::Sender<EngineCall>);
 

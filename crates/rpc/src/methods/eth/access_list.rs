@@ -18,8 +18,8 @@ use blockraft_primitives::StateReader;
 use revm::context::result::ExecutionResult;
 use revm_inspectors::access_list::AccessListInspector;
 
-/// Maximum number of runs for an access list to converge. Each run may reach further with the gas
-/// that the previous list saved.
+/// Maximum number of executions in which `eth_createAccessList` must converge. Each run may reach
+/// further with the gas that the previous list saved.
 const ACCESS_LIST_RUN_COUNT_MAX: usize = 16;
 
 pub(crate) fn register(module: &mut MethodRegistry) {

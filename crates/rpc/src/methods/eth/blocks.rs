@@ -73,7 +73,8 @@ fn is_short_or_cached_block_read(api: &RpcApi, params: &Params<'_>) -> bool {
 enum BlockResponse {
     Full(Box<Block>),
     WithHashes(Box<RawValue>),
-    /// The pending block, which has `null` in fields where alloy's type does not allow it.
+    /// The pending block as JSON, because it has `null` in fields where alloy's type does not allow
+    /// it.
     Pending(Value),
 }
 
@@ -175,8 +176,8 @@ fn get_uncle(api: &RpcApi, (id, Quantity(index)): (BlockId, Quantity)) -> RpcRes
     ommer.map(|ommer| to_json_value(&convert::to_rpc_ommer(ommer))).transpose()
 }
 
-/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless the
-/// rules seal it.
+/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless
+/// `RpcRules::seals_pending_block` is set.
 fn pending_block_json(api: &RpcApi, full: bool) -> RpcResult<Value> {
     let block = &api.pending_block()?;
     let mut value = to_json_value(&convert::to_rpc_block(block, false))?;

@@ -22,10 +22,12 @@ use alloy_rpc_types_eth::{
 use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
 use revm::context::{TxEnv, result::ExecutionResult};
 
-/// The bundles of a request. Their calls are limited, but any number of them may be empty.
+/// The bundles of calls in a request such as `eth_callMany`. Their calls are limited, but any
+/// number of them may be empty.
 pub(crate) type CallBundleList = LazyParamList<Bundle<TransactionArgs>>;
 
-/// The declaration of a method that takes a [`CallBundleList`] and a [`StateUpdateContext`].
+/// The routing properties and list limits of an RPC method that takes a [`CallBundleList`] and a
+/// [`StateUpdateContext`].
 pub(crate) const CALL_BUNDLES_DECLARATION: MethodDeclaration = MethodDeclaration {
     list_limits: &[total_call_count_limit(&[
         JsonPathStep::Index(0),
@@ -38,7 +40,7 @@ pub(crate) const CALL_BUNDLES_DECLARATION: MethodDeclaration = MethodDeclaration
     )
 };
 
-/// Returns the limit on all calls of a request, which are in the lists at `path`.
+/// Returns the limit on the total number of calls of a request, which are in the lists at `path`.
 pub(crate) const fn total_call_count_limit(path: &'static [JsonPathStep]) -> ParamListLimit {
     ParamListLimit {
         item_name: "calls",

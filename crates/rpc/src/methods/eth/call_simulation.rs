@@ -55,12 +55,14 @@ pub(crate) type EthCallParams =
 pub(crate) struct CallSimulation<'a> {
     pub(crate) state: CachedCallState,
     pub(crate) env: EvmEnv,
-    /// The overridden accounts, each with the address to which its precompile is moved, if any.
+    /// The accounts with state overrides, each with the address to which its precompile is moved,
+    /// if any.
     pub(crate) overridden_accounts: Vec<(Address, Option<Address>)>,
     spec: Arc<ChainSpec>,
     /// The header from which `env` was derived, without overrides.
     header: Header,
-    /// The opcode at which the last run halted, if it is not an instruction under its rules.
+    /// The opcode at which the last EVM execution halted, if it is undefined in the active
+    /// hardfork.
     unknown_opcode: Option<u8>,
     call_rules: CallRules,
     cancel: &'a CancelToken,
@@ -115,7 +117,8 @@ impl<'a> CallSimulation<'a> {
         Ok(simulation)
     }
 
-    /// Switches from the rules of a block's transactions to those of calls, and applies overrides.
+    /// Switches the EVM from the validation rules of a block's transactions to those of calls, and
+    /// applies overrides.
     pub(crate) fn prepare_for_calls(
         &mut self,
         state_overrides: Option<StateOverrides>,
@@ -127,7 +130,7 @@ impl<'a> CallSimulation<'a> {
         self.override_state(state_overrides.unwrap_or_default())
     }
 
-    /// Replaces the environment with that of a block.
+    /// Replaces the EVM's block environment with that of `header`.
     pub(crate) fn set_block_env(&mut self, header: &Header) {
         self.env = evm_env(&self.spec, header);
         self.header = header.clone();
@@ -186,8 +189,8 @@ impl<'a> CallSimulation<'a> {
         }
     }
 
-    /// Applies overrides to the block environment that calls see. The rules follow its number and
-    /// time.
+    /// Applies overrides to the block environment that calls see. The hardfork follows the
+    /// overridden number and time.
     pub(crate) fn override_block(&mut self, overrides: Option<BlockOverrides>) {
         let Some(overrides) = overrides else { return };
         if overrides.number.is_some() || overrides.time.is_some() {
@@ -199,8 +202,8 @@ impl<'a> CallSimulation<'a> {
         apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
     }
 
-    /// Switches to the rules of another block, and adds the fields of the environment that they
-    /// need.
+    /// Switches to the hardfork that is active at another block, and adds the fields of the block
+    /// environment that it needs.
     fn switch_to_hardfork_at(&mut self, number: u64, timestamp: u64) {
         let excess_blob_gas = Some(self.header.excess_blob_gas.unwrap_or(0));
         let header = Header { number, timestamp, excess_blob_gas, ..self.header.clone() };
@@ -379,7 +382,7 @@ impl<'a> CallSimulation<'a> {
         }
     }
 
-    /// Returns geth's text for the reason why the last run halted.
+    /// Returns geth's text for the reason why the last EVM execution halted.
     pub(crate) fn halt_text(&self, reason: &HaltReason) -> String {
         let text = halt_reason_text(reason);
         match self.unknown_opcode.map(|byte| (byte, OpCode::new(byte))) {
@@ -389,7 +392,7 @@ impl<'a> CallSimulation<'a> {
         }
     }
 
-    /// Returns the error for the reason why the last run halted.
+    /// Returns the error for the reason why the last EVM execution halted.
     pub(crate) fn halt_error(&self, reason: &HaltReason) -> RpcError {
         RpcError::server(self.halt_text(reason)).with_kind(RpcErrorKind::Halt(reason.clone()))
     }
@@ -497,7 +500,7 @@ impl<CTX> Inspector<CTX> for LastOpcodeInspector {
 }
 
 /// Returns geth's error text for an exceptional halt (`core/vm/errors.go`).
-/// [`Simulation::halt_text`] adds the opcode.
+/// [`CallSimulation::halt_text`] adds the opcode.
 pub(crate) fn halt_reason_text(reason: &HaltReason) -> String {
     match reason {
         HaltReason::OutOfGas(_) => "out of gas",

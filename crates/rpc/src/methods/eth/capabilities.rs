@@ -50,8 +50,8 @@ enum DeleteStrategy {
     Window { retention_blocks: U64 },
 }
 
-/// Returns the available history of each resource. The operator sets the retention of states and of
-/// blocks separately.
+/// Returns the available history of each kind of data, for `eth_capabilities`. The operator sets
+/// the retention of states and of blocks separately.
 fn eth_capabilities(api: &RpcApi) -> RpcResult<EthCapabilitiesResponse> {
     let resource = |oldest: u64, retention: u64| ResourceAvailability {
         disabled: false,

@@ -17,7 +17,7 @@ use revm::precompile::{PrecompileSpecId, Precompiles};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The result of `eth_config`.
+/// The result of `eth_config` (EIP-7910): the current, next and last hardfork configurations.
 #[derive(Debug, Serialize)]
 struct EthConfigResponse {
     /// The active hardfork, or `None` if no timestamp-based hardfork has activated.

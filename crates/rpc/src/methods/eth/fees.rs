@@ -36,7 +36,8 @@ const GAS_ORACLE_TIPS_PER_BLOCK: usize = 3;
 const GAS_ORACLE_PERCENTILE: usize = 60;
 /// The suggested tip in wei when a higher tip would bring no advantage.
 const DEFAULT_TIP_WEI: u128 = 1;
-/// Maximum number of blocks in an `eth_feeHistory` request that counts as a short read.
+/// Maximum number of blocks in an `eth_feeHistory` request that is cheap enough to run as a short
+/// read.
 const SHORT_FEE_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
 
 type FeeHistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);

@@ -15,9 +15,9 @@ use futures::future::join_all;
 use std::sync::Arc;
 
 impl RpcApi {
-    /// Fetches the upstream state that raw transactions read. Fails if a sender cannot be fetched,
-    /// because admission needs it. A transaction that lacks any other value is admitted, and waits
-    /// in the pool.
+    /// On a forked chain, fetches from the upstream node the state that submitted raw transactions
+    /// read. Fails if a sender cannot be fetched, because admission needs it. A transaction that
+    /// lacks any other value is admitted, and waits in the pool.
     pub(crate) async fn prefetch_upstream_state(
         self: &Arc<Self>,
         base: &ForkBackend,
@@ -53,9 +53,9 @@ impl RpcApi {
         base.wait_until_logged().await
     }
 
-    /// Executes a transaction on the head's state to find and fetch the values that it reads. Fails
-    /// only if the client's fetch budget is exhausted, because the builder would otherwise fetch on
-    /// that client's behalf.
+    /// Executes a transaction on the head's state to find and fetch the fork's upstream values that
+    /// it reads. Fails only if the client's fetch budget is exhausted, because the builder would
+    /// otherwise fetch on that client's behalf.
     async fn prefetch_transaction_reads(
         self: &Arc<Self>,
         base: &ForkBackend,

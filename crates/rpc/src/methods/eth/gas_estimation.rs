@@ -123,7 +123,7 @@ fn affordable_gas_limit(
     Ok((available / fee_cap).saturating_to())
 }
 
-/// The result of a run with one gas limit.
+/// The result of executing a transaction with one candidate gas limit during gas estimation.
 enum GasLimitOutcome {
     /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest
     /// usage.
@@ -200,8 +200,8 @@ impl GasLimitSearch<'_> {
         Ok(high)
     }
 
-    /// Returns the error for a transaction that runs out of gas with the highest limit. State gas
-    /// makes ordinary deployments exceed a block, so that cause is named.
+    /// Returns the error for a transaction that runs out of gas during estimation even with the
+    /// highest limit. State gas makes ordinary deployments exceed a block, so that cause is named.
     fn allowance_error(&mut self, high: u64) -> RpcResult<RpcError> {
         let text = format!("gas required exceeds allowance ({high})");
         let env = &self.simulation.env;

@@ -41,10 +41,11 @@ use std::ops::RangeInclusive;
 const LOG_JSON_OVERHEAD_BYTES_MAX: usize = 900;
 /// Minimum size of a log in a response, in bytes.
 const LOG_JSON_BYTES_MIN: usize = 400;
-/// A search with this many results yields before they are encoded, which takes milliseconds and
-/// cannot yield.
+/// The number of results from which a log search yields its thread before encoding them, because
+/// encoding takes milliseconds and cannot yield.
 const YIELDING_LOG_COUNT_MIN: usize = 1000;
-/// Maximum number of blocks that a log search may read and still count as small.
+/// Maximum number of blocks that a log search may read and still run in the worker pool for small
+/// searches.
 const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
@@ -61,7 +62,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     );
 }
 
-/// Returns whether a search reads few blocks and finds few logs. A call that will fail is small
+/// Returns whether a log search reads few blocks and finds few logs. A call that will fail is small
 /// too.
 pub(crate) fn is_small_log_search(api: &RpcApi, params: &Params<'_>, cancel: &CancelToken) -> bool {
     let check = || -> RpcResult<bool> {

@@ -96,7 +96,8 @@ pub(crate) fn state_before_transaction<'a>(
     outcome.map(|()| simulation)
 }
 
-/// Returns the state before a transaction without the cache of earlier re-executions.
+/// Returns the state before a transaction by re-executing its block from the start, without the
+/// cache of earlier re-executions.
 fn reexecute_from_block_start<'a>(
     api: &RpcApi,
     header: &Sealed<Header>,

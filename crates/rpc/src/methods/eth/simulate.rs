@@ -66,7 +66,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(MethodRunMode::EvmCall, "eth_simulateV1", declaration, simulate_v1);
 }
 
-/// The parameters of `eth_simulateV1`.
+/// The first parameter of `eth_simulateV1`: the blocks to simulate, and the options.
 #[derive(Debug, Deserialize)]
 // `expecting` fixes the text that clients see in decoding errors.
 #[serde(rename_all = "camelCase", expecting = "struct Payload")]

@@ -20,7 +20,7 @@ struct EncodedAccountOverride {
 }
 
 impl StateOverrides {
-    /// Creates the overrides of one account.
+    /// Creates state overrides that affect only one account.
     pub(crate) fn for_account(address: Address, account: &AccountOverride) -> Self {
         let json = to_raw_value(account).expect("plain fields serialise");
         let encoded =

@@ -37,15 +37,16 @@ pub(crate) fn register(module: &mut MethodRegistry) {
 }
 
 impl RpcApi {
-    /// Submits a raw transaction to the gateway and waits for the verdict. Resubmitting a
-    /// transaction also succeeds, whether it is still in the pool or already in a block.
+    /// Submits a raw transaction to the leader, and waits until it is admitted to the pool or
+    /// refused. Resubmitting a transaction also succeeds, whether it is still in the pool or
+    /// already in a block.
     pub(crate) async fn submit_transaction(self: &Arc<Self>, raw: Bytes) -> TxSubmitResult {
         let mut verdicts = self.submit_transactions(vec![raw]).await;
         verdicts.pop().unwrap_or(Err(TxSubmitError::ShuttingDown))
     }
 
-    /// Submits a batch of transactions and returns one verdict for each. The batch makes a single
-    /// round trip to the gateway, which costs a tenth as much as separate calls.
+    /// Submits a batch of transactions and returns the admission result of each. The batch makes a
+    /// single round trip to the gateway, which costs a tenth as much as separate calls.
     pub(crate) async fn submit_transactions(
         self: &Arc<Self>,
         raw: Vec<Bytes>,
@@ -53,9 +54,9 @@ impl RpcApi {
         self.wait_for_inclusion(self.admit_transactions(raw).await).await
     }
 
-    /// On a development chain with instant blocks, waits until this node has the blocks of the
-    /// admitted transactions, so that the client's next read sees them. It does not wait for
-    /// transactions that are not executable yet.
+    /// On a development chain that mines a block for each submission, waits until this node has the
+    /// blocks of the admitted transactions, so that the client's next read sees them. It does not
+    /// wait for transactions that are not executable yet.
     pub(crate) async fn wait_for_inclusion(
         self: &Arc<Self>,
         verdicts: Vec<TxSubmitResult>,
@@ -119,8 +120,8 @@ impl RpcApi {
         (self.next_base_fee().unwrap_or(0).into(), self.blob_base_fee())
     }
 
-    /// Hands raw transactions to the gateway. Returns a verdict on each once they are in a
-    /// committed entry.
+    /// Hands raw transactions to the gateway, which forwards them to the leader. Returns each one's
+    /// admission result once they are in a committed log entry.
     pub(crate) async fn admit_transactions(
         self: &Arc<Self>,
         raw_transactions: Vec<Bytes>,

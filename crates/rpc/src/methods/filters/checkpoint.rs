@@ -4,7 +4,7 @@ use crate::context::api::RpcApi;
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 
-/// A position in the chain below which the client has received all events.
+/// A position in the chain below which a filter's client has received all events.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct FilterCheckpoint {
     /// The lowest block that the filter has covered.

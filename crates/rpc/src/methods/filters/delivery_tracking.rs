@@ -10,51 +10,55 @@ use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadHistoryCursor;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of tracked responses with events. A client rarely has more than one poll of a
-/// filter in flight.
+/// The maximum number of non-empty poll responses whose delivery is tracked for one filter. A
+/// client rarely has more than one poll of a filter in flight.
 const DELIVERY_COUNT_MAX: usize = 8;
 
-/// The last forwarded requests whose responses had events, oldest first. Empty if the last such
-/// response was not forwarded.
+/// A filter's last polls that came through the forwarding proxy and returned events, oldest first.
+/// Empty if the last such response was not forwarded.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct PollDeliveryTracker(Vec<TrackedPollResponse>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct TrackedPollResponse {
     request: ForwardedRequestId,
-    /// The first block of the response.
+    /// The number of the first block that the poll's response covers.
     first_block: u64,
-    /// The removed logs of the response. Only the owner keeps them, and only for the last response.
+    /// The logs that the poll's response reported as removed. Only the member that owns the filter
+    /// keeps them, and only for the last response.
     #[serde(skip)]
     removed: Vec<Log>,
 }
 
-/// The part of a filter's record that allows a take-over without repeated events.
+/// The part of a filter's replicated record that lets another member take the filter over without
+/// repeating events.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct PollDeliveryRecord {
-    /// The position after the last response.
+    /// The filter's position in the chain after its last poll response.
     pub(super) end: FilterCheckpoint,
-    /// A change of the head up to which that response has taken unwinds into account.
+    /// The position in the head history up to which the last poll response has accounted for
+    /// unwound blocks.
     pub(super) cursor: Option<HeadHistoryCursor>,
     pub(super) deliveries: PollDeliveryTracker,
 }
 
-/// The relation of a poll to the earlier responses of its filter.
+/// Whether a filter's earlier poll responses reached the client, which decides whether a poll
+/// repeats events.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PollDeliveryStatus {
-    /// It is not known whether the last response was delivered.
+    /// It is not known whether the filter's last poll response was delivered.
     Untracked,
-    /// All earlier responses were delivered.
+    /// All earlier poll responses of the filter were delivered.
     Continue,
-    /// The response to an earlier attempt was lost. It began with these removed logs, and at this
-    /// block.
+    /// The response to an earlier attempt of this poll was lost. It began with these removed logs,
+    /// and at this block.
     Repeat { first_block: u64, removed: Vec<Log> },
-    /// A later attempt has already been served, so this response will be discarded.
+    /// A later attempt of this poll has already been served, so this response will be discarded.
     Superseded,
 }
 
 impl PollDeliveryTracker {
-    /// Returns whether the forwarder of `request` has delivered each of these responses, or is
+    /// Returns whether the forwarder of `request` has delivered each tracked poll response, or is
     /// retrying its request.
     pub(super) fn is_tracked_by(&self, request: ForwardedRequestId) -> bool {
         self.0.last().is_some_and(|last| {
@@ -63,7 +67,8 @@ impl PollDeliveryTracker {
         })
     }
 
-    /// Classifies a poll, and forgets the responses that it repeats.
+    /// Returns whether a poll continues or repeats the filter's earlier responses, and forgets
+    /// those that it repeats.
     pub(super) fn classify_poll(&mut self, request: ForwardedRequestId) -> PollDeliveryStatus {
         if !self.is_tracked_by(request) {
             return PollDeliveryStatus::Untracked;
@@ -83,7 +88,8 @@ impl PollDeliveryTracker {
         }
     }
 
-    /// Records a response with events. `request` is `None` if it was not forwarded.
+    /// Records a filter's poll response that has events. `request` is `None` if it was not
+    /// forwarded.
     pub(super) fn record_response(
         &mut self,
         request: Option<ForwardedRequestId>,
@@ -106,19 +112,20 @@ impl PollDeliveryTracker {
         self.0.push(TrackedPollResponse { request, first_block, removed: removed.to_vec() });
     }
 
-    /// Returns the first block of the last response, if that belongs to `request`.
+    /// Returns the first block of the filter's last poll response, if that belongs to `request`.
     pub(super) fn first_block_of(&self, request: ForwardedRequestId) -> Option<u64> {
         self.0.last().filter(|last| last.request == request).map(|last| last.first_block)
     }
 
-    /// Records that the blocks from `number` on were replaced.
+    /// Records that the blocks from `number` on were unwound.
     pub(super) fn unwind(&mut self, number: u64) {
         for delivery in &mut self.0 {
             delivery.first_block = delivery.first_block.min(number);
         }
     }
 
-    /// Returns the record that other members need; `None` if no response is tracked.
+    /// Returns the delivery state that another member needs to take the filter over; `None` if no
+    /// response is tracked.
     pub(super) fn to_record(
         &self,
         cursor: Option<HeadHistoryCursor>,

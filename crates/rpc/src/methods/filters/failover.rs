@@ -32,14 +32,14 @@ use serde_json::{json, value::RawValue};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The timeout for a short message, after which a member is treated as failed. A false positive
-/// repeats one poll's events.
+/// The timeout for a short filter message to another member, after which a member is treated as
+/// failed. A false positive repeats one poll's events.
 const PEER_TIMEOUT: Duration = Duration::from_millis(600);
-/// How long a call waits for the other members to store a record.
+/// How long a call waits for the other members to store a filter's record.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
-/// The interval between pings of an owner that is executing a call.
+/// The interval between pings of a filter's owning member while it executes a relayed call.
 const PING_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum time between two publications of a filter without events.
+/// Minimum time between two replications of an unchanged filter's record to the other members.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between removals of idle filters in a cluster. The same ticks also detect stalls.
 const CLUSTER_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,17 +48,18 @@ const STANDALONE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause of this process that counts as a stall. A load balancer may have given up on
 /// it by then.
 const STALL_DURATION_MIN: Duration = Duration::from_millis(1250);
-/// Time after a stall in which the requests that queued up during it arrive.
+/// How long after a pause of this process the requests that queued up during the pause may still
+/// arrive.
 const STALL_BACKLOG_WINDOW: Duration = Duration::from_millis(500);
-/// The maximum number of owner changes that one call follows.
+/// The maximum number of times that one call is redirected to a filter's new owner.
 const OWNER_CHANGE_COUNT_MAX: usize = 4;
 
-/// A message about filters between members. Members of 0.3.0 and earlier refuse it.
+/// A message about filters between members. Members of release 0.3.0 and earlier refuse it.
 #[derive(Serialize, Deserialize)]
 enum FilterPeerMessage {
     /// Requests the receiver's [`MemberProcessId`].
     Ping,
-    /// Stores a record. Returns the receiver's record if that is newer.
+    /// Stores a filter's record on the receiver. Returns the receiver's record if that is newer.
     Store(FilterRecord),
     /// Requests a filter's record, if there is one.
     Find(U128),
@@ -71,15 +72,16 @@ enum FilterPeerMessage {
     Call(FilterCall),
 }
 
-/// A client's call about one filter.
+/// A client's RPC call on one installed filter, as it is relayed to the member that owns the
+/// filter.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct FilterCall {
     id: U128,
     method: FilterMethod,
-    /// The process that has the client's connection.
+    /// The member process that the client is connected to.
     gateway: MemberProcessId,
     is_retry: bool,
-    /// The id that the cluster address gave the request.
+    /// The id that the forwarding proxy gave the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     request: Option<ForwardedRequestId>,
 }
@@ -87,11 +89,12 @@ struct FilterCall {
 #[derive(Serialize, Deserialize)]
 enum FilterCallOutcome<E> {
     Served(Result<Box<RawValue>, E>),
-    /// This process does not have the filter.
+    /// The responding member process does not own the filter.
     NotOwner(MemberProcessId),
 }
 
-/// The filters of this member, and the records of all members' filters.
+/// The `eth_newFilter` filters that this member owns, and replicated records of all members'
+/// filters for failover.
 pub(crate) struct ClusterFilters {
     api: Arc<RpcApi>,
     run_id: B64,
@@ -113,7 +116,7 @@ impl ClusterFilters {
         }
     }
 
-    /// Removes idle filters, and fetches each other member's records once. Never returns.
+    /// Removes idle filters, and fetches each other member's filter records once. Never returns.
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let sweep = async {
             loop {
@@ -145,7 +148,8 @@ impl ClusterFilters {
         let ((), ()) = join(sweep, fetch).await;
     }
 
-    /// Returns the response to another member's message; `None` if the text is not one.
+    /// Returns the response to another member's message about filters; `None` if the text is not
+    /// one.
     pub(crate) async fn handle_peer_message(&self, text: &str) -> Option<String> {
         use serde_json::to_string;
         let response = match serde_json::from_str(text).ok()? {
@@ -198,8 +202,8 @@ impl ClusterFilters {
         Ok(id)
     }
 
-    /// Executes a client's call at the filter's owner, and takes the filter over if the owner has
-    /// failed.
+    /// Executes a client's call on the member that owns the filter, and takes the filter over if
+    /// the owner has failed.
     pub(super) async fn handle_client_call(
         self: Arc<Self>,
         id: U128,
@@ -248,15 +252,15 @@ impl ClusterFilters {
         method.unknown_filter_response()
     }
 
-    /// Returns whether a call is a poll that may have waited out a stall of this process. Its
-    /// balancer has then retried it elsewhere, and events in this response would be lost.
+    /// Returns whether a call is a poll that may have been queued while this process was paused.
+    /// The load balancer has then retried it elsewhere, and events in this response would be lost.
     fn may_be_abandoned(&self, method: FilterMethod) -> bool {
         method == FilterMethod::Changes
             && self.stall_detector.lock().may_have_backlog(Instant::now())
             && !self.peers().is_empty()
     }
 
-    /// Executes a call here; `None` unless this member owns the filter.
+    /// Executes a filter call locally; `None` unless this member owns the filter.
     async fn serve_if_owner(&self, call: FilterCall) -> Option<RpcResult<Box<RawValue>>> {
         let FilterCall { id, method, gateway, request, .. } = call;
         let last_gateway = self.local.last_gateway(id)?;
@@ -296,8 +300,8 @@ impl ClusterFilters {
         self.local.contains(id).then_some(result)
     }
 
-    /// Publishes a filter's checkpoint if one of its last two polls had events, or if its record is
-    /// old.
+    /// Sends a filter's position to the other members if one of its last two polls had events, or
+    /// if its record is old.
     async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_events: bool) {
         let FilterProgressSnapshot { sequence, checkpoint, delivered } = position;
         if let Some(record) = self.record(id).filter(|record| record.owner == self.local_process())
@@ -350,8 +354,8 @@ impl ClusterFilters {
         Ok(())
     }
 
-    /// Sends a call to the owner; `None` if it is dead or hangs. A call may take long, so pings
-    /// detect the hang.
+    /// Sends a filter call to the member that owns the filter; `None` if it is dead or hangs. A
+    /// call may take long, so pings detect the hang.
     async fn relay_to_owner(
         &self,
         owner: u64,
@@ -371,8 +375,8 @@ impl ClusterFilters {
         }
     }
 
-    /// Sends a call to the member that the id names. Filters of pending transactions, and those of
-    /// earlier releases, have no record.
+    /// Sends a filter call to the member that created the filter, which its id encodes. Filters of
+    /// pending transactions, and those of earlier releases, have no record.
     async fn forward_to_creator(
         &self,
         FilterCall { id, method, .. }: FilterCall,
@@ -399,8 +403,8 @@ impl ClusterFilters {
         self.broadcast(&FilterPeerMessage::Store(record), None, PUBLISH_TIMEOUT).await;
     }
 
-    /// Sends a message to the other members, and stores the records that they return within
-    /// `time_limit`.
+    /// Sends a filter message to the other members, and stores the filter records that they return
+    /// within `time_limit`.
     async fn broadcast(
         &self,
         message: &FilterPeerMessage,
@@ -451,8 +455,8 @@ impl ClusterFilters {
         serde_json::from_str(&self.api.backend.forward_to_member(member, request).await?).ok()
     }
 
-    /// Stores a record, and returns whether it is the newest. This member gives up a filter that
-    /// has another owner.
+    /// Stores a filter's record, and returns whether it is the newest. This member gives up a
+    /// filter that has another owner.
     fn store_record(&self, record: FilterRecord) -> bool {
         let id = record.id;
         let owner = record.owner;
@@ -499,7 +503,8 @@ impl StallDetector {
         self.ticked_at = now;
     }
 
-    /// Returns whether a request that is handled now may have arrived during a stall.
+    /// Returns whether a request that is handled now may have arrived while this process was
+    /// paused.
     fn may_have_backlog(&self, now: Instant) -> bool {
         now - self.ticked_at >= STALL_DURATION_MIN
             || self.resumed_at.is_some_and(|at| now - at < STALL_BACKLOG_WINDOW)

@@ -19,20 +19,21 @@ use blockraft_primitives::{
 };
 use std::{collections::VecDeque, mem::take, ops::RangeInclusive};
 
-/// The blocks that a filter has reported.
+/// Tracks which blocks a block or log filter has reported to its client.
 #[derive(Debug, Default)]
 pub(super) struct FilterProgress {
     /// The lowest block that the filter has covered.
     first_block: u64,
-    /// The first block of the last response, which the client may not have received.
+    /// The first block of the last poll response, which the client may not have received.
     unconfirmed_block: u64,
-    /// The removed logs of the last response.
+    /// The logs that the last poll response reported as removed, which the client may not have
+    /// received.
     unconfirmed_removed_logs: Vec<Log>,
     deliveries: PollDeliveryTracker,
     next_block: u64,
-    /// The store's count of unwinds at the last poll.
+    /// How many times the chain had been unwound at the filter's last poll.
     unwind_count: usize,
-    /// The last change of the head before the last poll.
+    /// The position in the head history at the filter's last poll.
     head_cursor: Option<HeadHistoryCursor>,
     /// The last blocks that were reported, on a chain that can be unwound.
     reported_blocks: VecDeque<ReportedBlock>,
@@ -50,7 +51,8 @@ struct ReportedBlock {
 }
 
 impl FilterProgress {
-    /// Starts at block `first`, or after the head if that is lower.
+    /// Creates the progress of a filter that starts at block `first`, or after the head if that is
+    /// lower.
     pub(super) fn new(api: &RpcApi, first: u64) -> RpcResult<Self> {
         let unwind_count = api.store.unwind_count();
         let first_block = first.min(api.store.head_number() + 1);
@@ -64,7 +66,7 @@ impl FilterProgress {
         Ok(progress)
     }
 
-    /// Continues from another member's checkpoint, which was on this member's chain after
+    /// Resumes a filter from another member's checkpoint, which was on this member's chain after
     /// `unwind_count` unwinds.
     pub(super) fn resume_from_checkpoint(
         api: &RpcApi,
@@ -95,9 +97,9 @@ impl FilterProgress {
         })
     }
 
-    /// Continues after another member's last response, like [`Self::resume_from_checkpoint`].
-    /// Returns `None` if this member cannot tell which of the reported blocks are still in the
-    /// chain.
+    /// Resumes a filter after another member's last poll response, like
+    /// [`Self::resume_from_checkpoint`]. Returns `None` if this member cannot tell which of the
+    /// reported blocks are still in the chain.
     pub(super) fn resume_after_delivery(
         api: &RpcApi,
         record: PollDeliveryRecord,
@@ -123,21 +125,21 @@ impl FilterProgress {
         Ok(Some(Self { deliveries, head_cursor, ..progress }))
     }
 
-    /// Returns the position from which another member continues if the last response may have been
-    /// lost.
+    /// Returns the position from which another member resumes the filter if the last poll response
+    /// may have been lost.
     pub(super) fn checkpoint(&self, api: &RpcApi) -> FilterCheckpoint {
         self.checkpoint_at(api, self.unconfirmed_block)
     }
 
-    /// Returns the data with which another member continues after the last response, if that went
-    /// through the cluster address.
+    /// Returns the data with which another member resumes the filter after the last poll response,
+    /// if that went through the forwarding proxy.
     pub(super) fn delivery_record(&self, api: &RpcApi) -> Option<PollDeliveryRecord> {
         self.deliveries.to_record(self.head_cursor, || self.checkpoint_at(api, self.next_block))
     }
 
-    /// Prepares a poll, and returns `false` if its response will be discarded. `may_be_lost`
-    /// decides whether the last response is repeated, unless the forwarder of `request` has tracked
-    /// it.
+    /// Prepares a poll of the filter, and returns `false` if its response will be discarded.
+    /// `may_be_lost` decides whether the last response is repeated, unless the forwarder of
+    /// `request` has tracked it.
     pub(super) fn start_poll(
         &mut self,
         api: &RpcApi,
@@ -159,7 +161,7 @@ impl FilterProgress {
         Ok(true)
     }
 
-    /// Records the response to a poll.
+    /// Records the response to a poll of the filter, so that it can be repeated if it is lost.
     pub(super) fn finish_poll(&mut self, request: Option<ForwardedRequestId>, has_events: bool) {
         if has_events {
             self.deliveries.record_response(
@@ -220,7 +222,8 @@ impl FilterProgress {
         Ok(hashes)
     }
 
-    /// Advances towards block `end`, as far as the logs fit into a response, and returns them.
+    /// Advances the filter towards block `end`, as far as the logs fit into a response, and returns
+    /// them.
     fn read_logs(
         &mut self,
         api: &RpcApi,
@@ -242,7 +245,7 @@ impl FilterProgress {
         Ok(new)
     }
 
-    /// Treats the blocks from `number` on as not reported.
+    /// Makes the filter report the blocks from `number` on again.
     fn mark_unreported_from(&mut self, number: u64) {
         self.reported_blocks.retain(|block| block.number < number);
         self.next_block = number;
@@ -276,7 +279,7 @@ impl FilterProgress {
         Ok(())
     }
 
-    /// Fails if blocks that were not reported can no longer be read.
+    /// Fails if blocks that the filter has not reported yet can no longer be read.
     fn check_unreported_blocks_exist(&self, api: &RpcApi, head: u64) -> RpcResult<()> {
         if self.next_block <= head && api.store.header(self.next_block)?.is_none() {
             Err(filter_not_found_error())
@@ -285,7 +288,7 @@ impl FilterProgress {
         }
     }
 
-    /// Records that blocks were reported with these logs.
+    /// Records that the filter has reported blocks with these logs to its client.
     fn mark_reported(
         &mut self,
         api: &RpcApi,

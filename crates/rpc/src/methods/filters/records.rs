@@ -23,23 +23,24 @@ pub(super) struct MemberProcessId {
     pub(super) run: B64,
 }
 
-/// A filter as its owner publishes it.
+/// The criteria and position of an installed filter, which its owning member replicates to the
+/// others for failover.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct FilterRecord {
     pub(super) id: U128,
     /// The criteria of a log filter; `None` for a block filter.
     pub(super) criteria: Option<Arc<LogFilter>>,
     pub(super) owner: MemberProcessId,
-    /// The number of changes of owner.
+    /// The number of times that another member has taken the filter over.
     pub(super) epoch: u64,
-    /// Orders the publications of one owner.
+    /// Orders the versions of this record that one owner has sent.
     pub(super) sequence: u64,
     pub(super) checkpoint: FilterCheckpoint,
-    /// The tracked responses; `None` unless the last events went through the cluster address.
-    /// Members of earlier releases drop it.
+    /// The delivery state of the last poll responses; `None` unless the last events went through
+    /// the forwarding proxy. Members of earlier releases drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) delivered: Option<PollDeliveryRecord>,
-    /// The age of the publication when this record was sent.
+    /// Milliseconds since the filter's owner published this record, at the time when it was sent.
     pub(super) age_ms: u64,
 }
 
@@ -57,7 +58,8 @@ pub(super) struct FilterRecordTable(BTreeMap<U128, StoredFilterRecord>);
 struct StoredFilterRecord {
     record: FilterRecord,
     received_at: Instant,
-    /// The store's count of unwinds when a checkpoint was last seen on this member's chain.
+    /// How many times the local chain had been unwound when the filter's checkpoint was last seen
+    /// on it.
     unwind_count: usize,
 }
 
@@ -76,12 +78,13 @@ impl FilterRecordTable {
         self.0.get(&id).map(StoredFilterRecord::with_current_age)
     }
 
-    /// Returns the count of unwinds after which a filter's checkpoint may have been replaced.
+    /// Returns how many times the local chain had been unwound when a filter's checkpoint was last
+    /// seen on it.
     pub(super) fn unwind_count(&self, id: U128) -> Option<usize> {
         self.0.get(&id).map(|stored| stored.unwind_count)
     }
 
-    /// Returns the first records whose id is at least `from`.
+    /// Returns the first page of filter records whose id is at least `from`.
     pub(super) fn page(&self, from: U128) -> Vec<FilterRecord> {
         self.0
             .range(from..)
@@ -90,7 +93,7 @@ impl FilterRecordTable {
             .collect()
     }
 
-    /// Stores a record if it is the newest of its filter, and returns whether it is.
+    /// Stores a filter record if it is the newest of its filter, and returns whether it is.
     pub(super) fn insert(&mut self, api: &RpcApi, record: FilterRecord) -> bool {
         let known = self.0.get(&record.id);
         if known.is_some_and(|known| known.record.version() >= record.version()) {

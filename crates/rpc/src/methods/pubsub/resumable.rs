@@ -1,5 +1,5 @@
-//! Subscriptions on a [resumable](crate::context::websocket_session::resumption) WebSocket, which can
-//! continue on another member.
+//! Subscriptions on a [resumable](crate::context::websocket_session::resumption) WebSocket, which
+//! can continue on another member.
 //!
 //! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first sends the
 //! changes after that cursor, and then follows new ones. Other kinds of subscriptions start afresh.
@@ -27,20 +27,20 @@ use futures::{FutureExt, future::BoxFuture};
 use jsonrpsee::types::Params;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-/// The reason that a client gets for [`EndReason::MissedEvents`].
+/// The error message for a subscription that ends because it has missed events.
 const MISSED_EVENTS_MESSAGE: &str =
     "missed events are no longer available: subscribe again, and read what is missing";
-/// A subscription without matching logs advances its cursor at every block whose number is a
-/// multiple of this.
+/// The interval in blocks at which a subscription without matching logs still reports its position
+/// to the forwarding proxy.
 const CHECKPOINT_BLOCK_INTERVAL: u64 = 64;
-/// The number of attempts to read a block. While it is being unwound, it is briefly neither in the
-/// store nor in the history.
+/// The number of attempts to read a block for a subscription. While it is being unwound, it is
+/// briefly neither in the store nor in the history.
 const BLOCK_READ_ATTEMPT_COUNT: usize = 20;
-/// The delay between two attempts to read a block.
+/// The delay between two attempts to read a block for a subscription.
 const BLOCK_READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Serves `eth_subscribe`, and adds the subscription to the changes that the forwarder gets with
-/// the response.
+/// Serves `eth_subscribe` for the forwarding proxy, and records the subscription so that it can be
+/// resumed on another member.
 pub(super) fn subscribe(
     api: &Arc<RpcApi>,
     message: &MessageContext,
@@ -102,7 +102,7 @@ fn resumable_subscription_task(
     .boxed()
 }
 
-/// A subscription to heads or logs.
+/// A subscription to heads or logs that can be resumed on another member.
 struct ResumableHeadSubscription {
     api: Arc<RpcApi>,
     subscriber: SubscriptionSender,
@@ -140,8 +140,8 @@ impl ResumableHeadSubscription {
         }
     }
 
-    /// Notifies of the changes between the cursor and this member's head. The cursor may also be
-    /// ahead of that head.
+    /// Notifies the subscriber of the head changes between its cursor and this member's head. The
+    /// cursor may also be ahead of that head.
     async fn catch_up(&mut self) -> Result<(), SubscriptionEndReason> {
         let api = self.api.clone();
         let history = api.backend.head_history().ok_or(SubscriptionEndReason::MissedEvents)?;
@@ -191,7 +191,7 @@ impl ResumableHeadSubscription {
         Err(SubscriptionEndReason::MissedEvents)
     }
 
-    /// Reads the history on a worker thread.
+    /// Reads the history of head changes on a worker thread.
     async fn read_history<T: Send + 'static>(
         &self,
         read: impl FnOnce(&RpcApi, &HeadHistory) -> Option<T> + Send + 'static,

@@ -37,7 +37,7 @@ pub(super) fn retain_receipt_logs(
     }
 }
 
-/// Takes each `CALL` and `STATICCALL` of a precompile out of a flat trace, whatever its value. The
+/// Removes each `CALL` and `STATICCALL` of a precompile from a flat trace, whatever its value. The
 /// top call stays.
 pub(super) fn hide_precompile_calls(nodes: &mut [CallTraceNode], spec: SpecId) {
     let precompiles = Precompiles::new(PrecompileSpecId::from_spec_id(spec));

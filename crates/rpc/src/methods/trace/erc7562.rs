@@ -103,7 +103,7 @@ struct Erc7562CallFrame {
     keccak: BTreeSet<Bytes>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     calls: Vec<Self>,
-    /// The index of the next log when the frame began.
+    /// The index of the next log when the call frame began.
     #[serde(skip)]
     first_log: u64,
 }

@@ -80,12 +80,13 @@ pub(super) struct BlockTransactionTrace {
     tx_hash: B256,
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<TraceJson>,
-    /// The failure of a script. As in geth, it does not affect the block's other transactions.
+    /// The error of a JavaScript tracer. As in geth, it does not affect the block's other
+    /// transactions.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
 
-/// The resources that the traces of one request share.
+/// The resources that the transaction traces of one `debug_trace*` request share.
 struct TraceSession {
     budget: TraceBudget,
     scripts: ScriptTracerRunner,
@@ -264,7 +265,7 @@ fn trace_with_requested_tracer(
     Ok((Ok(trace), executed))
 }
 
-/// Runs a transaction with a single tracer that is not a script.
+/// Runs a transaction with a single built-in tracer, rather than a JavaScript one.
 fn trace_with_native_tracer(
     simulation: &mut CallSimulation<'_>,
     tx: TxEnv,

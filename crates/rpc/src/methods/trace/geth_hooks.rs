@@ -17,7 +17,7 @@ use revm::{
 };
 use revm_inspectors::tracing::types::CallKind;
 
-/// A tracer that receives frames and errors as geth reports them.
+/// A tracer that receives call frames and errors as geth reports them.
 pub(super) trait GethTracerHooks<DB: Database> {
     /// Called at the start of a frame, including the transaction's own.
     fn enter(&mut self, context: &mut EthEvmContext<DB>, frame: CallFrameStart);
@@ -58,7 +58,7 @@ pub(super) struct CallFrameStart {
     pub(super) gas: u64,
 }
 
-/// The outcome of a [`CallFrameStart`].
+/// The result of a call frame, as geth reports it to tracers at the frame's end.
 #[derive(Default)]
 pub(super) struct CallFrameResult {
     pub(super) gas_used: u64,
@@ -66,7 +66,7 @@ pub(super) struct CallFrameResult {
     pub(super) error: Option<CallFrameError>,
 }
 
-/// The failure of a [`CallFrameStart`], as geth reports it.
+/// The failure of a call frame, as geth reports it to tracers.
 pub(super) struct CallFrameError {
     pub(super) message: String,
     pub(super) is_out_of_gas: bool,

@@ -21,7 +21,8 @@ use revm::{
     },
 };
 
-/// Wraps a tracer, and adds two kinds of events.
+/// An inspector that wraps a tracer, and adds two kinds of events that geth reports and revm does
+/// not.
 ///
 /// - revm starts no frame for a transaction that runs out of gas before its first instruction
 ///   (EIP-2780). geth reports a top frame that fails.

@@ -18,7 +18,8 @@ use serde_json::value::RawValue;
 /// An optional parameter that selects and configures a tracer.
 pub(super) struct TracerOptions(pub(super) GethDebugTracingOptions);
 
-/// An optional parameter with the options of a tracer, and the environment of a traced call.
+/// An optional parameter with the options of a tracer, and the state and block overrides of a
+/// traced call.
 pub(super) struct TracedCallOptions {
     pub(super) tracer: GethDebugTracingOptions,
     pub(super) environment: CallEnvironment,

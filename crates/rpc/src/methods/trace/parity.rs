@@ -125,7 +125,8 @@ fn trace_get(
     Ok(calls.into_iter().find(|call| call.trace.trace_address == trace_address))
 }
 
-/// The parameter of `trace_filter`. Unlike alloy's filter, it accepts block tags.
+/// The parameter of `trace_filter`: a block range, and the addresses whose calls are selected.
+/// Unlike alloy's filter, it accepts block tags.
 #[derive(Deserialize)]
 // `expecting` fixes the text that clients see in decoding errors.
 #[serde(rename_all = "camelCase", expecting = "struct Filter")]
@@ -233,7 +234,7 @@ fn trace_replay_block_transactions(
     Ok(Some(named.collect()))
 }
 
-/// Serves `trace_call`.
+/// Serves `trace_call`: executes a call and returns the requested trace types.
 pub(crate) fn trace_call(
     api: &RpcApi,
     (request, types, block, state_overrides, block_overrides): (
@@ -298,7 +299,8 @@ fn trace_call_many(
 fn trace_result_bytes_min(types: &TraceTypeSet) -> usize {
     const EMPTY_RESULT_BYTES: usize =
         r#"{"output":"0x","stateDiff":null,"trace":[],"vmTrace":null}"#.len();
-    /// A frame names its sender, gas, value and input, and a state diff the nonce of the sender.
+    /// The minimum JSON size of one trace type's result. A frame names its sender, gas, value and
+    /// input, and a state diff the nonce of the sender.
     const TRACE_TYPE_BYTES_MIN: usize = 100;
     EMPTY_RESULT_BYTES
         + TRACE_TYPE_BYTES_MIN * types.iter().filter(|kind| **kind != TraceType::VmTrace).count()

@@ -39,16 +39,19 @@ use std::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-/// The environment variable that gives a script host its limit of processor time, in seconds.
+/// The environment variable that gives the process that runs JavaScript tracers its limit of
+/// processor time, in seconds.
 pub const SCRIPT_CPU_SECONDS_ENV_VAR: &str = "BLOCKRAFT_SCRIPT_SECONDS";
-/// The subcommand that starts the program as a script host.
+/// The subcommand that starts the program as a script host, the child process that runs JavaScript
+/// tracers.
 const SCRIPT_HOST_SUBCOMMAND: &str = "host-scripts";
 /// The signals that kill a process at its CPU time limit: `SIGKILL` and `SIGXCPU`.
 const CPU_LIMIT_SIGNALS: [i32; 2] = [9, 24];
-/// How often the wait for a script checks whether its request was cancelled.
+/// How often the wait for a JavaScript tracer checks whether its request was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The node's request to a script host: a transaction to execute under a JavaScript tracer.
+/// The node's request to its script host process: a transaction to execute under a JavaScript
+/// tracer.
 #[derive(Debug, Serialize, Deserialize)]
 struct ScriptTraceJob {
     code: String,
@@ -57,14 +60,15 @@ struct ScriptTraceJob {
     rules: CfgEnv,
     block: BlockEnv,
     tx: TxEnv,
-    /// The overridden accounts, as in [`Simulation::overridden_accounts`].
+    /// The accounts with state overrides, each with the address to which its precompile is moved,
+    /// if any.
     overridden: Vec<(Address, Option<Address>)>,
     block_hash: Option<B256>,
     tx_hash: Option<B256>,
     tx_index: Option<usize>,
 }
 
-/// A message from the script host to the node, sent as one line of JSON.
+/// A message from the process that runs JavaScript tracers to the node, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 enum ScriptHostMessage {
     /// Requests an account. The node responds with an [`AccountResponse`].
@@ -75,10 +79,10 @@ enum ScriptHostMessage {
     Code(B256),
     /// Requests the hash of the block with this number.
     BlockHash(u64),
-    /// The script's result. It stays text, because it may be nested more deeply than the parser
-    /// allows.
+    /// The JavaScript tracer's result. It stays text, because it may be nested more deeply than the
+    /// parser allows.
     Result(Box<RawValue>),
-    /// The error with which the script failed.
+    /// The error with which the JavaScript tracer failed.
     Failure(ScriptError),
 }
 
@@ -86,10 +90,10 @@ enum ScriptHostMessage {
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(untagged)]
 pub(super) enum ScriptError {
-    /// The script exceeded its time limit and is still running.
+    /// The JavaScript tracer exceeded its time limit and is still running.
     #[error("{EXECUTION_TIMEOUT}")]
     Timeout,
-    /// The script or its engine failed with this message.
+    /// The tracer script or the JavaScript engine failed with this message.
     #[error("{0}")]
     Failed(String),
 }
@@ -100,11 +104,11 @@ impl ScriptError {
     }
 }
 
-/// The node's response to an account request: balance, nonce and code hash, or `None` if the
-/// account does not exist.
+/// The node's response to the JavaScript tracer process's request for an account: balance, nonce
+/// and code hash, or `None` if the account does not exist.
 type AccountResponse = Option<(U256, u64, B256)>;
 
-/// The result of a script, or the reason why it has none.
+/// The result of a JavaScript tracer, or the reason why it has none.
 type ScriptResult = Result<Box<RawValue>, ScriptError>;
 
 /// A JavaScript tracer as a request supplies it.
@@ -115,14 +119,15 @@ pub(super) struct TracerScript<'a> {
     pub(super) config: &'a Value,
 }
 
-/// Runs the JavaScript tracers of one request, in a script host that starts on first use.
+/// Runs the JavaScript tracers of one request, in a child process that starts on first use.
 #[derive(Debug)]
 pub(super) struct ScriptTracerRunner {
-    /// The program that hosts scripts. Without it, JavaScript tracers are refused.
+    /// The program that is started as the child process for scripts. Without it, JavaScript tracers
+    /// are refused.
     host_program: Option<PathBuf>,
     workers: RpcWorkers,
     host: Option<ScriptHostProcess>,
-    /// The total size of the results so far, and its limit.
+    /// The total size of the tracers' results so far, in bytes.
     result_bytes: usize,
     result_bytes_max: usize,
 }
@@ -139,7 +144,8 @@ impl ScriptTracerRunner {
         }
     }
 
-    /// Runs a transaction under a script and returns the script's result. Nothing is written.
+    /// Runs a transaction under a JavaScript tracer and returns the tracer's result. No state
+    /// change is committed.
     pub(super) fn trace(
         &mut self,
         simulation: &CallSimulation<'_>,
@@ -175,7 +181,8 @@ impl ScriptTracerRunner {
     }
 }
 
-/// The node's handle to a script host. Dropping it kills the process.
+/// The node's handle to the child process that runs JavaScript tracers. Dropping it kills the
+/// process.
 #[derive(Debug)]
 struct ScriptHostProcess {
     process: Child,
@@ -280,7 +287,7 @@ impl ScriptHostProcess {
         }
     }
 
-    /// Returns the error for a host that does not respond.
+    /// Returns the error for a JavaScript tracer process that does not respond.
     fn exit_error(&mut self) -> RpcError {
         // A host that still runs has sent an invalid message.
         let _ = self.process.kill();

@@ -16,9 +16,9 @@ use std::{cell::OnceCell, collections::BTreeMap, ops::Range};
 pub(super) struct TraceSenderScan<'a> {
     api: &'a RpcApi,
     cancel: &'a CancelToken,
-    /// The accounts, each with whether it is known to have a key.
+    /// The searched accounts, each with whether it is known to have a private key.
     senders: BTreeMap<Address, OnceCell<bool>>,
-    /// The end of the last range that could not be skipped as a whole.
+    /// The end of the last block range that could not be skipped as a whole.
     unskippable_range_end: u64,
     /// Number of blocks and transactions to read before the next index search. A search reads every
     /// account, so with many accounts it would otherwise cost more than the traces that it saves.
@@ -31,8 +31,8 @@ impl<'a> TraceSenderScan<'a> {
         Self { api, cancel, senders, unskippable_range_end: 0, search_delay: 0 }
     }
 
-    /// Returns the first of `blocks` that may hold a call from one of the accounts, or the end of
-    /// the range.
+    /// Returns the first of `blocks` that may hold a call from one of the searched accounts, or the
+    /// end of the range.
     pub(super) fn next_candidate_block(&mut self, blocks: Range<u64>) -> u64 {
         if self.search_delay > 0
             || blocks.start < self.unskippable_range_end
@@ -57,8 +57,8 @@ impl<'a> TraceSenderScan<'a> {
         blocks.start
     }
 
-    /// Returns the indices of the accounts' transactions in a block; `None` if they may be callers
-    /// in others too, or if tracing the whole block is cheaper than the proof.
+    /// Returns the indices of the searched accounts' transactions in a block; `None` if they may be
+    /// callers in others too, or if tracing the whole block is cheaper than the proof.
     pub(super) fn candidate_transactions(&mut self, block: &SealedBlock) -> Option<Vec<usize>> {
         self.search_delay = self.search_delay.saturating_sub(1 + block.transactions.len());
         if block.transactions.len() < self.senders.len() {
@@ -118,7 +118,8 @@ impl<'a> TraceSenderScan<'a> {
                     .get_or_init(|| self.has_real_signature(sender, blocks.start)))
     }
 
-    /// Returns whether the account's first transaction from block `from` on has a real signature.
+    /// Returns whether the account's first transaction from block `from` on has a real signature,
+    /// rather than the placeholder of an impersonated account.
     fn has_real_signature(&self, sender: Address, from: u64) -> bool {
         let block = self
             .first_block_with_sender(sender, from..u64::MAX)

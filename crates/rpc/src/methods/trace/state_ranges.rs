@@ -49,7 +49,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StorageRange {
-    /// The slots, keyed by their hashes.
+    /// The storage slots of the page, keyed by their hashes.
     storage: BTreeMap<B256, StorageRangeEntry>,
     /// The hash of the first slot of the next page, if there is one.
     next_key: Option<B256>,

@@ -66,8 +66,7 @@ struct StructLoggerResult {
 }
 
 impl StructLogger {
-    /// Creates a logger for one transaction, whose steps may occupy up to `receipts_json_bytes_max`
-    /// bytes.
+    /// Creates a logger for one transaction, whose steps may occupy up to `json_bytes_max` bytes.
     pub(super) fn new(options: GethDefaultTracingOptions, json_bytes_max: usize) -> Self {
         let steps_left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
         let json = Vec::new();

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// geth's error for a transaction whose trace exceeds `timeout`.
 pub(super) const EXECUTION_TIMEOUT: &str = "execution timeout";
 
-/// The time limits of one request. Waiting for a worker thread does not count.
+/// The time limits of one `debug_trace*` request. Waiting for a worker thread does not count.
 #[derive(Clone, Debug)]
 pub(super) struct TraceTimeouts {
     pub(super) cancel: CancelToken,
@@ -23,7 +23,7 @@ pub(super) struct TraceTimeouts {
 }
 
 impl TraceTimeouts {
-    /// Replaces the time limit of a call with that of a trace request.
+    /// Starts a trace request's time limits, which replace the default limit of an EVM call.
     pub(super) fn start(
         api: &RpcApi,
         options: &GethDebugTracingOptions,

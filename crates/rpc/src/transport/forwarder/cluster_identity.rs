@@ -13,7 +13,7 @@ use http::{HeaderName, HeaderValue};
 pub(in crate::transport) const MEMBERSHIP_HEADER: HeaderName =
     HeaderName::from_static("x-blockraft-membership");
 
-/// The cluster id and the members that a probed process reports.
+/// The cluster id and the members that a node reports to the forwarding proxy's health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MembershipReport {
     /// The node number of the reporting process.
@@ -23,7 +23,8 @@ pub(super) struct MembershipReport {
     members: Vec<ReportedMember>,
 }
 
-/// A member, as far as the reporting release identifies it.
+/// A cluster member in a probed node's report, with the identifiers that the node's release
+/// provides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReportedMember {
     number: u64,
@@ -33,12 +34,13 @@ struct ReportedMember {
     address_hash: Option<u64>,
 }
 
-/// The cluster that a forwarder serves.
+/// Decides which cluster the forwarding proxy serves, from the memberships that the probed
+/// addresses report.
 #[derive(Debug)]
 pub(super) struct ClusterIdentity {
     /// The latest membership of the cluster; `None` until one is chosen.
     membership: Option<MembershipReport>,
-    /// The last report from each configured address.
+    /// The last membership report from each configured address.
     reports: Vec<Option<MembershipReport>>,
     is_probed: Vec<bool>,
     /// The number of times that the forwarder has switched to a different cluster.
@@ -75,8 +77,8 @@ impl MembershipReport {
         Some(Self { reporter_number, cluster_id: Some(cluster_id), members })
     }
 
-    /// Returns the membership of a release that reports no Raft ids, from node numbers and any Raft
-    /// addresses.
+    /// Returns the membership report of a node whose release is so old that reports no Raft ids,
+    /// from node numbers and any Raft addresses.
     pub(super) fn without_raft_ids<'a>(
         reporter_number: u64,
         members: impl Iterator<Item = (u64, Option<&'a str>)>,
@@ -129,7 +131,7 @@ impl ClusterIdentity {
         }
     }
 
-    /// Records the report from an address, or its absence.
+    /// Records the membership that an address has reported, or that it has reported none.
     ///
     /// The cluster that a majority of the addresses report is always chosen. A forwarder that
     /// starts without such a majority takes the one with the most reports, once it has probed every

@@ -22,11 +22,12 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// Interval between probes of a member.
+/// Interval between the forwarding proxy's health probes of a member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that does not respond to a probe within this time is considered down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The call from which the membership of an earlier release is read.
+/// The `blockraft_status` request with which the membership is read from a node of an earlier
+/// release.
 const STATUS_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"blockraft_status"}"#;
 
 impl ForwarderMembers {
@@ -47,8 +48,8 @@ impl ForwarderMembers {
         }
     }
 
-    /// Probes on the connection of the last probe, or else on a new one. Returns the connection
-    /// that worked.
+    /// Probes a member's health on the connection of the last probe, or else on a new one. Returns
+    /// the connection that worked.
     async fn probe_or_reconnect(
         &self,
         member: usize,
@@ -107,8 +108,9 @@ impl ForwarderMembers {
         Some(generation.is_some() && health != ProbedHealth::Stopping)
     }
 
-    /// Updates the routing with the result of a probe. Returns the cluster's generation if the
-    /// process belongs to the cluster.
+    /// Updates the choice of member with the result of a health probe. Returns the number of times
+    /// that the forwarder has switched clusters, or `None` unless the process belongs to the
+    /// current one.
     fn record_probe(
         &self,
         member: usize,

@@ -51,7 +51,8 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// Forwards the HTTP requests of one client connection to the current member.
+/// Forwards the HTTP requests of one client connection to the member that currently receives
+/// requests.
 pub(super) struct HttpRelay {
     members: Arc<ForwarderMembers>,
     client: Arc<ClientConnection>,
@@ -64,7 +65,8 @@ struct AcceptedWebSocketHandshake {
     member: usize,
     generation: Option<u64>,
     upgrade: OnUpgrade,
-    /// `false` if the member runs an earlier release.
+    /// Whether subscriptions can be resumed on another member; `false` if the member runs an
+    /// earlier release.
     is_resumable: bool,
 }
 
@@ -82,7 +84,7 @@ impl HttpRelay {
         Self { members, client, websocket: Mutex::default() }
     }
 
-    /// Reads a request, and returns a member's response.
+    /// Reads a client's HTTP request, forwards it to a member, and returns that member's response.
     pub(super) async fn respond(&self, mut request: HttpRequest) -> HttpResponse {
         self.client.record_request();
         let head = forwarded_request_head(&request);

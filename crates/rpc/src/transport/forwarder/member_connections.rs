@@ -29,14 +29,17 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Maximum size of the response to one of the forwarder's own requests.
+/// Maximum size of the response to one of the forwarding proxy's own requests, such as a health
+/// probe.
 const PROBE_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of idle connections kept open to each member.
 const IDLE_CONNECTION_COUNT_MAX: usize = 256;
-/// The call that carries a read barrier. Its result is ignored.
+/// The JSON-RPC call that the forwarding proxy sends to make a member perform a read barrier. Its
+/// result is ignored.
 const READ_BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersion"}"#;
 
-/// The members behind a forwarder.
+/// The forwarding proxy's view of the cluster's members: their addresses, health and idle
+/// connections.
 pub(super) struct ForwarderMembers {
     pub(super) endpoints: Vec<MemberEndpoint>,
     /// The request size limit that the last probe reported. It depends on the chain, so it is the
@@ -50,7 +53,7 @@ pub(super) struct ForwarderMembers {
 pub(super) struct MemberEndpoint {
     pub(super) address: String,
     idle_connections: Mutex<Vec<MemberHttpConnection>>,
-    /// Notified after a failed request, to probe at once.
+    /// Notified after a failed request, so that the member's health is probed at once.
     pub(super) probe_requested: Notify,
 }
 
@@ -60,10 +63,12 @@ pub(super) struct MemberHttpConnection {
     /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
     /// that side is closed.
     socket: Option<std::net::TcpStream>,
-    /// The routing's epoch at this connection's last read barrier. A new connection has none,
-    /// because the member may have restarted.
+    /// The value of `ForwarderRouting::epoch` at this connection's last read barrier. If it is
+    /// outdated, the member may lack an acknowledged write. A new connection has none, because the
+    /// member may have restarted.
     barrier_epoch: Option<u64>,
-    /// The generation of the cluster in which its last probe recognised the member.
+    /// The forwarder's count of cluster switches when a probe on this connection last recognised
+    /// the member.
     pub(super) generation: Option<u64>,
 }
 
@@ -90,7 +95,7 @@ impl ForwarderMembers {
         this
     }
 
-    /// Completes when the routing meets a condition.
+    /// Completes when the members' health and the choice of the current member meet a condition.
     pub(super) async fn wait_for_routing(
         &self,
         condition: impl FnMut(&ForwarderRouting) -> bool + Send,
@@ -141,8 +146,8 @@ impl ForwarderMembers {
         }
     }
 
-    /// Returns a connection on which a member has all writes that clients have seen acknowledged.
-    /// Without a leader, the member's state is served as it is.
+    /// Returns a connection to a member that has applied all writes that clients have seen
+    /// acknowledged. Without a leader, the member's state is served as it is.
     pub(super) async fn acquire_synced_connection(
         &self,
         member: usize,
@@ -186,9 +191,8 @@ impl ForwarderMembers {
 }
 
 impl MemberHttpConnection {
-    /// Sends a request; `None` if the connection fails. If `wait_for_input_closed` completes first,
-    /// the sending side is closed, so that the member can cancel reads as it does for a direct
-    /// client.
+    /// Sends a request; `None` if the connection fails. If `input_closed` completes first, the
+    /// sending side is closed, so that the member can cancel reads as it does for a direct client.
     pub(super) async fn send(
         &mut self,
         request: Request<Full<Bytes>>,
@@ -223,7 +227,7 @@ impl MemberHttpConnection {
     }
 }
 
-/// Returns the head of one of the forwarder's own JSON-RPC calls.
+/// Returns the HTTP method and headers of one of the forwarder's own JSON-RPC calls.
 pub(super) fn json_rpc_post() -> Builder {
     Request::post("/").header(CONTENT_TYPE, "application/json")
 }

@@ -1,5 +1,5 @@
-//! A [resumable](crate::context::websocket_session::resumption) WebSocket to a member: the forwarder's side
-//! of its handshake and its frames.
+//! A [resumable](crate::context::websocket_session::resumption) WebSocket to a member: the
+//! forwarder's side of its handshake and its frames.
 
 use super::member_connections::ForwarderMembers;
 use crate::context::websocket_session::resumption::{
@@ -19,7 +19,7 @@ use tokio::{
 /// The forwarder's open WebSocket to a member, on behalf of one client.
 pub(super) struct MemberWebSocket {
     pub(super) member: usize,
-    /// The generation of the member's cluster.
+    /// The forwarder's count of cluster switches when this WebSocket was opened.
     pub(super) generation: Option<u64>,
     pub(super) socket: Upgraded,
 }
@@ -30,7 +30,7 @@ pub(super) enum MemberHandshakeError {
     Unavailable,
     /// The member's access rules refuse the client.
     Refused(StatusCode),
-    /// The member runs an earlier release.
+    /// The member runs an earlier release, which cannot resume subscriptions.
     NotResumable,
 }
 
@@ -41,7 +41,7 @@ pub(super) enum MemberBoundFrame {
 }
 
 impl MemberWebSocket {
-    /// Repeats a client's handshake at a member.
+    /// Opens a WebSocket to a member by repeating a client's handshake.
     pub(super) async fn open(
         members: &ForwarderMembers,
         member: usize,

@@ -11,7 +11,7 @@ use http::{
 };
 use soketto::handshake::http::is_upgrade_request;
 
-/// Returns the head of a client's request as a member gets it.
+/// Returns the request line and headers of a client's request, as they are forwarded to a member.
 pub(super) fn forwarded_request_head<B>(request: &Request<B>) -> Request<()> {
     let mut head = Request::new(());
     *head.method_mut() = request.method().clone();

@@ -5,10 +5,11 @@ use super::cluster_identity::{ClusterIdentity, MembershipReport};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the current member may be unready before another takes its place. Every member is
-/// unready during an election.
+/// How long the member that receives forwarded requests may fail `/readyz` before another takes its
+/// place. Every member is unready during an election.
 const UNREADY_GRACE_PERIOD: Duration = Duration::from_millis(700);
-/// How long a running majority may have no ready member before reads stop waiting for a leader.
+/// How long a running majority of the cluster may have no ready member before forwarded reads stop
+/// waiting for a leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member's health according to its last probe, ordered from worst to best.
@@ -23,12 +24,13 @@ pub(super) enum ProbedHealth {
     Ready,
 }
 
-/// The members' health, and the member that receives requests. Members are identified by their
-/// index.
+/// The forwarding proxy's record of the members' health, and of the member that receives requests.
+/// Members are identified by their index.
 #[derive(Debug)]
 pub(super) struct ForwarderRouting {
     pub(super) current_member: usize,
-    /// Increases whenever the current member may lack a write that a client has seen acknowledged.
+    /// A counter that increases whenever the current member may lack a write that a client has seen
+    /// acknowledged, so that a read barrier is needed.
     pub(super) epoch: u64,
     /// Whether the cluster has no leader and is not about to elect one, so that a read barrier
     /// cannot succeed.
@@ -44,7 +46,7 @@ pub(super) struct ForwarderRouting {
 }
 
 impl ForwarderRouting {
-    /// Starts with the first of `count` members.
+    /// Creates the routing for `count` members, with requests going to the first.
     pub(super) fn new(count: usize, now: Instant) -> Self {
         Self {
             current_member: 0,
@@ -58,7 +60,8 @@ impl ForwarderRouting {
         }
     }
 
-    /// Records a probe, and returns whether waiting requests must check the routing again.
+    /// Records the result of a member's health probe, and returns whether waiting requests must
+    /// check the routing again.
     pub(super) fn record_probe(
         &mut self,
         member: usize,

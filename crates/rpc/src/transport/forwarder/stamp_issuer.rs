@@ -1,4 +1,5 @@
-//! Gives requests their ids and deadlines. [`crate::context::retry::request_stamp`] is the members' side.
+//! Gives requests their ids and deadlines. [`crate::context::retry::request_stamp`] is the members'
+//! side.
 
 use crate::{
     context::retry::request_stamp::{
@@ -18,13 +19,13 @@ use std::{
     },
 };
 
-/// The maximum number of deadlines that one probe extends, oldest first. More would exceed the size
-/// of a request's head.
+/// The maximum number of request deadlines that one health probe extends, oldest first. More would
+/// exceed the size of a request's head.
 const DEADLINES_PER_PROBE_MAX: usize = 16 * 1024;
 /// The method that consumes the events of a filter.
 const FILTER_POLL_METHOD: &[u8] = b"eth_getFilterChanges";
 
-/// Issues the ids and deadlines that a forwarder attaches to requests.
+/// Issues the ids and deadlines that the forwarding proxy attaches to requests.
 pub(super) struct RequestStampIssuer {
     forwarder_id: u64,
     next_sequence: AtomicU64,
@@ -37,16 +38,17 @@ struct MemberDeadlines {
     /// The last sample of the member's clock; `None` for a member of an earlier release.
     clock: Option<RemoteClockReading>,
     are_enforced: bool,
-    /// The sequence numbers of the requests with a [`DeadlineLease`].
+    /// The sequence numbers of the requests whose deadlines health probes keep extending; see
+    /// [`DeadlineLease`].
     leased_sequences: BTreeSet<u64>,
 }
 
-/// Makes probes extend a request's deadline until the lease is dropped. The deadline is then at
-/// most [`FORWARDER_DEADLINE_MS`] away.
+/// A guard that makes the forwarder's health probes extend a request's deadline until it is
+/// dropped. The deadline is then at most [`FORWARDER_DEADLINE_MS`] away.
 pub(super) struct DeadlineLease {
     member: Arc<Mutex<MemberDeadlines>>,
     sequence: u64,
-    /// Whether every possible leader checks the deadline.
+    /// Whether every possible leader checks the request's deadline.
     pub(super) is_enforced: bool,
 }
 
@@ -70,7 +72,8 @@ impl RequestStampIssuer {
         }
     }
 
-    /// Returns the stamp of an attempt at a member, and the lease of its deadline if it has one.
+    /// Returns the id and deadline for one attempt to send a request to a member, and the lease
+    /// that keeps the deadline extended, if there is one.
     pub(super) fn stamp(
         &self,
         member: usize,
@@ -99,7 +102,8 @@ impl RequestStampIssuer {
         deadlines.are_enforced = report.is_some_and(|it| it.are_deadlines_enforced);
     }
 
-    /// Returns the extension for the next probe of a member, if any request needs one.
+    /// Returns the deadline extension to send with the next health probe of a member, if any
+    /// request needs one.
     pub(super) fn deadline_extension(&self, member: usize) -> Option<DeadlineExtension> {
         // The time is read under the lock, so it precedes the end of each lease that is listed.
         let deadlines = self.members[member].lock();
@@ -134,7 +138,7 @@ impl Drop for DeadlineLease {
     }
 }
 
-/// Returns the response to a request that must not run twice, and whose member has failed.
+/// Returns the error response to a request that must not run twice, and whose member has failed.
 pub(super) fn outcome_unknown_response(body: &[u8], has_enforced_deadline: bool) -> String {
     let advice = unknown_outcome_advice(has_enforced_deadline);
     let message =

@@ -8,7 +8,8 @@ use blockraft_api::HeadHistoryCursor;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The subscriptions of one WebSocket, by id.
+/// The subscriptions of one client's WebSocket by id, from which the forwarding proxy resumes them
+/// on another member.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionTracker {
     by_id: BTreeMap<U128, TrackedSubscription>,
@@ -19,13 +20,13 @@ pub(super) struct SubscriptionTracker {
 #[derive(Debug)]
 struct TrackedSubscription {
     params: Bytes,
-    /// The last checkpoint; `None` if missed events cannot be recovered, as for pending
-    /// transactions.
+    /// The last position in the head history that the member has reported; `None` if missed events
+    /// cannot be recovered, as for pending transactions.
     cursor: Option<HeadHistoryCursor>,
-    /// The notifications after `cursor` that the client has received.
+    /// The number of notifications after `cursor` that the client has received.
     delivered_count: u64,
-    /// The notifications after `cursor` that the current member has sent. Every member sends the
-    /// same ones.
+    /// The number of notifications after `cursor` that the current member has sent. Every member
+    /// sends the same ones.
     received_count: u64,
 }
 

@@ -135,7 +135,7 @@ struct WebSocketBridge {
     /// The WebSocket session with the client.
     session: Arc<WebSocketSession>,
     handshake: Request<()>,
-    /// The generation of the cluster on which the socket was opened.
+    /// The forwarder's count of cluster switches when the client's WebSocket was opened.
     generation: Option<u64>,
     incoming: mpsc::UnboundedReceiver<InFlightRequest>,
     unsent: VecDeque<InFlightRequest>,
@@ -144,15 +144,16 @@ struct WebSocketBridge {
     subscriptions: SubscriptionTracker,
 }
 
-/// The state of one connection to a member.
+/// The state of the forwarder's WebSocket to one member, on behalf of one client.
 struct MemberSocketState {
     member: usize,
     /// The queue of frames to write to the member. Their number is bounded by the requests and
     /// subscriptions, whose bytes they share.
     frames: mpsc::UnboundedSender<MemberBoundFrame>,
-    /// The routing's epoch at the last read barrier.
+    /// The value of `ForwarderRouting::epoch` at the last read barrier. If it is outdated, the
+    /// member may lack an acknowledged write.
     barrier_epoch: Option<u64>,
-    /// The ping that unsent requests wait for.
+    /// The ping to the member that must be acknowledged before the waiting requests are sent.
     pending_ping: Option<PendingPing>,
     /// The number of unsent requests that arrived before the last acknowledged ping.
     confirmed_count: usize,
@@ -163,7 +164,7 @@ struct PendingPing {
     unsent_count: usize,
 }
 
-/// Why a connection to a member ends.
+/// Why the forwarder's WebSocket to a member ends.
 enum MemberSocketEndReason {
     /// The client's WebSocket stays open, and continues on a new connection to a member.
     Failover,
@@ -178,7 +179,8 @@ impl MemberSocketState {
 }
 
 impl WebSocketBridge {
-    /// Relays until the socket has to be closed, and returns the frame that closes it.
+    /// Relays messages between the client and the members until the client's WebSocket has to be
+    /// closed, and returns the frame that closes it.
     async fn run(mut self, mut member_socket: MemberWebSocket) -> CloseFrame {
         let close = loop {
             let member = member_socket.member;
@@ -254,9 +256,9 @@ impl WebSocketBridge {
         }
     }
 
-    /// Sends waiting requests in their order. A ping comes first if the member may lack
-    /// acknowledged writes, and before a request that has only one attempt, which is not spent on a
-    /// member that failed after its last probe.
+    /// Sends the client's waiting requests to the member, in order. A ping comes first if the
+    /// member may lack acknowledged writes, and before a request that has only one attempt, which
+    /// is not spent on a member that failed after its last probe.
     fn send_unsent(
         &mut self,
         socket_state: &mut MemberSocketState,
@@ -426,7 +428,7 @@ impl WebSocketBridge {
         }
     }
 
-    /// Fails a request that no member has served.
+    /// Sends the client an error for a request that no member has served.
     async fn fail_request(&self, request: InFlightRequest) {
         if request.id.attempt > 0 {
             self.members.stamp_issuer.record_lost_response(&request.body);

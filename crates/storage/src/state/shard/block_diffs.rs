@@ -69,17 +69,17 @@ impl ChangedStateKey {
         (B256::from_slice(account), self.is_slot.then(|| B256::from_slice(slot)))
     }
 
-    /// Returns the key of the flat record.
+    /// Returns the key of this account or slot in the flat state tables.
     pub(super) fn flat_key(&self) -> &[u8] {
         if self.is_slot { &self.bytes } else { &self.bytes[..32] }
     }
 }
 
-/// The result of looking up a flat record.
+/// The result of looking up an account or slot in the flat state tables.
 pub(super) type FlatLookupResult<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
 
-/// Looks up the flat record of each key, and passes it to `visit`. The order is that of the keys'
-/// prefixes, and then of `keys`.
+/// Looks up each changed account or slot in the flat state tables, and passes it to `visit`. The
+/// order is that of the keys' prefixes, and then of `keys`.
 pub(super) fn join_with_flat_state(
     tx: &MdbxReadTx<'_>,
     keys: &[ChangedStateKey],

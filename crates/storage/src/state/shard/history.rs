@@ -22,7 +22,7 @@ use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
 use signet_libmdbx::Rw;
 
-/// Reads values of earlier blocks in one snapshot.
+/// Reads accounts and slots as of earlier blocks, within one MDBX read transaction.
 pub(super) struct StateHistoryReader<'tx> {
     diffs: ReverseDiffCursor<'tx>,
     block_number: u64,
@@ -215,7 +215,7 @@ pub(super) fn prune_history(tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), Storage
     Ok(())
 }
 
-/// Deletes a flat record if it is a tombstone and has not changed after block `number`.
+/// Deletes an account or slot record if it is a tombstone and has not changed after block `number`.
 fn drop_tombstone(
     table: &mut TableCursor<'_, Rw>,
     key: &[u8],

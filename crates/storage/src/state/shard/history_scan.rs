@@ -25,7 +25,8 @@ use crate::{
 use alloy_primitives::B256;
 use signet_libmdbx::Ro;
 
-/// The number of keys that are joined with the flat state in one batch, at about 100 bytes each.
+/// The number of changed keys that a history check looks up in the flat state in one batch, at
+/// about 100 bytes each.
 const JOIN_BATCH_KEY_COUNT: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
 const OUTSIDE_HISTORY_PROBLEM: &str = "the block lies outside of the history";
@@ -93,7 +94,7 @@ struct HistoryIntegrityScan<'a, 'tx> {
     /// The oldest block whose state can be read.
     oldest_block: u64,
     head: u64,
-    /// A cursor that looks up chunks by key, as a reader of the history does.
+    /// A cursor that looks up chunks of reverse diffs by key, as a reader of the history does.
     chunks: TableCursor<'tx, Ro>,
     history: StateHistoryReader<'tx>,
     history_index: HistoryIndex,
@@ -133,8 +134,8 @@ impl HistoryIntegrityScan<'_, '_> {
         }
     }
 
-    /// Adds the keys of a chunk to the batch, and checks that a seek for any of them ends at this
-    /// chunk.
+    /// Queues the keys in a chunk of a reverse diff for checking, and checks that a seek for any of
+    /// them ends at this chunk.
     fn read_chunk(&mut self, block: u64, key: &[u8], chunk: &[u8]) -> Result<(), StorageError> {
         let corrupt =
             |problem| StorageError::corrupt(format!("reverse diff of block {block}"), problem);
@@ -166,7 +167,8 @@ impl HistoryIntegrityScan<'_, '_> {
         })
     }
 
-    /// Returns the problem, unless the history index in a key's flat record leads to this change.
+    /// Checks that a state key's history index leads to this change, and returns a description of
+    /// the damage if not.
     fn check_change(
         &mut self,
         key: &ChangedStateKey,

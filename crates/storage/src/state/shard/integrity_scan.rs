@@ -16,14 +16,14 @@ use blockraft_keccak::keccak256_short_batch;
 use blockraft_primitives::Account;
 use std::{borrow::Cow, cmp::Ordering, ops::AddAssign};
 
-/// The maximum number of slots that a visitor gets in one call.
+/// The maximum number of slots that an integrity scan passes to its callback in one call.
 const VISITED_SLOTS_MAX: usize = 4096;
 
 /// The number of records whose addresses or slots are hashed in one batch.
 const HASH_BATCH_LEN: usize = 64;
 
-/// The callback of [`Shard::scan_partition`] for each intact account with its slots. An account
-/// with many slots is visited in several calls.
+/// The callback of [`StateShard::scan_partition`] for each intact account with its slots. An
+/// account with many slots is visited in several calls.
 pub(crate) type AccountScanVisitor<'f> = dyn FnMut(B256, Account, Vec<(B256, U256)>) + 'f;
 
 /// The numbers of flat state records that a scan has seen.
@@ -190,7 +190,8 @@ impl StateShard {
         damage
     }
 
-    /// Verifies the number of flat records against `scanned`, the total of the partition scans.
+    /// Verifies the number of the shard's account and slot records against `scanned`, the total of
+    /// the partition scans.
     pub(crate) fn verify_record_counts(&self, scanned: StateRecordCounts) -> Vec<DamageReport> {
         let mut damage = Vec::new();
         self.verify_record_count(ACCOUNTS, scanned.accounts + scanned.tombstones.0, &mut damage);
@@ -344,8 +345,8 @@ impl<'tx> LiveRecordCursor<'tx> {
     }
 }
 
-/// A flat record, and the hash of the address or slot in its value. The hash is meaningless if the
-/// value does not decode.
+/// A raw account or slot record, and the hash of the address or slot in its value. The hash is
+/// meaningless if the value does not decode.
 type RecordWithPreimageHash<'tx> = (TableRecord<'tx>, B256);
 
 /// A cursor over one partition of a table. It reports keys that are out of order as damage, and

@@ -92,7 +92,7 @@ impl<'tx> StorageSlotCursor<'tx> {
 }
 
 impl StateShard {
-    /// See [`crate::Store::slots_at`].
+    /// Returns a range of an account's storage slots at a block. See [`crate::Store::slots_at`].
     pub(crate) fn slots_at(
         &self,
         account: &B256,
@@ -117,7 +117,7 @@ impl StateShard {
         Ok(slots)
     }
 
-    /// Adds this shard's part of [`crate::Store::accounts_at`].
+    /// Collects a range of this shard's accounts at a block, for [`crate::Store::accounts_at`].
     pub(crate) fn accounts_at(
         &self,
         from: &B256,
@@ -208,7 +208,8 @@ impl StateShard {
         Ok(None)
     }
 
-    /// See [`crate::TrieStore::visit_accounts`].
+    /// Visits the accounts in a range of hashed addresses. See
+    /// [`crate::TrieStore::visit_accounts`].
     pub(crate) fn visit_account_range(
         &self,
         number: u64,
@@ -242,7 +243,7 @@ impl StateShard {
         Ok(())
     }
 
-    /// See [`crate::TrieStore::visit_slots`].
+    /// Visits an account's slots in a range of hashed keys. See [`crate::TrieStore::visit_slots`].
     pub(crate) fn visit_slot_range(
         &self,
         number: u64,

@@ -17,16 +17,17 @@ use blockraft_primitives::StateReadError;
 use signet_libmdbx::{Rw, TransactionKind};
 use std::collections::BTreeSet;
 
-/// The first byte of a stale row's key. The keys of trie records consist of nibbles, so they are
-/// lower.
+/// The first key byte of a row that marks the stored trie nodes above a state key as outdated. The
+/// keys of trie records consist of nibbles, so they are lower.
 const STALE_ROW_PREFIX: u8 = 0xfe;
-/// The first byte of a marker's key.
+/// The first key byte of the row that records the block and checksum of a partition's stored trie
+/// nodes.
 const MARKER_PREFIX: u8 = 0xff;
 /// A byte above every nibble, which bounds the paths that start with a prefix.
 const PATH_END: u8 = 0x10;
 
-/// Maximum number of changes that a search for stale keys reads per key that it may keep. Hot keys
-/// recur in every block.
+/// Maximum number of changes that a search for state keys with outdated trie nodes reads per key
+/// that it may keep. Hot keys recur in every block.
 const CHANGES_PER_KEY_MAX: usize = 16;
 
 /// A write that replaces the stored trie records below a path prefix.
@@ -38,23 +39,25 @@ pub struct TrieTableWrite {
     /// The new records, sorted by path. `None` keeps the existing records that start with that
     /// path.
     pub records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// The effect on the partition's marker.
+    /// The effect on the partition's marker, which records the block and checksum of its stored
+    /// trie nodes.
     pub kind: TrieWriteKind,
 }
 
-/// The effect of a [`TrieTableWrite`] on its partition's marker. Blocks are given by number and
-/// hash, and must be on disk.
+/// The effect of a [`TrieTableWrite`] on its partition's marker, which records the block of the
+/// stored trie nodes. Blocks are given by number and hash, and must be on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrieWriteKind {
-    /// More writes follow; the partition has no marker until the last.
+    /// More writes of trie nodes follow; the partition's nodes count as incomplete until the last.
     Partial,
     /// The last write of a partition whose records were updated to the given block.
     Updated(u64, B256),
     /// The last write of a partition of which every record was replaced. Its checksum is
     /// recomputed.
     Rebuilt(u64, B256),
-    /// Incremental changes on top of the marker's block or of an earlier one. The write is refused
-    /// if the partition has no marker, or one above the given block.
+    /// Incremental changes to a partition's trie nodes, on top of the block in its marker or of an
+    /// earlier one. The write is refused if the partition has no marker, or one above the given
+    /// block.
     Flushed(u64, B256),
 }
 
@@ -91,7 +94,8 @@ impl TriePartitionMarker {
         bytes
     }
 
-    /// Reads a partition's marker. A damaged one counts as none.
+    /// Reads the marker that records the block and checksum of a partition's trie nodes. A damaged
+    /// one counts as none.
     fn read(
         table: &mut TableCursor<'_, impl TransactionKind>,
         partition: u8,
@@ -129,8 +133,8 @@ impl StateShard {
         Ok(marker.block.is_some() && sum_checksums(&mut table, partition)? == marker.checksum)
     }
 
-    /// Applies writes in one transaction, unsynced, and returns for each whether its partition now
-    /// has its marker. `hash_on_disk` gives the hashes of the chain's blocks.
+    /// Applies writes of trie nodes in one MDBX transaction, unsynced, and returns for each whether
+    /// its partition now has its marker. `hash_on_disk` gives the hashes of the chain's blocks.
     pub(crate) fn write_trie(
         &self,
         writes: &[&TrieTableWrite],
@@ -192,9 +196,10 @@ impl StateShard {
         Ok(accepted)
     }
 
-    /// Fills this shard's partitions of `stale` for block `number`. Above `count_max` keys, the
-    /// partitions with the most keys are abandoned. All of the shard's partitions are abandoned if
-    /// the search grows too long or `is_stopped` returns `true`.
+    /// Collects in `stale` this shard's state keys whose stored trie nodes are outdated at block
+    /// `number`. Above `count_max` keys, the partitions with the most keys are abandoned. All of
+    /// the shard's partitions are abandoned if the search grows too long or `is_stopped` returns
+    /// `true`.
     pub(crate) fn stale_trie_keys(
         &self,
         number: u64,
@@ -287,7 +292,8 @@ impl StateShard {
         Ok(())
     }
 
-    /// Returns the marker's block for each of the 256 partitions; `None` for those of other shards.
+    /// Returns the block of the stored trie nodes for each of the 256 partitions; `None` for those
+    /// of other shards.
     fn trie_markers(
         &self,
         table: &mut TableCursor<'_, impl TransactionKind>,
@@ -306,7 +312,8 @@ impl StateShard {
     }
 }
 
-/// Replaces the records below a prefix, and returns the change of the sum of their checksums.
+/// Replaces the stored trie nodes below a path prefix, and returns the change of the sum of their
+/// checksums.
 fn replace_records(
     table: &mut TableCursor<'_, Rw>,
     write: &TrieTableWrite,

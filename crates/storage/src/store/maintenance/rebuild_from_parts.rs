@@ -16,8 +16,8 @@ use crate::{
 use alloy_primitives::B256;
 
 impl MaintenanceStore {
-    /// Rebuilds `shards` like [`Self::rebuild`], with the state of a running member. They reach the
-    /// local head, or the source's head if that is lower.
+    /// Rebuilds `shards` like [`Self::rebuild_shards`], with the state of a running member. They
+    /// reach the local head, or the source's head if that is lower.
     pub fn rebuild_from_peer(
         &mut self,
         shards: &[usize],
@@ -85,7 +85,8 @@ impl MaintenanceStore {
         self.open_rebuilt_shards(shards)
     }
 
-    /// Writes a range of the state, or the diffs of those blocks that this chain has.
+    /// Writes one part of a state transfer to the shards being rebuilt: a range of the state, or
+    /// the diffs of those blocks that this chain has.
     fn write_part_to_rebuilt_shards(
         &self,
         part: &StateTransferPart,

@@ -50,7 +50,7 @@ pub struct SavedBackup {
     pub has_all_blocks: bool,
     /// The last block in the backup.
     pub last_block: u64,
-    /// Number of bytes that this save wrote.
+    /// Number of bytes that this backup run wrote.
     pub written_bytes: u64,
 }
 
@@ -165,7 +165,8 @@ impl<'a> FullBackupCopy<'a> {
         Ok(Self { genesis, plan, head, position: StateTransferPart::Position(position), meter })
     }
 
-    /// Passes all parts to `sink`, in the order of a backup.
+    /// Passes all records of a full backup (state, blocks and applied position) to `sink`, in the
+    /// order of a backup file.
     fn run(
         &mut self,
         source: &mut dyn StateTransferSource,
@@ -185,8 +186,8 @@ impl<'a> FullBackupCopy<'a> {
     }
 }
 
-/// Reads the genesis of a source's directory, which must have the hash of the source's genesis
-/// block.
+/// Reads the genesis from the data directory of a backup's source, which must have the hash of the
+/// source's genesis block.
 pub(super) fn read_source_genesis(
     source: &dyn BackupSource,
     hash: B256,
@@ -209,17 +210,17 @@ pub fn ensure_same_chain_rules(
     Err(StorageError::BackupRulesMismatch { differences: differences.join("; ") })
 }
 
-/// A consumer of the parts of a backup.
+/// A callback that receives the records of a backup, such as ranges of state and of blocks.
 type BackupPartSink<'a> = dyn FnMut(&StateTransferPart) -> Result<(), StorageError> + 'a;
 
-/// Copies sequences of parts from a source to a sink.
+/// Copies a backup's ranges of state and of blocks from the source store to the backup's writer.
 struct BackupPartCopier<'a, 'b> {
     source: &'a mut dyn StateTransferSource,
     meter: &'a mut BackupProgressMeter<'b>,
 }
 
 impl BackupPartCopier<'_, '_> {
-    /// Copies the plan and the state at its base.
+    /// Copies the backup's plan (its block range), and the full state at the plan's base block.
     fn copy_state(
         &mut self,
         plan: StateTransferPlan,
@@ -232,7 +233,7 @@ impl BackupPartCopier<'_, '_> {
         )
     }
 
-    /// Copies blocks; those above `base` with their diffs.
+    /// Copies blocks into the backup; those above block `base` with their state diffs.
     fn copy_blocks(
         &mut self,
         from: u64,
@@ -244,7 +245,8 @@ impl BackupPartCopier<'_, '_> {
         self.copy_parts(StateTransferRequest::Blocks { from, base, last }, sink)
     }
 
-    /// Copies the base values, which only a fork has, and then the position.
+    /// Copies the stored upstream values, which only a forked chain has, and then the applied log
+    /// position with its pool and settings.
     fn copy_base_values_and_position(
         &mut self,
         genesis: B256,
@@ -267,7 +269,7 @@ impl BackupPartCopier<'_, '_> {
     }
 }
 
-/// Reports the progress over the parts that are copied or verified.
+/// Reports the progress of copying or verifying a backup.
 struct BackupProgressMeter<'a> {
     progress: StateTransferProgress,
     next_block: u64,

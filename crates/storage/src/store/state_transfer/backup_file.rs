@@ -26,7 +26,7 @@ const BACKUP_MAGIC: [u8; 7] = *b"BRSNAP\0";
 const LEGACY_SNAPSHOT_VERSION: u8 = 0;
 const VERSION_WITHOUT_GENESIS: u8 = 1;
 const VERSION_WITH_GENESIS: u8 = 2;
-/// The size of a piece of the genesis before compression.
+/// The uncompressed size of each piece in which a backup file stores the genesis JSON.
 const GENESIS_PIECE_BYTES: usize = 1 << 20;
 const COMPRESSION_LEVEL: i32 = 1;
 
@@ -49,14 +49,14 @@ impl FileDigest {
 
 /// Writes a backup file: the header, an optional genesis, and length-prefixed parts.
 pub(crate) struct BackupFileWriter<'a> {
-    /// Names the output in errors.
+    /// The path by which error messages refer to the backup's output.
     path: &'a Path,
     output: &'a mut dyn Write,
     digest: FileDigest,
 }
 
 impl<'a> BackupFileWriter<'a> {
-    /// Writes the start of a file, with the genesis if one is given.
+    /// Writes the header of a backup file, with the genesis if one is given.
     pub(crate) fn begin(
         output: &'a mut dyn Write,
         path: &'a Path,
@@ -75,7 +75,7 @@ impl<'a> BackupFileWriter<'a> {
         self.output.flush().map_err(|error| StorageError::io(self.path, error))
     }
 
-    /// Flushes the output, and returns its digest.
+    /// Flushes the output, and returns the backup file's length and checksum.
     pub(crate) fn finish(mut self) -> Result<FileDigest, StorageError> {
         self.flush()?;
         Ok(self.digest)
@@ -142,7 +142,7 @@ pub(crate) struct BackupFileReader {
     path: PathBuf,
     input: BufReader<BackupInputStream>,
     digest: FileDigest,
-    /// Whether the next frame belongs to the genesis.
+    /// Whether the backup file's next length-prefixed record is a piece of the genesis.
     is_in_genesis: bool,
 }
 
@@ -187,7 +187,7 @@ impl BackupFileReader {
         &self.path
     }
 
-    /// The digest of the bytes that were read so far.
+    /// The length and checksum of the bytes that were read so far.
     pub(crate) fn digest(&self) -> FileDigest {
         self.digest
     }
@@ -206,7 +206,7 @@ impl BackupFileReader {
         }
     }
 
-    /// Returns the next part; `None` at the end of the file.
+    /// Returns the backup file's next record; `None` at the end of the file.
     pub(crate) fn read_part(&mut self) -> Result<Option<StateTransferPart>, StorageError> {
         while self.read_genesis_piece()?.is_some() {}
         if self
@@ -270,7 +270,7 @@ impl fmt::Debug for BackupFileReader {
 struct CompressedGenesisReader<'a> {
     file: &'a mut BackupFileReader,
     piece: Cursor<Vec<u8>>,
-    /// The error that ended the reading of pieces early.
+    /// The error that interrupted reading the genesis from the backup file.
     failure: Option<StorageError>,
 }
 

@@ -29,9 +29,10 @@ use std::{
 /// bytes each. The more keys are looked up together, the fewer passes over the flat state they
 /// take.
 const BACKUP_BATCH_PART_COUNT: usize = 16;
-/// Upper bound on the encoded size of an account or a slot in a part.
+/// Upper bound on the encoded size of an account or a slot in a state transfer's response.
 const ENCODED_KEY_BYTES_MAX: usize = 128;
-/// The marker file of [`Store::mark_state_not_in_log`].
+/// The file which records that the state cannot be reproduced from the Raft log alone: see
+/// [`Store::mark_state_not_in_log`].
 const UNLOGGED_STATE_FILE_NAME: &str = "UNLOGGED";
 
 /// Serves the parts of a state transfer or backup. The store prunes no history while this exists.
@@ -40,7 +41,7 @@ pub struct StateTransferDonor {
     store: Store,
     history_hold: HistoryRetentionGuard,
     part_bytes: usize,
-    /// Number of parts whose diffs are computed in one batch.
+    /// Number of block range responses whose state diffs are computed in one batch.
     batch_part_count: usize,
     /// The request for the next range of blocks, and its first diffs. The request fixes the chain
     /// by the hash of its last block, so the diffs stay valid for it after any unwind.
@@ -48,12 +49,13 @@ pub struct StateTransferDonor {
     prefetcher: PagePrefetcher,
 }
 
-/// Prevents the pruning of states and blocks in one generation until it is dropped.
+/// Prevents the pruning of states and blocks in one database until it is dropped.
 #[derive(Debug)]
 pub struct HistoryRetentionGuard(Arc<GenerationDatabase>);
 
 impl Store {
-    /// Returns a donor that serves this store's data. No history is pruned while it exists.
+    /// Returns the sending side of a state transfer or backup, which serves this store's data. No
+    /// history is pruned while it exists.
     pub fn state_transfer_donor(&self) -> StateTransferDonor {
         StateTransferDonor {
             store: self.clone(),
@@ -111,8 +113,8 @@ impl Store {
 }
 
 impl StateTransferDonor {
-    /// Overrides the approximate size of a part. It is public only for this crate's integration
-    /// tests, which use small parts to split a small state.
+    /// Overrides the approximate size of one state transfer response. It is public only for this
+    /// crate's integration tests, which use small parts to split a small state.
     pub fn with_part_bytes(mut self, part_bytes: usize) -> Self {
         self.part_bytes = part_bytes;
         self
@@ -128,12 +130,13 @@ impl StateTransferDonor {
         }
     }
 
-    /// Returns whether the store still uses the generation whose history this donor holds.
+    /// Returns whether the store still uses the database whose history this donor protects from
+    /// pruning.
     pub fn holds_current_generation(&self) -> bool {
         Arc::ptr_eq(&self.history_hold.0, &self.store.database())
     }
 
-    /// Reads the requested part from the store.
+    /// Reads the data that a state transfer request asks for from the store.
     pub fn serve(
         &self,
         request: &StateTransferRequest,

@@ -35,7 +35,8 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc};
 
-/// A resumable download of another member's blocks and state into a new generation.
+/// A resumable download of another member's blocks and state into a new generation (a database
+/// beside the one in use).
 #[derive(Debug)]
 pub struct StateDownload {
     store: Store,
@@ -59,18 +60,18 @@ struct DownloadCheckpoint {
     keys: u64,
 }
 
-/// A complete generation of blocks and state that is not installed yet. Its state is not checked
+/// A complete new database of blocks and state that is not installed yet. Its state is not checked
 /// against the header's root yet.
 #[derive(Debug)]
 pub struct StagedGeneration {
     store: Store,
-    /// The reason for retiring the generation that this one replaces. Without one, that generation
-    /// is deleted.
+    /// The reason for setting aside the database that this one replaces. Without a reason, that
+    /// database is deleted.
     retirement_reason: Option<String>,
 }
 
 impl Store {
-    /// Starts a download, discarding any earlier one.
+    /// Starts downloading another member's blocks and state, discarding any earlier one.
     ///
     /// # Errors
     /// [`StorageError::SnapshotGenesisMismatch`] for a plan of another chain.
@@ -133,7 +134,7 @@ impl Store {
         Ok(download)
     }
 
-    /// Reopens an interrupted download, if there is one.
+    /// Reopens an interrupted download of another member's blocks and state, if there is one.
     pub fn resume_download(&self) -> Result<Option<StateDownload>, StorageError> {
         let cursor = fs::read(self.next_generation().root.join(DOWNLOAD_CURSOR_FILE)).ok();
         let Some(cursor) = cursor.and_then(|bytes| serde_json::from_slice(&bytes).ok()) else {
@@ -146,7 +147,7 @@ impl Store {
         Ok(Some(download))
     }
 
-    /// Deletes the files of a download that is not open.
+    /// Deletes the files of an unfinished state download, which must not be open.
     pub fn discard_download(&self) -> Result<(), StorageError> {
         let generation = self.next_generation();
         // Remove the cursor first. Without it, the remaining files count as leftovers.
@@ -201,7 +202,7 @@ impl Store {
         Ok(())
     }
 
-    /// Opens a generation whose MDBX environments are complete and closed, ready for
+    /// Opens a new database whose MDBX environments are complete and closed, ready for
     /// [`Self::install_generation`].
     pub(crate) fn stage_generation(
         &self,
@@ -281,7 +282,7 @@ impl StateDownload {
         Ok(self.checkpoint.plan.first_block.max(self.last_block()?.0 + 1))
     }
 
-    /// Returns the progress of the download.
+    /// Returns how much of the state and blocks has been downloaded.
     pub fn progress(&self) -> StateTransferProgress {
         let DownloadCheckpoint { plan, state, keys } = self.checkpoint;
         let end = self.chain.blocks.stored_range().map_or(0, |range| range.end);
@@ -337,7 +338,8 @@ impl StateDownload {
         Ok(position)
     }
 
-    /// Writes the next part of the state, of the blocks or of the base values.
+    /// Writes the next downloaded range of the state, of the blocks, or of a fork's upstream
+    /// values.
     pub fn write_part(&mut self, part: StateTransferPart) -> Result<(), StateTransferError> {
         // Leave disk space for the Raft log.
         disk::require_free_space(&self.generation.root, 2 * LEADER_FREE_DISK_BYTES_MIN)?;
@@ -438,7 +440,8 @@ impl StateDownload {
         Ok(self.unwind_shards(self.last_block()?.max(base))?)
     }
 
-    /// Unwinds diffs whose blocks are not in the chain.
+    /// Unwinds the downloaded state shards to block `to`, undoing the diffs of blocks that are not
+    /// in the chain.
     fn unwind_shards(&self, to: BlockNumberAndHash) -> Result<(), StorageError> {
         let (number, hash) = to;
         for shard in self.shards.iter().flatten() {
@@ -503,12 +506,12 @@ impl StateDownload {
 }
 
 impl StagedGeneration {
-    /// Returns a separate store for reading the staged generation.
+    /// Returns a separate store for reading the new database before it is installed.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// Makes [`Store::install_generation`] retire the replaced generation instead of deleting it.
+    /// Makes [`Store::install_generation`] set the replaced database aside instead of deleting it.
     /// The caller checks [`Store::ensure_below_retired_limit`] beforehand.
     pub fn with_retirement_reason(self, reason: &str) -> Self {
         Self { retirement_reason: Some(reason.to_owned()), ..self }
@@ -533,7 +536,8 @@ impl StagedGeneration {
         Ok(lacks_blocks || lacks_states)
     }
 
-    /// Returns whether this generation and `local` both store a block `number`, and the two differ.
+    /// Returns whether this new database and `local` both store a block `number`, and the two
+    /// differ.
     fn replaces_block_of(&self, local: &Store, number: u64) -> Result<bool, StorageError> {
         let stored_hash = |store: &Store| match store.database().chain.block_hash(number) {
             Err(StorageError::BlockPruned { .. }) => Ok(None),

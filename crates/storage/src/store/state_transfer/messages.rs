@@ -28,7 +28,7 @@ pub enum StateTransferRequest {
     Blocks {
         /// The first requested block.
         from: u64,
-        /// Blocks above this one come with their diffs.
+        /// The base block: blocks above it are sent with their state diffs.
         base: u64,
         /// The last requested block. The source's chain must contain it.
         last: BlockNumberAndHash,
@@ -36,8 +36,9 @@ pub enum StateTransferRequest {
     /// Requests the source's current [`StateMachinePosition`]: its applied log index, pool and
     /// settings.
     Position,
-    /// Requests a fork's base values, as a [`ForkBaseValueRange`] starting at this key. It is
-    /// requested after the position, so that it covers the position's values.
+    /// Requests the values that a fork has read from its upstream, as a [`ForkBaseValueRange`]
+    /// starting at this key. It is requested after the position, so that it covers the position's
+    /// values.
     BaseValues(B256),
     /// Requests the genesis. It is needed by a member that has missed the reset of a fork.
     Genesis,
@@ -53,7 +54,7 @@ pub enum StateTransferPart {
     Hash(Option<B256>),
     /// The base block and range of blocks that a backup covers. It is the backup's first record.
     Plan(StateTransferPlan),
-    /// A range of the state at the base block.
+    /// A range of the state at the base block, whose full state the transfer copies.
     State(EncodedStateRange),
     /// Consecutive blocks, with the diffs of those above the base block.
     Blocks(EncodedBlockRange),
@@ -94,9 +95,9 @@ pub struct StateTransferPlan {
     pub base: BlockNumberAndHash,
     /// The first block after block 0 that is copied.
     pub first_block: u64,
-    /// An estimate of the accounts and slots, for progress.
+    /// The estimated number of accounts and slots to copy, for progress reports.
     pub keys: u64,
-    /// An estimate of the last block, for progress.
+    /// The estimated number of the last block to copy, for progress reports.
     pub head: u64,
 }
 
@@ -133,7 +134,7 @@ pub struct EncodedBlockRange {
     pub(crate) diffs: Vec<Bytes>,
 }
 
-/// Base values of a fork, in the order of their keys.
+/// A range of the values that a fork has read from its upstream, in the order of their keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkBaseValueRange {
     pub(crate) values: Vec<ForkBaseValue>,
@@ -151,9 +152,10 @@ pub struct StateMachinePosition {
     pub head: BlockNumberAndHash,
     /// The hashes of the safe and the finalized block.
     pub(crate) finality: (B256, B256),
-    /// JSON of the `SettingsRecord`.
+    /// The cluster's replicated settings, as JSON.
     pub(crate) settings: Bytes,
-    /// The state set by test methods, encoded by `Development::to_bytes`.
+    /// The state set by test RPC methods (such as `anvil_*`), encoded by
+    /// `DevelopmentChainState::to_bytes`.
     pub(crate) development: Bytes,
     /// The pool's transactions, sorted by id and each encoded by `PoolRecord::encode`.
     pub(crate) pool: Vec<Bytes>,
@@ -173,7 +175,7 @@ impl StateTransferPlan {
 }
 
 impl StateTransferRequest {
-    /// The request for the first base values.
+    /// The request for the first range of the values that a fork has read from its upstream.
     pub const FIRST_BASE_VALUES: Self = Self::BaseValues(B256::ZERO);
 
     /// Returns the request for the next range, given the response `part` to this request. Returns
@@ -197,7 +199,7 @@ impl StateTransferRequest {
 }
 
 impl StateTransferPart {
-    /// Serialises the part and appends its checksum.
+    /// Serialises this piece of a state transfer and appends its checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).expect("numbers and bytes always serialise");
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());

@@ -8,13 +8,15 @@ use blockraft_primitives::{AccountChange, SlotChange};
 /// The values that the current transaction has overwritten.
 #[derive(Debug, Default)]
 pub(super) struct TxUndoLog {
-    /// Lengths of [`Changes::accounts`] and [`Changes::rewritten_slots`] before the transaction.
+    /// Lengths of [`BlockStateChanges::accounts`] and [`BlockStateChanges::rewritten_slots`] before
+    /// the transaction.
     account_count: usize,
     rewritten_count: usize,
     entries: Vec<UndoLogEntry>,
 }
 
-/// An overwritten value. The first field is the position of its account.
+/// An account or storage value that the current transaction has overwritten. The first field is the
+/// account's position in the block's list of changes.
 #[derive(Debug)]
 enum UndoLogEntry {
     Account(usize, AccountChange),
@@ -51,8 +53,8 @@ impl BlockStateChanges {
         self.undo_log.entries.clear();
     }
 
-    /// Saves an account in the undo log if it was in the list before the transaction. It must be
-    /// called before the account is written.
+    /// Saves an account in the undo log if the block had changed it before the current transaction.
+    /// It must be called before the account is written.
     #[inline]
     pub(in crate::state::commit_state) fn save_account_for_undo(
         &mut self,

@@ -8,7 +8,8 @@ use revm::{
     state::{Account, AccountInfo, Bytecode},
 };
 
-/// A state wrapper that records reads and writes. It records nothing before Amsterdam.
+/// A state wrapper that records reads and writes for the block access list (EIP-7928). It records
+/// nothing before Amsterdam.
 #[derive(Debug)]
 pub(super) struct StateAccessRecorder<'a> {
     pub(super) state: &'a mut CachedCallState,

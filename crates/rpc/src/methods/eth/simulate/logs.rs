@@ -26,7 +26,7 @@ pub(super) struct IndexedCallLogs {
 }
 
 impl IndexedCallLogs {
-    /// Numbers the logs of a receipt.
+    /// Assigns consecutive indexes to the logs of a receipt.
     pub(super) fn from_receipt_logs(logs: &[Log]) -> Self {
         Self { retained: logs.iter().cloned().enumerate().collect(), emitted_count: logs.len() }
     }

@@ -79,8 +79,8 @@ struct SimulatedBlockResults {
 }
 
 impl SimulatedBlockResults {
-    /// Returns the recording state for the block's next step: the pre-execution changes, one call,
-    /// or the post-execution changes.
+    /// Returns the state wrapper that records the block access list entries of the block's next
+    /// step: the pre-execution changes, one call, or the post-execution changes.
     fn next_step_recorder<'s>(
         &'s mut self,
         state: &'s mut CachedCallState,

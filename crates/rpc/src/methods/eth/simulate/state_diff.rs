@@ -5,9 +5,9 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use revm::database::{AccountState, DbAccount};
 
-/// Returns the sorted diff against the underlying state, which may include unchanged entries.
-/// Bytecode is omitted, because the state root does not need it. Empty accounts are kept before
-/// EIP-161.
+/// Returns the sorted diff of a simulation's cached state against the underlying state, which may
+/// include unchanged entries. Bytecode is omitted, because the state root does not need it. Empty
+/// accounts are kept before EIP-161.
 pub(crate) fn cached_state_diff(state: &CachedCallState, keeps_empty: bool) -> StateDiff {
     let changed = |(address, account): (&Address, &DbAccount)| {
         cached_account_diff(*address, account, keeps_empty)

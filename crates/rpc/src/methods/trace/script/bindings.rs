@@ -17,10 +17,11 @@ use rquickjs::{
 };
 use std::{cell::RefCell, fmt::Display, rc::Rc, str::FromStr};
 
-/// The script that defines the global functions and `db`.
+/// The JavaScript source that defines a tracer's global functions and its `db` object.
 const BUILTINS_SOURCE: &str = include_str!("builtins.js");
 
-/// The objects that callbacks receive. Each is created once and shows the view's current data.
+/// The JavaScript objects that a tracer's callbacks receive. Each is created once and shows the
+/// view's current data.
 pub(super) struct JsTracerBindings<'js> {
     pub(super) log: Object<'js>,
     pub(super) db: Object<'js>,
@@ -124,7 +125,7 @@ const JS_FRAME_RESULT_METHODS: &[(&str, JsNativeFunction)] = &[
     }),
 ];
 
-/// The functions that [`BUILTINS_SOURCE`] wraps.
+/// The Rust functions that the JavaScript in [`BUILTINS_SOURCE`] wraps for tracers.
 const JS_NATIVE_FUNCTIONS: &[(&str, JsNativeFunction)] = &[
     ("exists", |call| Ok(JsReturnValue::Bool(call.read_account()?.is_some()))),
     ("getBalance", |call| {
@@ -153,7 +154,7 @@ const JS_NATIVE_FUNCTIONS: &[(&str, JsNativeFunction)] = &[
 ];
 
 impl<'js> JsTracerBindings<'js> {
-    /// Creates the objects and defines the global functions.
+    /// Creates the JavaScript objects for a tracer's callbacks, and defines the global functions.
     pub(super) fn new(ctx: &Ctx<'js>, view: &Rc<RefCell<ScriptExecutionView>>) -> Result<Self> {
         let object = |methods: &[(&str, JsNativeFunction)]| -> Result<Object<'js>> {
             let object = Object::new(ctx.clone())?;
@@ -260,7 +261,7 @@ impl JsNativeCall<'_, '_> {
         })
     }
 
-    /// Reads the current state, which only a callback may do.
+    /// Reads the current EVM state, which a JavaScript tracer may do only during a callback.
     fn read_state<T>(
         &self,
         read: impl FnOnce(
@@ -305,7 +306,7 @@ impl JsNativeCall<'_, '_> {
         )
     }
 
-    /// Converts an argument to a number as `Number()` does.
+    /// Converts a JavaScript argument to a number as `Number()` does.
     fn number_argument(&self, position: usize) -> Result<f64> {
         match self.arguments.get(position) {
             None => Ok(f64::NAN),
@@ -323,7 +324,7 @@ impl JsNativeCall<'_, '_> {
         }
     }
 
-    /// Converts an argument to text and parses it.
+    /// Converts a JavaScript argument to text and parses it.
     fn parse_argument<T: FromStr<Err: Display>>(&self, position: usize) -> Result<T> {
         let value = self
             .arguments
@@ -332,7 +333,7 @@ impl JsNativeCall<'_, '_> {
         value.get::<Coerced<String>>()?.0.parse().map_err(|error| self.throw_type_error(error))
     }
 
-    /// Throws a `TypeError`.
+    /// Throws a JavaScript `TypeError` in the tracer script.
     fn throw_type_error(&self, message: impl Display) -> Error {
         Exception::throw_type(self.ctx, &message.to_string())
     }

@@ -19,13 +19,13 @@ use revm::{
 };
 use std::ops::Range;
 
-/// The data behind the arguments of a script's callbacks.
+/// The EVM data that a JavaScript tracer's callbacks read through their arguments.
 pub(super) struct ScriptExecutionView {
-    /// The argument of `step` and `fault`.
+    /// The current instruction, which the tracer's `step` and `fault` callbacks receive.
     pub(super) step: EvmStepSnapshot,
-    /// The argument of `enter`.
+    /// The starting call frame, which the tracer's `enter` callback receives.
     pub(super) frame: CallFrameStart,
-    /// The argument of `exit`.
+    /// The result of the ending call frame, which the tracer's `exit` callback receives.
     pub(super) frame_result: CallFrameResult,
     /// The accounts that the transaction has loaded. It is set only during a callback.
     pub(super) accounts: Option<EvmState>,
@@ -80,7 +80,7 @@ impl ScriptExecutionView {
 }
 
 impl EvmStepSnapshot {
-    /// Records the position of the next instruction.
+    /// Records the program counter, opcode, gas, caller and contract of the next instruction.
     pub(super) fn record_position(&mut self, interpreter: &Interpreter) {
         self.pc = interpreter.bytecode.pc();
         self.op = interpreter.bytecode.opcode();
@@ -111,7 +111,8 @@ impl EvmStepSnapshot {
         }
     }
 
-    /// Drops the captured values, which are valid only during the step's callback.
+    /// Drops the values captured before an instruction, which are valid only during the step's
+    /// callback.
     pub(super) fn clear_captured(&mut self) {
         self.stack.clear();
         self.overwritten_slot = None;

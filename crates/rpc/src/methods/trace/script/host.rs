@@ -17,7 +17,7 @@ use std::{
     os::unix::process::parent_id,
 };
 
-/// Maximum stack size of a script, in bytes. A deeper recursion throws a `RangeError`.
+/// Maximum stack size of a JavaScript tracer, in bytes. A deeper recursion throws a `RangeError`.
 const SCRIPT_STACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The start of the exception that QuickJS throws when an allocation fails.
 const OUT_OF_MEMORY_PREFIX: &str = "InternalError: out of memory";
@@ -37,7 +37,8 @@ pub fn run_script_host(input: Box<dyn BufRead>, output: Box<dyn Write>) {
     }
 }
 
-/// Runs a job in a new JavaScript runtime, so that no transaction sees the variables of another.
+/// Traces one transaction in a new JavaScript runtime, so that no transaction sees the variables of
+/// another.
 fn run_job(node: &NodeConnection, job: &ScriptTraceJob) -> ScriptResult {
     let runtime = Runtime::new().map_err(ScriptError::failed)?;
     runtime.set_max_stack_size(SCRIPT_STACK_BYTES_MAX);
@@ -51,7 +52,7 @@ fn run_job(node: &NodeConnection, job: &ScriptTraceJob) -> ScriptResult {
         .map_err(|error| ScriptError::Failed(format!("invalid tracer result: {error}")))
 }
 
-/// Executes the job's transaction under its script and returns the result as JSON text.
+/// Executes a transaction under its JavaScript tracer and returns the result as JSON text.
 fn trace_with_script(
     ctx: &Ctx<'_>,
     node: &NodeConnection,
@@ -71,7 +72,8 @@ fn trace_with_script(
     inspector.tracer.finish(job, executed).map_err(describe)
 }
 
-/// Returns the client's message for an error of the engine, and clears the pending exception.
+/// Returns the client's message for an error of the JavaScript engine, and clears the pending
+/// exception.
 fn describe_error(ctx: &Ctx<'_>, error: &rquickjs::Error) -> String {
     if !error.is_exception() {
         return error.to_string();

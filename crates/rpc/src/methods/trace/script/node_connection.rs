@@ -15,11 +15,12 @@ use std::{
     rc::Rc,
 };
 
-/// The script host's connection to the node. As a database, it requests each value from the node.
+/// The connection from the JavaScript tracer process to the node. As a database, it requests each
+/// value from the node.
 #[derive(Clone)]
 pub(super) struct NodeConnection(Rc<RefCell<NodeStreams>>);
 
-/// The streams from and to the node.
+/// The streams over which the JavaScript tracer process reads from and writes to the node.
 type NodeStreams = (Box<dyn BufRead>, Box<dyn Write>);
 
 impl fmt::Debug for NodeConnection {
@@ -28,7 +29,7 @@ impl fmt::Debug for NodeConnection {
     }
 }
 
-/// The error of a script host whose node has stopped responding.
+/// The error of the JavaScript tracer process whose node has stopped responding.
 #[derive(Debug, thiserror::Error)]
 #[error("the node is gone")]
 pub(super) struct NodeDisconnectedError;

@@ -24,10 +24,10 @@ use revm::{
 use rquickjs::{Ctx, Function, Object, Result, Value, context::EvalOptions};
 use std::{cell::RefCell, mem, rc::Rc};
 
-/// The JavaScript that wraps every script and catches its exceptions.
+/// The JavaScript that wraps every tracer script and catches its exceptions.
 const GUARD_SOURCE: &str = include_str!("guard.js");
 
-/// A function of the script that is called during execution.
+/// A callback of a JavaScript tracer that is called during execution.
 #[derive(Clone, Copy)]
 enum TracerCallback {
     Step,
@@ -36,7 +36,7 @@ enum TracerCallback {
     Exit,
 }
 
-/// Runs a script on one transaction.
+/// Runs a JavaScript tracer on one transaction.
 pub(super) struct ScriptTracer<'js> {
     ctx: Ctx<'js>,
     view: Rc<RefCell<ScriptExecutionView>>,
@@ -50,15 +50,15 @@ pub(super) struct ScriptTracer<'js> {
     frames: Vec<(CallFrameStart, u64)>,
     /// The recipient or the created address of the top frame, and its error, once it has ended.
     top_frame_outcome: Option<(Address, Option<String>)>,
-    /// The length of the journal before the current instruction.
+    /// The length of revm's state journal before the current instruction.
     journal_len: usize,
-    /// An error that the guard could not catch, such as an allocation failure. No callback runs
-    /// after it.
+    /// An error that the JavaScript wrapper around the tracer could not catch, such as an
+    /// allocation failure. No callback runs after it.
     uncaught_error: Option<rquickjs::Error>,
 }
 
 impl<'js> ScriptTracer<'js> {
-    /// Evaluates the job's script and calls its `setup`.
+    /// Evaluates a JavaScript tracer's source, and calls its `setup` function.
     pub(super) fn new(ctx: &Ctx<'js>, node: NodeConnection, job: &ScriptTraceJob) -> Result<Self> {
         let view = Rc::new(RefCell::new(ScriptExecutionView::new(node)));
         let bindings = JsTracerBindings::new(ctx, &view)?;
@@ -97,7 +97,7 @@ impl<'js> ScriptTracer<'js> {
         })
     }
 
-    /// Calls the script's `result` and returns the JSON text of its value.
+    /// Calls the JavaScript tracer's `result` function and returns the JSON text of its value.
     pub(super) fn finish(
         self,
         job: &ScriptTraceJob,
@@ -124,8 +124,8 @@ impl<'js> ScriptTracer<'js> {
         json.map_or_else(|| Ok("null".to_owned()), |json| json.to_string())
     }
 
-    /// Calls a function of the script, if it has that function. The loaded accounts move into the
-    /// view for the call.
+    /// Calls a callback of the JavaScript tracer, if it has that function. The loaded accounts move
+    /// into the view for the call.
     fn invoke_callback<DB: Database>(
         &mut self,
         context: &mut EthEvmContext<DB>,
@@ -145,7 +145,7 @@ impl<'js> ScriptTracer<'js> {
         *loaded = self.view.borrow_mut().accounts.take().unwrap_or_default();
     }
 
-    /// Returns the cost of the instruction that has just run.
+    /// Returns the gas cost of the instruction that has just run.
     fn instruction_cost<DB: Database>(
         &self,
         context: &EthEvmContext<DB>,
@@ -162,7 +162,7 @@ impl<'js> ScriptTracer<'js> {
         }
     }
 
-    /// Returns the cost of the current instruction if it is an `SSTORE`.
+    /// Returns the gas cost of the current instruction if it is an `SSTORE`.
     fn sstore_cost<DB: Database>(&self, context: &EthEvmContext<DB>) -> Option<u64> {
         let view = self.view.borrow();
         let journal = &context.journaled_state.inner;
@@ -252,7 +252,7 @@ impl<DB: Database> GethTracerHooks<DB> for ScriptTracer<'_> {
     }
 }
 
-/// Returns the properties of `ctx`, the first argument of `result`.
+/// Returns the properties of `ctx`, the first argument of a JavaScript tracer's `result` function.
 fn result_context_properties(
     job: &ScriptTraceJob,
     executed: &ResultAndState,

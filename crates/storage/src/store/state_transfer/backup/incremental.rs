@@ -31,8 +31,8 @@ use std::path::{Path, PathBuf};
 /// verified, not only the new files.
 ///
 /// # Errors
-/// [`TransferError::Unavailable`] when the source's chain does not continue the backup. After any
-/// error the backup is unchanged.
+/// [`StateTransferError::Unavailable`] when the source's chain does not continue the backup. After
+/// any error the backup is unchanged.
 pub fn save_backup_to_folder(
     source: &mut dyn BackupSource,
     folder: &Path,
@@ -124,7 +124,7 @@ pub fn save_backup_to_folder(
     Ok(SavedBackup::new(&genesis, &plan, head.0, bytes))
 }
 
-/// The files that one save has written, under temporary names.
+/// The files that one run of an incremental backup has written, under temporary names.
 struct PendingBackupFiles<'a> {
     folder: &'a Path,
     files: Vec<(ManifestFileEntry, PendingFile)>,
@@ -163,7 +163,8 @@ impl PendingBackupFiles<'_> {
 }
 
 impl BackupManifest {
-    /// Fails unless all files are there, and the backup has the block 0 and the rules of `genesis`.
+    /// Fails unless all of the backup's files exist, and the backup has the block 0 and the rules
+    /// of `genesis`.
     fn ensure_same_genesis(
         &self,
         folder: &Path,
@@ -199,9 +200,9 @@ impl BackupManifest {
         Ok(())
     }
 
-    /// Returns the block files that the source's chain continues. A backup must survive an
-    /// accidental reset of the chain, so blocks are dropped only for a reorg that a consensus
-    /// client may have made.
+    /// Returns the existing backup's block files that can be reused, because the source's chain
+    /// continues them. A backup must survive an accidental reset of the chain, so blocks are
+    /// dropped only for a reorg that a consensus client may have made.
     fn reusable_block_files(
         &self,
         folder: &Path,
@@ -259,7 +260,8 @@ impl BackupManifest {
         Ok(settled)
     }
 
-    /// Returns whether the backup's base state can be reused, given the `blocks` that are reused.
+    /// Returns whether the existing backup's full state (at its base block) can be reused, given
+    /// the `blocks` that are reused.
     fn is_base_state_reusable(
         &self,
         source: &mut dyn StateTransferSource,

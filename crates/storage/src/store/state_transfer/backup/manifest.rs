@@ -45,17 +45,17 @@ pub(super) struct BackupBlockFile {
     pub(super) file: ManifestFileEntry,
     pub(super) first: u64,
     pub(super) last: BlockNumberAndHash,
-    /// The block above which the backup has diffs.
+    /// The backup's base block: later blocks are stored with their state diffs.
     pub(super) base: u64,
 }
 
-/// The files of a backup, in the order of their parts.
+/// The files of a backup, in the order in which they are read.
 #[derive(Clone, Debug)]
 pub(super) struct BackupFileList {
     /// The path of each file, with its checksum if a manifest records one.
     files: Vec<(PathBuf, Option<u32>)>,
-    /// Overrides the plan's first block: older blocks may have been added since the plan was
-    /// written.
+    /// Overrides the first block that the backup's opening record (its plan) names: older blocks
+    /// may have been added since the plan was written.
     pub(super) first_block: Option<u64>,
 }
 

@@ -9,7 +9,7 @@ use crate::{
 use blockraft_primitives::ClusterGenesis;
 use std::path::Path;
 
-/// Reads the parts of a backup in order.
+/// Reads the records of a backup in order, across all of its files.
 #[derive(Debug)]
 pub(crate) struct BackupPartSequence {
     pub(crate) plan: StateTransferPlan,
@@ -32,7 +32,8 @@ impl BackupPartSequence {
         Self::from_first_file(files.open(0)?, Some(files), true)
     }
 
-    /// Opens the same files again, without parsing the genesis. Returns `None` for a stream.
+    /// Opens the backup's files again from the start, without parsing the genesis. Returns `None`
+    /// for a stream.
     pub(super) fn reopen(&self) -> Result<Option<Self>, StorageError> {
         let reopen =
             |files: BackupFileList| Self::from_first_file(files.open(0)?, Some(files), false);
@@ -61,7 +62,7 @@ impl BackupPartSequence {
         Ok(Self { plan, genesis, files, file_index, file })
     }
 
-    /// Returns the next part; `None` after the last.
+    /// Returns the backup's next record; `None` after the last.
     pub(crate) fn read_part(&mut self) -> Result<Option<StateTransferPart>, StorageError> {
         read_next_part(&mut self.file, &mut self.file_index, self.files.as_ref())
     }

@@ -124,7 +124,8 @@ impl BackupPartSequence {
 }
 
 impl Store {
-    /// Builds a generation from a backup. The store itself does not change.
+    /// Builds a new, uninstalled database of blocks and state from a backup. The store itself does
+    /// not change.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] when the backup is damaged,

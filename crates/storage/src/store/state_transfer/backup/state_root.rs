@@ -8,7 +8,7 @@ use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
 use blockraft_trie::{StreamingRootBuilder, SubtrieRoot, TrieError};
 use std::{collections::BTreeMap, ops::Range};
 
-/// The number of partitions of the state.
+/// The number of state partitions: one for each first byte of a hashed address.
 const PARTITION_COUNT: usize = 256;
 /// The memory that a changed account takes, as a number of slots.
 const ACCOUNT_MEMORY_WEIGHT: usize = 2;
@@ -34,7 +34,7 @@ struct MergedAccountChanges {
     is_storage_wiped: bool,
     /// The new values, by hashed slot. A later entry overrides an earlier one.
     slots: Vec<(B256, U256)>,
-    /// The length of `slots` after the last compaction.
+    /// The length of `slots` after it was last sorted and deduplicated.
     compacted_len: usize,
 }
 
@@ -52,7 +52,7 @@ impl MergedAccountChanges {
         self.compacted_len = self.slots.len();
     }
 
-    /// Removes the lowest slot of compacted changes, if `is_next` accepts its hash.
+    /// Removes the lowest slot from an account's sorted changes, if `is_next` accepts its hash.
     fn pop_slot(&mut self, is_next: impl FnOnce(&B256) -> bool) -> Option<(B256, U256)> {
         self.slots.pop_if(|(key, _)| is_next(key))
     }
@@ -70,13 +70,14 @@ impl MergedStateChanges {
         }
     }
 
-    /// Returns an empty collection for the partitions after these; `None` if there are none.
+    /// Returns an empty set of changes for the state partitions that follow this set's range;
+    /// `None` if there are none.
     pub(super) fn for_next_partitions(&self) -> Option<Self> {
         let end = self.partitions.end;
         (end < PARTITION_COUNT).then(|| Self::new(end, self.key_count_max))
     }
 
-    /// Adds the diff of the next block.
+    /// Merges the next block's state diff into the accumulated changes.
     pub(super) fn add_diff(&mut self, diff: &StateDiff) {
         let (accounts, slots) = hash_keys(diff, &self.partitions);
         let mut slots = slots.into_iter();
@@ -146,7 +147,7 @@ impl StreamingStateHasher {
         Ok(())
     }
 
-    /// Returns the roots of the partitions.
+    /// Returns the subtrie root of each hashed state partition.
     pub(super) fn finish(mut self) -> Result<Vec<SubtrieRoot>, StorageError> {
         self.finish_accounts_before(None).map_err(out_of_order_error)?;
         self.finish_partitions(self.changes.partitions.end);
@@ -191,7 +192,8 @@ impl StreamingStateHasher {
         changes
     }
 
-    /// Completes the open account, and adds the accounts below `next` that only the changes have.
+    /// Finishes hashing the current account, and adds the accounts below `next` that occur only in
+    /// the later blocks' diffs.
     fn finish_accounts_before(&mut self, next: Option<B256>) -> Result<(), TrieError> {
         while let Some((hashed, mut changes)) = self.current_account.take().or_else(|| {
             let first = *self.changes.accounts.first_key_value()?.0;
@@ -210,7 +212,7 @@ impl StreamingStateHasher {
         if value.is_zero() { Ok(()) } else { self.stream.add_slot(key, value) }
     }
 
-    /// Finishes the partitions below `end`.
+    /// Computes the subtrie roots of the state partitions below `end`.
     fn finish_partitions(&mut self, end: usize) {
         for partition in self.changes.partitions.start + self.roots.len()..end {
             let next = StreamingRootBuilder::new((partition as u8).wrapping_add(1));

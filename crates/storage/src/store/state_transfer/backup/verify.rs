@@ -27,8 +27,8 @@ use blockraft_primitives::{
 use blockraft_trie::{SubtrieRoot, assemble_state_root};
 use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
 
-/// Maximum number of changed slots that one pass holds in memory, at about 75 bytes each. An
-/// account counts as two.
+/// Maximum number of changed slots that one pass of a backup's verification holds in memory, at
+/// about 75 bytes each. An account counts as two.
 const CHANGED_KEY_COUNT_MAX: usize = 1 << 22;
 /// Maximum size of a streamed backup's state that is buffered in memory for the second pass.
 const BUFFERED_STATE_BYTES_MAX: usize = 256 << 20;
@@ -67,7 +67,7 @@ impl VerifiedBackup {
     }
 }
 
-/// Verifies a backup in files, which it reads once for each pass.
+/// Verifies a backup that is stored in files, reading them once for each verification pass.
 pub(super) fn verify_backup_files(
     mut backup: BackupPartSequence,
     genesis: Option<&ClusterGenesis>,
@@ -80,8 +80,9 @@ pub(super) fn verify_backup_files(
     run_head_root_passes(&backup, next, meter).map(|()| verified)
 }
 
-/// Runs the first pass over a file that is still being written. `written` yields once for each
-/// complete part, and is closed after the last. Returns the arguments for [`run_head_root_passes`].
+/// Runs the first verification pass over a backup file that is still being written. `written`
+/// yields once for each complete part, and is closed after the last. Returns the arguments for
+/// [`run_head_root_passes`].
 pub(super) fn verify_growing_file(
     path: &Path,
     written: Receiver<()>,
@@ -97,7 +98,8 @@ pub(super) fn verify_growing_file(
     Ok((backup, next))
 }
 
-/// Runs `next` and the passes that follow it, which check the root at the last block.
+/// Runs `next` and the remaining verification passes, which check the state root at the backup's
+/// last block.
 pub(super) fn run_head_root_passes(
     backup: &BackupPartSequence,
     mut next: Option<HeadStateRootPass>,
@@ -176,9 +178,9 @@ pub(super) struct BackupVerifier<'a> {
     /// The last block so far, and its state root.
     last_block: Option<(BlockNumberAndHash, B256)>,
     changes: MergedStateChanges,
-    /// The head that the position names, once that has arrived.
+    /// The head block according to the backup's final record, once that has been read.
     head: Option<BlockNumberAndHash>,
-    /// The log entry that the position names.
+    /// The last applied log entry according to the backup's final record.
     applied: Option<LogPosition>,
 }
 
@@ -218,7 +220,8 @@ impl<'a> BackupVerifier<'a> {
         }
     }
 
-    /// Checks the root at the base. Returns the next pass if the backup has diffs.
+    /// Checks the state root at the backup's base block. Returns the next verification pass if the
+    /// backup has state diffs of later blocks.
     pub(super) fn finish(
         self,
     ) -> Result<(VerifiedBackup, Option<HeadStateRootPass>), StorageError> {
@@ -301,7 +304,7 @@ pub(super) struct HeadStateRootPass {
     base: u64,
     /// The number and the state root of the last block.
     head: (u64, B256),
-    /// The roots from earlier passes.
+    /// The subtrie roots of the state partitions that earlier verification passes have hashed.
     roots: Vec<SubtrieRoot>,
 }
 
@@ -317,7 +320,7 @@ impl HeadStateRootPass {
         Self { hasher, next_pass_changes, is_state_complete: false, base, head, roots }
     }
 
-    /// Returns whether the remaining parts are still needed.
+    /// Returns whether this verification pass still needs the backup's remaining records.
     pub(super) fn needs_parts(&self) -> bool {
         !self.is_state_complete || self.next_pass_changes.is_some()
     }
@@ -338,7 +341,8 @@ impl HeadStateRootPass {
         Ok(())
     }
 
-    /// Returns the next pass, or checks the root if this was the last one.
+    /// Returns the next verification pass, or checks the state root at the backup's last block if
+    /// this was the last pass.
     pub(super) fn finish(mut self) -> Result<Option<Self>, StorageError> {
         self.roots.extend(self.hasher.finish()?);
         match self.next_pass_changes {

@@ -22,7 +22,7 @@ use blockraft_primitives::{AppliedPosition, limits::LEADER_FREE_DISK_BYTES_MIN};
 /// How much of its local database a member reuses in a state transfer, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalDataReuse {
-    /// State and blocks come from the source.
+    /// No local data is reused: state and blocks come from the state transfer's source.
     Nothing,
     /// The local blocks are reused, and the state comes from the source.
     Blocks,
@@ -111,8 +111,8 @@ impl Store {
         })
     }
 
-    /// Starts a planned download, discarding any earlier one. An error from `check_cancelled`
-    /// aborts the local copy.
+    /// Starts a state download that reuses local data as planned, discarding any earlier one. An
+    /// error from `check_cancelled` aborts the local copy.
     pub fn start_planned_download(
         &self,
         download_plan: StateDownloadPlan,
@@ -171,8 +171,8 @@ impl Store {
         Ok(hashes(low)?.filter(|(local, remote)| local == remote).map(|(hash, _)| (low, hash)))
     }
 
-    /// Copies the chain, and for [`Reuse::State`] the shards, from one consistent snapshot of the
-    /// disk.
+    /// Copies the chain, and for [`LocalDataReuse::State`] the shards, from one consistent snapshot
+    /// of the disk.
     fn copy_to_next_generation(
         &self,
         reuse: LocalDataReuse,
