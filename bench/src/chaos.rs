@@ -1,49 +1,49 @@
 //! `blockraft-bench chaos`: injects faults into real processes under load: crashes, pauses,
 //! partitions, delays, bad disks, clock jumps, restarts and a rolling upgrade, several at once,
-//! combined with pruning, replicas and backups (`cluster_features.rs`). Afterwards the chain is
+//! combined with pruning, replicas and backups (`feature_selection.rs`). Afterwards the chain is
 //! compared with the responses that clients received, and every member with the others. Finally it
 //! runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
 
 mod backup_checker;
-mod cluster_features;
 mod data_directories;
 mod data_loss_scenarios;
 mod disk_faults;
 mod fake_clocks;
 mod fault_injector;
 mod fault_plan;
+mod feature_selection;
 mod flush_delays;
+mod latest_block_reads;
 mod member_comparison;
 mod network_proxies;
 mod nonce_check;
-mod read_history;
 mod report;
 mod upstream_node;
 
 use crate::{
+    child_process::{blockraft_binary, create_scratch_dir},
+    cluster_harness::{CLUSTER_SETTLE_TIMEOUT, ScenarioRunner, background_load::BackgroundTxLoad},
     funded_accounts::stress_accounts,
-    generate,
     genesis::CHAIN_ID,
     http_client::HttpEndpoint,
     local_cluster::{EnvVariables, LocalCluster, LocalClusterConfig, RAFT_PORT_OFFSET},
-    output::BenchOutputFormat,
-    process::{blockraft_binary, create_scratch_dir},
     rpc::JsonRpcClient,
-    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioRunner, background_load::ScenarioLoad},
+    stdout::BenchOutputFormat,
+    workload_generator,
 };
 use alloy_primitives::{B256, Bytes, U64};
 use anyhow::{Context, ensure};
 use backup_checker::{BackupChecker, BackupReport};
 use clap::Args;
-use cluster_features::{ChaosClusterFeatures, LOGGER_CONTRACT, MemberRetention};
 use disk_faults::MemberFileSystems;
 use fake_clocks::FakeWallClocks;
 use fault_injector::FaultInjector;
 use fault_plan::FaultPlan;
+use feature_selection::{ChaosClusterFeatures, LOGGER_CONTRACT, MemberHistoryRetention};
 use flush_delays::FlushDelayInjector;
+use latest_block_reads::LatestBlockPollers;
 use member_comparison::MemberComparisonReport;
 use network_proxies::NetworkFaultProxies;
-use read_history::LatestBlockReaders;
 use report::{
     CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
 };
@@ -164,8 +164,8 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         .context("--minutes is not a valid duration")?;
     let longest = duration.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
     let seconds = (longest + CLUSTER_SETTLE_TIMEOUT).as_secs_f64();
-    let mut load = ScenarioLoad::start(&injector.cluster, args.tps, seconds)?;
-    let readers = LatestBlockReaders::start(&injector.cluster.endpoints());
+    let mut load = BackgroundTxLoad::start(&injector.cluster, args.tps, seconds)?;
+    let readers = LatestBlockPollers::start(&injector.cluster.endpoints());
     let replica_count = features.replicas.len() as u64;
     let plan = FaultPlan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
@@ -210,7 +210,10 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let restored = injector.backups.start_restored_node().await?;
     let endpoint = restored.client.endpoint().clone();
     comparison
-        .compare_nodes(&[&nodes[..], &[(endpoint, MemberRetention::ARCHIVE)]].concat(), height)
+        .compare_nodes(
+            &[&nodes[..], &[(endpoint, MemberHistoryRetention::ARCHIVE)]].concat(),
+            height,
+        )
         .await?;
     drop(restored);
 
@@ -267,7 +270,7 @@ async fn emit_log(endpoint: HttpEndpoint) -> anyhow::Result<B256> {
     let caller = &stress_accounts(1)[0];
     let account = json!([caller.address(), "pending"]);
     let nonce: U64 = client.call("eth_getTransactionCount", account).await?;
-    let tx = generate::sign_contract_call(
+    let tx = workload_generator::sign_contract_call(
         caller,
         CHAIN_ID,
         nonce.to(),
@@ -400,7 +403,7 @@ async fn run_fault_plan(
     mut plan: FaultPlan,
     duration: Duration,
     fault_count_min: usize,
-    readers: &LatestBlockReaders,
+    readers: &LatestBlockPollers,
     format: BenchOutputFormat,
 ) -> anyhow::Result<(InjectedFaultReport, Instant)> {
     let mut report = InjectedFaultReport::default();

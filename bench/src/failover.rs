@@ -4,11 +4,11 @@
 mod report;
 
 use crate::{
+    child_process::{blockraft_binary, create_scratch_dir},
+    cluster_harness::{ScenarioRunner, background_load::BackgroundTxLoad},
     local_cluster::{LocalCluster, LocalClusterConfig},
-    output::BenchOutputFormat,
-    process::{blockraft_binary, create_scratch_dir},
-    scenario::{ScenarioRunner, background_load::ScenarioLoad},
     stats::SampleSpread,
+    stdout::BenchOutputFormat,
 };
 use anyhow::Context;
 use clap::Args;
@@ -27,7 +27,7 @@ const PRESIGNED_LOAD_PER_ROUND_S: f64 = 12.0;
 
 /// Kills the leader of a cluster under load with SIGKILL, round after round, and checks everything.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct FailoverArgs {
+pub(crate) struct FailoverBenchArgs {
     /// Kills.
     #[arg(long, default_value_t = 20)]
     rounds: u32,
@@ -68,7 +68,10 @@ pub(crate) struct FailoverArgs {
 
 /// Runs the leader failover benchmark. Returns `false` if a transaction was lost or a failover took
 /// too long.
-pub(crate) async fn run(args: &FailoverArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+pub(crate) async fn run(
+    args: &FailoverBenchArgs,
+    format: BenchOutputFormat,
+) -> anyhow::Result<bool> {
     let dir = match &args.datadir {
         Some(dir) => std::fs::create_dir_all(dir).map(|()| dir.clone())?,
         None => create_scratch_dir("failover")?,
@@ -79,7 +82,10 @@ pub(crate) async fn run(args: &FailoverArgs, format: BenchOutputFormat) -> anyho
     scenario.run(measure(args, &scenario)).await
 }
 
-async fn measure(args: &FailoverArgs, scenario: &ScenarioRunner) -> anyhow::Result<FailoverReport> {
+async fn measure(
+    args: &FailoverBenchArgs,
+    scenario: &ScenarioRunner,
+) -> anyhow::Result<FailoverReport> {
     let genesis = match &args.genesis {
         Some(path) => path.clone(),
         None => {
@@ -111,11 +117,11 @@ async fn measure(args: &FailoverArgs, scenario: &ScenarioRunner) -> anyhow::Resu
 
 async fn run_rounds_under_load(
     cluster: &mut LocalCluster,
-    args: &FailoverArgs,
+    args: &FailoverBenchArgs,
     format: BenchOutputFormat,
 ) -> anyhow::Result<FailoverReport> {
     let seconds = PRESIGNED_LOAD_PER_ROUND_S * f64::from(args.rounds.max(1));
-    let mut load = ScenarioLoad::start(cluster, args.tps, seconds)?;
+    let mut load = BackgroundTxLoad::start(cluster, args.tps, seconds)?;
     cluster.wait_for_block_above(0, STEP_TIMEOUT).await?;
     let mut rounds = Vec::new();
     for number in 1..=args.rounds {

@@ -1,7 +1,7 @@
 //! `blockraft-bench genesis`: writes the files of `genesis/`, whose committed versions must equal
 //! this command's output.
 
-use crate::{funded_accounts, output::BenchOutputFormat, predeploys::predeploys};
+use crate::{funded_accounts, predeploys::predeploys, stdout::BenchOutputFormat};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, U256};
 use alloy_signer_local::PrivateKeySigner;

@@ -1,9 +1,9 @@
 //! A cluster of real processes on this machine.
 
 use crate::{
+    child_process::{ChildProcess, ensure_port_free},
     http_client::HttpEndpoint,
     node_launcher::ReadinessProbe,
-    process::{ChildProcess, ensure_port_free},
     rpc::JsonRpcClient,
 };
 use alloy_primitives::U64;

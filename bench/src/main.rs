@@ -5,47 +5,47 @@
     reason = "a load generator reads clocks and starts processes"
 )]
 
-mod address;
-mod age;
-mod catch_up;
+mod anvil_comparison;
+mod block_execution;
+mod block_import;
 mod chain_agreement;
+mod chain_growth;
 mod chaos;
-mod compare;
+mod child_process;
+mod cluster_harness;
+mod cluster_scaling;
+mod comparison_report;
+mod cpu_cost_baselines;
 mod cpu_time;
-mod engine;
 mod failover;
-mod floors;
 mod funded_accounts;
-mod generate;
 mod genesis;
 mod http_client;
-mod import;
-mod load;
 mod local_cluster;
-mod measurement_bounds;
 mod node_launcher;
-mod output;
-mod paper;
+mod paper_experiments;
+mod performance_targets;
 mod predeploys;
-mod process;
-mod reads;
-mod recovery;
-mod report;
+mod proxy_latency;
+mod replica_catch_up;
 mod rpc;
-mod scale;
-mod scenario;
-mod send;
+mod rpc_reads;
+mod sender_recovery;
 mod soak;
-mod speed;
-mod state;
+mod speed_comparison;
+mod state_storage;
 mod stats;
+mod stdout;
+mod steady_load;
 mod straggler;
-mod table;
-mod workload;
+mod text_table;
+mod workload_file;
+mod workload_generator;
+mod workload_sender;
 
 use clap::{Parser, Subcommand};
-use output::BenchOutputFormat;
 use std::process::ExitCode;
+use stdout::BenchOutputFormat;
 
 /// The same allocator as the node's, so that measurements are comparable.
 #[global_allocator]
@@ -67,53 +67,53 @@ enum BenchCommand {
     /// Write the genesis files of this repository.
     Genesis(genesis::GenesisArgs),
     /// Sign a workload and write it to a file.
-    Gen(generate::GenerateArgs),
+    Gen(workload_generator::GenerateWorkloadArgs),
     /// Send a workload, wait for every receipt, and print what it took.
-    Send(send::SendArgs),
+    Send(workload_sender::SendWorkloadArgs),
     /// Send transfers at a steady rate until it is stopped.
-    Load(load::LoadArgs),
+    Load(steady_load::SteadyTxLoadArgs),
     /// Kill the leader of a cluster under load, round after round, and check everything.
-    Failover(failover::FailoverArgs),
+    Failover(failover::FailoverBenchArgs),
     /// Measure the latency that the cluster address adds, and the wait of a request when its member
     /// dies or hangs.
-    Address(address::AddressArgs),
+    Address(proxy_latency::ClusterAddressBenchArgs),
     /// Disturb a cluster under load in every way at hand, and check that it kept its promises.
     Chaos(chaos::ChaosArgs),
     /// Measure how much an archive replica receives after it has missed blocks.
-    CatchUp(catch_up::CatchUpArgs),
+    CatchUp(replica_catch_up::ReplicaCatchUpBenchArgs),
     /// Measure the least that each stage of a transaction's way costs.
-    Floors(floors::FloorsArgs),
+    Floors(cpu_cost_baselines::MinimumCostBenchArgs),
     /// Measure clusters of several sizes, each node with the same small share of a core.
-    Scale(scale::ScaleArgs),
+    Scale(cluster_scaling::ClusterScalingBenchArgs),
     /// Measure the serial time of a transaction, and CPU, latency and cold reads against a baseline
     /// and anvil.
-    Speed(speed::SpeedArgs),
+    Speed(speed_comparison::SpeedBenchArgs),
     /// Measure the server CPU time of reads, by the size of their blocks, beside a baseline and
     /// anvil.
-    Reads(reads::ReadsArgs),
+    Reads(rpc_reads::RpcReadBenchArgs),
     /// Overload a slow leader with each read method, and check that no election follows.
-    Isolation(reads::isolation::IsolationArgs),
+    Isolation(rpc_reads::election_isolation::ReadOverloadBenchArgs),
     /// Measure how long blocks take while one member is slow, and while it is stopped.
-    Straggler(straggler::StragglerArgs),
+    Straggler(straggler::StragglerBenchArgs),
     /// Run a cluster under a light load for long, and see whether its processes grow.
     Soak(soak::SoakArgs),
     /// Measure one load on a chain and on one that is ten times as old, and ten times as large.
-    Age(age::AgeArgs),
+    Age(chain_growth::ChainAgeBenchArgs),
     /// Measure what keeping the state costs: the trie, as ratios taken in one run.
-    State(state::StateArgs),
+    State(state_storage::StateMaintenanceBenchArgs),
     /// Measure the block engine against a plain loop over revm, as ratios taken in one run.
-    Engine(engine::EngineArgs),
+    Engine(block_execution::ExecutionBenchArgs),
     /// Measure recovering senders in batches against libsecp256k1, as ratios taken in one run.
-    Recovery(recovery::RecoveryArgs),
+    Recovery(sender_recovery::SenderRecoveryBenchArgs),
     /// Measure imports of chain files beside a plain serial loop over the same blocks.
-    Import(import::ImportArgs),
+    Import(block_import::BlockImportBenchArgs),
     /// Send one file to `blockraft dev` and to anvil alternately, and print the ratios.
-    CompareAnvil(compare::CompareArgs),
+    CompareAnvil(anvil_comparison::AnvilComparisonArgs),
     /// Compare `blockraft` with anvil, Hardhat's node and a plain loop over revm, and write a page
     /// with plots and all figures.
-    Report(report::ReportArgs),
+    Report(comparison_report::ComparisonReportArgs),
     /// Run the experiments of the BlockRaFT paper, and write a page with their plots and CSV files.
-    Paper(paper::PaperArgs),
+    Paper(paper_experiments::PaperExperimentsArgs),
 }
 
 impl BenchCommand {
@@ -148,32 +148,36 @@ fn main() -> ExitCode {
 /// Runs the command, and returns whether its checks passed.
 fn run(cli: &BenchCli) -> anyhow::Result<bool> {
     if cli.command.measures_own_process() {
-        process::require_optimised_self()?;
+        child_process::require_optimised_self()?;
     }
     match &cli.command {
         BenchCommand::Genesis(args) => genesis::run(args, cli.output).map(|()| true),
-        BenchCommand::Gen(args) => generate::run(args, cli.output).map(|()| true),
-        BenchCommand::Send(args) => block_on(send::run(args, cli.output)),
-        BenchCommand::Load(args) => block_on(load::run(args, cli.output)),
+        BenchCommand::Gen(args) => workload_generator::run(args, cli.output).map(|()| true),
+        BenchCommand::Send(args) => block_on(workload_sender::run(args, cli.output)),
+        BenchCommand::Load(args) => block_on(steady_load::run(args, cli.output)),
         BenchCommand::Failover(args) => block_on(failover::run(args, cli.output)),
-        BenchCommand::Address(args) => block_on(address::run(args, cli.output)),
+        BenchCommand::Address(args) => block_on(proxy_latency::run(args, cli.output)),
         BenchCommand::Chaos(args) => block_on(chaos::run(args, cli.output)),
-        BenchCommand::CatchUp(args) => block_on(catch_up::run(args, cli.output)),
-        BenchCommand::Floors(args) => floors::run(args, cli.output).map(|()| true),
-        BenchCommand::Scale(args) => block_on(scale::run(args, cli.output)),
-        BenchCommand::Speed(args) => block_on(speed::run(args, cli.output)),
-        BenchCommand::Reads(args) => block_on(reads::run(args, cli.output)),
-        BenchCommand::Isolation(args) => block_on(reads::isolation::run(args, cli.output)),
+        BenchCommand::CatchUp(args) => block_on(replica_catch_up::run(args, cli.output)),
+        BenchCommand::Floors(args) => cpu_cost_baselines::run(args, cli.output).map(|()| true),
+        BenchCommand::Scale(args) => block_on(cluster_scaling::run(args, cli.output)),
+        BenchCommand::Speed(args) => block_on(speed_comparison::run(args, cli.output)),
+        BenchCommand::Reads(args) => block_on(rpc_reads::run(args, cli.output)),
+        BenchCommand::Isolation(args) => {
+            block_on(rpc_reads::election_isolation::run(args, cli.output))
+        }
         BenchCommand::Straggler(args) => block_on(straggler::run(args, cli.output)),
         BenchCommand::Soak(args) => block_on(soak::run(args, cli.output)),
-        BenchCommand::Age(args) => block_on(age::run(args, cli.output)),
-        BenchCommand::State(args) => state::run(args, cli.output),
-        BenchCommand::Engine(args) => engine::run(args, cli.output),
-        BenchCommand::Recovery(args) => recovery::run(args, cli.output),
-        BenchCommand::Import(args) => import::run(args, cli.output),
-        BenchCommand::CompareAnvil(args) => block_on(compare::run(args, cli.output)),
-        BenchCommand::Report(args) => block_on(report::run(args, cli.output)),
-        BenchCommand::Paper(args) => block_on(paper::run(args, cli.output)).map(|()| true),
+        BenchCommand::Age(args) => block_on(chain_growth::run(args, cli.output)),
+        BenchCommand::State(args) => state_storage::run(args, cli.output),
+        BenchCommand::Engine(args) => block_execution::run(args, cli.output),
+        BenchCommand::Recovery(args) => sender_recovery::run(args, cli.output),
+        BenchCommand::Import(args) => block_import::run(args, cli.output),
+        BenchCommand::CompareAnvil(args) => block_on(anvil_comparison::run(args, cli.output)),
+        BenchCommand::Report(args) => block_on(comparison_report::run(args, cli.output)),
+        BenchCommand::Paper(args) => {
+            block_on(paper_experiments::run(args, cli.output)).map(|()| true)
+        }
     }
 }
 

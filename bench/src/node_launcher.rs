@@ -2,8 +2,8 @@
 //! forwarder, anvil, or Hardhat's node.
 
 use crate::{
+    child_process::{ChildProcess, ensure_port_free},
     http_client::HttpEndpoint,
-    process::{ChildProcess, ensure_port_free},
     rpc::JsonRpcClient,
 };
 use anyhow::{Context, ensure};

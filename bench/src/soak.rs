@@ -6,13 +6,15 @@ mod report;
 
 use crate::{
     chain_agreement,
-    generate::{GenerateArgs, HASHES_PER_HEAVY_CALL, WorkloadKind, generate_workload},
+    child_process::{blockraft_binary, create_scratch_dir},
+    cluster_harness::metrics_scraper,
     http_client::HttpEndpoint,
     local_cluster::{LocalCluster, LocalClusterConfig},
-    output::BenchOutputFormat,
-    process::{blockraft_binary, create_scratch_dir},
-    scenario::metrics,
-    send::{SendOptions, send_workload},
+    stdout::BenchOutputFormat,
+    workload_generator::{
+        GenerateWorkloadArgs, HASHES_PER_HEAVY_CALL, WorkloadKind, generate_workload,
+    },
+    workload_sender::{SendWorkloadOptions, send_workload},
 };
 use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
@@ -99,10 +101,10 @@ async fn run_soak_test(
 ) -> anyhow::Result<SoakReport> {
     let seconds = args.minutes * 60.0;
     // The transactions only change existing slots, so any growth is not due to the state.
-    let mut calls = GenerateArgs {
+    let mut calls = GenerateWorkloadArgs {
         count: (args.tps * seconds).ceil() as u64,
         accounts: 200,
-        ..GenerateArgs::with_defaults(WorkloadKind::Heavy)
+        ..GenerateWorkloadArgs::with_defaults(WorkloadKind::Heavy)
     };
     calls.conflicts.weight = Some(args.weight);
     format.print_progress(format_args!("signing {} transactions", calls.count));
@@ -136,7 +138,7 @@ async fn run_soak_test(
         (0..args.pollers)
             .for_each(|_| drop(clients.spawn(background_clients::run_reader(endpoint.clone()))));
     }
-    let options = SendOptions {
+    let options = SendWorkloadOptions {
         connections: 8 * endpoints.len(),
         batch: args.batch.into(),
         tps: Some(args.tps),
@@ -187,7 +189,9 @@ async fn sample_resource_usage(
         for (pid, endpoint) in pids.iter().zip(endpoints) {
             members.push((
                 *pid,
-                metrics::fetch_metrics(endpoint).await?.sum_over_labels("blockraft_cache_bytes"),
+                metrics_scraper::fetch_metrics(endpoint)
+                    .await?
+                    .sum_over_labels("blockraft_cache_bytes"),
             ));
         }
         let sample = ClusterResourceSample::collect(start.elapsed(), &members, dir)

@@ -3,15 +3,15 @@
 mod report;
 
 use crate::{
-    generate::{GenerateArgs, WorkloadKind, generate_workload},
-    http_client::HttpEndpoint,
-    output::BenchOutputFormat,
-    scenario::{
-        CLUSTER_SETTLE_TIMEOUT, QuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
-        metrics, verify_chain_agreement,
+    cluster_harness::{
+        CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
+        metrics_scraper, verify_chain_agreement,
     },
-    send::{SendOptions, send_workload},
-    workload::SignedWorkload,
+    http_client::HttpEndpoint,
+    stdout::BenchOutputFormat,
+    workload_file::SignedWorkload,
+    workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload},
+    workload_sender::{SendWorkloadOptions, send_workload},
 };
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -22,7 +22,7 @@ const PHASE_GRACE_SECONDS: u64 = 60;
 
 /// Measures how long blocks take while one member is slow, and while it is stopped.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct StragglerArgs {
+pub(crate) struct StragglerBenchArgs {
     /// Members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
@@ -48,12 +48,15 @@ pub(crate) struct StragglerArgs {
     #[arg(long, default_value_t = 20)]
     slower: u64,
     #[command(flatten)]
-    quotas: QuotaArgs,
+    quotas: CpuQuotaArgs,
 }
 
 /// Runs the benchmark with one slow or stopped member. Returns `false` if a transaction was lost or
 /// a block took too long.
-pub(crate) async fn run(args: &StragglerArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+pub(crate) async fn run(
+    args: &StragglerBenchArgs,
+    format: BenchOutputFormat,
+) -> anyhow::Result<bool> {
     ensure!(
         args.nodes >= 3,
         "--nodes must be at least 3, so that a majority remains when one member is stopped"
@@ -67,7 +70,7 @@ pub(crate) async fn run(args: &StragglerArgs, format: BenchOutputFormat) -> anyh
 }
 
 async fn measure_straggler(
-    args: &StragglerArgs,
+    args: &StragglerBenchArgs,
     scenario: &ScenarioRunner,
 ) -> anyhow::Result<StragglerReport> {
     let mut quotas = ScenarioCpuQuotas::new(&args.quotas)?;
@@ -98,7 +101,9 @@ async fn measure_straggler(
 }
 
 /// Returns the benchmark's phases in order, each with its transactions.
-fn phase_workloads(args: &StragglerArgs) -> anyhow::Result<Vec<(StragglerPhase, SignedWorkload)>> {
+fn phase_workloads(
+    args: &StragglerBenchArgs,
+) -> anyhow::Result<Vec<(StragglerPhase, SignedWorkload)>> {
     let mut order = vec![StragglerPhase::WarmUp];
     for _ in 0..args.repeats {
         order.extend([
@@ -111,10 +116,10 @@ fn phase_workloads(args: &StragglerArgs) -> anyhow::Result<Vec<(StragglerPhase, 
     // Use whole rounds of senders, so that each sender's nonces continue in the next phase.
     let rounds = (args.tps * args.seconds as f64 / args.accounts as f64).ceil() as usize;
     let txs_per_phase = rounds.max(1) * args.accounts;
-    let all = generate_workload(&GenerateArgs {
+    let all = generate_workload(&GenerateWorkloadArgs {
         count: (txs_per_phase * order.len()) as u64,
         accounts: args.accounts,
-        ..GenerateArgs::with_defaults(args.workload)
+        ..GenerateWorkloadArgs::with_defaults(args.workload)
     })?;
     let SignedWorkload { mut setup, measured } = all;
     let parts = measured.chunks(txs_per_phase).map(<[_]>::to_vec);
@@ -125,7 +130,7 @@ fn phase_workloads(args: &StragglerArgs) -> anyhow::Result<Vec<(StragglerPhase, 
 
 /// The cluster of the straggler benchmark, with the ids of its leader and of the impaired member.
 struct StragglerBenchmark<'a> {
-    args: &'a StragglerArgs,
+    args: &'a StragglerBenchArgs,
     nodes: ScenarioCluster,
     leader: u64,
     straggler: u64,
@@ -141,7 +146,7 @@ impl StragglerBenchmark<'_> {
         let healthy_endpoints = (1..).zip(&endpoints).filter(|(id, _)| *id != self.straggler);
         let healthy_endpoints: Vec<HttpEndpoint> =
             healthy_endpoints.map(|(_, endpoint)| endpoint.clone()).collect();
-        let options = SendOptions {
+        let options = SendWorkloadOptions {
             connections: 8 * healthy_endpoints.len(),
             batch: 10,
             tps: Some(self.args.tps),
@@ -150,7 +155,7 @@ impl StragglerBenchmark<'_> {
             poll_ms: 10,
         };
         let leader = &endpoints[self.leader as usize - 1];
-        let before = WorkUnitCounts::from_metrics(&metrics::fetch_metrics(leader).await?);
+        let before = WorkUnitCounts::from_metrics(&metrics_scraper::fetch_metrics(leader).await?);
         self.impair_straggler(phase)?;
         let sent = send_workload(workload, &healthy_endpoints, &options, &[]).await;
         self.restore_straggler(phase)?;
@@ -162,8 +167,8 @@ impl StragglerBenchmark<'_> {
             "the leader changed during the measurement: node {current_leader} replaced node {}",
             self.leader
         );
-        let units =
-            WorkUnitCounts::from_metrics(&metrics::fetch_metrics(leader).await?).since(&before);
+        let units = WorkUnitCounts::from_metrics(&metrics_scraper::fetch_metrics(leader).await?)
+            .since(&before);
         let head = self.nodes.cluster.highest_head_number().await;
         self.nodes
             .cluster
@@ -201,7 +206,7 @@ mod tests {
     #[derive(Parser)]
     struct StragglerTestCli {
         #[command(flatten)]
-        args: StragglerArgs,
+        args: StragglerBenchArgs,
     }
 
     #[test]

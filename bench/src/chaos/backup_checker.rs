@@ -1,9 +1,9 @@
 //! Incremental backups of running members. Every save that reports success is restored.
 
 use crate::{
+    child_process::ChildProcess,
     local_cluster::RAFT_PORT_OFFSET,
     node_launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
-    process::ChildProcess,
 };
 use serde::Serialize;
 use std::{fs, path::PathBuf, process::Command, time::Duration};

@@ -12,12 +12,12 @@ use super::{
     report::{CHAIN_ABANDONED_LOG_TEXT, DataLossReport, PANIC_LOG_TEXT},
 };
 use crate::{
+    cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     funded_accounts::dev_accounts,
-    generate::{GenerateArgs, WorkloadKind, generate_workload},
     local_cluster,
-    output::BenchOutputFormat,
     rpc::{JsonRpcClient, JsonRpcError, JsonRpcErrorKind},
-    scenario::CLUSTER_SETTLE_TIMEOUT,
+    stdout::BenchOutputFormat,
+    workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload},
 };
 use alloy_primitives::{B256, U64, hex, keccak256};
 use anyhow::{Context, ensure};
@@ -376,11 +376,11 @@ impl<'a> DataLossScenarios<'a> {
         let sender = json!([dev_accounts(1)[0].address(), "latest"]);
         let nonce =
             self.call_member::<U64>(id, "eth_getTransactionCount", sender.clone()).await?.to();
-        let args = GenerateArgs {
+        let args = GenerateWorkloadArgs {
             count: TRANSFERS_PER_SCENARIO,
             accounts: 1,
             nonce,
-            ..GenerateArgs::with_defaults(WorkloadKind::Transfer)
+            ..GenerateWorkloadArgs::with_defaults(WorkloadKind::Transfer)
         };
         let mut acked = Vec::new();
         for tx in generate_workload(&args)?.measured {

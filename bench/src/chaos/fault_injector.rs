@@ -2,18 +2,18 @@
 
 use super::{
     backup_checker::BackupChecker,
-    cluster_features::ChaosClusterFeatures,
     data_directories::replace_dir_contents,
     disk_faults::MemberFileSystems,
     fake_clocks::{FakeWallClocks, remove_faketime_shared_memory},
     fault_plan::{FaultPlanStep, InjectedFault},
+    feature_selection::ChaosClusterFeatures,
     flush_delays::FlushDelayInjector,
     network_proxies::{NetworkConditions, NetworkFaultProxies},
 };
 use crate::{
+    child_process::ChildProcess,
+    cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     local_cluster::{EnvVariables, LocalCluster},
-    process::ChildProcess,
-    scenario::CLUSTER_SETTLE_TIMEOUT,
 };
 use anyhow::Context;
 use blockraft_storage::{list_retired_generations, remove_retired_generation};

@@ -1,7 +1,7 @@
 //! Compares blocks, receipts by hash, logs and historical state across all members. A member may
 //! lack only data that its flags allow it to prune.
 
-use super::cluster_features::{LOGGER_CONTRACT, MemberRetention};
+use super::feature_selection::{LOGGER_CONTRACT, MemberHistoryRetention};
 use crate::{
     funded_accounts::dev_accounts,
     http_client::HttpEndpoint,
@@ -62,7 +62,7 @@ impl MemberComparisonReport {
     /// `height`. All nodes must have that block, and the first must be an archive node.
     pub(crate) async fn compare_nodes(
         &mut self,
-        nodes: &[(HttpEndpoint, MemberRetention)],
+        nodes: &[(HttpEndpoint, MemberHistoryRetention)],
         height: u64,
     ) -> anyhow::Result<()> {
         let [blocks, receipts, logs, balances, slots] = COMPARED_METHODS;
@@ -109,7 +109,7 @@ impl MemberComparisonReport {
     /// for each query.
     async fn compare_method(
         &mut self,
-        nodes: &[(HttpEndpoint, MemberRetention)],
+        nodes: &[(HttpEndpoint, MemberHistoryRetention)],
         compared: ComparedRpcMethod,
         queries: &[ComparisonQuery],
     ) -> anyhow::Result<Vec<Option<Value>>> {

@@ -3,7 +3,7 @@
 //! retransmitted later.
 
 use anyhow::Context;
-use blockraft_primitives::node_number;
+use blockraft_primitives::node_number_from_raft_id;
 use std::{collections::BTreeSet, io, net::Ipv4Addr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -107,8 +107,10 @@ async fn proxy_connection(
     caller.read_exact(&mut handshake).await?;
     let id =
         u64::from_be_bytes(handshake[HANDSHAKE_RAFT_ID_RANGE].try_into().expect("eight bytes"));
-    let to_member_direction =
-        ConnectionDirection { sender_and_receiver: (node_number(id), to), dialled_member: to };
+    let to_member_direction = ConnectionDirection {
+        sender_and_receiver: (node_number_from_raft_id(id), to),
+        dialled_member: to,
+    };
     wait_until_link_is_open(&mut conditions, to_member_direction).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
@@ -116,8 +118,10 @@ async fn proxy_connection(
     member.write_all(&handshake).await?;
     let (from_caller, to_caller) = caller.into_split();
     let (from_member, to_member) = member.into_split();
-    let to_caller_direction =
-        ConnectionDirection { sender_and_receiver: (to, node_number(id)), ..to_member_direction };
+    let to_caller_direction = ConnectionDirection {
+        sender_and_receiver: (to, node_number_from_raft_id(id)),
+        ..to_member_direction
+    };
     // Close the connection when either direction ends.
     tokio::select! {
         result = forward_with_delay(from_caller, to_member, conditions.clone(), to_member_direction) => result,

@@ -1,13 +1,15 @@
 //! The report of a chaos run.
 
 use super::{
-    backup_checker::BackupReport, cluster_features::ChaosClusterFeatures,
-    fault_plan::FaultPlanStep, member_comparison::MemberComparisonReport,
-    nonce_check::NonceGapReport, read_history::ReadConsistencyReport,
+    backup_checker::BackupReport, fault_plan::FaultPlanStep,
+    feature_selection::ChaosClusterFeatures, latest_block_reads::ReadConsistencyReport,
+    member_comparison::MemberComparisonReport, nonce_check::NonceGapReport,
 };
 use crate::{
-    scenario::{CLUSTER_SETTLE_TIMEOUT, ScenarioReport, background_load::ScenarioLoadReport},
-    table::TableLayout,
+    cluster_harness::{
+        CLUSTER_SETTLE_TIMEOUT, ScenarioReport, background_load::BackgroundTxLoadReport,
+    },
+    text_table::TableLayout,
 };
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 use serde::Serialize;
@@ -32,7 +34,7 @@ pub(crate) struct ChaosReport {
     #[serde(flatten)]
     pub(crate) faults: InjectedFaultReport,
     #[serde(flatten)]
-    pub(crate) load: ScenarioLoadReport,
+    pub(crate) load: BackgroundTxLoadReport,
     #[serde(flatten)]
     pub(crate) reads: ReadConsistencyReport,
     #[serde(flatten)]
@@ -124,7 +126,7 @@ impl InjectedFaultReport {
 impl ChaosReport {
     /// Returns one row per guarantee: its description, the observed result, and whether it holds.
     fn guarantee_rows(&self) -> [(&'static str, String, bool); 16] {
-        let ScenarioLoadReport {
+        let BackgroundTxLoadReport {
             sent,
             acked,
             known,

@@ -2,13 +2,13 @@
 
 use super::fault_injector::FaultInjector;
 use crate::{
+    child_process::ChildProcess,
+    cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     node_launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
-    process::ChildProcess,
     rpc::JsonRpcClient,
-    scenario::CLUSTER_SETTLE_TIMEOUT,
 };
 use anyhow::ensure;
-use blockraft_primitives::{RecordedBlockSource, SettingsRecord};
+use blockraft_primitives::{ReplicatedBlockSource, StoredClusterSettings};
 use serde_json::{Value, json};
 use std::{
     path::Path,
@@ -79,6 +79,6 @@ impl UpstreamDevNode {
 /// Returns whether a member has applied the take-over, the switch from following the upstream to
 /// producing blocks. A command that lost its leader may have taken effect although it failed.
 async fn is_taken_over(member: &mut JsonRpcClient) -> bool {
-    let settings = member.call::<SettingsRecord>("blockraft_settings", json!([])).await;
-    settings.is_ok_and(|settings| matches!(settings.source, RecordedBlockSource::TakenOver(_)))
+    let settings = member.call::<StoredClusterSettings>("blockraft_settings", json!([])).await;
+    settings.is_ok_and(|settings| matches!(settings.source, ReplicatedBlockSource::TakenOver(_)))
 }

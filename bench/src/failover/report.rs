@@ -1,6 +1,6 @@
 //! The report of a failover run.
 
-use crate::scenario::{ScenarioReport, background_load::ScenarioLoadReport};
+use crate::cluster_harness::{ScenarioReport, background_load::BackgroundTxLoadReport};
 use serde::Serialize;
 use std::fmt;
 
@@ -45,7 +45,7 @@ pub(crate) struct FailoverReport {
     pub(crate) rounds: Vec<FailoverRound>,
     /// Outcomes of the submitted transactions.
     #[serde(flatten)]
-    pub(crate) load: ScenarioLoadReport,
+    pub(crate) load: BackgroundTxLoadReport,
     /// Median time from killing the leader to the next block ([`FailoverRound::block_ms`]).
     pub(crate) block_p50_ms: f64,
     /// The longest time from killing the leader to the next block ([`FailoverRound::block_ms`]).

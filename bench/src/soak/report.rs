@@ -1,8 +1,8 @@
 //! The soak report: the members' resource usage and its growth over the run.
 
 use crate::{
-    send::report::{LatencyPercentiles, SendReport},
     stats::median,
+    workload_sender::report::{LatencyPercentiles, SendWorkloadReport},
 };
 use anyhow::Context;
 use serde::Serialize;
@@ -172,7 +172,7 @@ pub(crate) struct SoakReport {
 impl SoakReport {
     pub(super) fn new(
         minutes: f64,
-        sent: &SendReport,
+        sent: &SendWorkloadReport,
         samples: Vec<ClusterResourceSample>,
     ) -> Self {
         let half = &samples[samples.len() / 2..];
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn soak_report_ignores_growth_in_the_first_half_of_the_run() {
-        let sent = SendReport { count: 0, ..SendReport::default() };
+        let sent = SendWorkloadReport { count: 0, ..SendWorkloadReport::default() };
         let flat =
             SoakReport::new(60.0, &sent, samples(|minute| 200 + 10 * minute.min(25) + minute % 3));
         assert!(flat.is_passed(), "{flat}");
@@ -248,7 +248,7 @@ mod tests {
         assert!(!grows.is_passed(), "{grows}");
         assert!((grows.growth[0].memory / MIB - 29.0).abs() < 1.0, "{grows}");
         assert_eq!(grows.memory_ratios, [258.0 / 210.0]);
-        let lost = SendReport { count: 1, ..SendReport::default() };
+        let lost = SendWorkloadReport { count: 1, ..SendWorkloadReport::default() };
         assert!(!SoakReport::new(60.0, &lost, samples(|_| 200)).is_passed());
     }
 

@@ -1,8 +1,8 @@
 //! The report of the straggler benchmark, by phase.
 
 use crate::{
-    scenario::{ScenarioReport, metrics::MetricsSnapshot},
-    send::report::{LatencyPercentiles, SendReport},
+    cluster_harness::{ScenarioReport, metrics_scraper::MetricsSnapshot},
+    workload_sender::report::{LatencyPercentiles, SendWorkloadReport},
 };
 use serde::Serialize;
 use std::fmt;
@@ -75,7 +75,11 @@ pub(crate) struct StragglerPhaseReport {
 }
 
 impl StragglerPhaseReport {
-    pub(crate) fn new(phase: StragglerPhase, sent: &SendReport, units: WorkUnitCounts) -> Self {
+    pub(crate) fn new(
+        phase: StragglerPhase,
+        sent: &SendWorkloadReport,
+        units: WorkUnitCounts,
+    ) -> Self {
         Self {
             phase,
             rate: sent.included_per_s,
@@ -167,7 +171,7 @@ mod tests {
 
     fn measured(phase: StragglerPhase, p99_ms: f64) -> StragglerPhaseReport {
         let block = LatencyPercentiles { p99_ms, ..LatencyPercentiles::default() };
-        let sent = SendReport::default();
+        let sent = SendWorkloadReport::default();
         StragglerPhaseReport {
             block,
             ..StragglerPhaseReport::new(phase, &sent, WorkUnitCounts::default())

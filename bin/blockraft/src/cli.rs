@@ -3,51 +3,51 @@
 
 mod allowlists;
 mod anvil;
-mod block_files;
-mod cluster;
+mod chain_take_over;
+mod cluster_admin_args;
+mod cluster_settings;
 pub(crate) mod config_file;
+mod container_command_args;
 mod db;
 mod development;
+#[cfg(test)]
+mod doc_examples_check;
 mod env_vars;
-mod follow;
+mod follow_upstream_args;
 mod fork;
 mod genesis;
 mod help;
-#[cfg(test)]
-mod manual_examples;
+mod import_export_args;
+mod interactive_command_args;
 mod node;
-mod orchestration;
-mod settings;
-mod take_over;
-mod terminal;
 pub(crate) mod transactions;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
-pub(crate) use block_files::{
-    ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayArgs, ReplayPreStateSource,
-};
-pub(crate) use cluster::{
+pub(crate) use chain_take_over::ChainTakeOverArgs;
+pub(crate) use cluster_admin_args::{
     CertificateAuthorityArgs, CertificateCommand, ClusterRecoveryArgs, ClusterStatusArgs,
     MemberCertificateArgs, MemberCommand, RaftTlsArgs, RunningNodeArgs, SnapshotCommand,
     SnapshotRestoreArgs,
 };
+pub(crate) use cluster_settings::SettingsCommand;
+pub(crate) use container_command_args::{CheckUpgradeArgs, HealthCheckArgs};
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, RetiredChainsArgs, RetiredChainsCommand};
 pub(crate) use development::{
     CLUSTER_PORT_DEFAULT, DevChainArgs, DevNodeArgs, DevnetArgs, DevnetCommand, DevnetRestartArgs,
     RpcForwarderArgs,
 };
-pub(crate) use follow::FollowArgs;
+pub(crate) use follow_upstream_args::FollowArgs;
 pub(crate) use fork::{
     ForkArgs, TestKeyArg, UpstreamArgs, connect_upstream, ensure_no_url_points_to_self,
 };
 pub(crate) use genesis::NewGenesisArgs;
+pub(crate) use import_export_args::{
+    BlockReplayArgs, ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayPreStateSource,
+};
+pub(crate) use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
 pub(crate) use node::NodeArgs;
-pub(crate) use orchestration::{CheckUpgradeArgs, HealthCheckArgs};
-pub(crate) use settings::SettingsCommand;
-pub(crate) use take_over::ChainTakeOverArgs;
-pub(crate) use terminal::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
 
-use crate::system::output::OutputFormat;
+use crate::system::terminal_output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};
 use blockraft_primitives::{Hardfork, NodeId};
 use clap::{
@@ -99,7 +99,7 @@ pub(crate) enum CliCommand {
     /// Run the public suites' state tests.
     Statetest(ConformanceTestArgs),
     /// Execute mainnet blocks on their pre-states, serially and with the block engine.
-    Replay(ReplayArgs),
+    Replay(BlockReplayArgs),
     /// Check and repair the state on disk while no node runs: sizes, damage, repair.
     #[command(subcommand)]
     Db(DbCommand),
@@ -160,7 +160,7 @@ pub(crate) fn parse_ether_as_wei(ether: &str) -> Result<U256, String> {
 /// Returns the parser of `--hardfork`, which accepts Paris and the later hardforks that change the
 /// rules.
 fn hardfork_parser() -> impl TypedValueParser<Value = Hardfork> {
-    let selectable = Hardfork::all_required().filter(|hardfork| *hardfork >= Hardfork::Paris);
+    let selectable = Hardfork::all_non_optional().filter(|hardfork| *hardfork >= Hardfork::Paris);
     let values = selectable.map(|hardfork| {
         PossibleValue::new(hardfork.name()).aliases(hardfork.aliases().iter().copied())
     });

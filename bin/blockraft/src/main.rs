@@ -1,7 +1,7 @@
 //! BlockRaFT: one logical Ethereum node made of several machines.
 //!
 //! This is the node's only binary. `cli/` defines the command line, and each command is a file of
-//! `commands/`, `development/` or `conformance/`. Only `system/output.rs` prints.
+//! `commands/`, `development/` or `conformance/`. Only `system/terminal_output.rs` prints.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod accounts;
@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     let matches =
         cli::parse_command_line(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    commands::rpc_fallback::fall_back_to_cluster_address(&mut cli.command, &matches);
+    commands::devnet_rpc_fallback::fall_back_to_cluster_address(&mut cli.command, &matches);
     let _owner =
         datadir_argument(&matches).and_then(|datadir| DatadirOwnerGuard::for_datadir(datadir));
     if let CliCommand::Dev(_) | CliCommand::Anvil(_) | CliCommand::Devnet(_) | CliCommand::Node(_) =
@@ -38,10 +38,10 @@ fn main() -> ExitCode {
         system::logging::start_migration_logging();
     }
     let result = match cli.command {
-        CliCommand::Dev(args) => development::dev::run(*args, cli.output),
+        CliCommand::Dev(args) => development::single_node::run(*args, cli.output),
         CliCommand::Anvil(args) => development::anvil::run(*args, cli.output),
         CliCommand::Devnet(args) => development::devnet::run(*args, cli.output),
-        CliCommand::Forward(args) => commands::forward::run(args),
+        CliCommand::Forward(args) => commands::rpc_proxy::run(args),
         CliCommand::Node(args) => {
             commands::node::run(*args, development::fork::fork_options_for_stored_genesis)
         }
@@ -56,25 +56,25 @@ fn main() -> ExitCode {
         CliCommand::Replay(args) => commands::replay::run(&args, cli.output),
         CliCommand::Db(command) => return commands::db::run(command, cli.output),
         CliCommand::Status(args) => commands::status::run(args, cli.output),
-        CliCommand::Top(args) => commands::top::run(&args, cli.output),
-        CliCommand::Tx(args) => commands::tx::run(&args, cli.output),
-        CliCommand::Load(args) => commands::load::run(&args, cli.output),
-        CliCommand::Settings(command) => commands::settings::run(command, cli.output),
-        CliCommand::TakeOver(args) => commands::take_over::run(&args, cli.output),
+        CliCommand::Top(args) => commands::terminal_dashboard::run(&args, cli.output),
+        CliCommand::Tx(args) => commands::tx_timeline::run(&args, cli.output),
+        CliCommand::Load(args) => commands::load_generator::run(&args, cli.output),
+        CliCommand::Settings(command) => commands::cluster_settings::run(command, cli.output),
+        CliCommand::TakeOver(args) => commands::chain_take_over::run(&args, cli.output),
         CliCommand::Snapshot(command) => commands::snapshot::run(command, cli.output),
-        CliCommand::Recover(args) => commands::recover::run(&args, cli.output),
+        CliCommand::Recover(args) => commands::cluster_recovery::run(&args, cli.output),
         CliCommand::Cluster(command) => commands::certificates::run(command, cli.output),
-        CliCommand::Member(command) => commands::member::run(command, cli.output),
+        CliCommand::Member(command) => commands::cluster_membership::run(command, cli.output),
         CliCommand::Health(args) => commands::health::run(args, cli.output),
         CliCommand::CheckUpgrade(args) => commands::check_upgrade::run(&args, cli.output),
-        CliCommand::Completions(args) => commands::manual::run_completions(&args),
-        CliCommand::Man(args) => commands::manual::run_man(&args),
-        CliCommand::HostScripts => commands::script_host::run(),
+        CliCommand::Completions(args) => commands::completions_and_man::run_completions(&args),
+        CliCommand::Man(args) => commands::completions_and_man::run_man(&args),
+        CliCommand::HostScripts => commands::js_tracer_host::run(),
     };
     match result {
         Ok(code) => code,
         Err(error) => {
-            system::output::print_error(&error, cli.output);
+            system::terminal_output::print_error(&error, cli.output);
             ExitCode::FAILURE
         }
     }

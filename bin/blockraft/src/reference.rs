@@ -1,8 +1,8 @@
 //! Generates the pages of `docs/reference/` from the code that they describe. An outdated page
 //! fails the test below, whose message has the command that regenerates them.
 
-mod method_properties;
-mod test_methods;
+mod dev_rpc_methods;
+mod rpc_method_properties;
 
 use crate::cli::Cli;
 use clap::{Arg, ArgAction, Command, CommandFactory};
@@ -25,7 +25,10 @@ fn generated_reference_pages_are_up_to_date() {
                 ["openrpc", "perm", "engine"].map(|name| read(&format!("rpc-spec/{name}.json"))),
             ),
         ),
-        ("test-methods.md", test_methods::test_methods_page(&read("rpc-spec/test-methods.toml"))),
+        (
+            "test-methods.md",
+            dev_rpc_methods::test_methods_page(&read("rpc-spec/test-methods.toml")),
+        ),
         ("metrics.md", metrics_page(&read("crates/node/src/observe/telemetry.rs"))),
         ("limits.md", limits_page(&read("crates/primitives/src/limits.rs"))),
     ];
@@ -206,7 +209,7 @@ fn rpc_methods_page(documents: [String; 3]) -> String {
             writeln!(text, "| `{name}` | {} | {summary} |", table_cell(&parameters)).unwrap();
         }
     }
-    text + &method_properties::method_properties_section()
+    text + &rpc_method_properties::method_properties_section()
 }
 
 fn metrics_page(source: &str) -> String {
@@ -237,12 +240,12 @@ const CLIENT_LIMIT_SECTIONS: [(&str, &str); 8] = [
 /// The keywords that state what happens when a limit is exceeded, with their meanings. The doc
 /// comment of each limit that affects clients ends with one of them.
 const LIMIT_EFFECTS: [(&str, &str); 6] = [
-    ("Refuses", "the request fails with an error"),
-    ("Evicts", "something older or less valuable is removed"),
-    ("Waits", "further work waits until there is room"),
-    ("Clamps", "the request is served up to the limit"),
-    ("Closes", "the connection or subscription ends"),
-    ("Continues", "the work continues in another way, without an error"),
+    ("refuses", "the request fails with an error"),
+    ("evicts", "something older or less valuable is removed"),
+    ("waits", "further work waits until there is room"),
+    ("clamps", "the request is served up to the limit"),
+    ("closes", "the connection or subscription ends"),
+    ("continues", "the work continues in another way, without an error"),
 ];
 
 /// One constant of `limits.rs`.
@@ -257,7 +260,7 @@ fn limits_page(source: &str) -> String {
     let introduction = "Limits are fixed in the program. Other clients' values stand in brackets.\n\n| at the limit | meaning |\n|---|---|";
     let mut text = page_header("Limits", "`crates/primitives/src/limits.rs`", introduction);
     for (effect, meaning) in LIMIT_EFFECTS {
-        writeln!(text, "| {} | {meaning} |", effect.to_lowercase()).unwrap();
+        writeln!(text, "| {effect} | {meaning} |").unwrap();
     }
     let limits = parse_limits(source);
     for (section, title) in CLIENT_LIMIT_SECTIONS {
@@ -271,12 +274,11 @@ fn limits_page(source: &str) -> String {
         {
             let is_effect =
                 |(_, last): &(&str, &str)| LIMIT_EFFECTS.iter().any(|(effect, _)| effect == last);
-            let parts = comment.rsplit_once(". ").filter(is_effect);
+            let parts = comment.rsplit_once(". At the limit: ").filter(is_effect);
             let (meaning, effect) = parts.unwrap_or_else(|| {
-                panic!("the comment of {name} must end with one of {LIMIT_EFFECTS:?}")
+                panic!("the comment of {name} must end with `At the limit:` and one of {LIMIT_EFFECTS:?}")
             });
-            writeln!(text, "| {meaning} | {value} | {} | `{name}` |", effect.to_lowercase())
-                .unwrap();
+            writeln!(text, "| {meaning} | {value} | {effect} | `{name}` |").unwrap();
         }
     }
     text.push_str("\n## Internal limits\n");

@@ -2,4 +2,4 @@
 
 /// A boxed error of the node, whose concrete type this crate cannot name. The RPC server only shows
 /// it to the client.
-pub type BackendError = Box<dyn std::error::Error + Send + Sync>;
+pub type RpcBackendError = Box<dyn std::error::Error + Send + Sync>;

@@ -43,7 +43,7 @@ pub struct BlockReplayResult {
     /// The keccak256 hash of the RLP of the block's state diff.
     pub diff_hash: B256,
     /// Every voter, by ascending node id, with the transactions that it executed.
-    pub parts: Vec<MemberReplayPart>,
+    pub parts: Vec<MemberBlockReplayStats>,
     /// Seconds spent splitting the block among the members, executing the parts, and collecting the
     /// results.
     pub dispatch_seconds: f64,
@@ -58,7 +58,7 @@ pub struct BlockReplayResult {
 
 /// The transactions of a replayed block that one member executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MemberReplayPart {
+pub struct MemberBlockReplayStats {
     /// The member's node id.
     pub member: u64,
     /// The indices in the block of the transactions that the member executed, ascending.

@@ -2,7 +2,7 @@
 
 use crate::{ClusterReport, ExecutionDisagreement, NodeStatus, Quantity, TxStatus, TxTimeline};
 use alloy_primitives::B256;
-use blockraft_primitives::SettingsRecord;
+use blockraft_primitives::StoredClusterSettings;
 use jsonrpsee::{core::RpcResult, proc_macros::rpc};
 
 /// The `blockraft_` JSON-RPC methods, which describe a node and its cluster.
@@ -31,7 +31,7 @@ pub trait BlockraftApi {
 
     /// Returns the replicated settings, which a node that follows this chain adopts.
     #[method(name = "settings")]
-    fn settings(&self) -> RpcResult<SettingsRecord>;
+    fn settings(&self) -> RpcResult<StoredClusterSettings>;
 
     /// Returns the conflicting execution results of members that this node found as leader.
     #[method(name = "evidence")]

@@ -1,7 +1,7 @@
 //! The cluster-wide report shown by the live page and `blockraft top` (`blockraft_clusterReport`,
 //! `blockraft_txTimelines`).
 
-use crate::{BuilderExecutionReason, NodeStatus};
+use crate::{NodeStatus, TxLocalExecutionReason};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -190,7 +190,7 @@ pub struct BlockBuildReport {
     pub parts: Vec<MemberExecutionReport>,
     /// Why no transaction was dispatched to another member.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub local_reason: Option<BuilderExecutionReason>,
+    pub local_reason: Option<TxLocalExecutionReason>,
 }
 
 /// The number of a block's transactions that one member executed.

@@ -6,9 +6,8 @@
 
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
 use blockraft_primitives::{
-    SealedBlock,
-    limits::{HEAD_HISTORY_BYTES_MAX, HEAD_HISTORY_LEN_MAX, RPC_MISSED_BLOCK_COUNT_MAX},
-    log_memory_bytes,
+    SealedBlock, event_log_memory_bytes,
+    limits::{HEAD_HISTORY_BYTES_MAX, HEAD_HISTORY_LEN_MAX, RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX},
 };
 use blockraft_storage::Store;
 use parking_lot::Mutex;
@@ -62,7 +61,7 @@ pub struct HeadHistoryCursor {
 
 /// A head change that has just happened, and the position in the head history after it.
 #[derive(Clone, Debug)]
-pub struct HeadUpdate {
+pub struct HeadChangeNotification {
     /// The change. After [`HeadChange::StateTransferred`], subscribers must call
     /// [`HeadHistory::changes_after`].
     pub change: HeadChange,
@@ -84,7 +83,7 @@ pub struct HeadChangeRecord {
 #[derive(Debug)]
 pub struct HeadHistory {
     /// Broadcasts each head change, in the order of the history.
-    pub updates: broadcast::Sender<HeadUpdate>,
+    pub updates: broadcast::Sender<HeadChangeNotification>,
     window: Mutex<HeadHistoryWindow>,
 }
 
@@ -136,7 +135,7 @@ impl HeadHistory {
         let mut window = self.window.lock();
         *window = empty;
         let change = HeadChange::StateTransferred { from, to: cursor.head.number };
-        let _no_receiver = self.updates.send(HeadUpdate { change, cursor });
+        let _no_receiver = self.updates.send(HeadChangeNotification { change, cursor });
     }
 
     /// Returns the position in the head history after the last change.
@@ -166,7 +165,7 @@ impl HeadHistory {
             return Some(vec![HeadChangeRecord::cursor_only(found.cursor)]);
         }
         drop(window);
-        if start.head.number.checked_sub(cursor.head.number)? > RPC_MISSED_BLOCK_COUNT_MAX {
+        if start.head.number.checked_sub(cursor.head.number)? > RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX {
             return None;
         }
         let mut records = vec![HeadChangeRecord::cursor_only(start)];
@@ -209,14 +208,14 @@ impl HeadHistory {
             window.unwound_bytes -= oldest.memory_bytes();
             window.start = oldest.cursor;
         }
-        let _no_receiver = self.updates.send(HeadUpdate { change, cursor });
+        let _no_receiver = self.updates.send(HeadChangeNotification { change, cursor });
     }
 }
 
 impl HeadHistoryWindow {
     fn starting_at_head(store: &Store) -> Self {
         let log_index = store.applied_index().unwrap_or(0);
-        let head = store.shared_head();
+        let head = store.head_arc();
         let start = HeadHistoryCursor {
             position: Some(HeadChangePosition { log_index, order: u64::MAX }),
             head: BlockNumHash::new(head.number, head.hash()),
@@ -241,7 +240,7 @@ impl HeadChangeRecord {
             let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
             bytes += ITEM_OVERHEAD_BYTES * (1 + block.transactions.len());
             bytes += block.transactions.iter().map(|tx| tx.encode_2718_len()).sum::<usize>();
-            bytes += logs.map(log_memory_bytes).sum::<usize>();
+            bytes += logs.map(event_log_memory_bytes).sum::<usize>();
         }
         bytes
     }

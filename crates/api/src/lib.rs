@@ -7,54 +7,57 @@
 //! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the
 //! other's internals. The JSON of its types is a public format: fields are added, never renamed.
 
-mod activity_log;
 mod allowlists;
-mod backend;
 mod backend_error;
 mod bad_blocks;
 mod block_replay;
 mod blockraft_namespace;
-mod chain_following;
 mod cluster_report;
-mod development;
-mod engine;
-mod evidence;
+mod dev_chain_services;
+mod dev_console_log;
+mod engine_api;
+mod execution_mismatch_evidence;
 mod head_history;
+mod hex_quantity;
+mod node_backend;
 mod node_status;
-mod quantity;
 mod request_deadline;
 mod tx_status;
 mod tx_submission;
 mod tx_timeline;
+mod upstream_following;
 
-pub use activity_log::{ActivityLogKind, ActivityLogLine};
 pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
-pub use backend::{ExecutionWitness, ProofError, RpcBackend, RpcContext};
-pub use backend_error::BackendError;
+pub use backend_error::RpcBackendError;
 pub use bad_blocks::BadBlockCache;
-pub use block_replay::{BlockReplayInput, BlockReplayResult, MemberReplayPart};
+pub use block_replay::{BlockReplayInput, BlockReplayResult, MemberBlockReplayStats};
 pub use blockraft_namespace::{BlockraftApiClient, BlockraftApiServer};
-pub use chain_following::{ChainFollowBackend, ChainFollowStatus};
 pub use cluster_report::{
     BlockBuildReport, BlockReport, ClusterReport, ElectionReport, MemberExecutionReport,
     MemberReport, NodeReport, PartitionMapReport, QueueLengthReport, StageLatencyReport,
     WorkSharingReport,
 };
-pub use development::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarget};
-pub use engine::{BuiltPayload, EngineCall, EngineError, EngineResponder, EngineResultSender};
-pub use evidence::{DisagreeingMemberResult, ExecutionDisagreement};
+pub use dev_chain_services::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarget};
+pub use dev_console_log::{DevConsoleLine, DevConsoleLineKind};
+pub use engine_api::{
+    BuiltPayload, EngineApiCall, EngineApiError, EngineApiResponder, EngineApiResultSender,
+};
+pub use execution_mismatch_evidence::{DisagreeingMemberResult, ExecutionDisagreement};
 pub use head_history::{
-    HeadChange, HeadChangePosition, HeadChangeRecord, HeadHistory, HeadHistoryCursor, HeadUpdate,
+    HeadChange, HeadChangeNotification, HeadChangePosition, HeadChangeRecord, HeadHistory,
+    HeadHistoryCursor,
 };
+pub use hex_quantity::Quantity;
 pub use jsonrpsee::core::async_trait;
+pub use node_backend::{ExecutionWitness, ProofError, RpcBackend, RpcContext};
 pub use node_status::{
-    ClusterStatus, MemberStatus, NodeRole, NodeStatus, StateTransferStatus, SyncRange,
+    ClusterStatus, MemberStatus, NodeRole, NodeStatus, StateTransferStatus, SyncBlockRange,
 };
-pub use quantity::Quantity;
 pub use request_deadline::{ProcessClockTime, RemoteClockReading, RequestDeadline};
 pub use tx_status::{TxDropReason, TxQueuedReason, TxStatus};
 pub use tx_submission::{TxSubmission, TxSubmitError, TxSubmitResult};
-pub use tx_timeline::{BuilderExecutionReason, TxStageTimes, TxTimeline};
+pub use tx_timeline::{TxLocalExecutionReason, TxStageTimes, TxTimeline};
+pub use upstream_following::{ChainFollowBackend, ChainFollowStatus};

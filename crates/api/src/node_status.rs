@@ -69,7 +69,7 @@ pub struct ClusterStatus {
     pub warning: Option<String>,
     /// The range of blocks still to be synced; `None` while this node is in sync with its leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub syncing: Option<SyncRange>,
+    pub syncing: Option<SyncBlockRange>,
     /// Members that need a state transfer because the leader's log no longer reaches them: this
     /// node, or on the leader any member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -104,7 +104,7 @@ pub struct StateTransferStatus {
 /// The sync progress of a node that is catching up with its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct SyncRange {
+pub struct SyncBlockRange {
     /// The node's head block when it started to sync.
     pub starting_block: u64,
     /// The highest block that the node knows to exist.
@@ -124,11 +124,13 @@ impl ClusterStatus {
 
     /// Returns the status that is still valid at `now` on a node whose head is `block`. A paused
     /// process resumes with a stale status.
-    pub fn valid_at(&self, now: Instant, block: u64) -> Self {
+    pub fn still_valid_at(&self, now: Instant, block: u64) -> Self {
         let mut status = self.clone();
         if self.valid_until.is_some_and(|until| until < now) {
             status.leader = None;
-            status.syncing.get_or_insert(SyncRange { starting_block: block, highest_block: block });
+            status
+                .syncing
+                .get_or_insert(SyncBlockRange { starting_block: block, highest_block: block });
         }
         status
     }
@@ -141,7 +143,7 @@ impl ClusterStatus {
         if self.leader.is_none() {
             reasons.push("no leader is known".to_owned());
         }
-        if let Some(SyncRange { highest_block, .. }) = self.syncing {
+        if let Some(SyncBlockRange { highest_block, .. }) = self.syncing {
             reasons.push(format!(
                 "blocks may be missing here: the last one heard of is {highest_block}"
             ));

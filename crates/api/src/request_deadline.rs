@@ -6,7 +6,7 @@
 //! [`RemoteClockReading`] of the receiver.
 
 use alloy_primitives::B64;
-use blockraft_primitives::limits::FORWARDER_DEADLINE_MS;
+use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
 use serde::{Deserialize, Serialize};
 use std::sync::{
     Arc, LazyLock,
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 /// The furthest that a valid request deadline may lie ahead, in milliseconds. A later one was
 /// computed for the clock of another process.
-const DEADLINE_HORIZON_MS: u64 = 2 * FORWARDER_DEADLINE_MS;
+const DEADLINE_HORIZON_MS: u64 = 2 * RPC_FORWARDER_DEADLINE_MS;
 
 tokio::task_local! {
     static CURRENT_DEADLINE: RequestDeadline;

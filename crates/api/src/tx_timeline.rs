@@ -35,7 +35,7 @@ pub struct TxStageTimes {
 /// The reason why the builder of a block executed a transaction itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum BuilderExecutionReason {
+pub enum TxLocalExecutionReason {
     /// Distributed execution is disabled.
     Off,
     /// No other member was ready to execute transactions.
@@ -69,7 +69,7 @@ pub enum BuilderExecutionReason {
     Unknown,
 }
 
-impl From<blockraft_scheduler::LocalExecutionReason> for BuilderExecutionReason {
+impl From<blockraft_scheduler::LocalExecutionReason> for TxLocalExecutionReason {
     fn from(reason: blockraft_scheduler::LocalExecutionReason) -> Self {
         use blockraft_scheduler::LocalExecutionReason as PlannerReason;
         match reason {
@@ -83,7 +83,7 @@ impl From<blockraft_scheduler::LocalExecutionReason> for BuilderExecutionReason 
     }
 }
 
-impl fmt::Display for BuilderExecutionReason {
+impl fmt::Display for TxLocalExecutionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Off => "distribution is off",
@@ -126,7 +126,7 @@ pub struct TxTimeline {
     pub executor_id: Option<NodeId>,
     /// Why the builder executed the transaction itself. Only the builder reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub local_reason: Option<BuilderExecutionReason>,
+    pub local_reason: Option<TxLocalExecutionReason>,
     /// The sender's partition: the first byte of its hashed address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u8>,

@@ -5,10 +5,10 @@
     reason = "calls of functions compiled for AVX2, behind a run-time check, and loads and stores of whole registers"
 )]
 
-mod batch;
+mod batch_recovery;
 #[cfg(test)]
 mod extreme_limb_tests;
-mod field;
+mod field_arithmetic;
 mod generator_table;
 mod jacobian_points;
 #[cfg(test)]
@@ -16,22 +16,22 @@ mod overflow_proof;
 mod point_table;
 
 use crate::{
-    anchor::AccumulatorAnchor,
-    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
+    accumulator_start_point::AccumulatorStartPoint,
+    simd_inputs_outputs::{KeyRecoveryOutcome, KeyRecoveryTask},
 };
 use std::arch::x86_64::{__m256i, _mm256_loadu_si256, _mm256_storeu_si256};
 
 /// The AVX2 implementation of ECDSA public key recovery, with its precomputed tables. A value
 /// exists only if the processor has AVX2.
 #[derive(Debug)]
-pub(crate) struct SimdRecoverer(batch::PrecomputedPoints);
+pub(crate) struct SimdKeyRecoverer(batch_recovery::PrecomputedCurvePoints);
 
-impl SimdRecoverer {
+impl SimdKeyRecoverer {
     /// Builds the tables of precomputed curve points. Returns `None` on a processor without AVX2.
-    pub(crate) fn new(anchor: AccumulatorAnchor) -> Option<Self> {
+    pub(crate) fn new(anchor: AccumulatorStartPoint) -> Option<Self> {
         let has_avx2 = std::arch::is_x86_feature_detected!("avx2");
         has_avx2.then(|| {
-            Self(batch::PrecomputedPoints {
+            Self(batch_recovery::PrecomputedCurvePoints {
                 generator_multiples: generator_table::generator_multiples(),
                 anchor,
             })
@@ -43,7 +43,7 @@ impl SimdRecoverer {
     pub(crate) fn recover(&self, tasks: &[KeyRecoveryTask]) -> Option<Vec<KeyRecoveryOutcome>> {
         // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's
         // only requirement.
-        unsafe { batch::recover_batch(&self.0, tasks) }
+        unsafe { batch_recovery::recover_batch(&self.0, tasks) }
     }
 }
 

@@ -16,7 +16,7 @@
 //! `u1 = -hash / r` and `u2 = s / r`; an *exceptional* lane hit an addition that the formulas
 //! cannot handle, and falls back to libsecp256k1.
 
-mod anchor;
+mod accumulator_start_point;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod lanes;
 #[cfg(not(all(target_arch = "x86_64", not(portable))))]
@@ -26,10 +26,10 @@ mod montgomery;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod prime_field;
 mod recoverer;
-mod recovery_task;
 mod scalar;
 mod self_test;
 mod signed_hash;
+mod simd_inputs_outputs;
 
 pub use recoverer::SignatureRecoverer;
 pub use signed_hash::SignedHash;

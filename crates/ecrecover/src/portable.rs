@@ -1,14 +1,14 @@
 //! The fallback for processors without SIMD support.
 
 use crate::{
-    anchor::AccumulatorAnchor,
-    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
+    accumulator_start_point::AccumulatorAnchor,
+    simd_inputs_outputs::{KeyRecoveryOutcome, KeyRecoveryTask},
 };
 
 /// An uninhabited stand-in for the SIMD implementation of signature recovery, on platforms without
 /// one.
 #[derive(Debug)]
-pub(crate) enum SimdRecoverer {}
+pub(crate) enum SimdKeyRecoverer {}
 
 impl SimdRecoverer {
     pub(crate) fn new(_anchor: AccumulatorAnchor) -> Option<Self> {

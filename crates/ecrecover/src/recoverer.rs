@@ -2,11 +2,11 @@
 
 use crate::{
     SignedHash,
-    anchor::AccumulatorAnchor,
-    lanes::SimdRecoverer,
-    recovery_task::{KeyRecoveryOutcome, KeyRecoveryTask},
+    accumulator_start_point::AccumulatorStartPoint,
+    lanes::SimdKeyRecoverer,
     scalar::{GROUP_MODULUS, GROUP_ORDER, GlvScalarHalves},
     self_test,
+    simd_inputs_outputs::{KeyRecoveryOutcome, KeyRecoveryTask},
 };
 use alloy_primitives::{Address, B256, B512, U256};
 use blockraft_keccak::keccak256_short_batch;
@@ -25,7 +25,7 @@ const SIMD_BATCH_LEN_MAX: usize = 64;
 /// It is not constant-time, so it must not be used with secrets.
 #[derive(Debug)]
 pub struct SignatureRecoverer {
-    simd: Option<SimdRecoverer>,
+    simd: Option<SimdKeyRecoverer>,
     has_failed_self_test: bool,
 }
 
@@ -36,7 +36,7 @@ impl SignatureRecoverer {
     /// Results do not depend on the seed. A random seed prevents attackers from crafting signatures
     /// that take the slow path.
     pub fn new(seed: B256) -> Self {
-        let simd = SimdRecoverer::new(AccumulatorAnchor::new(seed));
+        let simd = SimdKeyRecoverer::new(AccumulatorStartPoint::new(seed));
         let has_failed_self_test = simd.as_ref().is_some_and(|simd| {
             !self_test::passes_self_test(|signed| recover_simd_batch(simd, signed))
         });
@@ -79,7 +79,7 @@ impl SignatureRecoverer {
 
 /// Recovers the public keys of one batch with SIMD, falling back to libsecp256k1 for exceptional
 /// signatures.
-fn recover_simd_batch(simd: &SimdRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
+fn recover_simd_batch(simd: &SimdKeyRecoverer, signed: &[SignedHash]) -> Vec<Option<B512>> {
     let mut keys = vec![None; signed.len()];
     let (indices, tasks) = prepare_tasks(signed);
     let outcomes = simd.recover(&tasks);
@@ -127,7 +127,7 @@ mod tests {
     use serde_json::Value;
 
     /// The anchor for which the test vectors were crafted to cause exceptional additions.
-    const ANCHOR: AccumulatorAnchor = AccumulatorAnchor {
+    const ANCHOR: AccumulatorStartPoint = AccumulatorStartPoint {
         start: [
             uint!(0x86217ddd188a0c210b25a07ae4d203852b3369098d3512aad8da599692d56ede_U256),
             uint!(0xaf35e9938cacfdb2ad4bec98eb5ac61b54c4eb8a158bf003abcb6a05833ee4d6_U256),
@@ -172,7 +172,7 @@ mod tests {
     fn test_vectors_recover_the_correct_key_in_every_simd_lane() {
         let vectors = load_vectors();
         let recoverer =
-            SignatureRecoverer { simd: SimdRecoverer::new(ANCHOR), has_failed_self_test: false };
+            SignatureRecoverer { simd: SimdKeyRecoverer::new(ANCHOR), has_failed_self_test: false };
         for round in 0..4 {
             let mut signed: Vec<SignedHash> = vectors.iter().map(|vector| vector.signed).collect();
             signed.rotate_left(round);
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn exceptional_point_additions_are_detected_in_simd_lanes() {
-        let Some(simd) = SimdRecoverer::new(ANCHOR) else { return };
+        let Some(simd) = SimdKeyRecoverer::new(ANCHOR) else { return };
         for RecoveryTestVector { name, signed, is_exceptional, .. } in load_vectors() {
             let (_, tasks) = prepare_tasks(&[signed]);
             let outcomes = simd.recover(&tasks).unwrap();

@@ -117,7 +117,7 @@ fn subtract_and_shift(half: U256, digit: i64, bits: usize) -> i128 {
 /// Digit Sets for Elliptic Curve Scalar Multiplication without Precomputation", IACR ePrint
 /// 2013/705).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ScalarDigit {
+pub(crate) struct RecodedScalarDigit {
     a: i8,
     b: i8,
     /// Index of the digit's base multiple in [`STORED_MULTIPLES`].
@@ -133,21 +133,22 @@ pub(crate) const STORED_MULTIPLES: [(i8, i8); 11] =
 
 /// The digits `a + b ω` of recoded scalars, indexed by `8 (a mod 8) + (b mod 8)`. The first
 /// represents zero.
-pub(crate) static DIGIT_TABLE: [ScalarDigit; 64] = build_digit_table();
+pub(crate) static DIGIT_TABLE: [RecodedScalarDigit; 64] = build_digit_table();
 
 fn digit_index(a: u64, b: u64) -> u8 {
     (a % 8 * 8 + b % 8) as u8
 }
 
-const fn build_digit_table() -> [ScalarDigit; 64] {
-    let zero = ScalarDigit { a: 0, b: 0, multiple_index: 0, lambda_power: 0, is_negative: false };
+const fn build_digit_table() -> [RecodedScalarDigit; 64] {
+    let zero =
+        RecodedScalarDigit { a: 0, b: 0, multiple_index: 0, lambda_power: 0, is_negative: false };
     let mut table = [zero; 64];
     let mut stored = 0;
     while stored < STORED_MULTIPLES.len() {
         let (mut a, mut b) = STORED_MULTIPLES[stored];
         let mut lambda_power = 0;
         while lambda_power < 3 {
-            let digit = ScalarDigit {
+            let digit = RecodedScalarDigit {
                 a,
                 b,
                 multiple_index: stored as u8,
@@ -155,7 +156,10 @@ const fn build_digit_table() -> [ScalarDigit; 64] {
                 is_negative: false,
             };
             insert_digit(&mut table, digit);
-            insert_digit(&mut table, ScalarDigit { a: -a, b: -b, is_negative: true, ..digit });
+            insert_digit(
+                &mut table,
+                RecodedScalarDigit { a: -a, b: -b, is_negative: true, ..digit },
+            );
             (a, b) = (-b, a - b);
             lambda_power += 1;
         }
@@ -165,7 +169,7 @@ const fn build_digit_table() -> [ScalarDigit; 64] {
 }
 
 /// Inserts a scalar digit into the digit table unless its slot is occupied.
-const fn insert_digit(table: &mut [ScalarDigit; 64], digit: ScalarDigit) {
+const fn insert_digit(table: &mut [RecodedScalarDigit; 64], digit: RecodedScalarDigit) {
     let entry = &mut table[(digit.a.rem_euclid(8) * 8 + digit.b.rem_euclid(8)) as usize];
     if entry.a == 0 && entry.b == 0 {
         *entry = digit;

@@ -4,7 +4,7 @@
 //! one, and a single committer validates in block order and schedules re-execution.
 //!
 //! **Public API**: [`execute_block_parallel`] runs an existing block and [`build_block_parallel()`]
-//! builds one from ordered candidates, both with [`ExecutionOptions`]. [`execute_block_share`] runs
+//! builds one from ordered candidates, both with [`ExecutionOptions`]. [`execute_tx_subset`] runs
 //! part of a block for another member, and [`execute_block_prefix`] runs its first transactions
 //! while later senders are recovered. [`execute_block`] and [`build_block`] use one thread, and
 //! [`execute_block_with_bal`] uses a block access list. [`evm_env`] and [`StateDatabase`] serve
@@ -34,36 +34,38 @@ mod state;
 
 pub use alloy_evm::block::{BlockExecutionError, BlockValidationError};
 pub use block::{
-    bal::{BalBlock, execute_block_with_bal},
+    bal_execution::{BalExecutableBlock, execute_block_with_bal},
     build::{BuiltBlock, build_block},
     execute::{
-        ParallelBlockResult, benefits_from_parallel_execution, build_block_parallel,
+        ParallelExecutionResult, benefits_from_parallel_execution, build_block_parallel,
         execute_block_parallel,
     },
-    serial::ExecutedBlock,
-    single_transaction::execute_transaction_on_worker,
-    system_ring_buffers::{RingBufferSkippingState, slots_overwritten_by_system_calls},
+    serial_execution::ExecutedBlock,
+    state_test_transaction::execute_transaction_speculatively,
+    system_contract_slots::{SystemSlotSkippingReader, slots_overwritten_by_system_calls},
 };
 pub use evm::{
     bal_builder::BlockAccessListBuilder,
-    baseline::{RevmBaselineOutput, RevmBaselineState},
-    block_instructions::with_block_execution_opcodes,
+    benchmark_baseline::{RevmBaselineOutput, RevmBaselineState},
+    block_inputs::{BlockBuildInput, BlockExecutionInput, ExecutionOptions},
     code_cache::CodeCache,
     database::{DatabaseError, StateDatabase},
     env::{BlockAttributes, evm_env, next_block_header},
     error::{ExecutionError, HeaderMismatch},
-    input::{BlockBuildInput, BlockExecutionInput, ExecutionOptions},
+    execution_timeout::{ExecutionDeadline, TxTimeoutWatchdog},
+    opcode_overrides::with_block_execution_opcodes,
     pre_post_execution::{
         PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
-        request_contract_addresses,
+        execution_request_contracts,
     },
-    watchdog::{ExecutionDeadline, TxTimeoutWatchdog},
 };
-pub use parallel::worker::{execute_block_prefix, execute_block_share, execute_legacy_block_share};
+pub use parallel::worker::{execute_block_prefix, execute_tx_subset, execute_tx_subset_legacy};
 pub use reference::{execute_block, execute_block_with_intermediate_roots, execute_transaction};
 pub use revm::context_interface::result::InvalidTransaction;
 pub use rules::gas::GasUsed;
 pub use rwset::{
-    outcome::SpeculativeTxOutcome,
-    wire::{OUTCOMES_VERSION, TxOutcomeDecodeError, decode_tx_outcomes, encode_tx_outcomes},
+    tx_outcome::SpeculativeTxOutcome,
+    wire_encoding::{
+        TX_OUTCOME_ENCODING_VERSION, TxOutcomeDecodeError, decode_tx_outcomes, encode_tx_outcomes,
+    },
 };

@@ -3,11 +3,11 @@
 //!
 //! Each worker has a [state of its own](crate::state::cached_state) over the parent state, so that
 //! workers share no locks and no memory. Transactions that will probably conflict are
-//! [assigned](assign) to the same worker. A worker that has finished a batch [commits](commit) the
-//! available outcomes, unless another one is committing. Independent stale transactions become
-//! [tasks](lookahead) that any worker runs; the others run again on the committed state. Outcomes
-//! of other members are committed in the same way. No worker ever waits: one without work returns
-//! its thread to the pool, and is started again for new tasks.
+//! [assigned](tx_assignment) to the same worker. A worker that has finished a batch
+//! [commits](committer) the available outcomes, unless another one is committing. Independent stale
+//! transactions become [tasks](stale_read_prediction) that any worker runs; the others run again on
+//! the committed state. Outcomes of other members are committed in the same way. No worker ever
+//! waits: one without work returns its thread to the pool, and is started again for new tasks.
 //!
 //! **Invariant**: receipts, gas, logs and state diff are those of
 //! [`execute_block`](crate::execute_block), whatever the number of workers and their speed.
@@ -15,18 +15,18 @@
 pub(crate) mod commit_progress;
 pub(crate) mod committer;
 pub(crate) mod receipt_hashing;
-mod stale_lookahead;
-mod sync;
+mod stale_read_prediction;
+mod sync_primitives;
 pub(crate) mod tx_assignment;
 pub(crate) mod worker;
 
 use crate::{
     evm::{
+        block_inputs::estimate_account_count,
         code_cache::CodeCache,
         database::{DatabaseError, ParentBlock},
-        input::estimate_account_count,
+        execution_timeout::TxTimeoutWatchdog,
         tx_executor::{TxExecutor, TxExecutorMode},
-        watchdog::TxTimeoutWatchdog,
     },
     rwset::TxWriteSet,
     state::{cached_state::CachedBlockState, commit_state::CommittedBlockState},
@@ -35,11 +35,11 @@ use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
 use alloy_primitives::map::AddressMap;
 use blockraft_primitives::{StateReader, Transaction};
-use committer::{MissingOutcomePolicy, TxOutcomeCommitter};
+use committer::{TxOutcomeCommitter, UnexecutedTxPolicy};
 use receipt_hashing::ReceiptChunk;
-use stale_lookahead::WorkerTxTask;
+use stale_read_prediction::WorkerTxTask;
 use std::{cell::RefCell, collections::VecDeque, mem::take};
-use sync::{
+use sync_primitives::{
     Mutex, MutexGuard,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
@@ -91,14 +91,14 @@ pub(crate) fn run_transactions_in_parallel<'s>(
 ) -> Result<bool, DatabaseError> {
     let mut serial_run_len = SERIAL_RUN_LEN_MIN;
     while threads > 1 && !committer.is_finished() && !state.requires_serial_execution() {
-        let mut tasks = committer.commit(state, MissingOutcomePolicy::WaitForWorker);
+        let mut tasks = committer.commit(state, UnexecutedTxPolicy::WaitForWorker);
         let mut unexecuted = committer.unexecuted_indices();
         let workers = worker_count(unexecuted.len(), threads);
         if workers < 2 {
             // Too few transactions remain for workers, so the committer runs them.
             committer.add_outcomes(unexecuted.drain(..).map(|index| (index, None)).collect());
             if tasks.is_empty() {
-                tasks = committer.commit(state, MissingOutcomePolicy::WaitForWorker);
+                tasks = committer.commit(state, UnexecutedTxPolicy::WaitForWorker);
             }
         }
         if committer.is_finished() || state.requires_serial_execution() {
@@ -146,11 +146,11 @@ pub(crate) fn run_transactions_in_parallel<'s>(
         }
         committer.commit(
             state,
-            MissingOutcomePolicy::ExecuteBelowIndex(committer.progress.next_index + serial_run_len),
+            UnexecutedTxPolicy::ExecuteBelowIndex(committer.progress.next_index + serial_run_len),
         );
         serial_run_len *= SERIAL_RUN_GROWTH_FACTOR;
     }
-    committer.commit(state, MissingOutcomePolicy::ExecuteBelowIndex(usize::MAX));
+    committer.commit(state, UnexecutedTxPolicy::ExecuteBelowIndex(usize::MAX));
     Ok(true)
 }
 
@@ -183,7 +183,7 @@ struct ParallelExecutionRound<'a, 'b, 's> {
     /// The outcomes of speculatively executed transactions that await validation.
     finished_outcomes: Mutex<IndexedTxOutcomes>,
     task_queue: Mutex<WorkerTaskQueue>,
-    commit_stage: Mutex<CommitterWithState<'a, 'b, 's>>,
+    commit_stage: Mutex<TxCommitterWithState<'a, 'b, 's>>,
     hashed_chunks: Mutex<Vec<ReceiptChunk>>,
     should_stop: AtomicBool,
 }
@@ -198,7 +198,7 @@ struct WorkerTaskQueue {
 
 /// The committer, which validates speculative outcomes in block order, and the committed state,
 /// locked together by the committing thread.
-struct CommitterWithState<'a, 'b, 's> {
+struct TxCommitterWithState<'a, 'b, 's> {
     committer: &'a mut TxOutcomeCommitter<'b>,
     state: &'a mut CommittedBlockState<'s>,
 }
@@ -234,7 +234,7 @@ impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
             assigner: Mutex::new(assigner),
             finished_outcomes: Mutex::default(),
             task_queue: Mutex::new(tasks),
-            commit_stage: Mutex::new(CommitterWithState { committer, state }),
+            commit_stage: Mutex::new(TxCommitterWithState { committer, state }),
             hashed_chunks: Mutex::default(),
             should_stop: AtomicBool::new(false),
         }
@@ -337,10 +337,10 @@ impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
     fn commit_finished_outcomes(&self, spawn: &dyn Fn()) {
         while !lock(&self.finished_outcomes).is_empty() {
             let Ok(mut commit) = self.commit_stage.try_lock() else { return };
-            let CommitterWithState { committer, state, .. } = &mut *commit;
+            let TxCommitterWithState { committer, state, .. } = &mut *commit;
             committer.add_outcomes(take(&mut *lock(&self.finished_outcomes)));
             while self
-                .enqueue_tasks(committer.commit(state, MissingOutcomePolicy::WaitForWorker), spawn)
+                .enqueue_tasks(committer.commit(state, UnexecutedTxPolicy::WaitForWorker), spawn)
             {
             }
             committer.limit_speculation(state);
@@ -374,7 +374,7 @@ impl<'a, 'b, 's> ParallelExecutionRound<'a, 'b, 's> {
 
     /// Hashes committed receipts, if their transactions used at least `gas_min` gas.
     fn hash_receipts(&self, gas_min: u64) {
-        let next_chunk = |mut commit: MutexGuard<'_, CommitterWithState<'_, '_, '_>>| {
+        let next_chunk = |mut commit: MutexGuard<'_, TxCommitterWithState<'_, '_, '_>>| {
             let TxOutcomeCommitter { transactions, progress, .. } = &mut *commit.committer;
             progress.take_receipt_chunk(transactions, gas_min)
         };

@@ -3,10 +3,10 @@
 
 use crate::{
     block::{
-        serial::{self, ExecutedBlock},
+        serial_execution::{self, ExecutedBlock},
         serial_runner::{SerialBlockRunner, SerialRunnerOptions},
     },
-    evm::{env::evm_env, error::ExecutionError, input::BlockExecutionInput},
+    evm::{block_inputs::BlockExecutionInput, env::evm_env, error::ExecutionError},
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
@@ -30,7 +30,11 @@ pub fn execute_block(
     withdrawals: &[Withdrawal],
 ) -> Result<ExecutedBlock, ExecutionError> {
     let input = BlockExecutionInput { spec, header, transactions, ommers, withdrawals };
-    serial::execute_serially(&input, state, SerialRunnerOptions::reference(transactions.len()))
+    serial_execution::execute_serially(
+        &input,
+        state,
+        SerialRunnerOptions::reference(transactions.len()),
+    )
 }
 
 /// Executes a block from before Byzantium, whose receipts contain the state root after each
@@ -55,7 +59,7 @@ pub fn execute_block_with_intermediate_roots(
     }
     let output = runner.finish(ommers, withdrawals)?;
     let receipt_roots = receipts_root_and_bloom(transactions, &output.receipts);
-    serial::verify_block_output(spec, header, output, receipt_roots, None)
+    serial_execution::verify_block_output(spec, header, output, receipt_roots, None)
 }
 
 /// Executes a single transaction without a block's pre- and post-execution steps, as the public

@@ -1,9 +1,9 @@
 //! Read and write sets of transactions. As in Block-STM, the read set is used to validate an
 //! optimistic execution later.
 
-pub(crate) mod outcome;
 pub(crate) mod packed;
-pub(crate) mod wire;
+pub(crate) mod tx_outcome;
+pub(crate) mod wire_encoding;
 
 use crate::rules::gas::GasUsed;
 use alloy_primitives::{Address, B256, Bytes, Log, U256};

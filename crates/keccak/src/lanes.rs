@@ -158,7 +158,7 @@ macro_rules! sponge {
     };
 }
 
-/// Keccak-f[1600]; lane (x, y) of the standard is at `5 * y + x`. It is instantiated for each
+/// Keccak-f1600; lane (x, y) of the standard is at `5 * y + x`. It is instantiated for each
 /// instruction set, because a shared function would be compiled for the weakest one.
 ///
 /// Column parities (theta) are summed up row by row as a round yields them: the state does not fit
@@ -254,7 +254,7 @@ mod four_lanes {
     permutation!(permute_with_avx2, __m256i, "avx2");
     permutation!(permute_with_avx512, __m256i, "avx512vl");
 
-    /// Applies the Keccak-f[1600] permutation with the processor's fastest instructions.
+    /// Applies the Keccak-f1600 permutation with the processor's fastest instructions.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn permute(state: &mut [__m256i; 25]) {
@@ -410,7 +410,7 @@ mod single_message {
         permute(rows);
     }
 
-    /// Applies the Keccak-f[1600] permutation.
+    /// Applies the Keccak-f1600 permutation.
     #[target_feature(enable = "avx512f")]
     fn permute(rows: &mut [__m512i; 5]) {
         let to_right = gather([4, 0, 1, 2, 3, 0, 0, 0]);

@@ -1,12 +1,14 @@
 //! The configuration of a whole member: its services and its RPC server.
 
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::ActivityLogLine;
+use blockraft_api::DevConsoleLine;
 use blockraft_node::{
     BlockProductionOptions, DevelopmentNodeOptions, FollowChainOptions, NodeServicesConfig,
     PersistentForkOptions, RaftOptions, RpcServerInfo, StorageOptions,
 };
-use blockraft_rpc::{AdminKey, CertificateSource, DrainPolicy, JwtSecret, TestKey};
+use blockraft_rpc::{
+    AdminKey, CertificateSource, JwtSecret, ShutdownDrainPolicy, TestMethodApiKey,
+};
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use tokio::sync::mpsc;
 
@@ -24,7 +26,7 @@ pub struct NodeConfig {
     /// Options for history retention and memory use.
     pub storage: StorageOptions,
     /// Options for transaction admission and for the blocks that this node builds.
-    pub blocks: BlockProductionOptions,
+    pub block_production: BlockProductionOptions,
     /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the
     /// genesis file said so.
     pub engine_api: Option<EngineApiConfig>,
@@ -33,12 +35,12 @@ pub struct NodeConfig {
     /// Options for reading the upstream's state, used if the genesis is that of a fork.
     pub fork: PersistentForkOptions,
     /// The chain to follow, if any.
-    pub follow: FollowChainOptions,
+    pub follow_chain: FollowChainOptions,
 }
 
 impl NodeConfig {
     /// Returns the part of the configuration that the member's services read.
-    pub fn services(&self) -> NodeServicesConfig {
+    pub fn services_config(&self) -> NodeServicesConfig {
         NodeServicesConfig {
             node_id: self.node_id,
             datadir: self.datadir.clone(),
@@ -46,14 +48,14 @@ impl NodeConfig {
             rpc: RpcServerInfo {
                 listen_addr: self.rpc.listen,
                 client_version: self.rpc.client_version.clone(),
-                has_test_key: self.rpc.test_key.is_some(),
+                has_test_method_key: self.rpc.test_method_key.is_some(),
                 has_engine_api: self.engine_api.is_some(),
             },
             storage: self.storage.clone(),
-            blocks: self.blocks.clone(),
+            block_production: self.block_production.clone(),
             development: self.development.clone(),
             fork: self.fork.clone(),
-            follow: self.follow.clone(),
+            follow_chain: self.follow_chain.clone(),
         }
     }
 }
@@ -67,7 +69,7 @@ pub struct RpcOptions {
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not
     /// known.
-    pub commit: String,
+    pub git_commit: String,
     /// Whether to serve the cluster's live web page.
     pub serves_ui: bool,
     /// The browser origins that CORS allows.
@@ -79,19 +81,19 @@ pub struct RpcOptions {
     /// Keys that the node signs with for its clients.
     pub signers: Vec<PrivateKeySigner>,
     /// The key that test methods and signing methods require, if one is set.
-    pub test_key: Option<TestKey>,
+    pub test_method_key: Option<TestMethodApiKey>,
     /// The key that the `perm_` methods require. Without one, they are not served.
     pub admin_key: Option<AdminKey>,
     /// The server's TLS certificate. Without one, it serves plain HTTP.
     pub certificate: Option<CertificateSource>,
     /// The program that runs JavaScript tracers. Without it, they are not available.
-    pub script_host: Option<PathBuf>,
+    pub js_tracer_program: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
-    pub drain: DrainPolicy,
+    pub shutdown_drain: ShutdownDrainPolicy,
     /// Receives a line for each transaction and block, for the terminal.
-    pub activity_log: Option<mpsc::Sender<ActivityLogLine>>,
+    pub activity_log: Option<mpsc::Sender<DevConsoleLine>>,
     /// The runtime that serves clients.
     pub runtime: RpcRuntime,
 }
@@ -114,19 +116,19 @@ impl RpcOptions {
         Self {
             listen,
             client_version,
-            commit: String::new(),
+            git_commit: String::new(),
             serves_ui: false,
             cors_domains: Vec::new(),
             virtual_hosts: Vec::new(),
             namespaces: Vec::new(),
             signers: Vec::new(),
-            test_key: None,
+            test_method_key: None,
             admin_key: None,
             activity_log: None,
             certificate: None,
-            script_host: None,
+            js_tracer_program: None,
             trace_timeout: None,
-            drain: DrainPolicy::Fixed(Duration::ZERO),
+            shutdown_drain: ShutdownDrainPolicy::Fixed(Duration::ZERO),
             runtime: RpcRuntime::Shared,
         }
     }
@@ -143,5 +145,5 @@ pub struct EngineApiConfig {
     pub virtual_hosts: Vec<String>,
     /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x`
     /// and eight digits.
-    pub commit: String,
+    pub git_commit: String,
 }

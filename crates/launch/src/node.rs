@@ -1,9 +1,9 @@
 //! Starts a member, reports its readiness and failure, and shuts it down.
 
-use crate::{NodeConfig, rpc};
+use crate::{NodeConfig, rpc_servers};
 use blockraft_node::{DevelopmentCommandError, NodeError, NodeServices};
-use blockraft_primitives::{DevelopmentCommand, node_number};
-use blockraft_rpc::{DrainPolicy, RpcServerHandle, StateFileHandle};
+use blockraft_primitives::{DevelopmentCommand, node_number_from_raft_id};
+use blockraft_rpc::{RpcServerHandle, ShutdownDrainPolicy, StateDumpHandle};
 use futures::future::BoxFuture;
 use std::{net::SocketAddr, time::Duration};
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ const RPC_STOP_TIMEOUT: Duration = Duration::from_millis(700);
 pub struct LaunchedNode {
     services: NodeServices,
     rpc: RpcServerHandle,
-    drain: DrainPolicy,
+    drain: ShutdownDrainPolicy,
 }
 
 impl LaunchedNode {
@@ -25,17 +25,17 @@ impl LaunchedNode {
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
         // Boxed, so that it is compiled here and not again in each program that calls it.
         Box::pin(async move {
-            let services = NodeServices::start(config.services()).await?;
-            let rpc = rpc::start_rpc_servers(&config, &services).await?;
+            let services = NodeServices::start(config.services_config()).await?;
+            let rpc = rpc_servers::start_rpc_servers(&config, &services).await?;
             services.notify_serving_clients().await;
             tracing::info!(
-                node_id = node_number(services.node_id()),
+                node_id = node_number_from_raft_id(services.node_id()),
                 raft = %config.raft.listen_addr,
                 rpc = %rpc.local_addr(),
                 head = services.head_number(),
                 "node started"
             );
-            Ok(Self { services, rpc, drain: config.rpc.drain })
+            Ok(Self { services, rpc, drain: config.rpc.shutdown_drain })
         })
     }
 
@@ -66,8 +66,8 @@ impl LaunchedNode {
     }
 
     /// Returns a handle that saves and loads the state of a development chain.
-    pub fn saved_states(&self) -> StateFileHandle {
-        self.rpc.saved_states()
+    pub fn state_dump_handle(&self) -> StateDumpHandle {
+        self.rpc.state_dump_handle()
     }
 
     /// Executes a command of a development chain.
@@ -97,7 +97,7 @@ impl LaunchedNode {
     /// serving, so that clients move elsewhere; closes WebSockets; transfers leadership; closes the
     /// RPC port; persists the applied state.
     pub async fn shutdown(self) {
-        self.rpc.stop_engine();
+        self.rpc.stop_engine_api();
         self.rpc.drain(self.drain).await;
         let rpc_deadline = Instant::now() + RPC_STOP_TIMEOUT;
         self.services.transfer_leadership().await;

@@ -1,8 +1,8 @@
 //! Cluster bootstrap. A node without a log bootstraps a cluster with the other initial members once
 //! all respond and none has a log; otherwise it waits until a cluster adds it.
 
-use crate::NodeIntroduction;
-use blockraft_primitives::{NodeId, node_number};
+use crate::NodeDiscoveryInfo;
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The next step of a node that has no Raft log yet: bootstrap a cluster, join one, or wait.
@@ -18,7 +18,7 @@ pub enum ClusterBootstrapStep {
 
 /// The responses of the other initial members and of the nodes in `--peers`, by node number.
 /// An error is the text for the operator.
-pub type PeerIntroductionResults = BTreeMap<u64, Result<NodeIntroduction, String>>;
+pub type PeerDiscoveryResponses = BTreeMap<u64, Result<NodeDiscoveryInfo, String>>;
 
 /// Decides whether a node without a log bootstraps a cluster, joins one, or waits.
 #[derive(Clone, Copy, Debug)]
@@ -32,18 +32,18 @@ impl ClusterBootstrapPolicy {
     /// count this node as a member.
     pub fn next_step(
         self,
-        local: &NodeIntroduction,
-        responses: &PeerIntroductionResults,
+        local: &NodeDiscoveryInfo,
+        responses: &PeerDiscoveryResponses,
         may_have_cluster: bool,
     ) -> ClusterBootstrapStep {
-        let number = node_number(local.id);
+        let number = node_number_from_raft_id(local.id);
         if let Some(member) = responses.values().flatten().find(|peer| !peer.members.is_empty()) {
             let leader = member.leader.unwrap_or(member.id);
             return match member.members.get(&leader) {
                 Some(address) => ClusterBootstrapStep::Join(address.clone()),
                 None => ClusterBootstrapStep::Wait(format!(
                     "node {} belongs to a cluster that has no leader: start its other members",
-                    node_number(member.id)
+                    node_number_from_raft_id(member.id)
                 )),
             };
         }
@@ -64,8 +64,8 @@ impl ClusterBootstrapPolicy {
                         "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
                     ));
                 }
-                Ok(peer) if node_number(peer.id) != *expected => {
-                    let got = node_number(peer.id);
+                Ok(peer) if node_number_from_raft_id(peer.id) != *expected => {
+                    let got = node_number_from_raft_id(peer.id);
                     let flag =
                         if local.founders.contains(expected) { "--members" } else { "--peers" };
                     return ClusterBootstrapStep::Wait(format!(
@@ -111,14 +111,14 @@ mod tests {
     }
 
     /// A node without a log that was started with `--members` of these numbers.
-    fn node_without_log(number: u64, founders: &[u64]) -> NodeIntroduction {
+    fn node_without_log(number: u64, founders: &[u64]) -> NodeDiscoveryInfo {
         let founders = founders.iter().copied().collect();
-        NodeIntroduction { id: id(number), founders, ..NodeIntroduction::default() }
+        NodeDiscoveryInfo { id: id(number), founders, ..NodeDiscoveryInfo::default() }
     }
 
     fn plan(
-        local: &NodeIntroduction,
-        peers: &PeerIntroductionResults,
+        local: &NodeDiscoveryInfo,
+        peers: &PeerDiscoveryResponses,
         may_bootstrap: bool,
         may_have_cluster: bool,
     ) -> ClusterBootstrapStep {
@@ -134,7 +134,8 @@ mod tests {
         let all = [1, 2, 3].map(|number| node_without_log(number, &[1, 2, 3]));
         let plan_of = |number: usize| {
             let peers = all.iter().filter(|peer| peer.id != all[number - 1].id);
-            let responses = peers.map(|peer| (node_number(peer.id), Ok(peer.clone()))).collect();
+            let responses =
+                peers.map(|peer| (node_number_from_raft_id(peer.id), Ok(peer.clone()))).collect();
             plan(&all[number - 1], &responses, true, false)
         };
         assert_eq!(plan_of(1), ClusterBootstrapStep::Bootstrap([1, 2, 3].map(id).into()));
@@ -157,10 +158,10 @@ mod tests {
             ),
         );
         let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
-        let with_log = NodeIntroduction { id: 3, members, ..node_without_log(3, &[3]) };
+        let with_log = NodeDiscoveryInfo { id: 3, members, ..node_without_log(3, &[3]) };
         check(Ok(with_log.clone()), ClusterBootstrapStep::Join("c:1".to_owned()));
         check(
-            Ok(NodeIntroduction { leader: Some(2), ..with_log }),
+            Ok(NodeDiscoveryInfo { leader: Some(2), ..with_log }),
             ClusterBootstrapStep::Join("old:2".to_owned()),
         );
         check(
@@ -181,7 +182,7 @@ mod tests {
         let members = BTreeMap::from([(id(3), "c:1".to_owned())]);
         let states = |number| {
             let with_log =
-                NodeIntroduction { members: members.clone(), ..node_without_log(3, &[1]) };
+                NodeDiscoveryInfo { members: members.clone(), ..node_without_log(3, &[1]) };
             [Ok(node_without_log(number, &[])), Err("timed out".to_owned()), Ok(with_log)]
         };
         for second in states(2) {

@@ -57,12 +57,16 @@ impl AppliedHeadHistory {
     /// On a chain that can unwind, an entry may move the head several times before its index is
     /// stored. A point that was found at the start or installed by a state transfer is therefore
     /// not exact there.
-    pub fn current_point(&mut self, stored: HeadAtLogIndex, can_unwind: bool) -> HeadAtLogIndex {
+    pub fn current_head_at_index(
+        &mut self,
+        stored: HeadAtLogIndex,
+        can_unwind: bool,
+    ) -> HeadAtLogIndex {
         self.clear_on_gap(&stored);
         if !can_unwind {
             self.record(stored);
         }
-        self.point_at_index(stored.index).unwrap_or(HeadAtLogIndex { exact: None, ..stored })
+        self.head_at_index(stored.index).unwrap_or(HeadAtLogIndex { exact: None, ..stored })
     }
 
     /// Records `stored` as the definite head at its log index if a confirmed leader's log ends at
@@ -74,7 +78,7 @@ impl AppliedHeadHistory {
     }
 
     /// Returns the head at a log index, if it is recorded.
-    pub fn point_at_index(&self, index: u64) -> Option<HeadAtLogIndex> {
+    pub fn head_at_index(&self, index: u64) -> Option<HeadAtLogIndex> {
         let offset = index.checked_sub(self.points.front()?.index)?;
         self.points.get(usize::try_from(offset).ok()?).copied()
     }
@@ -105,9 +109,9 @@ mod tests {
     fn partly_applied_entry_is_never_reported_as_fully_applied() {
         let mut journal = AppliedHeadHistory::default();
         journal.record_if_at_log_end(point(7, 2), 8);
-        assert_eq!(journal.current_point(point(7, 2), true).exact, None, "after a start");
+        assert_eq!(journal.current_head_at_index(point(7, 2), true).exact, None, "after a start");
         journal.record(point(8, 3));
-        assert_eq!(journal.current_point(point(8, 1), true), point(8, 3), "within entry 9");
+        assert_eq!(journal.current_head_at_index(point(8, 1), true), point(8, 3), "within entry 9");
     }
 
     #[test]
@@ -116,7 +120,7 @@ mod tests {
         journal.record(point(7, 2));
         journal.record_if_at_log_end(point(20, 2), 20);
         assert_eq!(
-            [7, 15, 20].map(|index| journal.point_at_index(index)),
+            [7, 15, 20].map(|index| journal.head_at_index(index)),
             [None, None, Some(point(20, 2))]
         );
     }
@@ -125,6 +129,6 @@ mod tests {
     fn history_of_chain_heads_by_raft_index_evicts_its_oldest_records() {
         let mut journal = AppliedHeadHistory::default();
         (0..=HEAD_HISTORY_LEN_MAX as u64).for_each(|index| journal.record(point(index, 0)));
-        assert_eq!([0, 1].map(|index| journal.point_at_index(index)), [None, Some(point(1, 0))]);
+        assert_eq!([0, 1].map(|index| journal.head_at_index(index)), [None, Some(point(1, 0))]);
     }
 }

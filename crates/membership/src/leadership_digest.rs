@@ -61,11 +61,11 @@ impl LeadershipHistoryDigest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AppliedLogSummary, LogContinuity};
-    use blockraft_primitives::LogPosition;
+    use crate::{AppliedLogSummary, TransferredLogContinuity};
+    use blockraft_primitives::RaftLogPosition;
 
-    fn start(term: u64) -> LogPosition {
-        LogPosition { term, leader: 0, index: 10 * term }
+    fn start(term: u64) -> RaftLogPosition {
+        RaftLogPosition { term, leader: 0, index: 10 * term }
     }
 
     /// Applies `terms` leaderships, of which the first has this settings entry and leaves this
@@ -97,7 +97,11 @@ mod tests {
             assert_eq!(digest(local).contradicts(digest(other)), differs, "{other:?}");
             let log =
                 |leaderships| AppliedLogSummary { leaderships, position: Some(start(*terms)) };
-            let expected = if differs { LogContinuity::Broken } else { LogContinuity::Proven };
+            let expected = if differs {
+                TransferredLogContinuity::Broken
+            } else {
+                TransferredLogContinuity::Proven
+            };
             assert_eq!(log(other).continuity_with(log(local)), expected, "{other:?}");
         }
     }
@@ -108,7 +112,7 @@ mod tests {
         let digest = |wrong_roots: &[u64], index| {
             let mut table = table(1, b"a", 1);
             for at in wrong_roots {
-                table.record_wrong_root(*at);
+                table.record_state_root_mismatch(*at);
             }
             if index >= start(2).index {
                 table.record_leadership(None, start(2), 2);

@@ -12,8 +12,8 @@
 //! - Clocks: [`PeerClockSamples`] compares this member's clock with those of the other voters, and
 //!   returns a [`ClockSkewVerdict`]. A member with a skewed clock must not lead.
 //! - Divergence: a [`ChainDivergenceDetector`] relates the other members' chains to the local
-//!   [`AppliedHeadHistory`], a [`MemberQuarantineState`] keeps a contradicted member out of Raft,
-//!   and an [`ChainDivergenceInquiry`] decides whether that member abandons its chain.
+//!   [`AppliedHeadHistory`], a [`DivergedMemberQuarantine`] keeps a contradicted member out of
+//!   Raft, and an [`ChainDivergenceInquiry`] decides whether that member abandons its chain.
 //! - State transfer: the receiver verifies the blocks that [`find_disputed_blocks`] returns, and a
 //!   [`StateTransferComparison`] decides whether it may delete the database that it replaces.
 //!
@@ -27,46 +27,46 @@
 //! entry has been applied.
 
 mod bootstrap;
-mod chain_report;
-mod client_activity;
-mod clock_probes;
+mod chain_comparison;
+mod chain_divergence_check;
+mod chain_usage_check;
 mod clock_skew;
-mod comparison;
-mod database_retirement;
-mod disputed_blocks;
-mod divergence_inquiry;
+mod clock_skew_probes;
+mod discovery_handshake;
+mod diverged_member_quarantine;
+mod divergent_block_selection;
 mod head_history;
 mod leadership_digest;
+mod member_chain_summary;
 mod member_replacement;
 mod membership_view;
-mod node_introduction;
-mod quarantine;
+mod replaced_database_retention;
 mod split_brain;
 
-pub use bootstrap::{ClusterBootstrapPolicy, ClusterBootstrapStep, PeerIntroductionResults};
-pub use chain_report::PeerChainReport;
-pub use client_activity::ClientActivityCounters;
-pub use clock_probes::{LocalClockCheck, PeerClockSample, PeerClockSamples};
+pub use bootstrap::{ClusterBootstrapPolicy, ClusterBootstrapStep, PeerDiscoveryResponses};
+pub use chain_comparison::{
+    ChainDivergenceDetector, DivergenceProbeContext, LocalChainStatus, PeerStateComparison,
+};
+pub use chain_divergence_check::ChainDivergenceInquiry;
+pub use chain_usage_check::ClientActivityCounters;
 pub use clock_skew::ClockSkewVerdict;
-pub use comparison::{
-    ChainDivergenceDetector, ChainProbeContext, LocalChainStatus, PeerStateRelation,
+pub use clock_skew_probes::{LocalClockCheck, PeerClockSample, PeerClockSamples};
+pub use discovery_handshake::{ClusterUsageByClients, NodeDiscoveryInfo};
+pub use diverged_member_quarantine::{
+    DivergedMemberQuarantine, LeaderMessageVerdict, LeaderOfTerm, RaftEntryId, RaftLogComparison,
+    RaftLogIdReader,
 };
-pub use database_retirement::{
-    AppliedLogSummary, DatabaseRetirementCause, HeadContinuity, LogContinuity,
-    StateTransferComparison,
-};
-pub use disputed_blocks::find_disputed_blocks;
-pub use divergence_inquiry::ChainDivergenceInquiry;
+pub use divergent_block_selection::find_disputed_blocks;
 pub use head_history::{AppliedHeadHistory, HeadAtLogIndex};
 pub use leadership_digest::LeadershipHistoryDigest;
+pub use member_chain_summary::PeerChainReport;
 pub use member_replacement::{
     AutomaticMembershipChange, RejoinDecision, decide_rejoin, has_learner_caught_up,
     is_member_unresponsive, next_membership_change,
 };
 pub use membership_view::{MemberAddresses, MembershipView, RaftMemberStatus};
-pub use node_introduction::{ClientUsageStatus, NodeIntroduction};
-pub use quarantine::{
-    LeaderMessageHandling, LeaderOfTerm, MemberQuarantineState, RaftEntryId, RaftLogComparison,
-    RaftLogIdReader,
+pub use replaced_database_retention::{
+    AppliedLogSummary, DatabaseRetirementCause, StateTransferComparison,
+    TransferredChainContinuity, TransferredLogContinuity,
 };
 pub use split_brain::{SplitBrainResolver, SplitBrainSearchOutcome};

@@ -1,8 +1,10 @@
 //! The leader's policy for replacing a member whose machine has lost its log and returns under a
 //! new Raft id.
 
-use crate::{MembershipView, NodeIntroduction, RaftMemberStatus};
-use blockraft_primitives::{NodeId, limits::PROMOTION_LAG_ENTRY_COUNT_MAX, node_number};
+use crate::{MembershipView, NodeDiscoveryInfo, RaftMemberStatus};
+use blockraft_primitives::{
+    NodeId, limits::LEARNER_PROMOTION_LAG_ENTRIES_MAX, node_number_from_raft_id,
+};
 use std::collections::BTreeSet;
 
 /// A membership change that can be decided without contacting other machines.
@@ -45,8 +47,9 @@ pub fn next_membership_change(view: &MembershipView<'_>) -> Option<AutomaticMemb
     }
     let learners = view.members.iter().filter(|member| !member.is_voter);
     learners.filter(|learner| has_learner_caught_up(view, learner)).find_map(|learner| {
-        let is_same_machine =
-            |m: &&RaftMemberStatus| m.is_voter && node_number(m.id) == node_number(learner.id);
+        let is_same_machine = |m: &&RaftMemberStatus| {
+            m.is_voter && node_number_from_raft_id(m.id) == node_number_from_raft_id(learner.id)
+        };
         let old_voters: Vec<_> = view.members.iter().filter(is_same_machine).collect();
         let are_unresponsive =
             !old_voters.is_empty() && old_voters.iter().all(|m| m.is_responsive == Some(false));
@@ -63,7 +66,7 @@ pub fn has_learner_caught_up(view: &MembershipView<'_>, learner: &RaftMemberStat
     learner.is_responsive == Some(true)
         && learner
             .matched_index
-            .is_some_and(|at| last.saturating_sub(at) <= PROMOTION_LAG_ENTRY_COUNT_MAX)
+            .is_some_and(|at| last.saturating_sub(at) <= LEARNER_PROMOTION_LAG_ENTRIES_MAX)
 }
 
 /// Decides how to treat a node that responds at the address of the member with this node number,
@@ -71,13 +74,13 @@ pub fn has_learner_caught_up(view: &MembershipView<'_>, learner: &RaftMemberStat
 pub fn decide_rejoin(
     view: &MembershipView<'_>,
     number: u64,
-    introduction: &NodeIntroduction,
+    introduction: &NodeDiscoveryInfo,
 ) -> RejoinDecision {
     let ids: BTreeSet<NodeId> = view.members.iter().map(|member| member.id).collect();
     if ids.contains(&introduction.id) {
         return RejoinDecision::AlreadyMember;
     }
-    let got = node_number(introduction.id);
+    let got = node_number_from_raft_id(introduction.id);
     if got != number {
         return RejoinDecision::Refuse(format!(
             "node {got} answers at the address of node {number}"
@@ -88,7 +91,8 @@ pub fn decide_rejoin(
             "node {number} has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again"
         ));
     }
-    let learners = view.members.iter().filter(|m| !m.is_voter && node_number(m.id) == number);
+    let learners =
+        view.members.iter().filter(|m| !m.is_voter && node_number_from_raft_id(m.id) == number);
     RejoinDecision::AddLearner { replaces: learners.map(|member| member.id).collect() }
 }
 
@@ -174,7 +178,7 @@ mod tests {
         let status = view(&known);
         let check = |id, members: &[NodeId], expected| {
             let members = members.iter().map(|id| (*id, String::new())).collect();
-            let introduction = NodeIntroduction { id, members, ..NodeIntroduction::default() };
+            let introduction = NodeDiscoveryInfo { id, members, ..NodeDiscoveryInfo::default() };
             assert_eq!(decide_rejoin(&status, 3, &introduction), expected);
         };
         let add_learner = || RejoinDecision::AddLearner { replaces: BTreeSet::from([before]) };

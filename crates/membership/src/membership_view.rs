@@ -1,6 +1,6 @@
 //! The membership of a cluster, as one member sees it.
 
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -54,9 +54,9 @@ impl MembershipView<'_> {
     /// Returns whether `predicate` holds for a majority of the voters. While a machine's new id
     /// replaces its old one, both are voters and count as one.
     pub(crate) fn holds_for_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
-        let all: BTreeSet<_> = self.voters().map(node_number).collect();
+        let all: BTreeSet<_> = self.voters().map(node_number_from_raft_id).collect();
         let counted: BTreeSet<_> =
-            self.voters().filter(|id| predicate(*id)).map(node_number).collect();
+            self.voters().filter(|id| predicate(*id)).map(node_number_from_raft_id).collect();
         2 * counted.len() > all.len()
     }
 }

@@ -1,7 +1,7 @@
 //! Resolves a split brain between a single-member cluster and other clusters of the same name.
 
-use crate::NodeIntroduction;
-use blockraft_primitives::node_number;
+use crate::NodeDiscoveryInfo;
+use blockraft_primitives::node_number_from_raft_id;
 use std::cmp::Reverse;
 
 /// The result of a single-member cluster's search for other clusters of the same name.
@@ -35,23 +35,24 @@ impl SplitBrainResolver {
     /// Concludes a search for other clusters, in which `peers` have responded.
     pub fn finish_search(
         &mut self,
-        local: &NodeIntroduction,
-        peers: &[NodeIntroduction],
+        local: &NodeDiscoveryInfo,
+        peers: &[NodeDiscoveryInfo],
     ) -> SplitBrainSearchOutcome {
-        let decisions =
-            peers.iter().filter_map(|it| Some((decide_precedence(local, it)?, node_number(it.id))));
+        let decisions = peers.iter().filter_map(|it| {
+            Some((decide_precedence(local, it)?, node_number_from_raft_id(it.id)))
+        });
         match decisions.max() {
-            Some((SplitBrainPrecedence::Yield, peer_number)) => {
+            Some((SplitBrainReaction::Yield, peer_number)) => {
                 SplitBrainSearchOutcome::YieldToPeerCluster { peer_number }
             }
-            Some((SplitBrainPrecedence::Wait, peer_number)) => {
+            Some((SplitBrainReaction::Wait, peer_number)) => {
                 SplitBrainSearchOutcome::WaitForPeerLeader { peer_number }
             }
-            Some((SplitBrainPrecedence::TakePrecedence, _)) if !self.has_taken_precedence => {
+            Some((SplitBrainReaction::TakePrecedence, _)) if !self.has_taken_precedence => {
                 self.has_taken_precedence = true;
                 SplitBrainSearchOutcome::SearchAgain
             }
-            Some((SplitBrainPrecedence::TakePrecedence, _)) | None => {
+            Some((SplitBrainReaction::TakePrecedence, _)) | None => {
                 SplitBrainSearchOutcome::ServeClients
             }
         }
@@ -61,7 +62,7 @@ impl SplitBrainResolver {
 /// The reaction of a single-member cluster to a node of another cluster, in rising order of
 /// urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum SplitBrainPrecedence {
+enum SplitBrainReaction {
     /// This cluster continues; the other node must stop serving and yield to it.
     TakePrecedence,
     /// The other cluster has no leader, so it can neither be joined nor ignored.
@@ -73,39 +74,43 @@ enum SplitBrainPrecedence {
 /// Decides which of two clusters in a split brain yields to the other. Returns `None` if the other
 /// node is not in a second cluster.
 fn decide_precedence(
-    local: &NodeIntroduction,
-    peer: &NodeIntroduction,
-) -> Option<SplitBrainPrecedence> {
+    local: &NodeDiscoveryInfo,
+    peer: &NodeDiscoveryInfo,
+) -> Option<SplitBrainReaction> {
     if peer.members.is_empty() || peer.members.contains_key(&local.id) || !local.is_single_member()
     {
         return None;
     }
     if peer.members.len() > 1 {
         return Some(if peer.leader.is_some() {
-            SplitBrainPrecedence::Yield
+            SplitBrainReaction::Yield
         } else {
-            SplitBrainPrecedence::Wait
+            SplitBrainReaction::Wait
         });
     }
-    let rank = |node: &NodeIntroduction| {
-        (!node.usage.is_held, !node.usage.is_unused, Reverse((node_number(node.id), node.id)))
+    let rank = |node: &NodeDiscoveryInfo| {
+        (
+            !node.usage.is_held,
+            !node.usage.is_unused,
+            Reverse((node_number_from_raft_id(node.id), node.id)),
+        )
     };
     Some(if rank(local) > rank(peer) {
-        SplitBrainPrecedence::TakePrecedence
+        SplitBrainReaction::TakePrecedence
     } else {
-        SplitBrainPrecedence::Yield
+        SplitBrainReaction::Yield
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ClientUsageStatus;
+    use crate::ClusterUsageByClients;
 
-    fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> NodeIntroduction {
+    fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> NodeDiscoveryInfo {
         let members = members.iter().map(|id| (*id, String::new())).collect();
-        let usage = ClientUsageStatus { is_held, is_unused };
-        NodeIntroduction { id, members, leader: Some(id), usage, ..NodeIntroduction::default() }
+        let usage = ClusterUsageByClients { is_held, is_unused };
+        NodeDiscoveryInfo { id, members, leader: Some(id), usage, ..NodeDiscoveryInfo::default() }
     }
 
     #[test]
@@ -117,9 +122,9 @@ mod tests {
             // A node that serves goes before one that is held, then a used chain, then the lower
             // number.
             let expected = if first <= second {
-                (Some(SplitBrainPrecedence::TakePrecedence), Some(SplitBrainPrecedence::Yield))
+                (Some(SplitBrainReaction::TakePrecedence), Some(SplitBrainReaction::Yield))
             } else {
-                (Some(SplitBrainPrecedence::Yield), Some(SplitBrainPrecedence::TakePrecedence))
+                (Some(SplitBrainReaction::Yield), Some(SplitBrainReaction::TakePrecedence))
             };
             assert_eq!(
                 (decide_precedence(&a, &b), decide_precedence(&b, &a)),
@@ -133,10 +138,10 @@ mod tests {
     fn single_node_cluster_gives_way_to_a_multi_node_cluster_that_has_a_leader() {
         let local = node(1, &[1], false, false);
         let with_leader = node(2, &[2, 3], false, true);
-        assert_eq!(decide_precedence(&local, &with_leader), Some(SplitBrainPrecedence::Yield));
+        assert_eq!(decide_precedence(&local, &with_leader), Some(SplitBrainReaction::Yield));
         assert_eq!(
-            decide_precedence(&local, &NodeIntroduction { leader: None, ..with_leader }),
-            Some(SplitBrainPrecedence::Wait)
+            decide_precedence(&local, &NodeDiscoveryInfo { leader: None, ..with_leader }),
+            Some(SplitBrainReaction::Wait)
         );
         assert_eq!(
             decide_precedence(&local, &node(2, &[], false, true)),

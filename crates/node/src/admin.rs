@@ -2,5 +2,5 @@
 
 pub mod backup;
 pub(crate) mod cluster_report;
-pub mod operator;
-mod socket;
+pub mod operator_api;
+mod socket_protocol;

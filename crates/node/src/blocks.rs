@@ -1,6 +1,6 @@
 //! The tasks that turn transactions into blocks.
 
-pub(crate) mod gateway;
+pub(crate) mod kzg_trusted_setup;
 pub(crate) mod producer;
-pub(crate) mod trusted_setup;
-pub(crate) mod work_unit_executor;
+pub(crate) mod remote_execution_worker;
+pub(crate) mod tx_gateway;

@@ -6,18 +6,18 @@
 //! plans.
 
 pub(crate) mod persister;
-pub(crate) mod proposed_entries;
-pub(crate) mod raft_application;
-pub(crate) mod read_only;
-pub(crate) mod skipped_entries;
+pub(crate) mod proposed_entry_cache;
+pub(crate) mod raft_state_machine;
+pub(crate) mod read_only_mode;
+pub(crate) mod skipped_log_entries;
 pub(crate) mod state_transfer_donor;
 pub(crate) mod trie;
 
 use crate::{
-    chain::proposed_entries::ProposedEntryCache,
+    chain::proposed_entry_cache::ProposedEntryCache,
     error::NodeError,
-    observe::{shared_work::SharedWorkTotals, timeline::TimelineRecorder},
-    peers::deadline::PendingWrites,
+    observe::{block_timeline::TxLifecycleRecorder, remote_work_totals::WorkForPeersTotals},
+    peers::request_deadline::InFlightLeaderWrites,
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{BadBlockCache, HeadChange, HeadHistory, TxTimeline};
@@ -26,23 +26,22 @@ use blockraft_primitives::{
     AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
 };
 use blockraft_replica::{LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore};
-use blockraft_scheduler::PartitionId;
+use blockraft_scheduler::AccountPartitionId;
 use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
-use blockraft_txpool::{PrecheckedBatch, TransactionPool};
+use blockraft_txpool::{PrecheckedTxBatch, TransactionPool};
 use blockraft_upstream::ForkBackend;
 use parking_lot::{Mutex, RwLock};
 use state_divergence::StateDivergenceReporter;
+use state_prefetch::StateReadAhead;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 use txpool_threads::TxPoolUpdateThreads;
 
 pub(crate) use block_builder::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
 pub(crate) use block_replay::BlockReplayError;
-pub(crate) use mode::ChainMode;
+pub(crate) use chain_mode::BlockSourceMode;
 pub(crate) use system_contracts::missing_system_contracts;
 pub(crate) use trie::HeadStateTrie;
-
-use read_ahead::StateReadAhead;
 
 /// This member's replicated state machine: the store, the state trie and the transaction pool, to
 /// which committed log entries are applied.
@@ -61,17 +60,17 @@ pub(crate) struct ReplicatedChain {
     /// The safe and finalized blocks of the last forkchoice update.
     pub(crate) finality: watch::Sender<FinalityHashes>,
     /// Counters of the work that this node has done for other members.
-    pub(crate) shared_work: SharedWorkTotals,
+    pub(crate) shared_work: WorkForPeersTotals,
     /// Payloads and build requests received from a consensus client, as recorded in the log.
     pub(crate) submitted_payloads: Mutex<SubmittedPayloadStore>,
     /// Payloads that this member found invalid.
     pub(crate) bad_blocks: Arc<BadBlockCache>,
     /// Timestamps of the processing stages of recent blocks and their transactions.
-    pub(crate) timelines: TimelineRecorder,
+    pub(crate) timelines: TxLifecycleRecorder,
     /// Entries that this node proposed as leader and has not applied yet.
     pub(crate) proposed_entries: ProposedEntryCache,
     /// Writes with a deadline that this node accepted as leader and has not applied yet.
-    pub(crate) pending_writes: PendingWrites,
+    pub(crate) pending_writes: InFlightLeaderWrites,
     /// The chain head after each of the most recent log entries. No other lock is acquired while
     /// this one is held.
     pub(crate) head_journal: Mutex<AppliedHeadHistory>,
@@ -101,13 +100,13 @@ pub(crate) fn open_chain(
         head_changes: broadcast::channel(1024).0,
         head_history: HeadHistory::new(&store),
         pending_transactions: broadcast::channel(16 * 1024).0,
-        shared_work: SharedWorkTotals::default(),
+        shared_work: WorkForPeersTotals::default(),
         finality: watch::Sender::new(store.finality()),
         submitted_payloads: Mutex::default(),
         bad_blocks: Arc::default(),
-        timelines: TimelineRecorder::new(),
+        timelines: TxLifecycleRecorder::new(),
         proposed_entries: ProposedEntryCache::default(),
-        pending_writes: PendingWrites::default(),
+        pending_writes: InFlightLeaderWrites::default(),
         head_journal: Mutex::default(),
         trie,
         divergence: StateDivergenceReporter::new(store.clone()),
@@ -143,7 +142,7 @@ impl ReplicatedChain {
         };
         let Some(block) = self.store.block(location.block)? else { return Ok(None) };
         let Some(tx) = block.transactions.get(location.index) else { return Ok(None) };
-        let partition = PartitionId::of_address(tx.signer());
+        let partition = AccountPartitionId::of_address(tx.signer());
         let found =
             self.timelines.transaction_timeline(&block.hash(), location.index, partition, node_id);
         Ok(found.map(|timeline| TxTimeline {
@@ -158,7 +157,7 @@ impl ReplicatedChain {
     pub(crate) fn precheck_batch(
         &self,
         transactions: Vec<Transaction>,
-    ) -> Result<PrecheckedBatch, StateReadError> {
+    ) -> Result<PrecheckedTxBatch, StateReadError> {
         self.read_ahead.prefetch_senders(&transactions);
         blockraft_replica::precheck_transactions(self, transactions)
     }
@@ -182,8 +181,11 @@ impl ReplicatedChain {
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, NodeError> {
-        let edits =
-            self.store.development_state().edits_on_block(number).map(|edits| edits.merged_diff());
+        let edits = self
+            .store
+            .development_state()
+            .account_edits_at_block(number)
+            .map(|edits| edits.merged_diff());
         let proof = self.trie.prove_account(number, edits.as_deref(), address, slots, is_cancelled);
         proof.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))
     }
@@ -195,9 +197,12 @@ impl ReplicatedChain {
         changes: &StateDiff,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<B256, NodeError> {
-        let edits =
-            self.store.development_state().edits_on_block(number).map(|edits| edits.merged_diff());
-        let edited = edits.map(|edits| edits.followed_by(changes));
+        let edits = self
+            .store
+            .development_state()
+            .account_edits_at_block(number)
+            .map(|edits| edits.merged_diff());
+        let edited = edits.map(|edits| edits.merged_with_later(changes));
         let root = self.trie.simulated_state_root(
             number,
             edited.as_ref().unwrap_or(changes),
@@ -242,24 +247,24 @@ impl std::fmt::Debug for ReplicatedChain {
 }
 
 mod account_prefetch;
-mod apply;
+mod apply_log_entry;
 mod bal_execution;
 mod block_builder;
-mod block_capacity;
+mod block_capacity_estimate;
 mod block_replay;
+mod chain_mode;
+mod chain_view_adapter;
 mod engine_payloads;
 mod fault_injection;
 mod fork_backend;
 mod head_journal;
-mod mode;
-mod read_ahead;
-mod replica_view;
+mod remote_execution;
 mod settings_logging;
-mod staged_block;
 mod state_divergence;
+mod state_prefetch;
 mod system_contracts;
 #[cfg(test)]
 pub(crate) mod tests;
 mod txpool_threads;
+mod uploaded_replay_block;
 mod witness;
-mod work_units;

@@ -4,6 +4,6 @@
 //! has everything that only they need. Older members are refused: [`unsupported_release`]
 //! recognises them. `blockraft_storage` migrates the stored data of every release.
 
-pub(crate) mod head_comparison;
+pub(crate) mod legacy_head_check;
 pub(crate) mod previous_release;
 pub(crate) mod unsupported_release;

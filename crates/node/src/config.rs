@@ -4,8 +4,8 @@ use crate::MemberAddresses;
 use alloy_primitives::Address;
 use blockraft_primitives::{ForkBaseValue, limits};
 use blockraft_raft::TransportSecurity;
-use blockraft_scheduler::{DistributionPolicy, SenderRecoveryPolicy};
-use blockraft_txpool::SubmissionRules;
+use blockraft_scheduler::{ExecutionDistributionPolicy, SenderRecoveryPolicy};
+use blockraft_txpool::LocalTxSubmissionRules;
 use blockraft_upstream::{EndpointUrl, UpstreamClient, UpstreamError, UpstreamOptions};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -28,13 +28,13 @@ pub struct NodeServicesConfig {
     /// Options for history retention and memory limits.
     pub storage: StorageOptions,
     /// Options for transaction admission and block building.
-    pub blocks: BlockProductionOptions,
+    pub block_production: BlockProductionOptions,
     /// Options of a development node; `None` for any other node.
     pub development: Option<DevelopmentNodeOptions>,
     /// Options that apply if the genesis is that of a fork of another chain.
     pub fork: PersistentForkOptions,
     /// The chain to follow, if any.
-    pub follow: FollowChainOptions,
+    pub follow_chain: FollowChainOptions,
 }
 
 /// The properties of a member's RPC server that its services depend on.
@@ -45,7 +45,7 @@ pub struct RpcServerInfo {
     /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// Whether a key protects the test methods (the RPC methods that change a development chain).
-    pub has_test_key: bool,
+    pub has_test_method_key: bool,
     /// Whether the Engine API is served. The chain's blocks then come from a consensus client.
     pub has_engine_api: bool,
 }
@@ -61,7 +61,7 @@ pub struct FollowChainOptions {
     pub lag_max: Duration,
     /// The `config.transitions` entries that the given genesis file adds to those in the data
     /// directory.
-    pub transitions: Vec<blockraft_primitives::PoaGenesisTransition>,
+    pub poa_transitions: Vec<blockraft_primitives::PoaGenesisTransition>,
 }
 
 impl Default for FollowChainOptions {
@@ -69,7 +69,7 @@ impl Default for FollowChainOptions {
         Self {
             upstreams: Vec::new(),
             tx_forward_endpoint: None,
-            transitions: Vec::new(),
+            poa_transitions: Vec::new(),
             lag_max: Duration::from_secs(30),
         }
     }
@@ -116,7 +116,7 @@ pub struct PersistentForkOptions {
     /// need the upstream.
     pub preload_keys: Vec<blockraft_upstream::UpstreamStateKey>,
     /// Opens the upstream at another block when the fork is reset.
-    pub opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
+    pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }
 
 /// Options for the connections to other members, and for Raft.
@@ -136,8 +136,8 @@ pub struct RaftOptions {
     /// without listening for one.
     pub is_standalone: bool,
     /// Whether Raft's core flushes short appends itself; see
-    /// [`blockraft_raft::RaftConfig::flushes_inline`].
-    pub flushes_in_place: bool,
+    /// [`blockraft_raft::RaftConfig::flushes_log_inline`].
+    pub flushes_log_inline: bool,
     /// Milliseconds between heartbeats.
     pub heartbeat_ms: u64,
     /// Minimum election timeout, in milliseconds.
@@ -168,7 +168,7 @@ impl RaftOptions {
             peers: Vec::new(),
             bootstrap: true,
             is_standalone: false,
-            flushes_in_place: false,
+            flushes_log_inline: false,
             heartbeat_ms: DEFAULT_RAFT_HEARTBEAT_MS,
             election_timeout_ms: DEFAULT_RAFT_ELECTION_TIMEOUT_MS,
             snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
@@ -181,7 +181,7 @@ impl RaftOptions {
 #[derive(Clone, Debug, Default)]
 pub struct StorageOptions {
     /// Number of recent blocks whose state remains readable.
-    pub history_blocks: Option<u64>,
+    pub state_history_blocks: Option<u64>,
     /// Number of recent blocks that are retained with their receipts; all if `None`. A block whose
     /// state is retained is never pruned.
     pub retained_blocks: Option<u64>,
@@ -207,13 +207,13 @@ pub struct BlockProductionOptions {
     /// when absent.
     pub threads: Option<usize>,
     /// Whether other members execute parts of a block.
-    pub distribution: DistributionPolicy,
+    pub execution_distribution: ExecutionDistributionPolicy,
     /// Whether `--root-sharing` was given. It has no effect, and the node logs a warning.
-    pub root_sharing: bool,
+    pub root_sharing_flag_given: bool,
     /// Which member recovers the senders of transactions that arrive here.
     pub sender_recovery_policy: SenderRecoveryPolicy,
     /// This node's requirements for transactions beyond the chain's rules.
-    pub submission_rules: SubmissionRules,
+    pub submission_rules: LocalTxSubmissionRules,
 }
 
 impl Default for BlockProductionOptions {
@@ -223,10 +223,10 @@ impl Default for BlockProductionOptions {
             block_time_ms: None,
             fee_recipient: None,
             threads: None,
-            distribution: DistributionPolicy::Off,
-            root_sharing: false,
+            execution_distribution: ExecutionDistributionPolicy::Off,
+            root_sharing_flag_given: false,
             sender_recovery_policy: SenderRecoveryPolicy::Gateway,
-            submission_rules: SubmissionRules::default(),
+            submission_rules: LocalTxSubmissionRules::default(),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Test methods of a development chain, such as `evm_mine`. The leader logs their commands. The
 //! member that was called responds after it has applied them, so that its next read sees them.
 
+pub(crate) mod block_replay;
 pub(crate) mod fork_base;
-pub(crate) mod replay;
 mod unwind_limit;
 
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     compat::previous_release,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        TypedPeerRequest, wire,
+        TypedPeerRequest, wire_messages,
     },
 };
 use blockraft_api::DevelopmentError;
@@ -19,8 +19,8 @@ use blockraft_primitives::{
     DevelopmentCommand, DevelopmentCommandOutcome, DevelopmentCommandResponse, LogEntry,
     limits::NO_LEADER_TIMEOUT_MS,
 };
-use blockraft_raft::{ApplyResponse, PeerHandlerError, ProposeError};
-use blockraft_replica::{AppliedEntryResult, ChainTipSnapshot, unwind_refusal_reason};
+use blockraft_raft::{PeerHandlerError, ProposeError, StateMachineResponse};
+use blockraft_replica::{AppliedEntryResult, DevChainTip, unwind_refusal_reason};
 use blockraft_upstream::UpstreamStateKey;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ const MINING_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader's response to a development command.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum DevelopmentLeaderResponse {
+pub(crate) enum DevCommandLeaderResponse {
     Applied(DevelopmentCommandResponse),
     /// The member cannot propose the command now. Nothing was written to the log.
     NotLeader,
@@ -42,38 +42,38 @@ pub(crate) enum DevelopmentLeaderResponse {
 
 impl TypedPeerRequest for DevelopmentCommand {
     const KIND: PeerMessageKind = PeerMessageKind::Development;
-    type Response = DevelopmentLeaderResponse;
+    type Response = DevCommandLeaderResponse;
 
     fn timeout(&self) -> Duration {
         Duration::from_millis(NO_LEADER_TIMEOUT_MS)
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_json(self)
+        wire_messages::to_json(self)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<DevelopmentLeaderResponse, MalformedMessageError> {
-        wire::from_json(&bytes)
+    fn decode_response(bytes: Bytes) -> Result<DevCommandLeaderResponse, MalformedMessageError> {
+        wire_messages::from_json(&bytes)
     }
 }
 
 impl LeaderRequest for DevelopmentCommand {
     const IS_IDEMPOTENT: bool = false;
 
-    fn should_retry(response: &DevelopmentLeaderResponse) -> bool {
-        matches!(response, DevelopmentLeaderResponse::NotLeader)
+    fn should_retry(response: &DevCommandLeaderResponse) -> bool {
+        matches!(response, DevCommandLeaderResponse::NotLeader)
     }
 }
 
 /// Executes the commands of test methods on a development chain, through the leader.
 #[derive(Clone, Debug)]
-pub(crate) struct DevelopmentService {
+pub(crate) struct DevCommandService {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) peers: PeerClient,
     pub(crate) clock: BlockTimestampClock,
 }
 
-impl DevelopmentService {
+impl DevCommandService {
     /// Has the cluster execute a command, and waits until this member has applied it.
     pub(crate) async fn execute_command(
         self,
@@ -95,7 +95,7 @@ impl DevelopmentService {
             let accounts: Vec<_> = accounts.into_iter().map(UpstreamStateKey::Account).collect();
             let logged = async {
                 base.fetch(accounts).await?;
-                base.wait_until_logged().await
+                base.wait_until_replicated().await
             };
             if let Err(error) = logged.await {
                 return Err(DevelopmentError::ForkPreparationFailed(error.into()));
@@ -105,7 +105,7 @@ impl DevelopmentService {
         let propose_locally = || self.propose(command.clone());
         let response =
             match self.peers.request_from_leader(&command, propose_locally, deadline).await {
-                Ok(DevelopmentLeaderResponse::Applied(response)) => response,
+                Ok(DevCommandLeaderResponse::Applied(response)) => response,
                 Err(LeaderRequestError::NoLeader) => return Err(DevelopmentError::NoLeader),
                 Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
             };
@@ -115,19 +115,19 @@ impl DevelopmentService {
 
     /// Proposes a command that another member has forwarded, and returns the encoded response.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
-        Ok(wire::to_json(&self.propose(wire::from_json(request)?).await))
+        Ok(wire_messages::to_json(&self.propose(wire_messages::from_json(request)?).await))
     }
 
     /// Proposes a command to the log, if this node leads. Until the replicated settings say that
     /// this is a development chain, the caller is made to retry.
-    async fn propose(&self, command: DevelopmentCommand) -> DevelopmentLeaderResponse {
+    async fn propose(&self, command: DevelopmentCommand) -> DevCommandLeaderResponse {
         if !self.chain.store.settings().is_development_in_replicated_state() {
-            return DevelopmentLeaderResponse::NotLeader;
+            return DevCommandLeaderResponse::NotLeader;
         }
         let Some(command) =
             unwind_limit::with_unwind_limit(&self.chain.store, &self.peers, command).await
         else {
-            return DevelopmentLeaderResponse::NotLeader;
+            return DevCommandLeaderResponse::NotLeader;
         };
         let now_ms = self.clock.now().unix_ms;
         let refusal = || unwind_refusal_reason(&*self.chain, &command);
@@ -135,26 +135,26 @@ impl DevelopmentService {
         // member leads and is up to date.
         if refusal().is_some() {
             if self.peers.raft.read_barrier().await.is_err() {
-                return DevelopmentLeaderResponse::NotLeader;
+                return DevCommandLeaderResponse::NotLeader;
             }
             if let Some(reason) = refusal() {
                 let outcome = DevelopmentCommandOutcome::Refused(reason);
                 let index = *self.peers.applied_index.borrow();
-                return DevelopmentLeaderResponse::Applied(DevelopmentCommandResponse {
+                return DevCommandLeaderResponse::Applied(DevelopmentCommandResponse {
                     index,
                     outcome,
                 });
             }
         }
-        let entry = self.chain.store.development_state().entry_for_command(command, now_ms);
+        let entry = self.chain.store.development_state().log_entry_for_command(command, now_ms);
         let entry = LogEntry::Development(Box::new(entry)).encode();
         let output = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await;
-        match output.map(ApplyResponse::downcast) {
+        match output.map(StateMachineResponse::downcast) {
             Ok(Some(AppliedEntryResult::Development(response))) => {
-                DevelopmentLeaderResponse::Applied(response)
+                DevCommandLeaderResponse::Applied(response)
             }
-            Err(ProposeError::NotLeader { .. }) => DevelopmentLeaderResponse::NotLeader,
-            Ok(_) | Err(_) => DevelopmentLeaderResponse::Unknown,
+            Err(ProposeError::NotLeader { .. }) => DevCommandLeaderResponse::NotLeader,
+            Ok(_) | Err(_) => DevCommandLeaderResponse::Unknown,
         }
     }
 
@@ -173,8 +173,8 @@ impl DevelopmentService {
         applied.map_err(|_| DevelopmentError::NotAppliedInTime)?;
         // A revert cancels the requested blocks, so the head may never reach `until`.
         let is_mining = || {
-            let tip = ChainTipSnapshot::read(&*self.chain);
-            tip.header.number < until && tip.requested_block_count > 0
+            let tip = DevChainTip::read(&*self.chain);
+            tip.header.number < until && tip.blocks_to_mine > 0
         };
         while is_mining() {
             if !matches!(timeout(MINING_STALL_TIMEOUT, progress.changed()).await, Ok(Ok(()))) {
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn dev_command_wire_format_is_stable() {
         let command = DevelopmentCommand::Rollback { depth: 2 };
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Development,
             "request",
             &TypedPeerRequest::encode(&command),
@@ -201,10 +201,10 @@ mod tests {
             index: 7,
             outcome: DevelopmentCommandOutcome::Snapshot(1),
         };
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Development,
             "response",
-            &wire::to_json(&DevelopmentLeaderResponse::Applied(response)),
+            &wire_messages::to_json(&DevCommandLeaderResponse::Applied(response)),
         );
     }
 }

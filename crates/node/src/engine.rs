@@ -5,19 +5,18 @@
 //! the log. Valid ones are kept in memory, as diffs over the committed head, until a forkchoice
 //! update selects one. Other members execute a payload on demand.
 
-mod branch_lookup;
-mod branch_state;
-mod followed_blocks;
 mod forkchoice;
 mod payload_builder;
-mod proposer;
+mod payload_validation;
+mod raft_proposer;
 mod sender_recovery;
+mod side_chain_lookup;
+mod side_chain_state;
 mod terminal_block;
-mod validate;
+mod upstream_block_validation;
 
-pub(crate) use followed_blocks::{FollowedBlock, FollowedBlockRejection};
+pub(crate) use upstream_block_validation::{FetchedUpstreamBlock, UpstreamBlockRejection};
 
-use self::validate::{PayloadValidationResult, PayloadValidationRules};
 use crate::{
     chain::{BlockBuilder, ReplicatedChain},
     error::NodeError,
@@ -27,7 +26,7 @@ use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::{
-    BuiltPayload, EngineCall, EngineError, PayloadId, PayloadStatus, PayloadStatusEnum,
+    BuiltPayload, EngineApiCall, EngineApiError, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
 use blockraft_primitives::{
     StateReadError, SubmittedPayload,
@@ -37,9 +36,10 @@ use blockraft_primitives::{
 };
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{InvalidPayload, PayloadBranch, PayloadTree};
-use branch_state::{PayloadBranchState, branch_tip_header};
 use payload_builder::{PayloadBuildJobs, derive_payload_id};
-use proposer::{EngineEntryProposer, PayloadReplicationHandle};
+use payload_validation::{PayloadValidationResult, PayloadValidationRules};
+use raft_proposer::{EngineEntryProposer, PayloadReplicationHandle};
+use side_chain_state::{PayloadBranchState, branch_tip_header};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use terminal_block::TerminalPowBlockFinder;
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
@@ -66,7 +66,7 @@ pub(crate) struct EngineApiTask {
 
 /// A block from outside the cluster that is to be validated.
 #[derive(Clone, Copy)]
-struct PayloadInput<'a> {
+struct UnvalidatedPayloadBlock<'a> {
     hash: B256,
     block: &'a Block<TxEnvelope>,
     /// The block access list, from Amsterdam on.
@@ -101,24 +101,27 @@ impl EngineApiTask {
 
     /// Serves Engine API calls until all senders are dropped. A call whose client has given up is
     /// skipped, and a response may have no receiver.
-    pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineCall>) {
+    pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineApiCall>) {
         while let Some(call) = calls.recv().await {
             match call {
-                EngineCall::NewPayload { hash, block, access_list, responder } => {
-                    if let Some((responder, deadline)) = responder.start() {
-                        let payload =
-                            PayloadInput { hash, block: &block, access_list: access_list.as_ref() };
+                EngineApiCall::NewPayload { hash, block, access_list, responder } => {
+                    if let Some((responder, deadline)) = responder.mark_started() {
+                        let payload = UnvalidatedPayloadBlock {
+                            hash,
+                            block: &block,
+                            access_list: access_list.as_ref(),
+                        };
                         let _ = responder.send(self.new_payload(payload, deadline).await);
                     }
                 }
-                EngineCall::ForkchoiceUpdated { state, payload_request, responder } => {
-                    if let Some((responder, deadline)) = responder.start() {
+                EngineApiCall::ForkchoiceUpdated { state, payload_request, responder } => {
+                    if let Some((responder, deadline)) = responder.mark_started() {
                         let _ = responder
                             .send(self.forkchoice_updated(state, payload_request, deadline).await);
                     }
                 }
-                EngineCall::GetPayload { id, responder } => {
-                    if let Some((responder, deadline)) = responder.start() {
+                EngineApiCall::GetPayload { id, responder } => {
+                    if let Some((responder, deadline)) = responder.mark_started() {
                         let _ = responder.send(self.get_payload(id, deadline).await);
                     }
                 }
@@ -130,10 +133,10 @@ impl EngineApiTask {
     /// reported as valid only once a majority has it, so that any member can make it the head.
     async fn new_payload(
         &mut self,
-        payload: PayloadInput<'_>,
+        payload: UnvalidatedPayloadBlock<'_>,
         deadline: Instant,
-    ) -> Result<PayloadStatus, EngineError> {
-        let PayloadInput { hash, block, access_list } = payload;
+    ) -> Result<PayloadStatus, EngineApiError> {
+        let UnvalidatedPayloadBlock { hash, block, access_list } = payload;
         if self.canonical_block_number(&hash)?.is_some() {
             return Ok(valid_status(hash));
         }
@@ -197,7 +200,7 @@ impl EngineApiTask {
         proposal: Option<PayloadReplicationHandle>,
         submitted: impl Fn() -> SubmittedPayload,
         deadline: Instant,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), EngineApiError> {
         let Some(proposal) = proposal else { return Ok(()) };
         let committed = proposal.await.unwrap_or_else(|error| Err(replication_task_error(&error)));
         // A proposal that started when the payload was built may have timed out by now.
@@ -212,16 +215,16 @@ impl EngineApiTask {
     /// Validates and executes a payload at the tip of a branch. Blocks the calling thread.
     fn execute_on_branch(
         &mut self,
-        payload: PayloadInput<'_>,
+        payload: UnvalidatedPayloadBlock<'_>,
         mut branch: PayloadBranch,
-    ) -> Result<PayloadStatus, EngineError> {
-        let PayloadInput { hash, block, .. } = payload;
+    ) -> Result<PayloadStatus, EngineApiError> {
+        let UnvalidatedPayloadBlock { hash, block, .. } = payload;
         let parent = block.header.parent_hash;
         let number = block.header.number;
         for _ in 0..HEAD_RACE_ATTEMPT_COUNT_MAX {
             let unwind_count = self.chain.store.unwind_count();
             let head = self.chain.store.head();
-            let depth = head.number.saturating_sub(branch.ancestor.0);
+            let depth = head.number.saturating_sub(branch.committed_ancestor.0);
             if depth > ENGINE_REORG_BLOCK_COUNT_MAX {
                 return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
             }
@@ -234,7 +237,7 @@ impl EngineApiTask {
                 }
                 Ok(header) => {
                     let rules = PayloadValidationRules::new(&self.builder);
-                    validate::validate_payload(
+                    payload_validation::validate_payload(
                         &self.builder,
                         &rules,
                         &branch,
@@ -274,7 +277,7 @@ impl EngineApiTask {
                 Err(_)
                     if self.chain.store.unwind_count() != unwind_count
                         || self.chain.store.head().hash() != head.hash()
-                        || self.canonical_block_number(&branch.ancestor.1)?.is_none() =>
+                        || self.canonical_block_number(&branch.committed_ancestor.1)?.is_none() =>
                 {
                     match self.validated_branch_to(parent)? {
                         Some(current_branch) => branch = current_branch,
@@ -300,7 +303,7 @@ impl EngineApiTask {
         &mut self,
         id: PayloadId,
         deadline: Instant,
-    ) -> Result<Arc<BuiltPayload>, EngineError> {
+    ) -> Result<Arc<BuiltPayload>, EngineApiError> {
         if !self.adopt_remote_build_request(id) {
             let catch_up_deadline =
                 Instant::now() + Duration::from_millis(ENGINE_PAYLOAD_ID_TIMEOUT_MS);
@@ -308,7 +311,7 @@ impl EngineApiTask {
             self.adopt_remote_build_request(id);
         }
         let (parent, request) = match self.builds.get(id) {
-            None => return Err(EngineError::UnknownPayload),
+            None => return Err(EngineApiError::UnknownPayload),
             Some(payload_builder::PayloadBuildJob { built_payload: Some(built), .. }) => {
                 return Ok(built.clone());
             }
@@ -319,7 +322,7 @@ impl EngineApiTask {
         let (candidate, built) = loop {
             let unwind_count = self.chain.store.unwind_count();
             let branch =
-                self.find_branch(parent, deadline).await?.ok_or(EngineError::UnknownPayload)?;
+                self.find_branch(parent, deadline).await?.ok_or(EngineApiError::UnknownPayload)?;
             let rules = PayloadValidationRules::new(&self.builder);
             let building = || {
                 payload_builder::build_payload_on_branch(&self.builder, &rules, &branch, &request)
@@ -364,7 +367,10 @@ impl EngineApiTask {
         known.map(|build| self.builds.register(build)).is_some()
     }
 
-    fn is_terminal_or_post_merge(&mut self, header: &Sealed<Header>) -> Result<bool, EngineError> {
+    fn is_terminal_or_post_merge(
+        &mut self,
+        header: &Sealed<Header>,
+    ) -> Result<bool, EngineApiError> {
         let terminal = &mut self.terminal_block;
         let store = &self.chain.store;
         // This may block: the first call reads the chain up to the terminal proof-of-work block.
@@ -372,13 +378,13 @@ impl EngineApiTask {
             .map_err(internal_engine_error)
     }
 
-    fn validated_branch_to(&self, tip: B256) -> Result<Option<PayloadBranch>, EngineError> {
+    fn validated_branch_to(&self, tip: B256) -> Result<Option<PayloadBranch>, EngineApiError> {
         self.payloads.branch_to(tip, |hash| self.canonical_block_number(hash))
     }
 
     /// Returns the number of the canonical block with this hash. An unwind lowers the head before
     /// it removes the blocks, so those above the head do not count.
-    fn canonical_block_number(&self, hash: &B256) -> Result<Option<u64>, EngineError> {
+    fn canonical_block_number(&self, hash: &B256) -> Result<Option<u64>, EngineApiError> {
         let number = self
             .chain
             .store
@@ -420,15 +426,15 @@ fn to_submitted_payload(
     }
 }
 
-fn head_moving_error() -> EngineError {
-    EngineError::Unavailable("the head moved again and again".to_owned())
+fn head_moving_error() -> EngineApiError {
+    EngineApiError::Unavailable("the head moved again and again".to_owned())
 }
 
-fn replication_task_error(error: &JoinError) -> EngineError {
-    EngineError::Internal(format!("a payload did not reach the other members: {error}"))
+fn replication_task_error(error: &JoinError) -> EngineApiError {
+    EngineApiError::Internal(format!("a payload did not reach the other members: {error}"))
 }
 
-fn internal_engine_error(error: NodeError) -> EngineError {
+fn internal_engine_error(error: NodeError) -> EngineApiError {
     tracing::error!(%error, "an Engine API request failed with an internal error");
-    EngineError::Internal(error.to_string())
+    EngineApiError::Internal(error.to_string())
 }

@@ -6,31 +6,31 @@
 //! [`InMemoryChainImporter`] keeps a tree of blocks in memory and follows the best branch;
 //! [`execute_single_transaction`] runs single transactions.
 
+mod block_preprocessing;
 mod chain_file;
+mod chain_file_records;
+mod chain_file_settings;
 mod chain_rules;
+mod datadir_import;
 mod era1;
 mod error;
 mod export;
-mod memory_chain;
-mod multi_executor;
+mod in_memory_chain;
+mod in_process_cluster;
 mod pipeline;
-mod prepared_block;
-mod record_reader;
-mod settings_record;
 mod side_branches;
-mod single_transaction;
 mod stage_times;
-mod stored_chain;
+mod state_test_transaction;
 mod verify;
 mod write_behind;
 
 pub use chain_file::{ChainFileReader, count_chain_file_blocks};
+pub use chain_file_records::{ChainFileBlock, ChainFileError};
+pub use datadir_import::DataDirChainImporter;
 pub use error::{BlockImportError, ChainImportFailure, ImportFailureLocation};
 pub use export::{ChainExportError, ChainExportSummary, export_chain, resolve_export_range};
-pub use memory_chain::InMemoryChainImporter;
-pub use multi_executor::ImportParallelism;
+pub use in_memory_chain::InMemoryChainImporter;
+pub use in_process_cluster::ImportParallelism;
 pub use pipeline::{ChainImportProgress, ChainImportSummary, import_chain};
-pub use record_reader::{ChainFileBlock, ChainFileError};
-pub use single_transaction::execute_single_transaction;
 pub use stage_times::ImportStageTimes;
-pub use stored_chain::DataDirChainImporter;
+pub use state_test_transaction::execute_single_transaction;

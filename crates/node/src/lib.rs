@@ -37,14 +37,15 @@ pub mod settings;
 mod sharing;
 mod state_sync;
 
-pub use admin::{backup, operator};
+pub use admin::{backup, operator_api};
 pub use blockraft_raft::{MemberAddresses, PeerTlsOptions, TransportSecurity};
 pub use blockraft_scheduler::{
-    AvailableWorker, DistributionPolicy, ExecutionFeedback, ExecutionPlanner, PartitionId,
-    PartitionMap, PlacementMode, PlannerOptions, SenderRecoveryPolicy,
+    AccountPartitionId, AvailableExecutorNode, BlockExecutionFeedback, ExecutionDistributionPolicy,
+    ExecutionPlanner, ExecutionPlannerOptions, PartitionOwnerMap, SenderRecoveryPolicy,
+    TxPlacementMode,
 };
-pub use blockraft_txpool::SubmissionRules;
-pub use chain::read_only::is_read_only_chain;
+pub use blockraft_txpool::LocalTxSubmissionRules;
+pub use chain::read_only_mode::is_read_only_chain;
 pub use clock::unix_now_seconds;
 pub use config::{
     BlockProductionOptions, DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS,
@@ -52,7 +53,7 @@ pub use config::{
     RaftOptions, RpcServerInfo, StorageOptions,
 };
 pub use error::{DevelopmentCommandError, NodeError};
-pub use follow::settings_dropped_by_take_over;
-pub use membership::bootstrap::has_no_peers;
+pub use follow::settings_lost_by_chain_take_over;
+pub use membership::bootstrap::is_new_or_single_member;
 pub use services::{ForwardedCallHandler, NodeServices};
-pub use sharing::distributor::gas_used_per_transaction;
+pub use sharing::execution_distributor::gas_used_per_transaction;

@@ -2,10 +2,10 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
-pub(crate) mod introduction;
+pub(crate) mod discovery_handshake;
 pub(crate) mod leader_discovery;
+pub(crate) mod peer_version_check;
 pub(crate) mod reconcile;
-pub(crate) mod release_gate;
 pub(crate) mod split_brain;
 
 pub use changes::MembershipCommand;

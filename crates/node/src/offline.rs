@@ -8,33 +8,35 @@
 //! record by record to locate the damage.
 
 mod auto_repair;
+mod backup_restore;
 mod block_repair;
+mod chain_take_over;
 mod cluster_recovery;
-mod peer_repair;
-mod reset;
-mod restore;
-mod retired_backup;
+mod datadir_reset;
+mod repair_from_peer;
+mod retired_database_backup;
 mod shard_rebuild;
 mod state_scrub;
-mod take_over;
 
 pub use auto_repair::auto_repair_state;
+pub(crate) use backup_restore::RestoredChainMarker;
+pub use backup_restore::{BackupRestoreReport, restore_from_backup};
 pub use block_repair::repair_stored_blocks;
 pub use blockraft_storage::{
-    DamageReport, MaintenanceStore, MdbxEnvironmentSize, StoreOptions, TableStats,
+    DataCorruptionReport, MaintenanceStore, MdbxEnvironmentSize, StoreOptions, TableStats,
 };
-pub use cluster_recovery::{ClusterRecovery, MemberLogSummary, has_lost_log, read_log_summary};
-pub use peer_repair::{RepairSourcePeer, repair_state_from_peer};
-pub use reset::reset_to_genesis;
-pub(crate) use restore::RestoredChainMarker;
-pub use restore::{BackupRestoreReport, restore_from_backup};
-pub use retired_backup::{RetiredGenerationBackup, back_up_retired_generation};
+pub use chain_take_over::{OfflineChainTakeOverError, take_over_chain_offline};
+pub use cluster_recovery::{
+    ClusterRecovery, MemberRaftLogSummary, member_has_lost_raft_log, read_raft_log_summary,
+};
+pub use datadir_reset::reset_to_genesis;
+pub use repair_from_peer::{RepairSourcePeer, repair_state_from_peer};
+pub use retired_database_backup::{RetiredGenerationBackup, back_up_retired_generation};
 pub use shard_rebuild::{
     ShardRebuildSource, StateRepairReport, locate_state_damage, repair_state,
     repair_state_by_reexecution,
 };
 pub use state_scrub::{StateScrubProgress, StateScrubReport, scrub_state};
-pub use take_over::{OfflineTakeOverError, take_over_stopped_directory};
 
 #[cfg(test)]
 mod tests;

@@ -6,13 +6,13 @@
 //! current leader.
 
 mod client;
-pub(crate) mod deadline;
 mod leader_requests;
+pub(crate) mod request_deadline;
 pub(crate) mod state_download;
 mod typed_requests;
-pub(crate) mod wire;
+pub(crate) mod wire_messages;
 
 pub(crate) use client::{PeerClient, PeerRequestError, send_peer_request};
 pub(crate) use leader_requests::{LeaderRequest, LeaderRequestError, serve_read_barrier};
-pub(crate) use typed_requests::{AdmissionResultsFuture, serve_proposal};
-pub(crate) use wire::{MalformedMessageError, PeerMessageKind, TypedPeerRequest};
+pub(crate) use typed_requests::{TxAdmissionResultsFuture, serve_proposal};
+pub(crate) use wire_messages::{MalformedMessageError, PeerMessageKind, TypedPeerRequest};

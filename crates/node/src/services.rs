@@ -1,23 +1,24 @@
 //! Starts and stops a member's services: everything below its RPC server.
 
+mod background_tasks;
 mod peer_handler;
 mod raft;
 mod rpc_backend;
 mod storage;
-mod tasks;
 
 use crate::{
     NodeServicesConfig,
-    chain::{BlockBuilder, ChainMode, ReplicatedChain},
+    chain::{BlockBuilder, BlockSourceMode, ReplicatedChain},
     engine::EngineApiTask,
     error::{DevelopmentCommandError, NodeError},
     follow::UpstreamSources,
     observe::telemetry,
 };
-use blockraft_api::{AllowlistBackend, EngineCall, ForkOpener, RpcContext};
+use background_tasks::NodeTaskHandles;
+use blockraft_api::{AllowlistBackend, EngineApiCall, ForkOpener, RpcContext};
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentCommandOutcome, FinalityHashes, NodeId,
-    limits::ENGINE_CALL_QUEUE_LEN_MAX, node_number,
+    limits::ENGINE_CALL_QUEUE_LEN_MAX, node_number_from_raft_id,
 };
 use blockraft_raft::TaskSpawner;
 use blockraft_storage::Store;
@@ -25,8 +26,7 @@ use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft::RaftService;
 use std::{fmt, sync::Arc, time::Duration};
-use storage::PersisterHandle;
-use tasks::NodeTaskHandles;
+use storage::BlockPersistenceHandle;
 use tokio::sync::{mpsc, watch};
 
 pub use peer_handler::ForwardedCallHandler;
@@ -50,7 +50,7 @@ pub struct NodeServices {
     chain: Arc<ReplicatedChain>,
     tasks: NodeTaskHandles,
     spawner: TaskSpawner,
-    persister: PersisterHandle,
+    persister: BlockPersistenceHandle,
     metrics: PrometheusHandle,
     fork_opener: Option<Arc<dyn ForkOpener>>,
 }
@@ -73,8 +73,8 @@ impl NodeServices {
         let spawner = TaskSpawner::default();
         let (store, builder, base_maintenance) = storage::open_storage(&config, &spawner).await?;
         let chain = builder.chain.clone();
-        let sources = UpstreamSources::open(&config.follow, &chain).await?;
-        let persister = PersisterHandle::start(&config, &store)?;
+        let sources = UpstreamSources::open(&config.follow_chain, &chain).await?;
+        let persister = BlockPersistenceHandle::start(&config, &store)?;
         let consensus =
             RaftService::start(&config, &chain, &persister.persistence, &spawner).await?;
         let tasks = NodeTaskHandles::start(
@@ -115,7 +115,7 @@ impl NodeServices {
             telemetry::run_metrics_upkeep(metrics.clone()),
         );
         let development_opener = config.development.and_then(|options| options.fork_opener);
-        let fork_opener = development_opener.or(config.fork.opener);
+        let fork_opener = development_opener.or(config.fork.fork_opener);
         Ok(Self { builder, chain, tasks, spawner, persister, metrics, fork_opener })
     }
 
@@ -136,7 +136,7 @@ impl NodeServices {
 
     /// Returns whether the chain is served read-only; see [`crate::is_read_only_chain`].
     pub fn is_read_only(&self) -> bool {
-        self.tasks.mode == ChainMode::ReadOnly
+        self.tasks.mode == BlockSourceMode::ReadOnly
     }
 
     /// Returns the handles through which the RPC server reads the chain and submits transactions.
@@ -151,7 +151,8 @@ impl NodeServices {
 
     /// Returns the safe and the finalized block, if a consensus client chooses them.
     pub fn subscribe_finality(&self) -> Option<watch::Receiver<FinalityHashes>> {
-        (self.tasks.mode == ChainMode::ConsensusClient).then(|| self.chain.finality.subscribe())
+        (self.tasks.mode == BlockSourceMode::ConsensusClient)
+            .then(|| self.chain.finality.subscribe())
     }
 
     /// Returns a function that renders all metrics in Prometheus' text format.
@@ -163,7 +164,7 @@ impl NodeServices {
     }
 
     /// Starts the task behind the Engine API, and returns its queue.
-    pub fn start_engine_api_task(&self) -> mpsc::Sender<EngineCall> {
+    pub fn start_engine_api_task(&self) -> mpsc::Sender<EngineApiCall> {
         let (sender, calls) = mpsc::channel(ENGINE_CALL_QUEUE_LEN_MAX);
         let engine = EngineApiTask::new(self.builder.clone(), &self.tasks.peers, &self.spawner);
         self.spawner.spawn_critical("engine", engine.run(calls));
@@ -209,7 +210,7 @@ impl NodeServices {
             let ready =
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
             // The rules for transactions depend on the replicated settings.
-            while self.tasks.mode == ChainMode::Development
+            while self.tasks.mode == BlockSourceMode::Development
                 && !self.chain.store.settings().is_development_in_replicated_state()
             {
                 tokio::time::sleep(DEVELOPMENT_MODE_POLL_INTERVAL).await;
@@ -262,7 +263,7 @@ impl NodeServices {
                 "failed to flush the state trie during shutdown; the next start will bring it up to date"
             );
         }
-        tracing::info!(node_id = node_number(node_id), "node stopped");
+        tracing::info!(node_id = node_number_from_raft_id(node_id), "node stopped");
     }
 
     /// Transfers leadership to another voter, if this member leads.
@@ -275,7 +276,7 @@ impl NodeServices {
         let transfer = self.tasks.raft.transfer_leadership(None);
         match tokio::time::timeout(SHUTDOWN_LEADERSHIP_TRANSFER_TIMEOUT, transfer).await {
             Ok(Ok(to)) => tracing::info!(
-                to = node_number(to),
+                to = node_number_from_raft_id(to),
                 "leadership handed over to another member before shutdown"
             ),
             // The others elect one of them. They may be stopping too.
@@ -291,7 +292,12 @@ impl NodeServices {
 }
 
 /// Returns the mode in which a node with this configuration runs a stored chain.
-fn chain_mode(config: &NodeServicesConfig, store: &Store) -> ChainMode {
-    let has_upstream = !config.follow.upstreams.is_empty();
-    ChainMode::detect(store, config.rpc.has_engine_api, config.development.is_some(), has_upstream)
+fn chain_mode(config: &NodeServicesConfig, store: &Store) -> BlockSourceMode {
+    let has_upstream = !config.follow_chain.upstreams.is_empty();
+    BlockSourceMode::detect(
+        store,
+        config.rpc.has_engine_api,
+        config.development.is_some(),
+        has_upstream,
+    )
 }

@@ -1,38 +1,36 @@
 //! Settings of a running cluster. An operator sends a change to any member, and the leader appends
 //! it to the log. The first leader that reaches all members logs the settings of its genesis file.
 
-mod block_source_rules;
 mod cluster_settings;
-mod free_gas;
+mod unsupported_settings;
+mod zero_gas_price;
 
 use crate::{
-    chain::{ChainMode, ReplicatedChain, missing_system_contracts},
+    chain::{BlockSourceMode, ReplicatedChain, missing_system_contracts},
     clock,
     compat::unsupported_release,
     health::{
-        capabilities::ReleaseCapabilities,
         peer_monitor::{HealthProbeError, PeerMonitor},
         probe::HealthProbe,
+        supported_features::ReleaseCapabilities,
     },
     membership::changes::CHANGE_COMMIT_TIMEOUT,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        PeerRequestError, TypedPeerRequest, wire,
+        PeerRequestError, TypedPeerRequest, wire_messages,
     },
 };
 use alloy_consensus::Header;
-use block_source_rules::BlockProducerKind;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, BlockSourceChange, ClusterOptions, ClusterVersion,
-    LogEntry, NodeId, SettingsChange, SettingsEntry, SettingsEntryContent, SettingsError,
-    limits::NO_LEADER_TIMEOUT_MS, node_number,
+    LogEntry, NodeId, SettingsChange, SettingsEntryContent, SettingsError, SettingsLogEntry,
+    limits::NO_LEADER_TIMEOUT_MS, node_number_from_raft_id,
 };
 use blockraft_raft::{PeerHandlerError, ProposeError};
 use blockraft_replica::AppliedEntryResult;
 use blockraft_upstream::UpstreamClient;
 use bytes::Bytes;
-use free_gas::has_free_transactions;
 use futures::{FutureExt, future::join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -41,6 +39,8 @@ use tokio::{
     sync::Mutex,
     time::{Instant, sleep, timeout, timeout_at},
 };
+use unsupported_settings::BlockProducerKind;
+use zero_gas_price::has_free_transactions;
 
 pub use cluster_settings::{ClusterSettings, MemberReleaseReport, ReleaseCompatibility};
 
@@ -83,11 +83,11 @@ impl TypedPeerRequest for SettingsChange {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_json(&ForwardedSettingsRequest::Set(self.clone()))
+        wire_messages::to_json(&ForwardedSettingsRequest::Set(self.clone()))
     }
 
     fn decode_response(bytes: Bytes) -> Result<SettingsCommandResponse, MalformedMessageError> {
-        wire::from_json(&bytes)
+        wire_messages::from_json(&bytes)
     }
 }
 
@@ -164,7 +164,7 @@ impl SettingsService {
         let mut progress = self.peers.applied_index.clone();
         let is_pending =
             || store.settings().pending_hardforks(&store.head()).iter().any(|fork| fork == key);
-        if key.ends_with("Time") && !self.chain.block_timing().on_demand {
+        if key.ends_with("Time") && !self.chain.block_timing().mines_on_demand {
             while is_pending() && progress.changed().await.is_ok() {}
         }
     }
@@ -181,7 +181,7 @@ impl SettingsService {
             Err(LeaderRequestError::Peer(PeerRequestError::Refused(_))) => {
                 let leader = self.peers.raft.status().borrow().leader;
                 SettingsCommandResponse::Refused(old_release_reason(
-                    leader.map_or(0, node_number),
+                    leader.map_or(0, node_number_from_raft_id),
                     "these settings",
                 ))
             }
@@ -193,8 +193,8 @@ impl SettingsService {
 
     /// Responds to a settings change that another member has forwarded.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
-        let ForwardedSettingsRequest::Set(change) = wire::from_json(request)?;
-        Ok(wire::to_json(&self.change_as_leader(&change).boxed().await))
+        let ForwardedSettingsRequest::Set(change) = wire_messages::from_json(request)?;
+        Ok(wire_messages::to_json(&self.change_as_leader(&change).boxed().await))
     }
 
     /// While this node leads, raises the cluster version and logs the options of its genesis file,
@@ -207,7 +207,7 @@ impl SettingsService {
         let lacks_development =
             |agreed: &ClusterOptions| self.enables_development && !agreed.development;
         let lacks_genesis =
-            || store.settings().record().genesis.as_ref().is_none_or(lacks_development);
+            || store.settings().stored_form().genesis.as_ref().is_none_or(lacks_development);
         while lacks_genesis() || store.settings().cluster_version() < ClusterVersion::LATEST {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
@@ -237,7 +237,7 @@ impl SettingsService {
     fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
         let settings = self.chain.store.settings();
         let has_instant_blocks = self.chain.block_timing().is_instant_mining()
-            && self.monitor.mode != ChainMode::ConsensusClient
+            && self.monitor.mode != BlockSourceMode::ConsensusClient
             && !settings.expects_upstream_blocks(self.monitor.has_upstream);
         let wanted = [
             Some(ClusterVersion::V2),
@@ -314,7 +314,7 @@ impl SettingsService {
     async fn validate_and_propose(
         &self,
         request: &SettingsChange,
-        members: &[ProbedMember],
+        members: &[MemberFeatureProbeResult],
     ) -> Result<SettingsCommandResponse, ProposeError> {
         let _changing = self.change_lock.lock().await;
         let store = &self.chain.store;
@@ -322,7 +322,8 @@ impl SettingsService {
             let settings = store.settings();
             let head = store.head();
             // An allowlist is changed relative to that of the agreed genesis options.
-            let needs_genesis = request.changes_allowlists() && settings.record().genesis.is_none();
+            let needs_genesis =
+                request.changes_allowlists() && settings.stored_form().genesis.is_none();
             let content = match settings.prepare_change(request, &head) {
                 _ if needs_genesis => SettingsEntryContent::Genesis(self.genesis_options()),
                 Ok(change) => SettingsEntryContent::Change(self.with_hardfork_time(change, &head)),
@@ -334,11 +335,11 @@ impl SettingsService {
             if let Err(reason) = self.check_member_releases(members, &content) {
                 return Ok(SettingsCommandResponse::Refused(reason.to_string()));
             }
-            let after = settings.record().index;
+            let after = settings.stored_form().index;
             if self.propose_after(after, content).await? && !needs_genesis {
                 return Ok(SettingsCommandResponse::Done(Box::new(self.settings_report(members))));
             }
-            if store.settings().record().index == after {
+            if store.settings().stored_form().index == after {
                 let reason = "the change was not applied because the chain advanced meanwhile; check the settings and retry";
                 return Ok(SettingsCommandResponse::Refused(reason.to_owned()));
             }
@@ -348,7 +349,7 @@ impl SettingsService {
     /// Returns the genesis options that this node proposes.
     fn genesis_options(&self) -> ClusterOptions {
         let store = &self.chain.store;
-        let agreed = store.settings().record().genesis.clone();
+        let agreed = store.settings().stored_form().genesis.clone();
         let mut options = agreed.unwrap_or_else(|| store.genesis().replicated_options());
         options.development |= self.enables_development;
         options
@@ -361,7 +362,7 @@ impl SettingsService {
             upgrade.time =
                 self.chain.store.development_state().controls.next_block_timestamp(now_ms, head, 0);
             // Payloads install no contracts, so the record must name only the hardforks.
-            if self.monitor.mode == ChainMode::ConsensusClient {
+            if self.monitor.mode == BlockSourceMode::ConsensusClient {
                 change
                     .forks
                     .extend(upgrade.missing_activations(self.chain.store.settings().spec(), head));
@@ -432,14 +433,14 @@ impl SettingsService {
     /// release.
     fn check_member_releases(
         &self,
-        members: &[ProbedMember],
+        members: &[MemberFeatureProbeResult],
         content: &SettingsEntryContent,
     ) -> Result<(), SettingsWriteError> {
         let needed = ReleaseCapabilities::required_for_entry(content);
         let required =
-            ReleaseCapabilities::required_by_settings(self.chain.store.settings().record());
+            ReleaseCapabilities::required_by_settings(self.chain.store.settings().stored_form());
         for (id, reported) in members {
-            let number = node_number(*id);
+            let number = node_number_from_raft_id(*id);
             match reported {
                 Err(HealthProbeError::UnsupportedRelease) => {
                     return Err(SettingsWriteError::UnsupportedRelease(*id));
@@ -463,7 +464,7 @@ impl SettingsService {
 
     /// Proposes a settings entry and returns whether it was accepted.
     async fn propose(&self, content: SettingsEntryContent) -> Result<bool, ProposeError> {
-        self.propose_after(self.chain.store.settings().record().index, content).await
+        self.propose_after(self.chain.store.settings().stored_form().index, content).await
     }
 
     /// Proposes an entry that takes effect only if the last settings entry is still the one at log
@@ -473,7 +474,7 @@ impl SettingsService {
         after: u64,
         content: SettingsEntryContent,
     ) -> Result<bool, ProposeError> {
-        let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
+        let entry = LogEntry::Settings(Box::new(SettingsLogEntry { after, content })).encode();
         let applied = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await?;
         Ok(applied.downcast().is_some_and(|result: AppliedEntryResult| result.is_accepted()))
     }
@@ -482,7 +483,7 @@ impl SettingsService {
         self.settings_report(&self.probe_members().await)
     }
 
-    fn settings_report(&self, members: &[ProbedMember]) -> ClusterSettings {
+    fn settings_report(&self, members: &[MemberFeatureProbeResult]) -> ClusterSettings {
         let settings = self.chain.store.settings();
         let next_block = self.chain.store.head().number + 1;
         let options = settings.options_at(next_block);
@@ -504,7 +505,7 @@ impl SettingsService {
             ),
             forks: settings.hardfork_activations(),
             set: settings.merged_changes_at(next_block),
-            waiting: settings.record().changes.iter().filter(is_scheduled).cloned().collect(),
+            waiting: settings.stored_form().changes.iter().filter(is_scheduled).cloned().collect(),
             members: members.iter().map(|member| member_release_report(member, &forks)).collect(),
             missing_contracts: missing_system_contracts(&self.chain.store).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot check whether the system contracts are installed");
@@ -514,7 +515,7 @@ impl SettingsService {
     }
 
     /// Queries all members for the features of their releases.
-    async fn probe_members(&self) -> Vec<ProbedMember> {
+    async fn probe_members(&self) -> Vec<MemberFeatureProbeResult> {
         let status = self.peers.raft.status().borrow().clone();
         let probe = async |id: NodeId| {
             if id == status.id {
@@ -559,10 +560,13 @@ pub(crate) fn allowlist_refusal_message(list: &str, error: AllowlistError) -> St
 }
 
 /// A member's id, and the features of its release or the reason why they are unknown.
-type ProbedMember = (NodeId, Result<ReleaseCapabilities, HealthProbeError>);
+type MemberFeatureProbeResult = (NodeId, Result<ReleaseCapabilities, HealthProbeError>);
 
 /// Reports whether a member's release is supported, and which scheduled hardforks it lacks.
-fn member_release_report(member: &ProbedMember, forks: &[String]) -> MemberReleaseReport {
+fn member_release_report(
+    member: &MemberFeatureProbeResult,
+    forks: &[String],
+) -> MemberReleaseReport {
     let (id, reported) = member;
     let release = match reported {
         Ok(_) => ReleaseCompatibility::Current,
@@ -572,7 +576,7 @@ fn member_release_report(member: &ProbedMember, forks: &[String]) -> MemberRelea
     let is_missing =
         |key: &&String| reported.as_ref().is_ok_and(|reported| !reported.has_feature(key));
     let missing_forks = forks.iter().filter(is_missing).cloned().collect();
-    MemberReleaseReport { id: node_number(*id), release, missing_forks }
+    MemberReleaseReport { id: node_number_from_raft_id(*id), release, missing_forks }
 }
 
 /// The reason why a settings entry was not written to the log.
@@ -614,11 +618,15 @@ mod tests {
     fn settings_wire_format_is_stable() {
         let forks = [("amsterdamTime".to_owned(), Some(1_800_000_000))].into();
         let change = SettingsChange { gas_limit: Some(60_000_000), forks, ..Default::default() };
-        wire::assert_golden_bytes(PeerMessageKind::Settings, "set_request", &change.encode());
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
+            PeerMessageKind::Settings,
+            "set_request",
+            &change.encode(),
+        );
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Settings,
             "set_response",
-            &wire::to_json(&SettingsCommandResponse::NotLeader),
+            &wire_messages::to_json(&SettingsCommandResponse::NotLeader),
         );
     }
 }

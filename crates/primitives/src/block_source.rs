@@ -2,8 +2,8 @@
 //! that it follows.
 
 use crate::{
-    ClusterOptions, PoaClientVariant, PoaGenesisTransition, ReplicatedSettings, SettingsChange,
-    SettingsError, SettingsRecord,
+    ClusterOptions, PoaClientDeviationSet, PoaGenesisTransition, ReplicatedSettings,
+    SettingsChange, SettingsError, StoredClusterSettings,
 };
 use alloy_consensus::Header;
 use alloy_primitives::B256;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// replicated settings record it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum RecordedBlockSource {
+pub enum ReplicatedBlockSource {
     /// The log records no block source, so the genesis file and the node's configuration decide.
     #[default]
     Unrecorded,
@@ -21,14 +21,14 @@ pub enum RecordedBlockSource {
     Following,
     /// The cluster has stopped following another chain, and builds the blocks above this one
     /// itself.
-    TakenOver(TakeOverBlock),
+    TakenOver(LastFollowedBlock),
 }
 
 /// The last block that the cluster imported from another chain's node before it began to build that
 /// chain's blocks itself (the take-over).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TakeOverBlock {
+pub struct LastFollowedBlock {
     /// The height of the last block imported from the followed chain.
     pub number: u64,
     /// The hash of the last block imported from the followed chain.
@@ -54,16 +54,16 @@ pub enum BlockSourceChange {
     },
     /// Stops importing blocks, so that the cluster builds those after this one. It has no effect
     /// unless this block is the head.
-    TakeOver(TakeOverBlock),
+    TakeOver(LastFollowedBlock),
     /// Sets which deviations of Besu or GoQuorum apply to the execution of proof-of-authority
     /// blocks from this height on.
-    Variant(u64, PoaClientVariant),
+    Variant(u64, PoaClientDeviationSet),
     /// Adds proof-of-authority transitions to those of the genesis. It has no effect if one of them
     /// is already active.
     Transitions(Vec<PoaGenesisTransition>),
 }
 
-impl RecordedBlockSource {
+impl ReplicatedBlockSource {
     /// Returns whether the log records no block source, which is the default and is omitted when
     /// serialized.
     pub fn is_unrecorded(&self) -> bool {
@@ -80,7 +80,7 @@ impl RecordedBlockSource {
     }
 }
 
-impl SettingsRecord {
+impl StoredClusterSettings {
     /// Returns the height above which a BlockRaFT cluster built the chain's blocks: this cluster,
     /// or one whose blocks it has imported.
     pub fn first_take_over_height(&self) -> Option<u64> {
@@ -93,7 +93,7 @@ impl ReplicatedSettings {
     /// any: the cluster follows another chain, or the member has an upstream and the log records no
     /// source yet.
     pub fn expects_upstream_blocks(&self, has_upstream: bool) -> bool {
-        self.is_following_upstream() || (has_upstream && self.record().source.is_unrecorded())
+        self.is_following_upstream() || (has_upstream && self.stored_form().source.is_unrecorded())
     }
 }
 
@@ -102,33 +102,33 @@ impl BlockSourceChange {
     /// `head`. The caller compares the head's hash with that of a take-over.
     pub(crate) fn apply(
         &self,
-        record: &mut SettingsRecord,
+        record: &mut StoredClusterSettings,
         head: &Header,
     ) -> Result<(), SettingsError> {
         match (self, record.source) {
-            (_, RecordedBlockSource::TakenOver(last)) => {
+            (_, ReplicatedBlockSource::TakenOver(last)) => {
                 return Err(SettingsError::AlreadyTakenOver { number: last.number });
             }
-            (Self::Follow, _) => record.source = RecordedBlockSource::Following,
+            (Self::Follow, _) => record.source = ReplicatedBlockSource::Following,
             (
                 Self::Adopt { .. } | Self::Variant(..) | Self::Transitions(_),
-                RecordedBlockSource::Unrecorded,
+                ReplicatedBlockSource::Unrecorded,
             ) => return Err(SettingsError::Outdated),
-            (Self::Adopt { genesis, changes, taken_over_at }, RecordedBlockSource::Following) => {
+            (Self::Adopt { genesis, changes, taken_over_at }, ReplicatedBlockSource::Following) => {
                 record.genesis = genesis.as_deref().cloned().or_else(|| record.genesis.take());
                 record.changes.clone_from(changes);
                 record.adopted_take_over = *taken_over_at;
             }
-            (Self::Variant(first_block, variant), RecordedBlockSource::Following) => {
+            (Self::Variant(first_block, variant), ReplicatedBlockSource::Following) => {
                 record.foreign.set_variant(*first_block, variant.clone());
             }
-            (Self::Transitions(added), RecordedBlockSource::Following) => {
+            (Self::Transitions(added), ReplicatedBlockSource::Following) => {
                 record.foreign.transitions.extend_from_slice(added);
             }
             (Self::TakeOver(last), _) if last.number != head.number => {
                 return Err(SettingsError::TakeOverNotAtHead);
             }
-            (Self::TakeOver(last), _) => record.source = RecordedBlockSource::TakenOver(*last),
+            (Self::TakeOver(last), _) => record.source = ReplicatedBlockSource::TakenOver(*last),
         }
         Ok(())
     }

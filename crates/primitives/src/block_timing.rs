@@ -8,13 +8,13 @@ pub struct BlockTiming {
     /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
     pub empty_block_time_ms: u64,
     /// Whether blocks are built only when a client requests them.
-    pub on_demand: bool,
+    pub mines_on_demand: bool,
 }
 
 impl BlockTiming {
     /// Returns whether every transaction triggers a block.
     pub fn is_instant_mining(self) -> bool {
-        self.block_time_ms == 0 && !self.on_demand
+        self.block_time_ms == 0 && !self.mines_on_demand
     }
 
     /// Returns the milliseconds from a block until the next empty block; `None` if no empty blocks

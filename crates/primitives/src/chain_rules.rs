@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 pub struct ChainRules {
     /// Whether contracts may send transactions despite EIP-3607, and impersonated accounts need no
     /// signature.
-    pub allows_any_sender: bool,
+    pub skips_sender_checks: bool,
     /// Whether a transaction may use the whole block gas limit, so that the cap of EIP-7825 does
     /// not apply.
     pub ignores_tx_gas_cap: bool,
     /// The maximum size of a raw transaction without blobs, in bytes.
-    pub tx_size_max: usize,
+    pub tx_bytes_max: usize,
     /// The order in which transactions are selected for a block.
     pub tx_order: TxSelectionOrder,
     /// Whether a replacement transaction must raise each fee by a percentage. Otherwise any higher
@@ -48,9 +48,9 @@ pub struct ChainRules {
     pub allows_past_timestamps: bool,
     /// Whether the chain's clock follows the head's timestamp: back after a rollback, and forward
     /// when a fixed timestamp interval is removed.
-    pub clock_follows_head: bool,
+    pub clock_follows_head_timestamp: bool,
     /// Whether reverting to an `evm_snapshot` also restores the block gas limit.
-    pub revert_restores_gas_limit: bool,
+    pub snapshot_restores_gas_limit: bool,
     /// Whether the blocks that the cluster builds on a proof-of-authority chain follow post-merge
     /// rules. Chains of earlier releases pay proof-of-work rewards instead.
     pub builds_post_merge_blocks_after_poa: bool,
@@ -77,13 +77,16 @@ impl ChainRules {
         if !options.development {
             return production;
         }
-        let development =
-            Self { allows_any_sender: true, ignores_tx_gas_cap: !options.tx_gas_cap, ..production };
+        let development = Self {
+            skips_sender_checks: true,
+            ignores_tx_gas_cap: !options.tx_gas_cap,
+            ..production
+        };
         match options.dialect {
-            ClientDialect::Geth => development,
-            ClientDialect::Anvil(anvil) => Self {
+            EmulatedClient::Geth => development,
+            EmulatedClient::Anvil(anvil) => Self {
                 // As much as fits into a log entry.
-                tx_size_max: BLOB_TX_SIZE_MAX,
+                tx_bytes_max: BLOB_TX_SIZE_MAX,
                 tx_order: TxSelectionOrder::ReadinessOrFeeCap,
                 requires_price_bump: false,
                 allows_impersonation_without_blobs: true,
@@ -93,8 +96,8 @@ impl ChainRules {
                 keeps_empty_accounts: true,
                 allows_creation_over_storage: true,
                 allows_past_timestamps: true,
-                clock_follows_head: true,
-                revert_restores_gas_limit: true,
+                clock_follows_head_timestamp: true,
+                snapshot_restores_gas_limit: true,
                 safe_block_depth: Some(anvil.slots_in_an_epoch),
                 ..development
             },
@@ -105,9 +108,9 @@ impl ChainRules {
 impl Default for ChainRules {
     fn default() -> Self {
         Self {
-            allows_any_sender: false,
+            skips_sender_checks: false,
             ignores_tx_gas_cap: false,
-            tx_size_max: TX_SIZE_MAX,
+            tx_bytes_max: TX_SIZE_MAX,
             tx_order: TxSelectionOrder::AgeOrTip,
             requires_price_bump: true,
             allows_impersonation_without_blobs: false,
@@ -117,8 +120,8 @@ impl Default for ChainRules {
             keeps_empty_accounts: false,
             allows_creation_over_storage: false,
             allows_past_timestamps: false,
-            clock_follows_head: false,
-            revert_restores_gas_limit: false,
+            clock_follows_head_timestamp: false,
+            snapshot_restores_gas_limit: false,
             builds_post_merge_blocks_after_poa: false,
             safe_block_depth: None,
         }
@@ -129,7 +132,7 @@ impl Default for ChainRules {
 /// genesis and applies only to development chains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum ClientDialect {
+pub enum EmulatedClient {
     /// The chain behaves like geth.
     #[default]
     Geth,
@@ -155,7 +158,7 @@ impl Default for AnvilOptions {
     }
 }
 
-impl ClientDialect {
+impl EmulatedClient {
     /// Returns whether this is the default dialect, which is omitted when serialized.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
@@ -168,10 +171,10 @@ mod tests {
 
     #[test]
     fn only_dev_chains_can_use_nonstandard_rules() {
-        let dialect = ClientDialect::Anvil(AnvilOptions::default());
+        let dialect = EmulatedClient::Anvil(AnvilOptions::default());
         let options = ClusterOptions { dialect, ..Default::default() };
         assert_eq!(ChainRules::from_options(&options), ChainRules::default());
         let rules = ChainRules::from_options(&ClusterOptions { development: true, ..options });
-        assert!(rules.allows_any_sender && rules.allows_past_timestamps);
+        assert!(rules.skips_sender_checks && rules.allows_past_timestamps);
     }
 }

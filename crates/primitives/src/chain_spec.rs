@@ -2,7 +2,7 @@
 
 use crate::{
     BlobLimits, ChainRules, ClusterOptions, GenesisError, Hardfork, HardforkKind, PoaBlockRules,
-    PoaClientDeviation, PoaEngine, PoaSchedule, RecordedPoaRules, SettingsChange,
+    PoaClientDeviation, PoaEngine, PoaSchedule, ReplicatedPoaRules, SettingsChange,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
@@ -73,7 +73,7 @@ pub struct ChainSpec {
     /// The rules of proof-of-authority (PoA) blocks, on a chain that began under Clique, IBFT or
     /// QBFT.
     poa_schedule: Option<PoaSchedule>,
-    recorded_poa_rules: RecordedPoaRules,
+    recorded_poa_rules: ReplicatedPoaRules,
     /// The height of the last block imported from a followed chain, if the cluster has since taken
     /// over building its blocks.
     taken_over_at: Option<u64>,
@@ -100,7 +100,7 @@ impl ChainSpec {
             contract_install_blocks: Vec::new(),
             first_block: 0,
             poa_schedule,
-            recorded_poa_rules: RecordedPoaRules::default(),
+            recorded_poa_rules: ReplicatedPoaRules::default(),
             taken_over_at,
         })
     }
@@ -113,7 +113,7 @@ impl ChainSpec {
 
     /// Returns this specification with the proof-of-authority rules that the replicated settings
     /// add: client deviations and later transitions.
-    pub(crate) fn with_recorded_poa_rules(self, recorded_poa_rules: RecordedPoaRules) -> Self {
+    pub(crate) fn with_recorded_poa_rules(self, recorded_poa_rules: ReplicatedPoaRules) -> Self {
         Self {
             poa_schedule: PoaSchedule::from_config_and_transitions(
                 &self.config,
@@ -124,7 +124,7 @@ impl ChainSpec {
         }
     }
 
-    pub(crate) fn recorded_poa_rules(&self) -> &RecordedPoaRules {
+    pub(crate) fn recorded_poa_rules(&self) -> &ReplicatedPoaRules {
         &self.recorded_poa_rules
     }
 

@@ -16,12 +16,12 @@ const DICTIONARY_WORD_BYTES_MIN: usize = 5;
 
 /// An encoder that appends values in the compact log entry encoding.
 #[derive(Debug, Default)]
-pub(crate) struct CompactWriter {
+pub(crate) struct CompactLogEntryEncoder {
     bytes: Vec<u8>,
     dictionary: B256Map<u64>,
 }
 
-impl CompactWriter {
+impl CompactLogEntryEncoder {
     /// Creates a writer with this capacity in bytes.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), dictionary: B256Map::default() }
@@ -106,14 +106,14 @@ fn significant_byte_count(word: &[u8; 32]) -> usize {
     U256::from_be_bytes(*word).byte_len()
 }
 
-/// A decoder for the output of [`CompactWriter`].
+/// A decoder for the output of [`CompactLogEntryEncoder`].
 #[derive(Debug)]
-pub(crate) struct CompactReader<'a> {
+pub(crate) struct CompactLogEntryDecoder<'a> {
     remaining: &'a [u8],
     dictionary: Vec<B256>,
 }
 
-impl<'a> CompactReader<'a> {
+impl<'a> CompactLogEntryDecoder<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { remaining: bytes, dictionary: Vec::new() }
     }
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn compact_encoding_round_trips_and_is_small() {
         let address = Address::repeat_byte(0x11);
-        let mut writer = CompactWriter::default();
+        let mut writer = CompactLogEntryEncoder::default();
         for integer in [0, 127, 128, 21_000, u64::MAX] {
             writer.write_varint(integer);
         }
@@ -266,7 +266,7 @@ mod tests {
         );
         assert_eq!(hex::encode(&bytes), golden);
 
-        let mut reader = CompactReader::new(&bytes);
+        let mut reader = CompactLogEntryDecoder::new(&bytes);
         for integer in [0, 127, 128, 21_000, u64::MAX] {
             assert_eq!(reader.read_varint(), Ok(integer));
         }
@@ -281,29 +281,29 @@ mod tests {
 
     #[test]
     fn noncanonical_encodings_and_inflated_counts_are_rejected() {
-        let integer = |bytes: &[u8]| CompactReader::new(bytes).read_varint();
+        let integer = |bytes: &[u8]| CompactLogEntryDecoder::new(bytes).read_varint();
         for bytes in [&[0x80, 0][..], &[0xff; 10], &[0x80; 11], &[0x80]] {
             assert!(integer(bytes).is_err(), "{bytes:x?}");
         }
         assert_eq!(
-            CompactReader::new(&[2, 0]).read_count(),
+            CompactLogEntryDecoder::new(&[2, 0]).read_count(),
             Err(LogEntryDecodeError::Malformed("count"))
         );
         assert_eq!(
-            CompactReader::new(&[2, 0, 1]).read_u256(),
+            CompactLogEntryDecoder::new(&[2, 0, 1]).read_u256(),
             Err(LogEntryDecodeError::Malformed("leading zero"))
         );
         assert_eq!(
-            CompactReader::new(&[33]).read_word(),
+            CompactLogEntryDecoder::new(&[33]).read_word(),
             Err(LogEntryDecodeError::Malformed("word"))
         );
         assert_eq!(
-            CompactReader::new(&[255, 0]).read_word(),
+            CompactLogEntryDecoder::new(&[255, 0]).read_word(),
             Err(LogEntryDecodeError::Malformed("repeated word"))
         );
         let word = [&[32][..], &[1; 32]].concat();
         assert_eq!(
-            CompactReader::new(&word).read_address(),
+            CompactLogEntryDecoder::new(&word).read_address(),
             Err(LogEntryDecodeError::Malformed("address"))
         );
     }

@@ -8,14 +8,14 @@
 //! was the head. It also becomes the first part of the next block's diff, so that state roots stay
 //! correct.
 
-mod controls;
+mod mining_time_controls;
 mod state_edits;
 
-pub use controls::{
+pub use mining_time_controls::{
     DevelopmentControlChange, DevelopmentControlError, DevelopmentControls, NextBlockOverrides,
     PendingMiningRequest,
 };
-pub use state_edits::{DevelopmentStateEdits, undo_empty_account_clearing};
+pub use state_edits::{DevChainStateEdits, undo_empty_account_clearing};
 
 use crate::{
     Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, LogEntryDecodeError,
@@ -35,7 +35,7 @@ use std::{
 /// A Raft log entry that carries the command of a development RPC method, such as `evm_mine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct DevelopmentEntry {
+pub struct DevCommandLogEntry {
     /// The leader's clock when it proposed the entry, as Unix time in milliseconds.
     pub now_ms: u64,
     /// The client's command to the development chain.
@@ -93,7 +93,7 @@ pub enum DevelopmentCommand {
     /// Changes the chain id. Only `blockraft anvil` proposes it.
     SetChainId(u64),
     /// Appends blocks from a saved state without executing them.
-    Restore(Vec<SavedStateBlock>),
+    Restore(Vec<StateDumpBlock>),
     /// Replaces a temporary development chain, or a persistent one that was forked from a remote
     /// chain, with the chain of this genesis file.
     Restart(String),
@@ -102,7 +102,7 @@ pub enum DevelopmentCommand {
 /// A block loaded from a development chain's saved state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SavedStateBlock {
+pub struct StateDumpBlock {
     /// The block header. Its parent hash and state root are replaced to match the chain that it is
     /// appended to.
     pub header: Header,
@@ -203,7 +203,7 @@ pub struct DevelopmentSnapshot {
     pub head_block: (u64, B256),
     /// The transactions that were in the pool when the snapshot was taken.
     pub pool_transactions: Vec<Transaction>,
-    edits: Option<DevelopmentStateEdits>,
+    edits: Option<DevChainStateEdits>,
     controls: DevelopmentControls,
     /// The chain's clock when the snapshot was taken, as Unix time in milliseconds.
     time_ms: i64,
@@ -213,7 +213,7 @@ pub struct DevelopmentSnapshot {
 /// restores.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct InitialDevelopmentControls {
+struct InitialDevChainSettings {
     controls: DevelopmentControls,
     /// The chain's clock when the settings for a reset were recorded, as Unix time in milliseconds.
     time_ms: i64,
@@ -225,7 +225,7 @@ struct InitialDevelopmentControls {
 pub struct DevelopmentChainState {
     /// The Raft log index of the last entry that changed the development chain's controls, edits or
     /// snapshots; 0 if none did. A block that was built before it is rejected.
-    pub log_index: u64,
+    pub last_change_log_index: u64,
     /// The settings for mining, time and impersonation that development RPC methods have made.
     pub controls: DevelopmentControls,
     /// The oldest block that the chain can be unwound to, as of the last unwind. Lowering the head
@@ -233,7 +233,7 @@ pub struct DevelopmentChainState {
     pub oldest_unwindable_block: u64,
     /// The Raft log index of the development chain's last reset; 0 if there was none.
     pub reset_log_index: u64,
-    initial_controls: Option<InitialDevelopmentControls>,
+    initial_controls: Option<InitialDevChainSettings>,
     edits: StateEditsByBlock,
     /// The chain's `evm_snapshot` snapshots by id. The map is shared, so that only a snapshot or an
     /// unwind copies it.
@@ -247,19 +247,19 @@ impl DevelopmentChainState {
     pub fn from_genesis(genesis: &ClusterGenesis) -> Self {
         let forked_at_ms = genesis.options.fork.as_ref().and_then(|forked| forked.forked_at_ms);
         forked_at_ms.map_or_else(Self::default, |now_ms| {
-            Self::default().after_restart(0, now_ms, &genesis.header)
+            Self::default().after_new_genesis(0, now_ms, &genesis.header)
         })
     }
 
     /// Returns whether a block built at log index `pool_index` is still valid, because no
     /// development command has changed the chain since.
     pub fn accepts_block_built_at(&self, pool_index: u64) -> bool {
-        pool_index >= self.log_index
+        pool_index >= self.last_change_log_index
     }
 
     /// Returns the account edits that development RPC methods have made on top of `block`, if there
     /// are any.
-    pub fn edits_on_block(&self, block: u64) -> Option<&DevelopmentStateEdits> {
+    pub fn account_edits_at_block(&self, block: u64) -> Option<&DevChainStateEdits> {
         self.edits.get(block)
     }
 
@@ -271,21 +271,26 @@ impl DevelopmentChainState {
 
     /// Returns the development chain's state after the entry at `log_index` has edited accounts on
     /// top of block `head`.
-    pub fn with_edits(&self, log_index: u64, head: u64, diff: &StateDiff) -> Self {
-        Self { log_index, edits: self.edits.with_diff(head, diff), ..self.clone() }
+    pub fn with_account_edits(
+        &self,
+        last_change_log_index: u64,
+        head: u64,
+        diff: &StateDiff,
+    ) -> Self {
+        Self { last_change_log_index, edits: self.edits.with_diff(head, diff), ..self.clone() }
     }
 
     /// Returns the development chain's state after the entry at `log_index` has changed its mining,
     /// time or impersonation settings.
-    pub fn with_controls(&self, log_index: u64, controls: DevelopmentControls) -> Self {
-        Self { log_index, controls, ..self.clone() }
+    pub fn with_controls(&self, last_change_log_index: u64, controls: DevelopmentControls) -> Self {
+        Self { last_change_log_index, controls, ..self.clone() }
     }
 
     /// Takes a snapshot of the development chain at `head_block`, and returns the new state and the
     /// snapshot's id.
     pub fn take_snapshot(
         &self,
-        log_index: u64,
+        last_change_log_index: u64,
         now_ms: u64,
         head_block: (u64, B256),
         pool_transactions: Vec<Transaction>,
@@ -293,7 +298,7 @@ impl DevelopmentChainState {
         let snapshot = DevelopmentSnapshot {
             head_block,
             pool_transactions,
-            edits: self.edits_on_block(head_block.0).cloned(),
+            edits: self.account_edits_at_block(head_block.0).cloned(),
             controls: self.controls.clone(),
             time_ms: self.controls.chain_time_ms(now_ms),
         };
@@ -305,7 +310,7 @@ impl DevelopmentChainState {
         }
         (
             Self {
-                log_index,
+                last_change_log_index,
                 snapshots: Arc::new(snapshots),
                 next_snapshot_id: id + 1,
                 ..self.clone()
@@ -343,7 +348,7 @@ impl DevelopmentChainState {
         );
         development.controls =
             self.controls.after_revert(&snapshot.controls, snapshot.time_ms, now_ms);
-        if rules.revert_restores_gas_limit {
+        if rules.snapshot_restores_gas_limit {
             development.controls.gas_limit = snapshot.controls.gas_limit;
         }
         development
@@ -351,15 +356,15 @@ impl DevelopmentChainState {
 
     /// Returns the development chain's state after the entry at `log_index` has recorded the
     /// current controls and clock for later resets.
-    pub fn with_initial_controls_recorded(&self, log_index: u64, now_ms: u64) -> Self {
+    pub fn with_initial_controls_recorded(&self, last_change_log_index: u64, now_ms: u64) -> Self {
         let controls = DevelopmentControls {
             next: NextBlockOverrides::default(),
             requested: None,
             ..self.controls.clone()
         };
         let initial =
-            InitialDevelopmentControls { controls, time_ms: self.controls.chain_time_ms(now_ms) };
-        Self { log_index, initial_controls: Some(initial), ..self.clone() }
+            InitialDevChainSettings { controls, time_ms: self.controls.chain_time_ms(now_ms) };
+        Self { last_change_log_index, initial_controls: Some(initial), ..self.clone() }
     }
 
     /// Returns the Raft log entry for a development command, dated by a leader whose clock reads
@@ -368,7 +373,11 @@ impl DevelopmentChainState {
     /// A command that restores a recorded time is never dated before the record. A leader whose
     /// clock is behind would otherwise store the difference as the chain's offset, and the next
     /// leader's blocks would run ahead by that much.
-    pub fn entry_for_command(&self, command: DevelopmentCommand, now_ms: u64) -> DevelopmentEntry {
+    pub fn log_entry_for_command(
+        &self,
+        command: DevelopmentCommand,
+        now_ms: u64,
+    ) -> DevCommandLogEntry {
         let recorded = match command.without_history_window() {
             DevelopmentCommand::Revert(id) => {
                 self.snapshot(*id).map(|it| (&it.controls, it.time_ms))
@@ -381,19 +390,19 @@ impl DevelopmentChainState {
         let recorded_ms = recorded.map_or(0, |(controls, time_ms)| {
             u64::try_from(time_ms.saturating_sub(controls.time_offset_ms)).unwrap_or(0)
         });
-        DevelopmentEntry { now_ms: now_ms.max(recorded_ms), command }
+        DevCommandLogEntry { now_ms: now_ms.max(recorded_ms), command }
     }
 
     /// Returns the development chain's state after a reset. If no initial controls were recorded,
     /// it has the default controls and the leader's clock.
-    pub fn after_reset(&self, log_index: u64, now_ms: u64) -> Self {
+    pub fn after_reset(&self, last_change_log_index: u64, now_ms: u64) -> Self {
         let controls =
             self.initial_controls.as_ref().map_or_else(DevelopmentControls::default, |initial| {
                 initial.controls.after_revert(&initial.controls, initial.time_ms, now_ms)
             });
         Self {
-            log_index,
-            reset_log_index: log_index,
+            last_change_log_index,
+            reset_log_index: last_change_log_index,
             controls,
             initial_controls: self.initial_controls.clone(),
             ..Self::default()
@@ -402,7 +411,7 @@ impl DevelopmentChainState {
 
     /// Returns the development chain's state after a reset that keeps the current controls, except
     /// the clock and the overrides for the next blocks.
-    pub fn after_chain_reset(&self, log_index: u64, now_ms: u64) -> Self {
+    pub fn after_reset_keeping_controls(&self, log_index: u64, now_ms: u64) -> Self {
         let reset = self.after_reset(log_index, now_ms);
         let DevelopmentControls { time_offset_ms, next, requested, .. } = reset.controls;
         reset.with_controls(
@@ -413,7 +422,7 @@ impl DevelopmentChainState {
 
     /// Returns the development state for a replacement chain that begins with `genesis`. It has the
     /// initial controls and the genesis block's time.
-    pub fn after_restart(&self, log_index: u64, now_ms: u64, genesis: &Header) -> Self {
+    pub fn after_new_genesis(&self, log_index: u64, now_ms: u64, genesis: &Header) -> Self {
         let mut controls = self.after_reset(log_index, now_ms).controls;
         let behind_ms = (genesis.timestamp as i64)
             .saturating_mul(1000)
@@ -425,19 +434,19 @@ impl DevelopmentChainState {
     }
 
     /// Returns the development chain's state after the blocks above `head` were unwound.
-    pub fn after_unwind(&self, log_index: u64, head: u64) -> Self {
+    pub fn after_unwind(&self, last_change_log_index: u64, head: u64) -> Self {
         let edits = self.edits.iter().filter(|(number, _)| *number <= head).collect();
         let is_at_or_below_head = |snapshot: &DevelopmentSnapshot| snapshot.head_block.0 <= head;
         let snapshots = self.snapshots.iter().filter(|(_, snapshot)| is_at_or_below_head(snapshot));
         let snapshots = Arc::new(snapshots.map(|(id, snapshot)| (*id, snapshot.clone())).collect());
-        Self { log_index, edits, snapshots, ..self.clone() }
+        Self { last_change_log_index, edits, snapshots, ..self.clone() }
     }
 
     /// Encodes the development chain's controls, account edits and snapshots for storage.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let edits = |edits: &DevelopmentStateEdits| encode_state_diff(&edits.merged_diff());
+        let edits = |edits: &DevChainStateEdits| encode_state_diff(&edits.merged_diff());
         let stored = StoredDevelopmentChainState {
-            index: self.log_index,
+            index: self.last_change_log_index,
             controls: self.controls.clone(),
             edits: self
                 .edits
@@ -468,7 +477,7 @@ impl DevelopmentChainState {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
         let stored: StoredDevelopmentChainState = serde_json::from_slice(bytes)
             .map_err(|error| LogEntryDecodeError::MalformedDevelopmentCommand(error.to_string()))?;
-        let edits = |bytes: &Bytes| decode_state_diff(bytes).map(DevelopmentStateEdits::new);
+        let edits = |bytes: &Bytes| decode_state_diff(bytes).map(DevChainStateEdits::new);
         let edited = stored.edits.iter().map(|(number, bytes)| Ok((*number, edits(bytes)?)));
         let snapshot = |snapshot: StoredDevelopmentSnapshot| {
             let StoredDevelopmentSnapshot {
@@ -486,7 +495,7 @@ impl DevelopmentChainState {
             Ok::<_, LogEntryDecodeError>((id, Arc::new(snapshot)))
         };
         Ok(Self {
-            log_index: stored.index,
+            last_change_log_index: stored.index,
             controls: stored.controls,
             edits: edited.collect::<Result<_, LogEntryDecodeError>>()?,
             snapshots: Arc::new(
@@ -511,7 +520,7 @@ struct StoredDevelopmentChainState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     oldest_block: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    start: Option<InitialDevelopmentControls>,
+    start: Option<InitialDevChainSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reset_index: Option<u64>,
 }

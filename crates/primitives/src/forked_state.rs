@@ -60,7 +60,7 @@ pub struct ForkBaseValue {
 #[derive(Debug)]
 pub struct ForkedState<L, B> {
     /// The local state changes, with the tombstones that hide deleted remote values.
-    pub local: L,
+    pub local_changes: L,
     /// The upstream chain's state after the forked block.
     pub base: B,
     /// The number of the forked block.
@@ -69,20 +69,20 @@ pub struct ForkedState<L, B> {
 
 impl<L: StateReader, B: StateReader> ForkedState<L, B> {
     fn has_tombstone(&self, tombstone: U256) -> Result<bool, StateReadError> {
-        Ok(!self.local.storage(FORK_TOMBSTONE_ADDRESS, tombstone)?.is_zero())
+        Ok(!self.local_changes.storage(FORK_TOMBSTONE_ADDRESS, tombstone)?.is_zero())
     }
 }
 
 impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
-        match self.local.account(address)? {
+        match self.local_changes.account(address)? {
             None if !self.has_tombstone(account_tombstone(address))? => self.base.account(address),
             local => Ok(local),
         }
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
-        let local = self.local.storage(address, slot)?;
+        let local = self.local_changes.storage(address, slot)?;
         let is_local = !local.is_zero()
             || self.has_tombstone(account_tombstone(address))?
             || self.has_tombstone(slot_tombstone(address, slot))?;
@@ -90,20 +90,20 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.local.has_storage(address)
+        self.local_changes.has_storage(address)
     }
 
     /// Returns contract code, from the remote chain's state first, because the local state reports
     /// unknown code as corruption.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
-        self.base.code(code_hash).or_else(|_| self.local.code(code_hash))
+        self.base.code(code_hash).or_else(|_| self.local_changes.code(code_hash))
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         if number < self.forked_block_number {
             self.base.block_hash(number)
         } else {
-            self.local.block_hash(number)
+            self.local_changes.block_hash(number)
         }
     }
 }
@@ -145,7 +145,7 @@ pub fn to_fork_local_diff(
         storage_wiped: false,
         storage: tombstones.into_iter().map(|slot| SlotChange { slot, value: U256::ONE }).collect(),
     };
-    Ok(diff.followed_by(&StateDiff { accounts: vec![tombstones], codes: Vec::new() }))
+    Ok(diff.merged_with_later(&StateDiff { accounts: vec![tombstones], codes: Vec::new() }))
 }
 
 /// Returns the storage slot of the deletion marker that hides a remote chain's account and all its
@@ -215,7 +215,7 @@ mod tests {
                 full_state.apply(&random_diff(&full_state, &mut next));
             }
             let mut fork = ForkedState {
-                local: MemoryState::default(),
+                local_changes: MemoryState::default(),
                 base: full_state.clone(),
                 forked_block_number: 0,
             };
@@ -224,7 +224,7 @@ mod tests {
                 full_state.apply(&diff);
                 let local = to_fork_local_diff(diff, &fork).unwrap();
                 local.assert_sorted();
-                fork.local.apply(&local);
+                fork.local_changes.apply(&local);
                 for address in (1..=4).map(Address::repeat_byte) {
                     assert_eq!(
                         fork.account(address).unwrap(),
@@ -240,9 +240,10 @@ mod tests {
                     }
                 }
                 let mut accounts =
-                    fork.local.accounts.values().filter(|account| account.has_code());
+                    fork.local_changes.accounts.values().filter(|account| account.has_code());
                 assert!(
-                    accounts.all(|account| fork.local.codes.contains_key(&account.code_hash)),
+                    accounts
+                        .all(|account| fork.local_changes.codes.contains_key(&account.code_hash)),
                     "seed {seed}"
                 );
             }

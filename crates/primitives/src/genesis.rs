@@ -2,20 +2,20 @@
 
 mod allocation;
 mod allowlists;
-mod diagnostic;
-mod difference;
+mod genesis_diff;
 mod implied_hardforks;
 pub(crate) mod lenient_json;
-mod other_client_keys;
+mod other_client_config;
 mod parser;
 mod state_dump;
+mod unsupported_key_diagnostics;
 
 pub use allocation::GenesisAllocation;
-pub use diagnostic::{GenesisDiagnostic, GenesisDiagnosticSeverity};
-pub use difference::GenesisDifference;
+pub use genesis_diff::GenesisDifference;
+pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
 
 use crate::{
-    Allowlist, ChainSpec, ClientDialect, ForkedBlock, Hardfork, StateDiff, TextDecodeError,
+    Allowlist, ChainSpec, EmulatedClient, ForkedBlock, Hardfork, StateDiff, TextDecodeError,
     chain_spec::json_safe_config,
 };
 use alloy_consensus::{
@@ -98,8 +98,8 @@ pub struct ClusterOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
     /// The client whose behaviour a development chain imitates where geth and anvil differ.
-    #[serde(skip_serializing_if = "ClientDialect::is_default")]
-    pub dialect: ClientDialect,
+    #[serde(skip_serializing_if = "EmulatedClient::is_default")]
+    pub dialect: EmulatedClient,
     /// The maximum code size of a new contract, in bytes. If absent, the hardfork's limit applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
@@ -160,7 +160,7 @@ impl Default for ClusterOptions {
             min_priority_fee: 0,
             development: false,
             tx_gas_cap: false,
-            dialect: ClientDialect::Geth,
+            dialect: EmulatedClient::Geth,
             code_size_limit: None,
             senders: None,
             deployers: None,
@@ -363,7 +363,7 @@ impl ClusterGenesis {
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
         let (mut genesis, accounts, clique) = parser::parse_user_genesis(&mut bytes)?;
         let hardfork_notes = implied_hardforks::add_implied_hardforks(&mut genesis);
-        other_client_keys::translate_other_client_keys(&mut genesis.config, clique.as_ref());
+        other_client_config::translate_other_client_keys(&mut genesis.config, clique.as_ref());
         Ok(Self { hardfork_notes, ..Self::from_parts(genesis, accounts.state_root(), accounts)? })
     }
 
@@ -563,7 +563,7 @@ impl ClusterGenesis {
 }
 
 // A new hardfork may add fields to the header of block 0.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 /// Builds the header of block 0. Fields of inactive hardforks are absent, not zero.
 fn build_genesis_header(

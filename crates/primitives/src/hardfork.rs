@@ -125,7 +125,7 @@ impl Hardfork {
 
     /// Marks code that needs a decision for every new hardfork. In a `const` item, it fails to
     /// compile once the table has a hardfork after `self`.
-    pub const fn assert_newest(self) {
+    pub const fn assert_is_newest_supported(self) {
         assert!(
             self as usize == Self::NEWEST as usize,
             "review this code for the new hard fork: see docs/internals/hard-forks.md"
@@ -138,7 +138,7 @@ impl Hardfork {
     }
 
     /// Returns the hardforks that later ones require, oldest first.
-    pub fn all_required() -> impl DoubleEndedIterator<Item = Self> + Clone {
+    pub fn all_non_optional() -> impl DoubleEndedIterator<Item = Self> + Clone {
         Self::all().filter(|hardfork| hardfork.kind() == HardforkKind::Rules)
     }
 

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The Raft id of a member. It belongs to one log and is never reused: a machine that lost its log
-/// gets a new one ([`generate_raft_id`]). Users identify a member by its [`node_number`].
+/// gets a new one ([`generate_raft_id`]). Users identify a member by its
+/// [`node_number_from_raft_id`].
 pub type NodeId = u64;
 
 /// The bit that marks a Raft id as created by [`generate_raft_id`], as opposed to a plain node
@@ -24,7 +25,7 @@ pub const fn generate_raft_id(number: u64, random: u64) -> Option<NodeId> {
 
 /// Returns the user-facing node number (`--node-id`) of a Raft id. In the first releases, the Raft
 /// id was the node number itself.
-pub const fn node_number(id: NodeId) -> u64 {
+pub const fn node_number_from_raft_id(id: NodeId) -> u64 {
     if id & GENERATED_ID_FLAG == 0 { id } else { id & ((1 << NODE_NUMBER_BITS) - 1) }
 }
 
@@ -33,9 +34,9 @@ pub const fn node_number(id: NodeId) -> u64 {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-pub struct AdmissionId(pub u64);
+pub struct PoolAdmissionId(pub u64);
 
-impl fmt::Display for AdmissionId {
+impl fmt::Display for PoolAdmissionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -54,7 +55,7 @@ impl MonotonicMillis {
 
 /// A Raft log id: the term, the leader that proposed the entry, and the entry's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct LogPosition {
+pub struct RaftLogPosition {
     /// The Raft term in which the entry was proposed.
     pub term: u64,
     /// The Raft id of the leader that proposed the entry.
@@ -67,13 +68,13 @@ pub struct LogPosition {
 /// next sequence number at that point. It is written to disk in the same MDBX transaction as the
 /// data it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct AppliedPosition {
+pub struct AppliedLogPosition {
     /// The position of the last applied log entry; `None` before the first.
-    pub position: Option<LogPosition>,
+    pub position: Option<RaftLogPosition>,
     /// Raft's stored membership, opaque here (the raft crate encodes and decodes it).
     pub membership: Vec<u8>,
     /// The sequence number that the next transaction to enter the pool gets.
-    pub next_admission: AdmissionId,
+    pub next_admission: PoolAdmissionId,
 }
 
 #[cfg(test)]
@@ -84,12 +85,12 @@ mod tests {
     fn raft_id_is_unique_per_log_and_embeds_the_node_id() {
         let ids = [0, 1, u64::MAX].map(|random| generate_raft_id(7, random).unwrap());
         assert_eq!(ids, [0x8000_0000_0000_0007, 0x8000_0001_0000_0007, 0xffff_ffff_0000_0007]);
-        assert_eq!(ids.map(node_number), [7, 7, 7]);
+        assert_eq!(ids.map(node_number_from_raft_id), [7, 7, 7]);
         assert_eq!(generate_raft_id(1 << 32, 0), None);
     }
 
     #[test]
     fn legacy_raft_id_equals_its_node_id() {
-        assert_eq!([1, 7, 1 << 40].map(node_number), [1, 7, 1 << 40]);
+        assert_eq!([1, 7, 1 << 40].map(node_number_from_raft_id), [1, 7, 1 << 40]);
     }
 }

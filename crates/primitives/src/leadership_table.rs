@@ -10,7 +10,7 @@
 //! A leader does not verify the root of its own block, so it applies a block that the other members
 //! reject. Each leadership lists those rejections, because an unwind can hide the different heads.
 
-use crate::{LogPosition, limits::LEADERSHIP_COUNT_MAX};
+use crate::{RaftLogPosition, limits::LEADERSHIP_COUNT_MAX};
 use alloy_primitives::keccak256;
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +59,7 @@ impl LeadershipRecord {
 
     /// Returns the log indexes, up to and including `index`, of the blocks that were rejected for a
     /// wrong state root.
-    pub fn wrong_roots_up_to(&self, index: u64) -> &[u64] {
+    pub fn state_root_mismatches_up_to(&self, index: u64) -> &[u64] {
         &self.wrong_roots[..self.wrong_roots.partition_point(|it| *it <= index)]
     }
 }
@@ -74,8 +74,8 @@ impl LeadershipTable {
     /// `previous`. Only the first id of a term is recorded.
     pub fn record_leadership(
         &mut self,
-        previous: Option<LogPosition>,
-        position: LogPosition,
+        previous: Option<RaftLogPosition>,
+        position: RaftLogPosition,
         id: u64,
     ) {
         if let Some(last) = self.0.last_mut() {
@@ -87,7 +87,7 @@ impl LeadershipTable {
         if self.0.len() >= LEADERSHIP_COUNT_MAX {
             self.0.remove(0);
         }
-        let LogPosition { term, index, .. } = position;
+        let RaftLogPosition { term, index, .. } = position;
         self.0.push(LeadershipRecord {
             term,
             id,
@@ -100,7 +100,7 @@ impl LeadershipTable {
     }
 
     /// Sets the state checksum in the record of the leader whose term started with the log entry at
-    /// `index`, if there is one. `replicated_state_checksum` is the caller's checksum of its
+    /// `index`, if there is one. `state_checksum` is the caller's checksum of its
     /// replicated state.
     pub fn record_state_checksum(&mut self, index: u64, state_checksum: u64) {
         if let [.., previous, last] = self.0.as_mut_slice()
@@ -124,7 +124,7 @@ impl LeadershipTable {
 
     /// Records in the most recent leadership that the block at log index `index` was rejected for
     /// its state root. Returns whether the table has changed.
-    pub fn record_wrong_root(&mut self, index: u64) -> bool {
+    pub fn record_state_root_mismatch(&mut self, index: u64) -> bool {
         match self.0.last_mut() {
             Some(last) if last.wrong_roots.len() < WRONG_ROOT_COUNT_MAX => {
                 last.wrong_roots.push(index);
@@ -175,12 +175,12 @@ mod tests {
 
     #[test]
     fn stored_form_of_leaderships_is_stable() {
-        let at = |term, index| LogPosition { term, leader: 0, index };
+        let at = |term, index| RaftLogPosition { term, leader: 0, index };
         let mut table = LeadershipTable::default();
         table.record_leadership(None, at(1, 3), 70);
         table.record_leadership(Some(at(1, 3)), at(1, 4), 71);
         table.record_leadership(Some(at(1, 8)), at(4, 9), 72);
-        table.record_wrong_root(11);
+        table.record_state_root_mismatch(11);
         let json = r#"[{"term":1,"id":70,"firstIndex":3,"lastIndex":8},{"term":4,"id":72,"firstIndex":9,"wrongRoots":[11]}]"#;
         assert_eq!(serde_json::to_string(&table).unwrap(), json);
         assert_eq!(serde_json::from_str::<LeadershipTable>(json).unwrap(), table);
@@ -189,10 +189,10 @@ mod tests {
     #[test]
     fn wrong_roots_are_recorded_only_in_a_leadership_and_up_to_the_limit() {
         let mut table = LeadershipTable::default();
-        assert!(!table.record_wrong_root(1));
-        table.record_leadership(None, LogPosition { term: 1, leader: 0, index: 2 }, 70);
-        let recorded = (3..1000).filter(|index| table.record_wrong_root(*index)).count();
+        assert!(!table.record_state_root_mismatch(1));
+        table.record_leadership(None, RaftLogPosition { term: 1, leader: 0, index: 2 }, 70);
+        let recorded = (3..1000).filter(|index| table.record_state_root_mismatch(*index)).count();
         assert_eq!(recorded, WRONG_ROOT_COUNT_MAX);
-        assert_eq!(table.last().unwrap().wrong_roots_up_to(4), [3, 4]);
+        assert_eq!(table.last().unwrap().state_root_mismatches_up_to(4), [3, 4]);
     }
 }

@@ -17,10 +17,11 @@ mod block_source;
 mod block_timing;
 mod chain_rules;
 mod chain_spec;
+mod cluster_settings;
 mod cluster_version;
 mod compact_codec;
 mod development;
-mod fixture_networks;
+mod engine_log_entry;
 mod forked_state;
 mod genesis;
 mod hardfork;
@@ -29,15 +30,14 @@ mod impersonation;
 mod leadership_table;
 pub mod limits;
 mod log_entry;
-mod partition_set;
-mod payload_entry;
 mod poa;
-mod pool_record;
-mod settings;
 mod state_diff;
 mod state_machine_step;
+mod state_partition_set;
 mod state_proof;
 mod state_reader;
+mod stored_pool_transaction;
+mod test_fixture_networks;
 mod text_encoding;
 mod transaction;
 
@@ -47,19 +47,25 @@ pub use block::{
     CommittedBlock, Receipt, SealedBlock, Transaction, receipts_logs_bloom, receipts_root,
     transactions_root, without_blob_sidecar,
 };
-pub use block_source::{BlockSourceChange, RecordedBlockSource, TakeOverBlock};
+pub use block_source::{BlockSourceChange, LastFollowedBlock, ReplicatedBlockSource};
 pub use block_timing::BlockTiming;
-pub use chain_rules::{AnvilOptions, ChainRules, ClientDialect, TxSelectionOrder};
+pub use chain_rules::{AnvilOptions, ChainRules, EmulatedClient, TxSelectionOrder};
 pub use chain_spec::{ChainSpec, is_supported_hardfork_key, schedulable_hardfork_keys};
+pub use cluster_settings::{
+    BlobLimits, ReplicatedSettings, SettingsChange, SettingsEntryContent, SettingsError,
+    SettingsLogEntry, StoredClusterSettings,
+};
 pub use cluster_version::ClusterVersion;
 pub use development::{
-    AccountEdit, DevelopmentChainState, DevelopmentCommand, DevelopmentCommandOutcome,
-    DevelopmentCommandResponse, DevelopmentControlChange, DevelopmentControlError,
-    DevelopmentControls, DevelopmentEntry, DevelopmentSnapshot, DevelopmentStateEdits,
-    NextBlockOverrides, PendingMiningRequest, SavedStateBlock, account_edits_to_diff,
-    undo_empty_account_clearing,
+    AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
+    DevelopmentCommandOutcome, DevelopmentCommandResponse, DevelopmentControlChange,
+    DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, NextBlockOverrides,
+    PendingMiningRequest, StateDumpBlock, account_edits_to_diff, undo_empty_account_clearing,
 };
-pub use fixture_networks::{UnknownNetworkError, fixture_network_config};
+pub use engine_log_entry::{
+    ExecutedPayloadLogEntry, FinalityHashes, ForkchoiceEntry, NewHeadLogEntry,
+    PayloadBuildAttributes, PayloadBuildRequest, SubmittedPayload,
+};
 pub use forked_state::{
     FORK_TOMBSTONE_ADDRESS, ForkBaseValue, ForkedBlock, ForkedState, to_fork_local_diff,
 };
@@ -69,39 +75,32 @@ pub use genesis::{
 };
 pub use hardfork::{Hardfork, HardforkActivationKey, HardforkKind, HardforkUpgrade};
 pub use identifiers::{
-    AdmissionId, AppliedPosition, LogPosition, MonotonicMillis, NodeId, generate_raft_id,
-    node_number,
+    AppliedLogPosition, MonotonicMillis, NodeId, PoolAdmissionId, RaftLogPosition,
+    generate_raft_id, node_number_from_raft_id,
 };
 pub use impersonation::{impersonated_sender, impersonated_signature};
 pub use leadership_table::{LeadershipRecord, LeadershipTable};
 pub use log_entry::{
-    AdmissionBatch, BlockEntry, DroppedTransaction, InstantBlockEntry, LOG_ENTRY_VERSION_MAX,
-    LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, decode_state_diff,
-    decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
+    BlockLogEntry, DroppedTransaction, InstantMiningLogEntry, LOG_ENTRY_VERSION_MAX,
+    LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, TxAdmissionBatch,
+    decode_state_diff, decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
     decode_stored_transactions, encode_state_diff, encode_stored_receipts,
-    encode_stored_transactions, is_admit_entry, is_development_entry, is_new_head_entry,
-    is_submitted_payload_entry,
-};
-pub use partition_set::PartitionSet;
-pub use payload_entry::{
-    FinalityHashes, ForkchoiceEntry, NewHeadEntry, PayloadBuildAttributes, PayloadBuildRequest,
-    PayloadEntry, SubmittedPayload,
+    encode_stored_transactions, is_dev_command_entry, is_new_head_entry,
+    is_submitted_payload_entry, is_tx_admission_entry,
 };
 pub use poa::{
-    PoaBlockRules, PoaClientDeviation, PoaClientVariant, PoaEngine, PoaExtraDataError,
-    PoaGenesisTransition, PoaSchedule, RecordedPoaRules,
-};
-pub use pool_record::{PoolTransactionRecord, StoredPoolChange};
-pub use settings::{
-    BlobLimits, ReplicatedSettings, SettingsChange, SettingsEntry, SettingsEntryContent,
-    SettingsError, SettingsRecord,
+    PoaBlockRules, PoaClientDeviation, PoaClientDeviationSet, PoaEngine, PoaExtraDataError,
+    PoaGenesisTransition, PoaSchedule, ReplicatedPoaRules,
 };
 pub use state_diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
-pub use state_machine_step::StateMachineStep;
+pub use state_machine_step::StateMachineUpdate;
+pub use state_partition_set::AccountPartitionSet;
 pub use state_proof::{AccountProof, SlotProof};
 pub use state_reader::{
     BlockDiffLayer, LayeredState, MemoryState, StateDiffIndex, StateReadError, StateReader,
-    read_missing_accounts,
+    read_uncached_accounts,
 };
+pub use stored_pool_transaction::{PoolTransactionRecord, StoredPoolChange};
+pub use test_fixture_networks::{UnknownFixtureNetworkError, fixture_network_config};
 pub use text_encoding::{TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal};
-pub use transaction::{block_body_memory_bytes, log_memory_bytes, with_cached_tx_hash};
+pub use transaction::{block_body_memory_bytes, event_log_memory_bytes, with_cached_tx_hash};

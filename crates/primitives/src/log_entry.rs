@@ -9,11 +9,12 @@ mod compact_encoding;
 mod storage_encoding;
 
 use crate::{
-    AdmissionId, DevelopmentEntry, ForkBaseValue, Receipt, SettingsEntry, StateDiff, Transaction,
-    compact_codec::{CompactReader, CompactWriter},
-    payload_entry::{
-        ForkchoiceEntry, NewHeadEntry, PayloadEntry, RlpNewHeadEntry, RlpPayloadEntry,
-        SubmittedPayload,
+    DevCommandLogEntry, ForkBaseValue, PoolAdmissionId, Receipt, SettingsLogEntry, StateDiff,
+    Transaction,
+    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
+    engine_log_entry::{
+        ExecutedPayloadLogEntry, ForkchoiceEntry, NewHeadLogEntry, RlpNewHeadEntry,
+        RlpPayloadEntry, SubmittedPayload,
     },
 };
 use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope, transaction::Recovered};
@@ -57,18 +58,18 @@ const BLOCK_CAPACITY_PER_TX_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEntry {
     /// Admits a batch of transactions to the replicated pool.
-    Admit(AdmissionBatch),
+    Admit(TxAdmissionBatch),
     /// Appends a block that the leader built from pool transactions.
-    Block(Box<BlockEntry>),
+    Block(Box<BlockLogEntry>),
     /// Appends a block together with its transactions, which have not passed through the pool.
     /// Written from cluster version 3 on.
-    InstantBlock(Box<InstantBlockEntry>),
+    InstantBlock(Box<InstantMiningLogEntry>),
     /// Appends a block that a consensus client submitted.
-    Payload(Box<PayloadEntry>),
+    Payload(Box<ExecutedPayloadLogEntry>),
     /// Sets the head as a consensus client requested, and unwinds the blocks above it.
     Forkchoice(ForkchoiceEntry),
     /// Changes the cluster's settings from this entry on.
-    Settings(Box<SettingsEntry>),
+    Settings(Box<SettingsLogEntry>),
     /// Evicts transactions from the pool to make room for others.
     EvictTransactions {
         /// A lower bound on the Raft log index at which the leader read the pool for any block that
@@ -78,14 +79,14 @@ pub enum LogEntry {
     /// Removes old transactions behind nonce gaps from the pool. Written from cluster version 2 on.
     ExpireTransactions {
         /// The expiry bound: only transactions with a lower pool sequence number have expired.
-        below: AdmissionId,
+        below: PoolAdmissionId,
     },
     /// Stores a payload that a consensus client submitted, which may later become the head.
     SubmittedPayload(Box<SubmittedPayload>),
     /// Sets the head as a consensus client requested, possibly on another branch.
-    NewHead(Box<NewHeadEntry>),
+    NewHead(Box<NewHeadLogEntry>),
     /// A command of a development RPC method, such as `evm_mine`, to a development chain.
-    Development(Box<DevelopmentEntry>),
+    Development(Box<DevCommandLogEntry>),
     /// Records state values that a forked chain has fetched from the remote chain's node. If a key
     /// appears twice, the first value in the log wins.
     BaseValues(Vec<ForkBaseValue>),
@@ -100,7 +101,7 @@ pub enum LogEntry {
 /// A batch of transactions for the pool, in admission order. Every member accepts or rejects each
 /// one deterministically when it applies the entry.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct AdmissionBatch {
+pub struct TxAdmissionBatch {
     /// The transactions with their recovered senders.
     pub transactions: Vec<Transaction>,
 }
@@ -108,13 +109,13 @@ pub struct AdmissionBatch {
 /// The log entry of a block that the leader built. It refers to transactions by admission id, and
 /// contains their execution results.
 #[derive(Clone, Debug, PartialEq)]
-pub struct BlockEntry {
+pub struct BlockLogEntry {
     /// The complete header, including the state root.
     pub header: Header,
     /// The pool sequence numbers of the block's transactions, in block order.
-    pub transactions: Vec<AdmissionId>,
+    pub transactions: Vec<PoolAdmissionId>,
     /// The pool transactions that can never execute, and that this block removes from the pool.
-    pub dropped: Vec<DroppedTransaction>,
+    pub dropped_transactions: Vec<DroppedTransaction>,
     /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
     /// The block's state changes.
@@ -122,7 +123,7 @@ pub struct BlockEntry {
     /// Index of the last log entry that the leader's pool had applied when it selected this block's
     /// transactions. Replaced transactions are kept until a block with a later index has been
     /// applied.
-    pub pool_index: u64,
+    pub pool_log_index: u64,
     /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries
     /// here with `--root-sharing`.
     pub legacy_subtrie_roots: Bytes,
@@ -133,18 +134,18 @@ pub struct BlockEntry {
 /// A log entry that holds a batch of new transactions and the block that consists of them. If the
 /// block is rejected, the batch is offered to the pool.
 #[derive(Clone, Debug, PartialEq)]
-pub struct InstantBlockEntry {
+pub struct InstantMiningLogEntry {
     /// The block's transactions, in order. The header's transactions root binds the block to them.
-    pub batch: AdmissionBatch,
+    pub tx_batch: TxAdmissionBatch,
     /// The block built from the batch of transactions. Its list of admission ids is empty.
-    pub block: BlockEntry,
+    pub block: BlockLogEntry,
 }
 
 /// A transaction that a block removes from the pool without executing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedTransaction {
     /// The sequence number that the transaction got when it entered the pool.
-    pub id: AdmissionId,
+    pub admission_id: PoolAdmissionId,
     /// The reason why the transaction is dropped.
     pub reason: TransactionDropReason,
 }
@@ -231,7 +232,7 @@ impl LogEntry {
     pub fn into_transactions(self) -> Vec<Transaction> {
         match self {
             Self::Admit(batch) => batch.transactions,
-            Self::InstantBlock(entry) => entry.batch.transactions,
+            Self::InstantBlock(entry) => entry.tx_batch.transactions,
             Self::Payload(payload) => payload.transactions,
             Self::NewHead(head) => {
                 head.payloads.iter().flat_map(|payload| &payload.transactions).cloned().collect()
@@ -256,12 +257,13 @@ impl LogEntry {
         }
         let (&kind, mut payload) = rest.split_first().ok_or(LogEntryDecodeError::Empty)?;
         let entry = match [version, kind] {
-            ADMIT_TAG => return AdmissionBatch::decode(payload).map(Self::Admit),
+            ADMIT_TAG => return TxAdmissionBatch::decode(payload).map(Self::Admit),
             tag @ (BLOCK_TAG | BLOCK_WITH_BAL_TAG) => {
-                return BlockEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
+                return BlockLogEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
             }
             INSTANT_BLOCK_TAG => {
-                return InstantBlockEntry::decode(payload).map(|e| Self::InstantBlock(Box::new(e)));
+                return InstantMiningLogEntry::decode(payload)
+                    .map(|e| Self::InstantBlock(Box::new(e)));
             }
             // The block access list comes last.
             PAYLOAD_TAG | PAYLOAD_WITH_BAL_TAG => {
@@ -278,7 +280,7 @@ impl LogEntry {
                 Self::EvictTransactions { pool_index: u64::decode(&mut payload)? }
             }
             EXPIRE_TRANSACTIONS_TAG => {
-                Self::ExpireTransactions { below: AdmissionId::decode(&mut payload)? }
+                Self::ExpireTransactions { below: PoolAdmissionId::decode(&mut payload)? }
             }
             BASE_VALUES_TAG => Self::BaseValues(Vec::decode(&mut payload)?),
             LEADERSHIP_TAG => Self::Leadership { id: u64::decode(&mut payload)? },
@@ -302,12 +304,12 @@ impl LogEntry {
 }
 
 /// Returns whether an encoded log entry is a [`LogEntry::Admit`], judging by its tag.
-pub fn is_admit_entry(bytes: &[u8]) -> bool {
+pub fn is_tx_admission_entry(bytes: &[u8]) -> bool {
     bytes.starts_with(&ADMIT_TAG)
 }
 
 /// Returns whether an encoded log entry is a [`LogEntry::Development`], judging by its tag.
-pub fn is_development_entry(bytes: &[u8]) -> bool {
+pub fn is_dev_command_entry(bytes: &[u8]) -> bool {
     bytes.starts_with(&DEVELOPMENT_TAG)
 }
 
@@ -321,7 +323,7 @@ pub fn is_new_head_entry(bytes: &[u8]) -> bool {
     bytes.starts_with(&NEW_HEAD_TAG)
 }
 
-impl AdmissionBatch {
+impl TxAdmissionBatch {
     /// Encodes the transaction batch as a `LogEntry::Admit` for the Raft log.
     pub fn encode_entry(&self) -> Bytes {
         let mut out = self.new_writer();
@@ -340,24 +342,25 @@ impl AdmissionBatch {
 
     /// Decodes a transaction batch from the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
-        let mut input = CompactReader::new(bytes);
+        let mut input = CompactLogEntryDecoder::new(bytes);
         let batch = compact_encoding::read_batch(&mut input)?;
         input.finish()?;
         Ok(batch)
     }
 
-    fn new_writer(&self) -> CompactWriter {
+    fn new_writer(&self) -> CompactLogEntryEncoder {
         let sizes =
             self.transactions.iter().map(|tx| BATCH_CAPACITY_PER_TX_BYTES + tx.input().len());
-        CompactWriter::with_capacity(sizes.sum())
+        CompactLogEntryEncoder::with_capacity(sizes.sum())
     }
 }
 
-impl BlockEntry {
+impl BlockLogEntry {
     /// Encodes the block as a `LogEntry::Block`.
     pub fn encode_entry(&self) -> Bytes {
-        let mut out =
-            CompactWriter::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * self.transactions.len());
+        let mut out = CompactLogEntryEncoder::with_capacity(
+            BLOCK_CAPACITY_PER_TX_BYTES * self.transactions.len(),
+        );
         out.write_raw(if self.access_list.is_some() { &BLOCK_WITH_BAL_TAG } else { &BLOCK_TAG });
         compact_encoding::write_block(self, &mut out);
         if let Some(access_list) = &self.access_list {
@@ -367,7 +370,7 @@ impl BlockEntry {
     }
 
     fn decode(tag: LogEntryTag, bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
-        let mut input = CompactReader::new(bytes);
+        let mut input = CompactLogEntryDecoder::new(bytes);
         let mut block = compact_encoding::read_block(&mut input)?;
         if tag == BLOCK_WITH_BAL_TAG {
             block.access_list = Some(Bytes::copy_from_slice(input.read_length_prefixed()?));
@@ -377,23 +380,23 @@ impl BlockEntry {
     }
 }
 
-impl InstantBlockEntry {
+impl InstantMiningLogEntry {
     /// Encodes a block with its new transactions for the Raft log: the tag, the batch, and then a
     /// whole `Block` entry.
     fn encode_entry(&self) -> Bytes {
-        let mut out = self.batch.new_writer();
+        let mut out = self.tx_batch.new_writer();
         out.write_raw(&INSTANT_BLOCK_TAG);
-        compact_encoding::write_batch(&self.batch, &mut out);
+        compact_encoding::write_batch(&self.tx_batch, &mut out);
         out.write_raw(&self.block.encode_entry());
         out.finish().into()
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
-        let mut input = CompactReader::new(bytes);
-        let batch = compact_encoding::read_batch(&mut input)?;
+        let mut input = CompactLogEntryDecoder::new(bytes);
+        let tx_batch = compact_encoding::read_batch(&mut input)?;
         match [input.read_byte()?, input.read_byte()?] {
             tag @ (BLOCK_TAG | BLOCK_WITH_BAL_TAG) => {
-                Ok(Self { batch, block: BlockEntry::decode(tag, input.remaining_mut())? })
+                Ok(Self { tx_batch, block: BlockLogEntry::decode(tag, input.remaining_mut())? })
             }
             [_, got] => Err(LogEntryDecodeError::UnknownKind { got }),
         }
@@ -402,14 +405,15 @@ impl InstantBlockEntry {
 
 /// Encodes a state diff as in a block entry.
 pub fn encode_state_diff(diff: &StateDiff) -> Bytes {
-    let mut out = CompactWriter::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * diff.accounts.len());
+    let mut out =
+        CompactLogEntryEncoder::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * diff.accounts.len());
     compact_encoding::write_state_diff(diff, &mut out);
     out.finish().into()
 }
 
 /// Decodes the output of [`encode_state_diff`].
 pub fn decode_state_diff(bytes: &[u8]) -> Result<StateDiff, LogEntryDecodeError> {
-    let mut input = CompactReader::new(bytes);
+    let mut input = CompactLogEntryDecoder::new(bytes);
     let diff = compact_encoding::read_state_diff(&mut input)?;
     input.finish()?;
     Ok(diff)
@@ -525,7 +529,7 @@ impl TryFrom<RlpReceipt> for Receipt {
     }
 }
 
-impl Encodable for AdmissionId {
+impl Encodable for PoolAdmissionId {
     fn encode(&self, out: &mut dyn alloy_rlp::BufMut) {
         self.0.encode(out);
     }
@@ -534,7 +538,7 @@ impl Encodable for AdmissionId {
     }
 }
 
-impl Decodable for AdmissionId {
+impl Decodable for PoolAdmissionId {
     fn decode(buf: &mut &[u8]) -> alloy_rlp::Result<Self> {
         u64::decode(buf).map(Self)
     }
@@ -546,13 +550,13 @@ mod tests {
 
     #[test]
     fn raft_entry_whose_format_version_does_not_match_its_type_is_rejected() {
-        let admit = LogEntry::Admit(AdmissionBatch::default());
+        let admit = LogEntry::Admit(TxAdmissionBatch::default());
         assert_eq!(admit.encode(), [3, 1, 0][..]);
         assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));
         let evict = LogEntry::EvictTransactions { pool_index: 0x102 };
         assert_eq!(evict.encode(), [4, 6, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&evict.encode()), Ok(evict));
-        let expire = LogEntry::ExpireTransactions { below: AdmissionId(0x102) };
+        let expire = LogEntry::ExpireTransactions { below: PoolAdmissionId(0x102) };
         assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
         let leadership = LogEntry::Leadership { id: 0x102 };

@@ -2,19 +2,19 @@
 //!
 //! Such a chain has *PoA blocks*, which its signers produced, followed by the blocks that the
 //! cluster builds. A header shows which kind it is, so its hash follows from the header and the
-//! genesis alone. Its execution also depends on the [`RecordedPoaRules`].
+//! genesis alone. Its execution also depends on the [`ReplicatedPoaRules`].
 
-mod client_deviation;
+mod client_execution_quirks;
+mod client_variant_history;
 mod extra_data;
 mod genesis_config;
-mod recorded_rules;
-mod transitions;
+mod genesis_transitions;
 
-pub use client_deviation::{PoaClientDeviation, PoaClientVariant};
+pub use client_execution_quirks::{PoaClientDeviation, PoaClientDeviationSet};
+pub use client_variant_history::ReplicatedPoaRules;
 pub use extra_data::PoaExtraDataError;
 pub(crate) use genesis_config::clique_block_times;
-pub use recorded_rules::RecordedPoaRules;
-pub use transitions::PoaGenesisTransition;
+pub use genesis_transitions::PoaGenesisTransition;
 
 use alloy_consensus::Header;
 use alloy_primitives::Address;
@@ -47,7 +47,7 @@ pub struct PoaSchedule {
     /// range starts at block 0.
     stages: Vec<PoaBlockRules>,
     /// Whether the genesis file is written for GoQuorum.
-    is_quorum: bool,
+    is_goquorum: bool,
     /// The genesis keys whose proof-of-authority settings this client cannot implement, each with
     /// the reason.
     refused_keys: Vec<(String, &'static str)>,
@@ -100,14 +100,14 @@ impl PoaSchedule {
         rules.round_timeout_ms.unwrap_or(match rules.engine {
             PoaEngine::Clique => 0,
             // These are the clients' defaults.
-            _ if self.is_quorum => 10_000,
+            _ if self.is_goquorum => 10_000,
             _ => 1000,
         })
     }
 
     /// Returns whether the genesis file is written for GoQuorum.
-    pub fn is_quorum(&self) -> bool {
-        self.is_quorum
+    pub fn is_goquorum(&self) -> bool {
+        self.is_goquorum
     }
 
     /// Returns whether a change of proof-of-authority rules is scheduled after this block.

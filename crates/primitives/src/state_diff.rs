@@ -56,7 +56,7 @@ impl StateDiff {
     }
 
     /// Returns the merged diff of `self` followed by `later`.
-    pub fn followed_by(&self, later: &Self) -> Self {
+    pub fn merged_with_later(&self, later: &Self) -> Self {
         if later.is_empty() && later.codes.is_empty() {
             return self.clone();
         }
@@ -237,7 +237,7 @@ mod tests {
                 let mut sequential = MemoryState::default();
                 let mut merged = MemoryState::default();
                 [&start, &first, &second].iter().for_each(|diff| sequential.apply(diff));
-                let merged_diff = first.followed_by(&second);
+                let merged_diff = first.merged_with_later(&second);
                 merged_diff.assert_sorted();
                 [&start, &merged_diff].iter().for_each(|diff| merged.apply(diff));
                 assert_eq!(merged, sequential, "{first:?} {second:?}");

@@ -62,7 +62,7 @@ pub trait StateReader: Send + Sync {
 
 /// Returns the account of each address: from `known` if it has a value at that position, and
 /// otherwise from one call of `read`.
-pub fn read_missing_accounts(
+pub fn read_uncached_accounts(
     addresses: &[Address],
     known: Vec<Option<Option<Account>>>,
     read: impl FnOnce(&[Address]) -> Result<Vec<Option<Account>>, StateReadError>,
@@ -235,7 +235,7 @@ impl<S: StateReader> StateReader for LayeredState<S> {
     fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
         let known =
             addresses.iter().map(|address| self.find_in_layers(|diff| diff.account(address)));
-        read_missing_accounts(addresses, known.collect(), |missing| self.base.accounts(missing))
+        read_uncached_accounts(addresses, known.collect(), |missing| self.base.accounts(missing))
     }
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         let known = self.find_in_layers(|diff| diff.storage(&address, &slot));

@@ -34,18 +34,18 @@ pub fn block_body_memory_bytes(transactions: &[Transaction], receipts: &[Receipt
         TX_MEMORY_BYTES + tx.input().len() + access_list + authorizations
     };
     let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
-    transactions.iter().map(tx_bytes).chain(logs.map(log_memory_bytes)).sum()
+    transactions.iter().map(tx_bytes).chain(logs.map(event_log_memory_bytes)).sum()
 }
 
 /// Estimates the memory of a log, in bytes.
-pub fn log_memory_bytes(log: &Log) -> usize {
+pub fn event_log_memory_bytes(log: &Log) -> usize {
     size_of::<Log>() + size_of_val(log.topics()) + log.data.data.len()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::AdmissionBatch;
+    use crate::TxAdmissionBatch;
     use alloy_consensus::{
         SignableTransaction, TxEip1559, TxEip2930, TxEip4844, TxEip4844Variant, TxEip7702,
         TxLegacy, transaction::Recovered,
@@ -71,12 +71,12 @@ mod tests {
             };
             Arc::new(Recovered::new_unchecked(tx, Address::ZERO))
         };
-        let hashes = |batch: &AdmissionBatch| -> Vec<B256> {
+        let hashes = |batch: &TxAdmissionBatch| -> Vec<B256> {
             batch.transactions.iter().map(|tx| *tx.tx_hash()).collect()
         };
         for count in [1, 5, 1100] {
-            let batch = AdmissionBatch { transactions: (0..count).map(transaction).collect() };
-            assert_eq!(hashes(&AdmissionBatch::decode(&batch.encode()).unwrap()), hashes(&batch));
+            let batch = TxAdmissionBatch { transactions: (0..count).map(transaction).collect() };
+            assert_eq!(hashes(&TxAdmissionBatch::decode(&batch.encode()).unwrap()), hashes(&batch));
         }
     }
 }

@@ -6,31 +6,31 @@ use crate::{
     MemberAddresses,
     codec::{corruption_error, decode_entry, decode_postcard, encode_entry, encode_postcard},
     config::APPLY_BYTES_MAX,
-    log::{LogDevice, load_log_cache},
+    log::{RaftLogDevice, load_log_cache},
     skip_lost_log_entries,
     types::{EntryPayload, LogId, RaftEntry, StoredMembership, Vote, to_log_id, to_log_position},
 };
-use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
+use blockraft_primitives::{AppliedLogPosition, NodeId, RaftLogPosition};
 use blockraft_storage::{RaftLogRecord, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The last entry and the membership of a stopped member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberLogSummary {
+pub struct MemberRaftLogSummary {
     /// The position of the last entry in the member's log. Among several survivors, the one with
     /// the greatest position has the most complete log.
-    pub last_position: LogPosition,
+    pub last_position: RaftLogPosition,
     /// The cluster's members, according to the newest membership that this member has.
-    pub members: BTreeMap<NodeId, MemberAddresses>,
+    pub cluster_members: BTreeMap<NodeId, MemberAddresses>,
     /// The ids of the voters among the members.
     pub voters: BTreeSet<NodeId>,
 }
 
 /// Inspects the log of a stopped member. `applied` is the position of its state machine.
 pub fn summarize_member_log(
-    log: &dyn LogDevice,
-    applied: &AppliedPosition,
-) -> Result<MemberLogSummary, StorageError> {
+    log: &dyn RaftLogDevice,
+    applied: &AppliedLogPosition,
+) -> Result<MemberRaftLogSummary, StorageError> {
     // A snapshot may have been installed before the log was purged.
     let last =
         load_log_cache(log)?.last_log_id().as_ref().map(to_log_position).max(applied.position);
@@ -46,23 +46,23 @@ pub fn summarize_member_log(
     }
     let members = membership.membership().nodes().map(|(id, member)| (*id, member.clone()));
     let voters = membership.membership().voter_ids().collect();
-    Ok(MemberLogSummary {
+    Ok(MemberRaftLogSummary {
         last_position: last.unwrap_or_default(),
-        members: members.collect(),
+        cluster_members: members.collect(),
         voters,
     })
 }
 
 /// Returns the index of the last entry that a stopped member knew to be committed. It may lag
 /// behind acknowledgements.
-pub fn read_committed_index(log: &dyn LogDevice) -> Result<Option<u64>, StorageError> {
+pub fn read_committed_index(log: &dyn RaftLogDevice) -> Result<Option<u64>, StorageError> {
     let mark = log.read_committed().map(|bytes| decode_postcard::<LogId>(&bytes)).transpose();
     Ok(mark.map_err(|error| corruption_error("commit mark", &error))?.map(|id| id.index))
 }
 
 /// Returns the membership at the applied position.
-pub fn applied_members(
-    applied: &AppliedPosition,
+pub fn applied_cluster_members(
+    applied: &AppliedLogPosition,
 ) -> Result<BTreeMap<NodeId, MemberAddresses>, StorageError> {
     if applied.membership.is_empty() {
         return Ok(BTreeMap::new());
@@ -74,7 +74,9 @@ pub fn applied_members(
 
 /// Returns all members that appear in the log, and whether the log reaches back to the cluster's
 /// bootstrap.
-pub fn all_members_in_log(log: &dyn LogDevice) -> Result<(BTreeSet<NodeId>, bool), StorageError> {
+pub fn all_members_in_log(
+    log: &dyn RaftLogDevice,
+) -> Result<(BTreeSet<NodeId>, bool), StorageError> {
     let mut member_ids = BTreeSet::new();
     for found in read_logged_memberships(log)? {
         member_ids.extend(found.membership().nodes().map(|(id, _)| *id));
@@ -83,7 +85,7 @@ pub fn all_members_in_log(log: &dyn LogDevice) -> Result<(BTreeSet<NodeId>, bool
 }
 
 /// Returns every membership in the log, oldest first.
-fn read_logged_memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>, StorageError> {
+fn read_logged_memberships(log: &dyn RaftLogDevice) -> Result<Vec<StoredMembership>, StorageError> {
     let bounds = log.bounds()?;
     let (mut next, end) = match (bounds.first, bounds.last) {
         (Some(first), Some(last)) => (first, last + 1),
@@ -110,8 +112,8 @@ fn read_logged_memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>,
 /// is committed when it starts, including entries that the lost members had not acknowledged;
 /// entries that only they had are lost. They must never contact it again.
 pub fn force_single_member_cluster(
-    log: &dyn LogDevice,
-    applied: &AppliedPosition,
+    log: &dyn RaftLogDevice,
+    applied: &AppliedLogPosition,
     id: NodeId,
     member: MemberAddresses,
 ) -> Result<(), StorageError> {
@@ -132,7 +134,7 @@ pub fn force_single_member_cluster(
     let membership = openraft::Membership::new(voters, BTreeMap::from([(id, member)]))
         .expect("the only voter is a member");
     let index = last.map_or(0, |last| last.index + 1);
-    let log_id = to_log_id(&LogPosition { term, leader: 0, index });
+    let log_id = to_log_id(&RaftLogPosition { term, leader: 0, index });
     let entry = RaftEntry { log_id, payload: EntryPayload::Membership(membership) };
     log.append(&[RaftLogRecord { index, bytes: encode_entry(&entry) }])?;
     // No other member has entries that this one may have lost.
@@ -144,36 +146,40 @@ mod tests {
     use super::*;
     use crate::tests::MemoryLog;
 
-    fn position(term: u64, index: u64) -> LogPosition {
-        LogPosition { term, leader: 0, index }
+    fn position(term: u64, index: u64) -> RaftLogPosition {
+        RaftLogPosition { term, leader: 0, index }
     }
 
     /// Forces a single-member cluster on a log of `entries` blank entries of term 1. Returns the
     /// log's first index and its summary.
     fn force_on_blank_log(
         entries: u64,
-        applied: Option<LogPosition>,
-    ) -> (Option<u64>, MemberLogSummary) {
+        applied: Option<RaftLogPosition>,
+    ) -> (Option<u64>, MemberRaftLogSummary) {
         let log = MemoryLog::default();
         for index in 0..entries {
             let log_id = to_log_id(&position(1, index));
             let bytes = encode_entry(&RaftEntry { log_id, payload: EntryPayload::Blank });
             log.append(&[RaftLogRecord { index, bytes }]).unwrap();
         }
-        let applied = AppliedPosition { position: applied, ..AppliedPosition::default() };
+        let applied = AppliedLogPosition { position: applied, ..AppliedLogPosition::default() };
         force_single_member_cluster(&log, &applied, 7, MemberAddresses::default()).unwrap();
         (log.bounds().unwrap().first, summarize_member_log(&log, &applied).unwrap())
     }
 
     #[test]
     fn forced_membership_entry_follows_the_last_log_index_and_term() {
-        let members = BTreeMap::from([(7, MemberAddresses::default())]);
+        let cluster_members = BTreeMap::from([(7, MemberAddresses::default())]);
         let expected = |first, term, index| {
-            let members = members.clone();
+            let cluster_members = cluster_members.clone();
             let voters = BTreeSet::from([7]);
             (
                 Some(first),
-                MemberLogSummary { last_position: position(term, index), members, voters },
+                MemberRaftLogSummary {
+                    last_position: position(term, index),
+                    cluster_members,
+                    voters,
+                },
             )
         };
         assert_eq!(force_on_blank_log(5, Some(position(1, 3))), expected(0, 2, 5));

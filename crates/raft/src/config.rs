@@ -48,14 +48,14 @@ pub struct RaftConfig {
     /// them.
     pub forced_purge_log_bytes: u64,
     /// How long the log is retained for a member that has stopped responding, in milliseconds.
-    pub log_hold_lifetime_ms: u64,
+    pub log_retention_lease_ms: u64,
     /// Whether the application has state that did not come from the log. The first entry is then
     /// purged at once, so that new members pull that state.
     pub has_unlogged_state: bool,
     /// Whether Raft's core flushes short appends itself, saving two thread switches each. Meant for
     /// a single-node cluster: while its disk hangs, it sends no heartbeat, reports no stall and may
     /// serve no request.
-    pub flushes_inline: bool,
+    pub flushes_log_inline: bool,
 }
 
 impl Default for RaftConfig {
@@ -69,9 +69,9 @@ impl Default for RaftConfig {
             append_entry_count_max: limits::APPEND_ENTRY_COUNT_MAX,
             log_bytes_max: limits::RAFT_LOG_BYTES_MAX,
             forced_purge_log_bytes: u64::MAX,
-            log_hold_lifetime_ms: limits::STATE_TRANSFER_RETENTION_MS,
+            log_retention_lease_ms: limits::STATE_TRANSFER_RETENTION_MS,
             has_unlogged_state: false,
-            flushes_inline: false,
+            flushes_log_inline: false,
         }
     }
 }

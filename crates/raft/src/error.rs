@@ -1,7 +1,7 @@
 //! The errors of this crate's public API.
 
 use crate::StateMachineError;
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_storage::StorageError;
 
 /// The reason why Raft could not start, or has stopped permanently.
@@ -72,13 +72,13 @@ pub enum LeadershipTransferError {
     #[error("cannot transfer leadership: no other voter responds")]
     NoTarget,
     /// The target does not respond, or its disk hangs. This node remains the leader.
-    #[error("node {} does not respond, or its disk is stalled", node_number(*.0))]
+    #[error("node {} does not respond, or its disk is stalled", node_number_from_raft_id(*.0))]
     Unresponsive(NodeId),
     /// The target is not a voter.
-    #[error("node {} is not a voter", node_number(*.0))]
+    #[error("node {} is not a voter", node_number_from_raft_id(*.0))]
     NotVoter(NodeId),
     /// The target did not take over in time.
-    #[error("node {} did not take over leadership in time", node_number(*.0))]
+    #[error("node {} did not take over leadership in time", node_number_from_raft_id(*.0))]
     Timeout(NodeId),
     /// The node has stopped.
     #[error("raft has stopped")]
@@ -99,7 +99,7 @@ pub enum MembershipChangeError {
     #[error("another membership change is in progress")]
     InProgress,
     /// The node is not a member of the cluster.
-    #[error("node {} is not a member", node_number(*.0))]
+    #[error("node {} is not a member", node_number_from_raft_id(*.0))]
     UnknownMember(NodeId),
     /// The change would leave the cluster without voters.
     #[error("the membership change would leave no voters")]
@@ -122,7 +122,10 @@ pub enum MembershipChangeError {
 
 fn not_leader_message(leader: Option<NodeId>) -> String {
     match leader {
-        Some(id) => format!("this node is not the leader; the leader is node {}", node_number(id)),
+        Some(id) => format!(
+            "this node is not the leader; the leader is node {}",
+            node_number_from_raft_id(id)
+        ),
         None => "this node is not the leader, and no leader is known yet".to_owned(),
     }
 }

@@ -3,11 +3,11 @@
 //!
 //! # Public API
 //!
-//! [`RaftNode`] is the consensus engine of one member: it is started over a [`LogDevice`] (the log
-//! on disk), an [`RaftApplication`] (the replicated state machine) and a [`PeerTransport`] (framed
-//! TCP to the other members), and then takes proposals, read barriers, membership changes and a
-//! transfer of leadership. [`RaftStatus`] is its published status. No type of openraft leaves this
-//! crate.
+//! [`RaftNode`] is the consensus engine of one member: it is started over a [`RaftLogDevice`] (the
+//! log on disk), an [`RaftApplication`] (the replicated state machine) and a [`PeerTransport`]
+//! (framed TCP to the other members), and then takes proposals, read barriers, membership changes
+//! and a transfer of leadership. [`RaftStatus`] is its published status. No type of openraft leaves
+//! this crate.
 //!
 //! # Invariants
 //!
@@ -33,34 +33,31 @@
 //! # Terms
 //!
 //! *Entry*: one slot of the Raft log. *Proposal*: bytes submitted to the leader to become an entry.
-//! *Plane*: the traffic class of a connection ([`TrafficPlane`]). *Read barrier*: waiting until a
-//! confirmed read index is applied locally. *Log hold*: a member's request that others retain the
+//! *Plane*: the traffic class of a connection ([`PeerTrafficClass`]). *Read barrier*: waiting until
+//! a confirmed read index is applied locally. *Log hold*: a member's request that others retain the
 //! log after a position.
 
-mod application;
 mod cluster_recovery;
 mod codec;
 mod config;
+mod diverged_log_quarantine;
 mod error;
 mod log;
+mod member_id;
 mod network;
 mod node;
-mod quarantine;
-mod raft_id;
-mod runtime;
+mod runtime_abstraction;
 mod state_machine;
+mod state_machine_trait;
 mod state_transfer;
 mod status;
 mod telemetry;
 mod transport;
 mod types;
 
-pub use application::{
-    ApplyResponse, CommittedEntry, CommittedPayload, RaftApplication, StateMachineError,
-};
-pub use blockraft_membership::{MemberAddresses, PeerStateRelation, RaftMemberStatus};
+pub use blockraft_membership::{MemberAddresses, PeerStateComparison, RaftMemberStatus};
 pub use cluster_recovery::{
-    MemberLogSummary, all_members_in_log, applied_members, force_single_member_cluster,
+    MemberRaftLogSummary, all_members_in_log, applied_cluster_members, force_single_member_cluster,
     read_committed_index, summarize_member_log,
 };
 pub use codec::{decode_application_payload, partial_application_payload};
@@ -68,18 +65,21 @@ pub use config::RaftConfig;
 pub use error::{
     LeadershipTransferError, MembershipChangeError, ProposeError, RaftError, ReadBarrierError,
 };
-pub use log::{LogDevice, read_application_entries};
+pub use log::{RaftLogDevice, read_application_entries};
+pub use member_id::{log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries};
 pub use node::{PendingProposal, RaftNode};
-pub use raft_id::{log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries};
+pub use state_machine_trait::{
+    CommittedEntry, CommittedEntryPayload, RaftApplication, StateMachineError, StateMachineResponse,
+};
 pub use state_transfer::{
     RaftStateTransferStatus,
-    receiver::{PulledState, StateTransferHandle, pull_state_from},
+    receiver::{DownloadedStateSnapshot, StateTransferHandle, pull_state_from},
 };
-pub use status::{LeaderChange, RaftRole, RaftStatus, WorkerStall};
+pub use status::{LeaderChange, RaftRole, RaftStatus, StalledRaftWorker};
 pub use transport::{
     CachingDnsResolver, HandshakeRejection, PEER_PROTOCOL_VERSION, PeerHandlerError,
-    PeerRequestHandler, PeerTlsOptions, PeerTransport, PeerTransportConfig, PeerTransportError,
-    TaskExitGuard, TaskSpawner, TrafficPlane, TransportSecurity,
+    PeerRequestHandler, PeerTlsOptions, PeerTrafficClass, PeerTransport, PeerTransportConfig,
+    PeerTransportError, TaskExitGuard, TaskSpawner, TransportSecurity,
 };
 
 #[cfg(test)]

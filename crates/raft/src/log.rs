@@ -1,20 +1,20 @@
-//! The log store: openraft's storage contract over a [`LogDevice`].
+//! The log store: openraft's storage contract over a [`RaftLogDevice`].
 //!
 //! openraft's core writes to [`store::LogStore`], which passes the writes to the [`writer`] thread.
-//! [`cache::LogCache`] holds the recent part of the log in memory. Replication and the state
+//! [`cache::RaftLogCache`] holds the recent part of the log in memory. Replication and the state
 //! machine read through [`reader::LogReader`].
 
 mod cache;
-mod device;
 mod discarded_entries;
-mod disk_device;
+mod disk_storage;
 mod reader;
+mod storage_trait;
 mod store;
 mod writer;
 
-pub(crate) use cache::LogCache;
-pub use device::LogDevice;
+pub(crate) use cache::RaftLogCache;
 pub use discarded_entries::read_application_entries;
+pub use storage_trait::RaftLogDevice;
 #[cfg(test)]
 pub(crate) use store::load_log_cache_with_terms;
 pub(crate) use store::{LogStore, load_log_cache, read_log_id};

@@ -2,18 +2,18 @@
 //! [`handler`] responds to them.
 
 mod client;
-mod commit_deferral;
+mod commit_index_delay;
 mod handler;
 mod health_probe;
 mod leader_contact;
 mod message;
-mod wire;
+mod wire_format;
 
 pub(crate) use client::RaftClientFactory;
-pub(crate) use commit_deferral::CommitAnnouncer;
+pub(crate) use commit_index_delay::CommitAnnouncer;
 pub(crate) use handler::{RaftRequestHandler, SnapshotRequestHandler};
 pub(crate) use health_probe::{HealthProbeResponse, HealthProber};
-pub(crate) use leader_contact::LeaderContact;
+pub(crate) use leader_contact::LastLeaderContact;
 pub(crate) use message::{
     LOG_COMPARISON_KIND, LOG_HOLD_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
 };

@@ -12,16 +12,16 @@ pub(crate) use fatal_error::FatalErrorSlot;
 pub use propose::PendingProposal;
 
 use crate::{
-    LogDevice, MemberAddresses, MembershipChangeError, PeerRequestHandler, PeerStateRelation,
-    PeerTransport, RaftApplication, RaftConfig, RaftError, RaftStatus, StateTransferHandle,
+    MemberAddresses, MembershipChangeError, PeerRequestHandler, PeerStateComparison, PeerTransport,
+    RaftApplication, RaftConfig, RaftError, RaftLogDevice, RaftStatus, StateTransferHandle,
     TaskSpawner,
-    log::{LogCache, LogStore},
+    diverged_log_quarantine::{MemberQuarantineReviewTask, SharedMemberQuarantine},
+    log::{LogStore, RaftLogCache},
     network::{
-        CommitAnnouncer, HealthProber, LeaderContact, RaftClientFactory, RaftRequestHandler,
+        CommitAnnouncer, HealthProber, LastLeaderContact, RaftClientFactory, RaftRequestHandler,
         SnapshotRequestHandler,
     },
-    quarantine::{QuarantineReviewTask, SharedQuarantine},
-    runtime,
+    runtime_abstraction,
     state_machine::StateMachineAdapter,
     state_transfer::{
         StateTransferRegistry,
@@ -48,16 +48,16 @@ pub struct RaftNode {
     raft: Raft<TypeConfig, StateMachineAdapter>,
     status: tokio_watch::Receiver<RaftStatus>,
     snapshot_handler: Arc<SnapshotRequestHandler>,
-    leader_contact: Arc<LeaderContact>,
+    leader_contact: Arc<LastLeaderContact>,
     prober: Arc<HealthProber>,
-    quarantine: Arc<SharedQuarantine>,
+    quarantine: Arc<SharedMemberQuarantine>,
     /// Serialises membership changes, which take two steps.
     membership_change_lock: Arc<Mutex<()>>,
     /// Holds a token for each read barrier in progress. The network client defers no commit
     /// notification meanwhile.
     read_barriers: TaskTracker,
     commit_announcer: Arc<CommitAnnouncer>,
-    log_cache: Arc<parking_lot::Mutex<LogCache>>,
+    log_cache: Arc<parking_lot::Mutex<RaftLogCache>>,
     fatal_error: FatalErrorSlot,
     config: RaftConfig,
 }
@@ -77,7 +77,7 @@ impl RaftNode {
     /// Nothing reaches this node before [`Self::request_handler`] is served.
     pub async fn start(
         config: RaftConfig,
-        log: Arc<dyn LogDevice>,
+        log: Arc<dyn RaftLogDevice>,
         application: Arc<dyn RaftApplication>,
         transport: PeerTransport,
         spawner: TaskSpawner,
@@ -89,13 +89,13 @@ impl RaftNode {
             let log = Arc::clone(&log);
             let store_spawner = spawner.clone();
             let fatal_error = fatal_error.clone();
-            let flushes_in_place = config.flushes_inline;
+            let flushes_in_place = config.flushes_log_inline;
             let open = move || LogStore::open(log, store_spawner, fatal_error, flushes_in_place);
-            let opened = runtime::run_blocking(&spawner.tasks, open);
+            let opened = runtime_abstraction::run_blocking(&spawner.tasks, open);
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
         let store = store.with_first_entry_source(id, application.clone());
-        let hold_lifetime = Duration::from_millis(config.log_hold_lifetime_ms);
+        let hold_lifetime = Duration::from_millis(config.log_retention_lease_ms);
         let log_holds = Arc::new(LogRetentionHolds::new(hold_lifetime));
         let state_transfers = Arc::<StateTransferRegistry>::default();
         let machine = StateMachineAdapter::start(
@@ -110,7 +110,7 @@ impl RaftNode {
         let applied = application.applied_position().position.as_ref().map(to_log_id);
         let log_cache = store.cache.clone();
         let quarantine =
-            Arc::new(SharedQuarantine::new(log_cache.clone(), applied, log.is_quarantined()));
+            Arc::new(SharedMemberQuarantine::new(log_cache.clone(), applied, log.is_quarantined()));
         let read_barriers = TaskTracker::new();
         let commit_announcer = Arc::new(CommitAnnouncer::new(application.clone()));
         let network = RaftClientFactory {
@@ -133,7 +133,7 @@ impl RaftNode {
         // This call returns once openraft has published its initial state, so the first status is
         // accurate.
         raft.is_initialized().await.map_err(|error| fatal_error.to_raft_error(error))?;
-        let leader_contact = Arc::new(LeaderContact::new());
+        let leader_contact = Arc::new(LastLeaderContact::new());
         let prober = Arc::new(HealthProber::new(transport.clone()));
         let failover = FastFailoverTask {
             prober: Arc::clone(&prober),
@@ -168,7 +168,7 @@ impl RaftNode {
             election_min,
             &spawner,
         );
-        let review = QuarantineReviewTask {
+        let review = MemberQuarantineReviewTask {
             quarantine: Arc::clone(&quarantine),
             log,
             transport,
@@ -257,7 +257,7 @@ impl RaftNode {
     /// Reports the application's comparison of its state with that of each responding member. A
     /// member whose state differs gets no vote, and puts this one in quarantine (no voting, no
     /// acknowledgements) if it leads. Only members that are listed here can end a quarantine.
-    pub fn set_state_relations(&self, relations: BTreeMap<NodeId, PeerStateRelation>) {
+    pub fn set_peer_state_comparisons(&self, relations: BTreeMap<NodeId, PeerStateComparison>) {
         self.quarantine.set_relations(relations);
     }
 

@@ -4,12 +4,12 @@
 //! holds one job, so openraft waits and its read-ahead stays bounded.
 
 use crate::{
-    ApplyResponse, CommittedEntry, CommittedPayload, LogDevice, PulledState, RaftApplication,
-    RaftError, StateMachineError, TaskSpawner,
+    CommittedEntry, CommittedEntryPayload, DownloadedStateSnapshot, RaftApplication, RaftError,
+    RaftLogDevice, StateMachineError, StateMachineResponse, TaskSpawner,
     codec::{decode_postcard, encode_postcard, estimate_entry_bytes},
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
     node::FatalErrorSlot,
-    runtime::{self, Instant},
+    runtime_abstraction::{self, Instant},
     state_transfer::log_retention::LogRetentionHolds,
     telemetry,
     types::{
@@ -17,7 +17,7 @@ use crate::{
         to_log_id, to_log_position,
     },
 };
-use blockraft_primitives::{AppliedPosition, NodeId};
+use blockraft_primitives::{AppliedLogPosition, NodeId};
 use futures::{Stream, StreamExt};
 use openraft::{
     OptionalSend,
@@ -33,16 +33,16 @@ pub(crate) enum SnapshotData {
     /// it.
     Position { members: Vec<(NodeId, String)> },
     /// State that this member has downloaded from another member.
-    Pulled(PulledState),
+    Pulled(DownloadedStateSnapshot),
 }
 
 /// Adapts a [`RaftApplication`] to openraft's state machine trait.
 pub(crate) struct StateMachineAdapter {
     application: Arc<dyn RaftApplication>,
-    log: Arc<dyn LogDevice>,
+    log: Arc<dyn RaftLogDevice>,
     worker_queue: mpsc::Sender<StateMachineJob>,
     /// The worker thread's activity, for stall detection.
-    pub(crate) worker_activity: runtime::WorkerActivity,
+    pub(crate) worker_activity: runtime_abstraction::WorkerThreadActivity,
     log_holds: Arc<LogRetentionHolds>,
     fatal_error: FatalErrorSlot,
     spawner: TaskSpawner,
@@ -55,15 +55,21 @@ impl fmt::Debug for StateMachineAdapter {
 }
 
 enum StateMachineJob {
-    Apply { entries: Vec<CommittedEntry>, done: oneshot::Sender<io::Result<Vec<ApplyResponse>>> },
-    InstallSnapshot { snapshot: SnapshotData, done: oneshot::Sender<io::Result<AppliedPosition>> },
+    Apply {
+        entries: Vec<CommittedEntry>,
+        done: oneshot::Sender<io::Result<Vec<StateMachineResponse>>>,
+    },
+    InstallSnapshot {
+        snapshot: SnapshotData,
+        done: oneshot::Sender<io::Result<AppliedLogPosition>>,
+    },
 }
 
 impl StateMachineAdapter {
     /// Starts the worker thread, which exits when the state machine is dropped.
     pub(crate) fn start(
         application: Arc<dyn RaftApplication>,
-        log: Arc<dyn LogDevice>,
+        log: Arc<dyn RaftLogDevice>,
         log_holds: Arc<LogRetentionHolds>,
         spawner: &TaskSpawner,
         fatal_error: FatalErrorSlot,
@@ -74,7 +80,7 @@ impl StateMachineAdapter {
             fatal_error: fatal_error.clone(),
         };
         let worker_activity =
-            runtime::spawn_worker(&spawner.tasks, queue, move |worker_queue, _| {
+            runtime_abstraction::spawn_worker(&spawner.tasks, queue, move |worker_queue, _| {
                 worker.step(worker_queue)
             });
         Self {
@@ -136,9 +142,9 @@ impl StateMachineWorker {
         if failed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    fn install_snapshot(&self, snapshot: SnapshotData) -> io::Result<AppliedPosition> {
+    fn install_snapshot(&self, snapshot: SnapshotData) -> io::Result<AppliedLogPosition> {
         let installed = match snapshot {
-            SnapshotData::Pulled(state) => (state.install)().map(|()| state.applied),
+            SnapshotData::Pulled(state) => (state.install)().map(|()| state.applied_position),
             SnapshotData::Position { .. } => Err(StateMachineError::new(
                 "install a snapshot",
                 "the snapshot contains a log position but no state",
@@ -147,7 +153,7 @@ impl StateMachineWorker {
         installed.map_err(|error| report_state_machine_failure(&self.fatal_error, error))
     }
 
-    fn apply(&self, entries: Vec<CommittedEntry>) -> io::Result<Vec<ApplyResponse>> {
+    fn apply(&self, entries: Vec<CommittedEntry>) -> io::Result<Vec<StateMachineResponse>> {
         let count = entries.len();
         let started_at = Instant::now();
         let responses = self
@@ -162,7 +168,7 @@ impl StateMachineWorker {
 
 impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = PositionSnapshotBuilder;
+    type SnapshotBuilder = MetadataOnlySnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.application.applied_position();
@@ -204,8 +210,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         }
     }
 
-    async fn get_snapshot_builder(&mut self) -> PositionSnapshotBuilder {
-        PositionSnapshotBuilder(Arc::clone(&self.application))
+    async fn get_snapshot_builder(&mut self) -> MetadataOnlySnapshotBuilder {
+        MetadataOnlySnapshotBuilder(Arc::clone(&self.application))
     }
 
     async fn install_snapshot(
@@ -217,7 +223,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             // The log is purged after the installation. A crash in between must not look like a log
             // that has lost entries.
             let log = Arc::clone(&self.log);
-            let marked = runtime::run_blocking(&self.spawner.tasks, move || {
+            let marked = runtime_abstraction::run_blocking(&self.spawner.tasks, move || {
                 log.start_snapshot_install(index)
             });
             marked.await?.map_err(io::Error::other)?;
@@ -247,9 +253,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
 }
 
 /// Builds a snapshot that only records the database's position and copies no data.
-pub(crate) struct PositionSnapshotBuilder(Arc<dyn RaftApplication>);
+pub(crate) struct MetadataOnlySnapshotBuilder(Arc<dyn RaftApplication>);
 
-impl RaftSnapshotBuilder<TypeConfig> for PositionSnapshotBuilder {
+impl RaftSnapshotBuilder<TypeConfig> for MetadataOnlySnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -266,14 +272,14 @@ fn persisted_snapshot(application: &dyn RaftApplication) -> io::Result<Snapshot>
 }
 
 /// Converts an applied position into openraft's snapshot metadata.
-pub(crate) fn to_snapshot_meta(applied: &AppliedPosition) -> io::Result<SnapshotMeta> {
+pub(crate) fn to_snapshot_meta(applied: &AppliedLogPosition) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
         last_log_id: applied.position.as_ref().map(to_log_id),
         last_membership: decode_membership(applied)?,
     })
 }
 
-fn decode_membership(applied: &AppliedPosition) -> io::Result<StoredMembership> {
+fn decode_membership(applied: &AppliedLogPosition) -> io::Result<StoredMembership> {
     if applied.membership.is_empty() {
         return Ok(StoredMembership::default());
     }
@@ -282,9 +288,9 @@ fn decode_membership(applied: &AppliedPosition) -> io::Result<StoredMembership> 
 
 fn to_committed_entry(entry: RaftEntry) -> CommittedEntry {
     let payload = match entry.payload {
-        EntryPayload::Blank => CommittedPayload::Blank,
-        EntryPayload::Normal(data) => CommittedPayload::ApplicationData(data.0),
-        EntryPayload::Membership(membership) => CommittedPayload::Membership(encode_postcard(
+        EntryPayload::Blank => CommittedEntryPayload::Blank,
+        EntryPayload::Normal(data) => CommittedEntryPayload::ApplicationData(data.0),
+        EntryPayload::Membership(membership) => CommittedEntryPayload::Membership(encode_postcard(
             &StoredMembership::new(Some(entry.log_id), membership),
         )),
     };

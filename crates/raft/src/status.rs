@@ -46,13 +46,13 @@ pub struct RaftStatus {
     /// The last change of the leader that this node saw.
     pub last_leader_change: Option<LeaderChange>,
     /// The local worker that has made no progress for several seconds, if any.
-    pub stall: Option<WorkerStall>,
+    pub stalled_worker: Option<StalledRaftWorker>,
     /// Whether a leader has contradicted this node's committed entries, and no majority has
     /// confirmed them since. The node then neither acknowledges entries nor votes.
     pub is_quarantined: bool,
     /// The voters whose logs contradicted this node's when it last checked whether it may leave
     /// quarantine.
-    pub contradicted_by: BTreeSet<NodeId>,
+    pub conflicting_voters: BTreeSet<NodeId>,
     /// Why Raft stopped, if it did.
     pub stop_reason: Option<String>,
 }
@@ -75,7 +75,7 @@ pub enum RaftRole {
 
 /// The worker thread that has stalled. The error text is meant for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WorkerStall {
+pub enum StalledRaftWorker {
     /// A write to the log has not completed for several seconds.
     #[error(
         "this member's disk hangs or is full: a write to the raft log has not finished for seconds"
@@ -174,9 +174,9 @@ impl RaftStatus {
             state_transfers: BTreeMap::new(),
             is_membership_changing: membership.get_joint_config().len() > 1,
             last_leader_change: None,
-            stall: None,
+            stalled_worker: None,
             is_quarantined: false,
-            contradicted_by: BTreeSet::new(),
+            conflicting_voters: BTreeSet::new(),
             stop_reason: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }

@@ -1,7 +1,7 @@
 //! Raft's Prometheus metrics. They use etcd's names with this project's prefix.
 
 use crate::RaftStatus;
-use blockraft_primitives::node_number;
+use blockraft_primitives::node_number_from_raft_id;
 use std::time::Duration;
 
 /// Records a durable write of the log.
@@ -63,7 +63,7 @@ pub(crate) fn record_stalled(is_stalled: bool) {
 
 /// Records the round-trip time of a request to another member.
 pub(crate) fn record_peer_round_trip(peer: u64, elapsed: Duration) {
-    metrics::histogram!("blockraft_raft_peer_round_trip_time_seconds", "peer" => node_number(peer).to_string())
+    metrics::histogram!("blockraft_raft_peer_round_trip_time_seconds", "peer" => node_number_from_raft_id(peer).to_string())
         .record(elapsed);
 }
 

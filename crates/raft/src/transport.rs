@@ -1,7 +1,7 @@
 //! Node-to-node transport: framed TCP with many requests in flight.
 //!
-//! A connection serves one [`TrafficPlane`] in one direction: the dialling side sends requests, the
-//! accepting side responds. It opens with a [`handshake`], then carries [`frame`]s.
+//! A connection serves one [`PeerTrafficClass`] in one direction: the dialling side sends requests,
+//! the accepting side responds. It opens with a [`handshake`], then carries [`frame`]s.
 //! [`outbound_link`] is the dialling side (one task for each peer and plane, connects on demand),
 //! [`server`] the accepting side. [`tls`] encrypts the connection, with the [`credentials`] of this
 //! member. [`dns_resolver`] looks up host names.
@@ -25,12 +25,12 @@ pub use config::PeerTransportConfig;
 pub use credentials::PeerTlsOptions;
 pub use dns_resolver::CachingDnsResolver;
 pub use error::PeerTransportError;
-pub use handshake::{PEER_PROTOCOL_VERSION, TrafficPlane};
+pub use handshake::{PEER_PROTOCOL_VERSION, PeerTrafficClass};
 pub use handshake_error::HandshakeRejection;
 pub use server::{PeerHandlerError, PeerRequestHandler};
 pub use tls::TransportSecurity;
 
-use crate::runtime;
+use crate::runtime_abstraction;
 use futures::future::BoxFuture;
 use std::{future::Future, sync::Arc};
 use tokio::sync::watch;
@@ -62,7 +62,7 @@ impl TaskSpawner {
     /// once instead of once per task.
     fn spawn_critical_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let guard = TaskExitGuard { name, is_critical: true, spawner: self.clone() };
-        runtime::spawn(&self.tasks, async move {
+        runtime_abstraction::spawn(&self.tasks, async move {
             // The guard distinguishes a shutdown from a premature exit.
             let _ = guard.spawner.shutdown.run_until_cancelled(task).await;
         });

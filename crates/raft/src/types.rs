@@ -1,23 +1,23 @@
 //! The types openraft is instantiated with.
 
 use blockraft_membership::MemberAddresses;
-use blockraft_primitives::{LogPosition, NodeId};
+use blockraft_primitives::{NodeId, RaftLogPosition};
 use bytes::Bytes;
 use openraft::vote::leader_id_std;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-use crate::ApplyResponse;
+use crate::StateMachineResponse;
 
 openraft::declare_raft_types!(
     /// BlockRaFT's openraft type configuration: one leader per term, and opaque entries.
     pub(crate) TypeConfig:
         D = EntryData,
-        R = ApplyResponse,
+        R = StateMachineResponse,
         NodeId = NodeId,
         Node = MemberAddresses,
         LeaderId = leader_id_std::LeaderId<u64, NodeId>,
-        AsyncRuntime = crate::runtime::Runtime,
+        AsyncRuntime = crate::runtime_abstraction::Runtime,
 );
 
 pub(crate) type CommittedLeaderId = leader_id_std::CommittedLeaderId<u64>;
@@ -49,11 +49,11 @@ impl fmt::Display for EntryData {
 
 /// Converts openraft's log id into a log position. A term has one leader, so openraft stores only
 /// the term, and `leader` is 0 in every position on every node.
-pub(crate) fn to_log_position(id: &LogId) -> LogPosition {
-    LogPosition { term: **id.committed_leader_id(), leader: 0, index: id.index }
+pub(crate) fn to_log_position(id: &LogId) -> RaftLogPosition {
+    RaftLogPosition { term: **id.committed_leader_id(), leader: 0, index: id.index }
 }
 
 /// Converts a log position into openraft's log id.
-pub(crate) fn to_log_id(position: &LogPosition) -> LogId {
+pub(crate) fn to_log_id(position: &RaftLogPosition) -> LogId {
     LogId::new(CommittedLeaderId::new(position.term), position.index)
 }

@@ -3,7 +3,7 @@
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
-    Account, AppliedPosition, ClusterGenesis, DevelopmentChainState, ReplicatedSettings,
+    Account, AppliedLogPosition, ClusterGenesis, DevelopmentChainState, ReplicatedSettings,
     SealedBlock, StateDiff, StateDiffIndex, StateReadError, StateReader, to_fork_local_diff,
 };
 use blockraft_txpool::{PoolTaskRunner, TransactionPool};
@@ -12,7 +12,7 @@ use std::{ops::Deref, sync::Arc};
 /// A stage of transaction processing that holds the pool's lock. The node measures the time of
 /// each.
 #[derive(Clone, Copy, Debug)]
-pub enum PoolLockStage {
+pub enum TxPoolLockStage {
     /// The leader checks a transaction batch against the pool before it proposes the batch.
     Precheck,
     /// A log entry without a block, such as a transaction batch, is applied to the pool.
@@ -30,7 +30,7 @@ pub trait ChainView {
 
     /// Returns the position of the last applied log entry, and the sequence number of the next
     /// transaction that enters the pool.
-    fn applied_position(&self) -> AppliedPosition;
+    fn applied_position(&self) -> AppliedLogPosition;
 
     /// Returns the index of the last applied entry.
     fn applied_index(&self) -> Option<u64> {
@@ -76,7 +76,7 @@ pub trait ChainView {
 
     /// Locks the pool like [`Self::pool`], and attributes the time for which the lock is held to a
     /// stage.
-    fn pool_for_stage(&self, _stage: PoolLockStage) -> impl Deref<Target = TransactionPool> {
+    fn pool_for_stage(&self, _stage: TxPoolLockStage) -> impl Deref<Target = TransactionPool> {
         self.pool()
     }
 
@@ -101,7 +101,10 @@ pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateReadE
     let number = chain.head().number;
     chain.state_at(
         number,
-        chain.development_state().edits_on_block(number).map(|edits| edits.diff_index.clone()),
+        chain
+            .development_state()
+            .account_edits_at_block(number)
+            .map(|edits| edits.diff_index.clone()),
     )
 }
 

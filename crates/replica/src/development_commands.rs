@@ -2,45 +2,45 @@
 //! demand, snapshots and reverts.
 
 use crate::{
-    ChainView, LogEntryStep, ReplaceChainStep, StateUpdateStep, UnwindChainStep,
+    ChainView, LogEntryApplyStep, NonBlockUpdateStep, ReplaceChainStep, UnwindChainStep,
     chain_view::head_state,
-    entry_steps::{TxPoolUpdate, development_command_result},
-    settings_entry,
+    entry_apply_steps::{TxPoolUpdate, development_command_result},
+    settings_log_entry,
 };
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::{
-    AccountEdit, ClusterGenesis, DevelopmentChainState, DevelopmentCommand,
-    DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls, DevelopmentEntry,
-    LogPosition, SavedStateBlock, SettingsChange, SettingsEntry, SettingsEntryContent,
-    SettingsRecord, StateReadError, Transaction, account_edits_to_diff,
+    AccountEdit, ClusterGenesis, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
+    DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls, RaftLogPosition,
+    SettingsChange, SettingsEntryContent, SettingsLogEntry, StateDumpBlock, StateReadError,
+    StoredClusterSettings, Transaction, account_edits_to_diff,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
 use std::sync::Arc;
 
 /// The chain head and the pending mining request of a development chain, read at one log index.
 #[derive(Debug)]
-pub struct ChainTipSnapshot {
+pub struct DevChainTip {
     /// The header of the head block.
     pub header: Arc<Sealed<Header>>,
     /// The number of blocks that clients have requested to be mined immediately.
-    pub requested_block_count: u64,
+    pub blocks_to_mine: u64,
     /// The log index of the last test RPC command (such as `anvil_*`). It increases even if the
     /// head returns to the same block.
-    pub last_command_index: u64,
+    pub last_command_log_index: u64,
 }
 
-impl ChainTipSnapshot {
+impl DevChainTip {
     /// Reads a chain's head and its pending mining request.
     pub fn read(chain: &impl ChainView) -> Self {
         // Without the lock, the old count could be paired with the new head, and one block too many
         // would be mined.
         let _pool = chain.settings().is_development_in_replicated_state().then(|| chain.pool());
         let development = chain.development_state();
-        let requested_block_count = pending_mining_count(&development.controls);
+        let blocks_to_mine = pending_mining_count(&development.controls);
         Self {
             header: chain.head(),
-            requested_block_count,
-            last_command_index: development.log_index,
+            blocks_to_mine,
+            last_command_log_index: development.last_change_log_index,
         }
     }
 }
@@ -91,22 +91,22 @@ fn unwrap_history_window<'a>(
 }
 
 /// The state machine steps that apply a `Development` log entry, which holds a test RPC command.
-pub(crate) enum DevelopmentEntrySteps {
+pub(crate) enum DevCommandApplySteps {
     /// The log entry is applied in one atomic step.
-    Single(LogEntryStep),
+    Single(LogEntryApplyStep),
     /// Each block of a development chain's state dump is appended in a step of its own, once its
     /// parent is the head.
-    RestoreSavedBlocks(Vec<SavedStateBlock>),
+    RestoreSavedBlocks(Vec<StateDumpBlock>),
 }
 
 /// Decides the state machine steps that apply a `Development` log entry, which holds a test RPC
 /// command.
 pub(crate) fn development_entry_steps(
     chain: &impl ChainView,
-    position: LogPosition,
-    entry: DevelopmentEntry,
-) -> Result<DevelopmentEntrySteps, StateReadError> {
-    let DevelopmentEntry { now_ms, command } = entry;
+    position: RaftLogPosition,
+    entry: DevCommandLogEntry,
+) -> Result<DevCommandApplySteps, StateReadError> {
+    let DevCommandLogEntry { now_ms, command } = entry;
     let (_, oldest_unwindable_block) = unwrap_history_window(chain, &command);
     let head = chain.head();
     let state_before = chain.development_state();
@@ -124,7 +124,7 @@ pub(crate) fn development_entry_steps(
         Some("this chain is not for development".to_owned())
     };
     match refusal {
-        Some(reason) => Ok(DevelopmentEntrySteps::Single(context.refuse(reason))),
+        Some(reason) => Ok(DevCommandApplySteps::Single(context.refuse(reason))),
         None => context.steps_for_command(command),
     }
 }
@@ -132,7 +132,7 @@ pub(crate) fn development_entry_steps(
 /// The chain, log position and time with which a development command is applied.
 struct DevelopmentCommandContext<'a, C> {
     chain: &'a C,
-    position: LogPosition,
+    position: RaftLogPosition,
     /// The leader's clock, in milliseconds since 1970.
     now_ms: u64,
     /// The oldest block that the chain may be unwound to.
@@ -145,7 +145,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
     fn steps_for_command(
         &self,
         command: DevelopmentCommand,
-    ) -> Result<DevelopmentEntrySteps, StateReadError> {
+    ) -> Result<DevCommandApplySteps, StateReadError> {
         use DevelopmentCommand as Command;
         let Self { chain, position, now_ms, ref head, ref state_before, .. } = *self;
         let index = position.index;
@@ -153,7 +153,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let step = match command {
             Command::WithHistory { command, .. } => return self.steps_for_command(*command),
             Command::Restore(blocks) => {
-                return Ok(DevelopmentEntrySteps::RestoreSavedBlocks(blocks));
+                return Ok(DevCommandApplySteps::RestoreSavedBlocks(blocks));
             }
             Command::Edit(edits) => self.edit_accounts(&edits)?,
             Command::Set(control) => {
@@ -172,9 +172,11 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             Command::Reset => {
                 self.unwind_to(start, state_before.after_reset(index, now_ms), Vec::new())?
             }
-            Command::ResetChain => {
-                self.unwind_to(start, state_before.after_chain_reset(index, now_ms), Vec::new())?
-            }
+            Command::ResetChain => self.unwind_to(
+                start,
+                state_before.after_reset_keeping_controls(index, now_ms),
+                Vec::new(),
+            )?,
             Command::MarkStart => self
                 .successful_update(state_before.with_initial_controls_recorded(index, now_ms))
                 .into(),
@@ -187,26 +189,26 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
                 self.update_pool(TxPoolUpdate::Drop { hash: None, sender })
             }
         };
-        Ok(DevelopmentEntrySteps::Single(step))
+        Ok(DevCommandApplySteps::Single(step))
     }
 
     fn update_with_outcome(
         &self,
         after: DevelopmentChainState,
         outcome: DevelopmentCommandOutcome,
-    ) -> StateUpdateStep {
-        StateUpdateStep {
+    ) -> NonBlockUpdateStep {
+        NonBlockUpdateStep {
             development: Some(after),
-            ..StateUpdateStep::for_development_command(self.position, outcome)
+            ..NonBlockUpdateStep::for_development_command(self.position, outcome)
         }
     }
 
-    fn successful_update(&self, after: DevelopmentChainState) -> StateUpdateStep {
+    fn successful_update(&self, after: DevelopmentChainState) -> NonBlockUpdateStep {
         self.update_with_outcome(after, DevelopmentCommandOutcome::Done)
     }
 
-    fn refuse(&self, reason: impl Into<String>) -> LogEntryStep {
-        StateUpdateStep::for_development_command(
+    fn refuse(&self, reason: impl Into<String>) -> LogEntryApplyStep {
+        NonBlockUpdateStep::for_development_command(
             self.position,
             DevelopmentCommandOutcome::Refused(reason.into()),
         )
@@ -215,24 +217,25 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
 
     /// Changes the pool, and records the entry's index so that blocks which were built earlier are
     /// rejected.
-    fn update_pool(&self, pool_update: TxPoolUpdate) -> LogEntryStep {
+    fn update_pool(&self, pool_update: TxPoolUpdate) -> LogEntryApplyStep {
         let after = self
             .state_before
             .with_controls(self.position.index, self.state_before.controls.clone());
-        StateUpdateStep { pool_update, ..self.successful_update(after) }.into()
+        NonBlockUpdateStep { pool_update, ..self.successful_update(after) }.into()
     }
 
-    fn edit_accounts(&self, edits: &[AccountEdit]) -> Result<LogEntryStep, StateReadError> {
+    fn edit_accounts(&self, edits: &[AccountEdit]) -> Result<LogEntryApplyStep, StateReadError> {
         let diff = account_edits_to_diff(&head_state(self.chain)?, edits)?;
-        let after = self.state_before.with_edits(self.position.index, self.head.number, &diff);
-        Ok(StateUpdateStep {
+        let after =
+            self.state_before.with_account_edits(self.position.index, self.head.number, &diff);
+        Ok(NonBlockUpdateStep {
             pool_update: TxPoolUpdate::ApplyAccountEdits(diff),
             ..self.successful_update(after)
         }
         .into())
     }
 
-    fn request_mining(&self, blocks: u64, interval: Option<u64>) -> LogEntryStep {
+    fn request_mining(&self, blocks: u64, interval: Option<u64>) -> LogEntryApplyStep {
         let controls = self.state_before.controls.with_requested_blocks(blocks, interval);
         let count = pending_mining_count(&controls);
         if count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
@@ -248,7 +251,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         .into()
     }
 
-    fn take_snapshot(&self) -> LogEntryStep {
+    fn take_snapshot(&self) -> LogEntryApplyStep {
         let pooled = self.chain.pool().transactions().cloned().collect();
         let block = (self.head.number, self.head.hash());
         let (after, id) =
@@ -256,9 +259,9 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         self.update_with_outcome(after, DevelopmentCommandOutcome::Snapshot(id)).into()
     }
 
-    fn revert_to_snapshot(&self, id: u64) -> Result<LogEntryStep, StateReadError> {
+    fn revert_to_snapshot(&self, id: u64) -> Result<LogEntryApplyStep, StateReadError> {
         let Some(snapshot) = self.state_before.snapshot(id) else {
-            return Ok(StateUpdateStep::for_development_command(
+            return Ok(NonBlockUpdateStep::for_development_command(
                 self.position,
                 DevelopmentCommandOutcome::NoSnapshot,
             )
@@ -270,7 +273,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         self.unwind_to(snapshot.head_block.0, after, snapshot.pool_transactions.clone())
     }
 
-    fn rollback(&self, depth: u64) -> Result<LogEntryStep, StateReadError> {
+    fn rollback(&self, depth: u64) -> Result<LogEntryApplyStep, StateReadError> {
         let count = self.head.number - self.chain.genesis().header.number;
         if depth > count {
             let reason = format!("the chain has {count} blocks, not {depth}, to take back");
@@ -279,7 +282,8 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let target_number = self.head.number - depth;
         let rules = self.chain.settings().spec().rules();
         let mut after = self.state_before.after_unwind(self.position.index, target_number);
-        if let Some(target) = self.chain.header(target_number)?.filter(|_| rules.clock_follows_head)
+        if let Some(target) =
+            self.chain.header(target_number)?.filter(|_| rules.clock_follows_head_timestamp)
         {
             let time = DevelopmentControlChange::Time(target.timestamp);
             let controls = after.controls.with_change(&time, &target, self.now_ms, rules);
@@ -295,7 +299,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         target_number: u64,
         mut after: DevelopmentChainState,
         pooled: Vec<Transaction>,
-    ) -> Result<LogEntryStep, StateReadError> {
+    ) -> Result<LogEntryApplyStep, StateReadError> {
         let Some(target) = self.chain.header(target_number)? else {
             return Ok(self.refuse(format!("the chain has no block {target_number}")));
         };
@@ -304,40 +308,42 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         unwind.restored_state = Some((after, pooled));
         unwind.result =
             Some(development_command_result(self.position, DevelopmentCommandOutcome::Done));
-        Ok(LogEntryStep::Unwind(Box::new(unwind)))
+        Ok(LogEntryApplyStep::Unwind(Box::new(unwind)))
     }
 
-    fn set_chain_id(&self, chain_id: u64) -> LogEntryStep {
+    fn set_chain_id(&self, chain_id: u64) -> LogEntryApplyStep {
         let change = SettingsChange { chain_id: Some(chain_id), ..SettingsChange::default() };
-        let after = self.chain.settings().record().index;
-        let entry = SettingsEntry { after, content: SettingsEntryContent::Change(change) };
+        let after = self.chain.settings().stored_form().index;
+        let entry = SettingsLogEntry { after, content: SettingsEntryContent::Change(change) };
         let result = development_command_result(self.position, DevelopmentCommandOutcome::Done);
-        StateUpdateStep {
+        NonBlockUpdateStep {
             result,
-            ..settings_entry::settings_entry_step(self.chain, self.position, entry)
+            ..settings_log_entry::settings_entry_step(self.chain, self.position, entry)
         }
         .into()
     }
 
-    fn replace_chain(&self, genesis: &str) -> LogEntryStep {
+    fn replace_chain(&self, genesis: &str) -> LogEntryApplyStep {
         let genesis = match ClusterGenesis::from_stored_json(genesis.as_bytes()) {
             Ok(genesis) => genesis,
             Err(error) => return self.refuse(error.to_string()),
         };
         let index = self.position.index;
         let before = self.chain.settings();
-        let mut settings = SettingsRecord {
+        let mut settings = StoredClusterSettings {
             version: before.cluster_version(),
             index,
-            ..SettingsRecord::default()
+            ..StoredClusterSettings::default()
         };
         settings.set_genesis_options(genesis.replicated_options());
         // No test method resets the operator's allowlists.
-        settings.allowlists = before.record().allowlists.clone();
-        settings.leaderships = before.record().leaderships.clone();
-        let after = self.state_before.after_restart(index, self.now_ms, &genesis.header);
-        let update =
-            StateUpdateStep { settings: Some(Arc::new(settings)), ..self.successful_update(after) };
-        LogEntryStep::ReplaceChain(Box::new(ReplaceChainStep { genesis, update }))
+        settings.allowlists = before.stored_form().allowlists.clone();
+        settings.leaderships = before.stored_form().leaderships.clone();
+        let after = self.state_before.after_new_genesis(index, self.now_ms, &genesis.header);
+        let initial_update = NonBlockUpdateStep {
+            settings: Some(Arc::new(settings)),
+            ..self.successful_update(after)
+        };
+        LogEntryApplyStep::ReplaceChain(Box::new(ReplaceChainStep { genesis, initial_update }))
     }
 }

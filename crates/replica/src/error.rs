@@ -4,7 +4,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::{LogEntryDecodeError, StateReadError};
 
 /// A reason why this member cannot apply an entry or build a block. Unlike a
-/// [`EntryRejection`](crate::EntryRejection), it may differ between members.
+/// [`LogEntryRejection`](crate::LogEntryRejection), it may differ between members.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The chain or its state could not be read.

@@ -24,21 +24,21 @@
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    AdmissionBatch, BlockTiming, MonotonicMillis, NodeId, Transaction, limits,
+    BlockTiming, MonotonicMillis, NodeId, Transaction, TxAdmissionBatch, limits,
 };
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::collections::{BTreeMap, VecDeque};
 
+mod automine_blocks;
 mod block_pipeline;
 mod block_schedule;
-mod instant_blocks;
 mod submission_queue;
 #[cfg(test)]
 mod tests;
 
+use automine_blocks::InstantBlockBuild;
 use block_pipeline::InFlightBlockPipeline;
 use block_schedule::BlockProductionSchedule;
-use instant_blocks::InstantBlockBuild;
 use submission_queue::TxSubmissionQueue;
 
 /// The delay before a failed block build is retried, in milliseconds.
@@ -53,7 +53,7 @@ const BUILD_FAILURE_COUNT_MAX: u32 = 3;
 const POOL_EVICTION_INTERVAL_MS: u64 = 250;
 
 /// Identifies a submitted transaction batch. It is unique among the batches pending on this node.
-pub type SubmissionId = u64;
+pub type TxSubmissionId = u64;
 
 /// The current time, which the caller reads just before it advances the leader's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub struct ParentBlockRef {
 
 /// Identifies a transaction batch that was proposed to the Raft log for admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AdmissionProposalId {
+pub struct TxBatchProposalId {
     /// The Raft term in which the batch was proposed.
     pub term: u64,
     /// A sequence number that restarts at 0 with the process.
@@ -109,7 +109,7 @@ pub enum ProposalFailure {
 #[derive(Clone, Debug, PartialEq)]
 pub enum LeaderCommand {
     /// Wait until all previously committed entries are applied. Then call
-    /// [`LeaderStateMachine::on_caught_up`] or [`LeaderStateMachine::on_barrier_failed`].
+    /// [`LeaderStateMachine::on_caught_up`] or [`LeaderStateMachine::on_read_barrier_failed`].
     AwaitBarrier {
         /// The term in which this node was elected.
         term: u64,
@@ -118,9 +118,9 @@ pub enum LeaderCommand {
     /// [`LeaderStateMachine::on_admission_applied`] or [`LeaderStateMachine::on_admission_failed`].
     ProposeAdmission {
         /// The batch's id in later reports.
-        proposal_id: AdmissionProposalId,
+        proposal_id: TxBatchProposalId,
         /// The transactions to admit.
-        batch: AdmissionBatch,
+        batch: TxAdmissionBatch,
     },
     /// Build a block from the pool, without the transactions of proposed blocks. Then call
     /// [`LeaderStateMachine::on_block_built`] or [`LeaderStateMachine::on_build_failed`].
@@ -154,9 +154,9 @@ pub enum LeaderCommand {
     /// both.
     ProposeInstantBlock {
         /// The batch's id in later reports.
-        proposal_id: AdmissionProposalId,
+        proposal_id: TxBatchProposalId,
         /// The block's transactions.
-        batch: AdmissionBatch,
+        batch: TxAdmissionBatch,
         /// The id of the block's build.
         build_id: BlockBuildId,
     },
@@ -168,14 +168,14 @@ pub enum LeaderCommand {
     /// Respond to the sender of a transaction batch that is committed and applied.
     Respond {
         /// The id of the submitted transaction batch.
-        submission_id: SubmissionId,
+        submission_id: TxSubmissionId,
         /// One verdict for each transaction.
         verdicts: Vec<Result<(), PoolError>>,
     },
     /// Refuse submitted transaction batches.
     Refuse {
         /// The ids of the refused transaction batches.
-        submission_ids: Vec<SubmissionId>,
+        submission_ids: Vec<TxSubmissionId>,
         /// The reason for the refusal.
         refusal: TxBatchRefusal,
     },
@@ -322,7 +322,7 @@ impl LeaderStateMachine {
     }
 
     /// Reports that this leader of `term` has applied all entries committed in earlier terms.
-    /// [`Self::set_fitness`] must precede it.
+    /// [`Self::set_fit_to_lead`] must precede it.
     pub fn on_caught_up(&mut self, term: u64, now: ClockReading) {
         if self.phase == (LeadershipPhase::CatchingUp { term }) {
             self.phase = LeadershipPhase::Leading { term };
@@ -335,7 +335,7 @@ impl LeaderStateMachine {
 
     /// Reports that `term` ended before this node had applied the entries committed in earlier
     /// terms. This node may lead in a later term by now.
-    pub fn on_barrier_failed(&mut self, term: u64, leader: Option<NodeId>) {
+    pub fn on_read_barrier_failed(&mut self, term: u64, leader: Option<NodeId>) {
         if self.phase == (LeadershipPhase::CatchingUp { term }) {
             self.on_deposed(leader);
         }
@@ -378,13 +378,17 @@ impl LeaderStateMachine {
 
     /// Sets the number of blocks that are requested immediately on top of the head, by a client of
     /// a development chain or for a hardfork. It must precede the report of a new head.
-    pub fn set_requested_blocks(&mut self, blocks: u64) {
+    pub fn set_blocks_to_mine(&mut self, blocks: u64) {
         self.requested_block_count = blocks;
     }
 
     /// Queues transactions that have passed the leader's check against the pool, whose order is
     /// preserved. The response carries `submission_id`.
-    pub fn on_submitted(&mut self, submission_id: SubmissionId, transactions: Vec<Transaction>) {
+    pub fn on_transactions_submitted(
+        &mut self,
+        submission_id: TxSubmissionId,
+        transactions: Vec<Transaction>,
+    ) {
         let leader = match self.phase {
             LeadershipPhase::Leading { .. } if self.is_fit => {
                 return self.submissions.enqueue(
@@ -407,7 +411,7 @@ impl LeaderStateMachine {
     /// transaction.
     pub fn on_admission_applied(
         &mut self,
-        proposal_id: AdmissionProposalId,
+        proposal_id: TxBatchProposalId,
         verdicts: Vec<Result<(), PoolError>>,
     ) {
         self.submissions.on_applied(proposal_id, verdicts, &mut self.pending_commands);
@@ -416,7 +420,7 @@ impl LeaderStateMachine {
     /// Reports that a proposed transaction batch was not applied, as far as is known.
     pub fn on_admission_failed(
         &mut self,
-        proposal_id: AdmissionProposalId,
+        proposal_id: TxBatchProposalId,
         failure: ProposalFailure,
     ) {
         self.submissions.on_failed(proposal_id, failure, &mut self.pending_commands);
@@ -427,7 +431,7 @@ impl LeaderStateMachine {
     ///
     /// An unfit leader proposes nothing and requests a leadership transfer at every such call. If
     /// no member takes over, it resumes once it is fit again.
-    pub fn set_fitness(&mut self, is_fit: bool) {
+    pub fn set_fit_to_lead(&mut self, is_fit: bool) {
         self.is_fit = is_fit;
         let (LeadershipPhase::CatchingUp { term } | LeadershipPhase::Leading { term }) = self.phase
         else {
@@ -518,7 +522,7 @@ impl LeaderStateMachine {
     /// before it. The head alone does not show this, because a block may be applied and unwound
     /// between two reports.
     ///
-    /// It replaces [`Self::set_requested_blocks`] and [`Self::on_block_applied`], and must precede
+    /// It replaces [`Self::set_blocks_to_mine`] and [`Self::on_block_applied`], and must precede
     /// the result of any later build.
     pub fn on_development_command(
         &mut self,
@@ -618,8 +622,8 @@ fn encoded_batch_len(transactions: &[Transaction]) -> usize {
 
 /// Returns whether a batch of this many transactions and bytes fits into one `Admit` entry.
 fn fits_admission_entry(count: usize, bytes: usize) -> bool {
-    count <= limits::ADMIT_ENTRY_TX_COUNT_MAX && bytes <= limits::ADMIT_ENTRY_BYTES_MAX
+    count <= limits::ADMISSION_BATCH_TX_COUNT_MAX && bytes <= limits::ADMISSION_BATCH_BYTES_MAX
 }
 
-type QueuedSubmissions = VecDeque<(SubmissionId, Vec<Transaction>, usize)>;
-type ProposedSubmissions = BTreeMap<AdmissionProposalId, Vec<(SubmissionId, usize)>>;
+type QueuedTxSubmissions = VecDeque<(TxSubmissionId, Vec<Transaction>, usize)>;
+type ProposedTxSubmissions = BTreeMap<TxBatchProposalId, Vec<(TxSubmissionId, usize)>>;

@@ -8,9 +8,9 @@
 //!
 //! **Public API**:
 //!
-//! - Applying entries: [`LogEntryTransition`] turns a committed entry into [`LogEntryStep`]s, each
-//!   of which returns what to store, notify and respond.
-//! - Submitting transactions: [`precheck_transactions`] and [`BatchForwardingState`] handle them
+//! - Applying entries: [`PendingLogEntrySteps`] turns a committed entry into
+//!   [`LogEntryApplyStep`]s, each of which returns what to store, notify and respond.
+//! - Submitting transactions: [`precheck_transactions`] and [`TxForwardingRetryState`] handle them
 //!   before they are in the log.
 //! - Producing blocks: [`BlockProducer`] decides what a leader proposes. It drives
 //!   [`LeaderStateMachine`], the state machine for admission and block timing. [`BlockBuildPlan`]
@@ -34,66 +34,69 @@
 //! passed the *barrier* of its term once it has applied all entries that were committed before. An
 //! *instant block* shares one log entry with its transactions, which never enter the pool.
 
-mod admission;
-mod batch_forwarding;
-mod block_entry;
+mod automine_log_entry;
+mod block_entry_validation;
+mod block_planning;
+mod block_producer;
 mod chain_view;
 mod development_commands;
-mod engine_entries;
-mod entry_result;
-mod entry_steps;
-mod entry_transition;
+mod engine_api_payloads;
+mod engine_payload_tree;
+mod entry_apply_steps;
 mod error;
-mod follow;
-mod instant_block_entry;
+mod follow_upstream;
+mod forkchoice_entries;
 mod leader;
+mod log_entry_application;
+mod log_entry_result;
 mod next_block_options;
-mod payload_tree;
-mod plan;
-mod producer;
-mod saved_state_restore;
-mod settings_entry;
+mod settings_log_entry;
+mod state_dump_restore;
 mod state_root_mismatch;
-mod submitted_payloads;
+mod tx_admission;
+mod tx_batch_forwarding;
 mod unapplied_blocks;
 
-pub use admission::{
-    are_transactions_known, is_transaction_known, precheck_transactions, restore_pool_from_records,
+pub use block_planning::{
+    BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
 };
-pub use batch_forwarding::{BatchForwardingState, TxSubmissionFailure};
-pub use chain_view::{ChainView, PoolLockStage};
-pub use development_commands::{ChainTipSnapshot, unwind_refusal_reason};
-pub use entry_result::{AppliedEntryResult, ChainEvent, EntryRejection, InvalidBlockReason};
-pub use entry_steps::{
-    AppendBlockStep, AppliedStepEffects, LogEntryStep, ReplaceChainStep, RestoreBlockStep,
-    StateUpdateStep, UnwindChainStep,
+pub use block_producer::{
+    BlockProducer, BlockProducerAction, BlockProducerInput, PrecheckAndPoolVerdicts,
+    ProposedEntryId, TxBatchAdmissionResponse,
 };
-pub use entry_transition::LogEntryTransition;
-pub use error::ReplicaError;
-pub use follow::{
-    BlockImportRequest, ConfiguredBlockIntervals, FALLBACK_FINALITY_DEPTH, FollowerChainView,
-    HeadPollTimer, LocalChainRelation, SyncLagTracker, UpstreamFinalityTag, UpstreamFinalityTags,
-    UpstreamFollower, UpstreamSourceFault, UpstreamSyncCommand, UpstreamSyncOutcome,
-    chain_stall_threshold_ms, last_final_height, next_finality_hashes,
-};
-pub use leader::{
-    AdmissionProposalId, BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine,
-    ParentBlockRef, ProposalFailure, SubmissionId,
-};
-pub use next_block_options::{
-    BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
-    current_admission_rules, minimum_admission_fee,
-};
-pub use payload_tree::{
+pub use chain_view::{ChainView, TxPoolLockStage};
+pub use development_commands::{DevChainTip, unwind_refusal_reason};
+pub use engine_api_payloads::SubmittedPayloadStore;
+pub use engine_payload_tree::{
     ForkchoicePlan, ForkchoiceTarget, InvalidPayload, PayloadBranch, PayloadTree, ValidatedPayload,
     plan_forkchoice,
 };
-pub use plan::{
-    BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
+pub use entry_apply_steps::{
+    AppendBlockStep, LogEntryApplyStep, LogEntryStepEffects, NonBlockUpdateStep, ReplaceChainStep,
+    RestoreSavedBlockStep, UnwindChainStep,
 };
-pub use producer::{
-    BatchAdmissionResponse, BlockProducer, BlockProducerAction, BlockProducerInput,
-    ProposedEntryId, UnmergedAdmissionVerdicts,
+pub use error::ReplicaError;
+pub use follow_upstream::{
+    BlockImportRequest, BlockRelationToLocalChain, ConfiguredBlockIntervals,
+    FALLBACK_FINALITY_DEPTH, FollowerChainView, HeadPollTimer, SyncLagTracker,
+    UpstreamEndpointFault, UpstreamFinalityTag, UpstreamFinalityTags, UpstreamFollower,
+    UpstreamSyncCommand, UpstreamSyncOutcome, chain_stall_threshold_ms, last_final_height,
+    next_finality_hashes,
 };
-pub use submitted_payloads::SubmittedPayloadStore;
-pub use unapplied_blocks::{UnappliedBlock, state_after_unapplied, unapplied_above_head};
+pub use leader::{
+    BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine, ParentBlockRef, ProposalFailure,
+    TxBatchProposalId, TxSubmissionId,
+};
+pub use log_entry_application::PendingLogEntrySteps;
+pub use log_entry_result::{AppliedEntryResult, ChainEvent, InvalidBlockReason, LogEntryRejection};
+pub use next_block_options::{
+    BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
+    current_tx_admission_rules, minimum_admission_fee,
+};
+pub use tx_admission::{
+    are_transactions_known, is_transaction_known, precheck_transactions, restore_pool_from_records,
+};
+pub use tx_batch_forwarding::{TxForwardingRetryState, TxSubmissionFailure};
+pub use unapplied_blocks::{
+    UnappliedBlock, state_after_unapplied_blocks, unapplied_blocks_above_head,
+};

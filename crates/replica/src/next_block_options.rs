@@ -12,7 +12,7 @@ use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{
     BlockTiming, ClusterOptions, DevelopmentControls, NodeId, ReplicatedSettings,
 };
-use blockraft_txpool::AdmissionRules;
+use blockraft_txpool::TxAdmissionRules;
 
 /// The prefix of `extraData` in the header of every block that a cluster's leader builds.
 const CLUSTER_EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
@@ -43,7 +43,7 @@ impl LocalBlockOptions {
         if let (None, Some(fee_recipient)) = (set.fee_recipient, self.fee_recipient) {
             options.fee_recipient = fee_recipient;
         }
-        controls.override_options(options)
+        controls.override_block_options(options)
     }
 }
 
@@ -52,7 +52,7 @@ impl LocalBlockOptions {
 #[derive(Clone, Debug)]
 pub struct NextBlockOptions {
     /// The gas limit, fee recipient, block time and fees.
-    pub options: ClusterOptions,
+    pub cluster_options: ClusterOptions,
     /// Whether a transaction triggers a block on a chain without a block time.
     automine: bool,
 }
@@ -61,31 +61,34 @@ impl NextBlockOptions {
     /// Reads the next block's options from the chain, merged with this member's flags.
     pub fn read(chain: &impl ChainView, local: &LocalBlockOptions) -> Self {
         let controls = &chain.development_state().controls;
-        let options = local.effective_options(&chain.settings(), controls, chain.head().number + 1);
-        Self { options, automine: controls.automine }
+        let cluster_options =
+            local.effective_options(&chain.settings(), controls, chain.head().number + 1);
+        Self { cluster_options, automine: controls.automine }
     }
 
     /// Returns the intervals between blocks.
     pub fn block_timing(&self) -> BlockTiming {
-        let ClusterOptions { block_time_ms, empty_block_time_ms, .. } = self.options;
+        let ClusterOptions { block_time_ms, empty_block_time_ms, .. } = self.cluster_options;
         BlockTiming {
             block_time_ms,
             empty_block_time_ms,
-            on_demand: !self.automine && block_time_ms == 0,
+            mines_on_demand: !self.automine && block_time_ms == 0,
         }
     }
 }
 
 /// Returns the rules that a transaction must meet to enter the pool. They are the same on every
 /// member at one log index.
-pub fn current_admission_rules(chain: &impl ChainView) -> AdmissionRules {
+pub fn current_tx_admission_rules(chain: &impl ChainView) -> TxAdmissionRules {
     let settings = chain.settings();
     let head = chain.head();
-    let options =
-        chain.development_state().controls.override_options(settings.options_at(head.number + 1));
-    let mut rules = AdmissionRules::after_head(settings.spec(), &head, &options);
-    rules.version = settings.cluster_version();
-    rules.allowlists = settings.record().allowlists.clone();
+    let options = chain
+        .development_state()
+        .controls
+        .override_block_options(settings.options_at(head.number + 1));
+    let mut rules = TxAdmissionRules::after_head(settings.spec(), &head, &options);
+    rules.cluster_version = settings.cluster_version();
+    rules.allowlists = settings.stored_form().allowlists.clone();
     rules
 }
 

@@ -1,8 +1,8 @@
 //! Rejects a block whose changes do not produce the state root in its header.
 
 use crate::{
-    AppendBlockStep, ChainView, EntryRejection, InvalidBlockReason, ReplicaError, StateUpdateStep,
-    entry_steps::AppendedBlockContent, instant_block_entry,
+    AppendBlockStep, ChainView, InvalidBlockReason, LogEntryRejection, NonBlockUpdateStep,
+    ReplicaError, automine_log_entry, entry_apply_steps::AppendedBlockContent,
 };
 use alloy_primitives::B256;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ impl AppendBlockStep {
         &self,
         chain: &impl ChainView,
         root: B256,
-    ) -> Result<Option<StateUpdateStep>, ReplicaError> {
+    ) -> Result<Option<NonBlockUpdateStep>, ReplicaError> {
         let fault =
             InvalidBlockReason::StateRootMismatch { got: root, expected: self.header().state_root };
-        let rejection = EntryRejection::invalid_block(self.header(), fault);
+        let rejection = LogEntryRejection::invalid_block(self.header(), fault);
         let update = match &self.content {
             AppendedBlockContent::FromPool(_) => {
-                StateUpdateStep::rejected(self.position, rejection)
+                NonBlockUpdateStep::rejected(self.position, rejection)
             }
-            AppendedBlockContent::Instant(entry) => instant_block_entry::admit_batch_without_block(
+            AppendedBlockContent::Instant(entry) => automine_log_entry::admit_batch_without_block(
                 chain,
                 self.position,
-                entry.batch.clone(),
+                entry.tx_batch.clone(),
                 rejection,
             )?,
             AppendedBlockContent::Payload(_) | AppendedBlockContent::Restored(_) => {
@@ -40,8 +40,8 @@ impl AppendBlockStep {
             }
         };
         // The record keeps its index, so that blocks and settings in flight stay valid.
-        let mut record = chain.settings().record().clone();
-        let is_recorded = record.leaderships.record_wrong_root(self.position.index);
-        Ok(Some(StateUpdateStep { settings: is_recorded.then(|| Arc::new(record)), ..update }))
+        let mut record = chain.settings().stored_form().clone();
+        let is_recorded = record.leaderships.record_state_root_mismatch(self.position.index);
+        Ok(Some(NonBlockUpdateStep { settings: is_recorded.then(|| Arc::new(record)), ..update }))
     }
 }

@@ -33,7 +33,7 @@ impl UnappliedBlock {
 ///
 /// # Errors
 /// [`ReplicaError::HeadMoved`] if that part does not lead from the head to `parent`.
-pub fn unapplied_above_head<'a>(
+pub fn unapplied_blocks_above_head<'a>(
     blocks: &'a [Arc<UnappliedBlock>],
     head: &Sealed<Header>,
     parent: B256,
@@ -49,6 +49,6 @@ pub fn unapplied_above_head<'a>(
 }
 
 /// Returns the state after `blocks`. `base` is the state after the parent of the first.
-pub fn state_after_unapplied<S>(base: S, blocks: &[Arc<UnappliedBlock>]) -> LayeredState<S> {
+pub fn state_after_unapplied_blocks<S>(base: S, blocks: &[Arc<UnappliedBlock>]) -> LayeredState<S> {
     LayeredState { base, layers: blocks.iter().map(|block| block.diff_layer()).collect() }
 }

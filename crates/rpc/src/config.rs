@@ -2,7 +2,7 @@
 
 use crate::{AdminKey, CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::{ActivityLogLine, AllowlistBackend, EngineCall};
+use blockraft_api::{AllowlistBackend, DevConsoleLine, EngineApiCall};
 use blockraft_primitives::{
     FinalityHashes,
     limits::{
@@ -44,7 +44,7 @@ pub struct RpcConfig {
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not
     /// known.
-    pub commit: String,
+    pub git_commit: String,
     /// The number of threads that reads may occupy at once.
     pub read_worker_count: usize,
     /// The number of threads that EVM calls (such as `eth_call`) and proofs may occupy at once.
@@ -55,7 +55,7 @@ pub struct RpcConfig {
     pub serves_ui: bool,
     /// The safe and finalized blocks from a consensus client's last forkchoice update; `None` if
     /// every committed block is final.
-    pub finality: Option<watch::Receiver<FinalityHashes>>,
+    pub finality_hashes: Option<watch::Receiver<FinalityHashes>>,
     /// Keys that the node signs with for its clients: those of a development chain's accounts.
     /// Without keys there are no signing methods.
     pub signers: Vec<PrivateKeySigner>,
@@ -63,23 +63,23 @@ pub struct RpcConfig {
     /// does for a consensus client.
     pub builds_test_blocks: bool,
     /// If set, the key that test methods and signing methods require.
-    pub test_key: Option<crate::TestKey>,
+    pub test_method_key: Option<crate::TestMethodApiKey>,
     /// The configuration of the `perm_` methods; `None` disables them.
-    pub admin: Option<AdminConfig>,
+    pub admin: Option<PermissioningApiConfig>,
     /// The program that hosts JavaScript tracers: it runs
-    /// [`run_script_host`](crate::run_script_host) when its first argument is `host-scripts`.
+    /// [`run_js_tracer_host`](crate::run_js_tracer_host) when its first argument is `host-scripts`.
     /// JavaScript tracers are not available without it.
-    pub script_host: Option<PathBuf>,
+    pub js_tracer_program: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
     /// Receives a line for each transaction and block, see
     /// [`RpcServerHandle::report_activity`](crate::RpcServerHandle::report_activity).
-    pub activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
+    pub console_line_sender: Option<mpsc::Sender<DevConsoleLine>>,
     /// Whether the public port delays serving clients until the call of
     /// [`RpcServerHandle::start_serving`](crate::RpcServerHandle::start_serving).
     pub delays_serving: bool,
     /// The configuration of the Engine API, which has a separate port; `None` disables it.
-    pub engine: Option<EngineConfig>,
+    pub engine: Option<EngineApiServerConfig>,
 }
 
 impl fmt::Debug for RpcConfig {
@@ -101,19 +101,19 @@ impl RpcConfig {
             runtime: None,
             timeouts: RpcTimeouts::default(),
             client_version: concat!("blockraft/v", env!("CARGO_PKG_VERSION")).to_owned(),
-            commit: String::new(),
+            git_commit: String::new(),
             read_worker_count: 8,
             call_worker_count: 4,
             metrics: None,
             serves_ui: false,
-            finality: None,
+            finality_hashes: None,
             signers: Vec::new(),
             builds_test_blocks: false,
-            test_key: None,
+            test_method_key: None,
             admin: None,
-            script_host: None,
+            js_tracer_program: None,
             trace_timeout: None,
-            activity_sender: None,
+            console_line_sender: None,
             delays_serving: false,
             engine: None,
         }
@@ -122,16 +122,16 @@ impl RpcConfig {
 
 /// The configuration of the `perm_` methods, which manage the sender allowlist.
 #[derive(Clone)]
-pub struct AdminConfig {
+pub struct PermissioningApiConfig {
     /// The key that clients must send to call `perm_` methods.
     pub key: AdminKey,
     /// The service that changes the allowlist.
     pub allowlists: Arc<dyn AllowlistBackend>,
 }
 
-impl fmt::Debug for AdminConfig {
+impl fmt::Debug for PermissioningApiConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AdminConfig").finish_non_exhaustive()
+        f.debug_struct("PermissioningApiConfig").finish_non_exhaustive()
     }
 }
 
@@ -164,7 +164,7 @@ pub type UnixClock = dyn Fn() -> u64 + Send + Sync;
 
 /// The configuration of the Engine API.
 #[derive(Clone)]
-pub struct EngineConfig {
+pub struct EngineApiServerConfig {
     /// The listen address of the Engine API.
     pub listen: SocketAddr,
     /// The JWT secret that node and consensus client share.
@@ -174,15 +174,15 @@ pub struct EngineConfig {
     /// The clock against which the age of a JWT is checked.
     pub clock: Arc<UnixClock>,
     /// Receives the Engine API calls in their order of arrival.
-    pub calls: mpsc::Sender<EngineCall>,
+    pub call_sender: mpsc::Sender<EngineApiCall>,
     /// The commit that the node was built from, as `engine_getClientVersionV1` reports it: `0x` and
     /// eight digits.
-    pub commit: String,
+    pub git_commit: String,
 }
 
-impl fmt::Debug for EngineConfig {
+impl fmt::Debug for EngineApiServerConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EngineConfig")
+        f.debug_struct("EngineApiServerConfig")
             .field("listen", &self.listen)
             .field("hosts", &self.allowed_hosts)
             .finish_non_exhaustive()

@@ -8,28 +8,31 @@
 //!
 //! No layer matches on the name of a method: each reads the method's declaration.
 
-mod batches;
+mod batch_requests;
 mod fork_routing;
-mod member_calls;
+pub(crate) mod idempotent_requests;
 mod method_routes;
 mod method_service;
 mod metrics;
-mod parse;
-mod pool_reads;
-mod read_permits;
-pub(crate) mod repeatable_requests;
+mod peer_forwarded_calls;
 mod request_ids;
+mod request_parser;
+mod txpool_read_barrier;
 mod upstream_fallback;
+mod websocket_backpressure;
 
-pub use member_calls::MemberCallHandler;
+pub use peer_forwarded_calls::ForwardedRpcHandler;
 
 use self::metrics::MetricsLayer;
 use crate::{
-    context::{api::RpcApi, connections::ClientConnection, websocket_session::MessageContext},
+    context::{
+        connections::ClientConnection, shared_state::RpcApi,
+        websocket_session::WebSocketMessageContext,
+    },
     error::RpcError,
     methods::registry::MethodRegistry,
 };
-use batches::BatchLayer;
+use batch_requests::BatchLayer;
 use fork_routing::ForkRoutingLayer;
 use jsonrpsee::{
     MethodResponse,
@@ -37,14 +40,14 @@ use jsonrpsee::{
     types::{Id, Request},
 };
 use method_routes::MethodRoutes;
-use method_service::MethodService;
-use parse::ParsedRequest;
-use read_permits::ReadPermitLayer;
+use method_service::RpcMethodService;
 use request_ids::into_response_text;
+use request_parser::ParsedRequest;
 use std::{sync::Arc, time::Duration};
+use websocket_backpressure::ReadConcurrencyLimitLayer;
 
 /// One entry of a JSON-RPC request: a call, a notification, or an invalid request.
-type RequestEntry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
+type JsonRpcRequestEntry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
 /// A middleware layer or service below [`BatchLayer`]. Its `batch` gets calls that may run
 /// together, and returns one response for each, in order.
@@ -62,7 +65,8 @@ trait InnerRpcService:
 
 /// Dispatches a port's JSON-RPC requests through its middleware to its methods.
 pub(crate) struct RpcDispatcher {
-    service: BatchLayer<MetricsLayer<ReadPermitLayer<ForkRoutingLayer<MethodService>>>>,
+    service:
+        BatchLayer<MetricsLayer<ReadConcurrencyLimitLayer<ForkRoutingLayer<RpcMethodService>>>>,
     api: Arc<RpcApi>,
     routes: Arc<MethodRoutes>,
 }
@@ -75,10 +79,11 @@ impl RpcDispatcher {
     ) -> Self {
         let api = module.api().clone();
         let routes = Arc::new(method_routes::build_method_routes(&module, response_bytes_max));
-        let service = MethodService::new(api.clone(), routes.clone(), response_bytes_max);
+        let service = RpcMethodService::new(api.clone(), routes.clone(), response_bytes_max);
         let service =
             ForkRoutingLayer::new(service, api.clone(), routes.clone(), response_bytes_max);
-        let service = MetricsLayer::new(ReadPermitLayer::new(service, routes.clone()), &routes);
+        let service =
+            MetricsLayer::new(ReadConcurrencyLimitLayer::new(service, routes.clone()), &routes);
         let service = BatchLayer::new(service, routes.clone(), response_bytes_max, batch_timeout);
         Self { service, api, routes }
     }
@@ -91,13 +96,13 @@ impl RpcDispatcher {
         &self,
         text: &[u8],
         connection: Option<&Arc<ClientConnection>>,
-        message: Option<&Arc<MessageContext>>,
+        message: Option<&Arc<WebSocketMessageContext>>,
     ) -> Option<String> {
-        let mut parsed = parse::parse_request(text, message);
+        let mut parsed = request_parser::parse_request(text, message);
         if let Some(normalize) = self.api.rules.normalize_params {
             parsed.normalize_params(normalize);
         }
-        if pool_reads::must_apply_pending_admissions(&self.api, &self.routes, &parsed) {
+        if txpool_read_barrier::must_apply_pending_admissions(&self.api, &self.routes, &parsed) {
             self.api.backend.apply_logged_entries().await;
         }
         match parsed {

@@ -1,20 +1,20 @@
 //! The JSON-RPC methods, by namespace. The modules here import each other without cycles.
 
-pub(crate) mod activity_log;
 pub(crate) mod admin;
 pub(crate) mod anvil;
 pub(crate) mod bad_blocks;
 pub(crate) mod block_building;
-pub(crate) mod blockraft;
-mod console;
-pub(crate) mod declaration;
+pub(crate) mod blockraft_namespace;
+mod console_log;
+pub(crate) mod dev_console_log;
 pub(crate) mod development;
 pub(crate) mod engine;
 pub(crate) mod eth;
 pub(crate) mod filters;
-pub(crate) mod list_limits;
+pub(crate) mod method_metadata;
 pub(crate) mod net;
 pub(crate) mod otterscan;
+pub(crate) mod param_array_limits;
 pub(crate) mod params;
 pub(crate) mod permissioning;
 pub(crate) mod pubsub;
@@ -25,15 +25,14 @@ pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
 
-use crate::RpcConfig;
-use crate::context::api::RpcApi;
-use declaration::MethodDeclaration;
-use filters::ClusterFilters;
-use registry::{MethodRegistry, MethodTable};
+use crate::{RpcConfig, context::shared_state::RpcApi};
+use filters::ReplicatedEthFilters;
+use method_metadata::RpcMethodProperties;
+use registry::{MethodRegistry, RpcMethodTable};
 use std::sync::{Arc, LazyLock};
 
 /// Every method that any kind of node serves.
-pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
+pub(crate) static ALL_METHODS: LazyLock<RpcMethodTable> = LazyLock::new(|| {
     let mut module = MethodRegistry::default();
     register_standard_methods(&mut module);
     wallet::register(&mut module);
@@ -48,18 +47,18 @@ pub(crate) static ALL_METHODS: LazyLock<MethodTable> = LazyLock::new(|| {
 
 /// The name and properties of an RPC method that at least one kind of node serves.
 #[derive(Clone, Copy, Debug)]
-pub struct DeclaredMethod {
+pub struct DeclaredRpcMethod {
     /// The name by which clients call the method.
     pub name: &'static str,
     /// The method's access, routing and size-limit properties.
-    pub declaration: MethodDeclaration,
+    pub declaration: RpcMethodProperties,
     /// The Rust type of the method's parameters, as the compiler prints it.
     pub params_type: &'static str,
 }
 
 /// Returns every method, sorted by name.
-pub fn declared_methods() -> impl Iterator<Item = DeclaredMethod> {
-    ALL_METHODS.iter().map(|(name, method)| DeclaredMethod {
+pub fn declared_rpc_methods() -> impl Iterator<Item = DeclaredRpcMethod> {
+    ALL_METHODS.iter().map(|(name, method)| DeclaredRpcMethod {
         name,
         declaration: method.declaration,
         params_type: method.params_type,
@@ -70,7 +69,7 @@ pub fn declared_methods() -> impl Iterator<Item = DeclaredMethod> {
 /// have their own keys.
 pub(crate) fn register(
     api: Arc<RpcApi>,
-    filters: &Arc<ClusterFilters>,
+    filters: &Arc<ReplicatedEthFilters>,
     config: &RpcConfig,
 ) -> MethodRegistry {
     let has_test_methods = api.has_test_methods();
@@ -101,7 +100,7 @@ fn register_standard_methods(module: &mut MethodRegistry) {
     wallet::register_fill_transaction(module);
     admin::register(module);
     bad_blocks::register(module);
-    blockraft::register(module);
+    blockraft_namespace::register(module);
     eth::access_list::register(module);
     eth::block_access_list::register(module);
     eth::blocks::register(module);
@@ -116,7 +115,7 @@ fn register_standard_methods(module: &mut MethodRegistry) {
     eth::proof::register(module);
     eth::simulate::register(module);
     eth::state::register(module);
-    eth::submission::register(module);
+    eth::send_transaction::register(module);
     eth::transactions::register(module);
     filters::register(module);
     net::register(module);
@@ -130,12 +129,14 @@ fn register_standard_methods(module: &mut MethodRegistry) {
 #[cfg(test)]
 mod tests {
     use super::{
-        declaration::{BlockParamLocation, ForkRoute, MethodAccess, MethodEffect},
+        method_metadata::{
+            BlockParamLocation, ForkRpcRouting, RpcMethodCredential, RpcMethodSideEffect,
+        },
         *,
     };
 
     /// Returns the types of a method's parameters.
-    fn param_types(method: &DeclaredMethod) -> Vec<&'static str> {
+    fn param_types(method: &DeclaredRpcMethod) -> Vec<&'static str> {
         let mut depth = 0;
         let is_separator = |c| {
             depth += i32::from("(<".contains(c)) - i32::from(")>".contains(c));
@@ -147,8 +148,8 @@ mod tests {
     #[test]
     fn every_block_parameter_is_declared_and_has_a_route_on_forks() {
         let mut count = 0;
-        for method in declared_methods() {
-            let DeclaredMethod { name, declaration, .. } = method;
+        for method in declared_rpc_methods() {
+            let DeclaredRpcMethod { name, declaration, .. } = method;
             let declared = match declaration.block_param {
                 BlockParamLocation::None => None,
                 BlockParamLocation::Index(index)
@@ -161,21 +162,27 @@ mod tests {
                 assert_eq!(declared, Some(index), "{name}");
                 count += 1;
             }
-            assert!(declared.is_none() || declaration.fork_route != ForkRoute::Local, "{name}");
+            assert!(
+                declared.is_none() || declaration.fork_route != ForkRpcRouting::Local,
+                "{name}"
+            );
         }
         assert!(count > 40, "types are recognised");
     }
 
     #[test]
     fn methods_that_change_the_chain_need_a_key_and_never_reach_an_upstream() {
-        for DeclaredMethod { name, declaration, .. } in declared_methods() {
-            let MethodDeclaration { access, effect, fork_route, .. } = declaration;
+        for DeclaredRpcMethod { name, declaration, .. } in declared_rpc_methods() {
+            let RpcMethodProperties { access, effect, fork_route, .. } = declaration;
             assert!(
-                effect != MethodEffect::ChangeChain || access != MethodAccess::Public,
+                effect != RpcMethodSideEffect::ChangeChain || access != RpcMethodCredential::Public,
                 "{name}"
             );
-            assert!(effect == MethodEffect::Read || fork_route == ForkRoute::Local, "{name}");
-            if let ForkRoute::BlockAlias(standard) = fork_route {
+            assert!(
+                effect == RpcMethodSideEffect::Read || fork_route == ForkRpcRouting::Local,
+                "{name}"
+            );
+            if let ForkRpcRouting::BlockAlias(standard) = fork_route {
                 assert!(ALL_METHODS.get(standard).is_some(), "{name}");
             }
         }
@@ -186,8 +193,8 @@ mod tests {
         let mut module = MethodRegistry::default();
         register_standard_methods(&mut module);
         for (name, method) in module.methods.iter() {
-            assert_eq!(method.declaration.access, MethodAccess::Public, "{name}");
-            assert!(method.declaration.is_repeatable(), "{name}");
+            assert_eq!(method.declaration.access, RpcMethodCredential::Public, "{name}");
+            assert!(method.declaration.is_idempotent(), "{name}");
         }
     }
 }

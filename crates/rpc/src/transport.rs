@@ -3,41 +3,41 @@
 mod allowed_hosts;
 mod client_stream;
 mod engine_auth;
-mod forwarded_requests;
-mod forwarder;
-mod freshness;
-mod http_filter;
+mod failover_proxy;
+mod http_middleware;
 mod jwt;
-mod port;
+mod listener;
+mod min_block_headers;
+mod proxied_requests;
 mod request_body;
-mod runtime_selection;
 mod tls;
+mod tokio_runtime_selection;
 mod websocket;
 mod websocket_frames;
 
-pub use forwarder::run_forwarder;
+pub use failover_proxy::run_rpc_forwarder;
 pub use jwt::{JwtSecret, JwtSecretError};
 pub use tls::{CertificateError, CertificateSource, TlsCertificate};
 
 use crate::{
     config::{RpcConfig, RpcTimeouts},
     context::{
-        admin_key::AdminKey, api::RpcApi, connections::PortConnections,
-        head_event::ResumableHeadRelay, retry::request_stamp::RequestDeadlines,
-        test_key::TestKeyAuth,
+        admin_api_key::AdminKey, connections::RpcPortConnections,
+        dev_method_auth::TestMethodAuthenticator, head_event::ResumableHeadRelay,
+        proxy_retry::idempotency_key::RequestDeadlines, shared_state::RpcApi,
     },
-    dispatch::{MemberCallHandler, RpcDispatcher},
+    dispatch::{ForwardedRpcHandler, RpcDispatcher},
     methods::{
         self,
         anvil::{self, RecentBlobCache},
-        development::state_files::StateFileHandle,
+        development::state_files::StateDumpHandle,
         engine,
-        filters::ClusterFilters,
+        filters::ReplicatedEthFilters,
         registry::MethodRegistry,
     },
     pages::{
-        drain::{DrainPolicy, DrainState},
-        ui::WebUi,
+        connection_draining::{DrainState, ShutdownDrainPolicy},
+        web_ui::WebUi,
     },
 };
 use allowed_hosts::is_allowed_origin;
@@ -46,12 +46,14 @@ use blockraft_primitives::limits;
 use engine_auth::EngineJwtAuth;
 use futures::future::{BoxFuture, OptionFuture};
 use http::{HeaderValue, Method};
-use http_filter::{HEAD_BLOCK_HEADER, HttpFilter, RAFT_ROLE_HEADER, RAFT_TERM_HEADER};
-use port::{RpcPort, ShutdownTokens};
-use runtime_selection::RuntimeSelector;
+use http_middleware::{
+    HEAD_BLOCK_HEADER, HttpAccessMiddleware, RAFT_ROLE_HEADER, RAFT_TERM_HEADER,
+};
+use listener::{RpcPort, ShutdownTokens};
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tls::ReloadingTlsAcceptor;
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
+use tokio_runtime_selection::TokioRuntimeSelector;
 use tokio_util::task::TaskTracker;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
@@ -102,7 +104,7 @@ impl RpcServer {
             config.certificate.clone().map(ReloadingTlsAcceptor::new).transpose()?.map(Arc::new);
         let rules = anvil::rpc_rules_for_chain(&context.store);
         let api = Arc::new(RpcApi::new(&config, context, rules));
-        let filters = Arc::new(ClusterFilters::new(api.clone()));
+        let filters = Arc::new(ReplicatedEthFilters::new(api.clone()));
         let drain_state = Arc::new(DrainState::default());
         let mut module = methods::register(api.clone(), &filters, &config);
         let recorders = anvil::install(&mut module);
@@ -110,9 +112,9 @@ impl RpcServer {
             methods::permissioning::register(&mut module, &admin.allowlists);
         }
         let cursor_relay = Arc::new(ResumableHeadRelay::from_history(api.backend.head_history()));
-        let public = PortHandle::start(PortConfig {
+        let public = RpcPortHandle::start(RpcPortConfig {
             listen: config.listen,
-            filter: HttpFilter {
+            filter: HttpAccessMiddleware {
                 api: api.clone(),
                 drain_state: drain_state.clone(),
                 allowed_hosts: config.allowed_hosts,
@@ -124,7 +126,7 @@ impl RpcServer {
             },
             cors: Some(cors),
             engine_auth: None,
-            test_key_auth: config.test_key.map(TestKeyAuth::new),
+            test_key_auth: config.test_method_key.map(TestMethodAuthenticator::new),
             admin_key: config.admin.map(|admin| admin.key),
             blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
@@ -152,9 +154,9 @@ impl RpcServer {
         };
         engine::register(&mut module, &config);
         // This port has a single, trusted consensus client, which sends large blocks.
-        let engine = PortHandle::start(PortConfig {
+        let engine = RpcPortHandle::start(RpcPortConfig {
             listen: config.listen,
-            filter: HttpFilter {
+            filter: HttpAccessMiddleware {
                 api: api.clone(),
                 drain_state: drain_state.clone(),
                 allowed_hosts: config.allowed_hosts,
@@ -185,17 +187,17 @@ impl RpcServer {
 }
 
 /// The configuration of one listening RPC port.
-struct PortConfig {
+struct RpcPortConfig {
     listen: SocketAddr,
-    filter: HttpFilter,
+    filter: HttpAccessMiddleware,
     cors: Option<CorsLayer>,
     engine_auth: Option<EngineJwtAuth>,
-    test_key_auth: Option<TestKeyAuth>,
+    test_key_auth: Option<TestMethodAuthenticator>,
     admin_key: Option<AdminKey>,
     blobs: Option<Arc<RecentBlobCache>>,
     tls: Option<Arc<ReloadingTlsAcceptor>>,
     module: MethodRegistry,
-    filters: Arc<ClusterFilters>,
+    filters: Arc<ReplicatedEthFilters>,
     request_bytes_max: u32,
     response_bytes_max: u32,
     connection_count_max: usize,
@@ -207,9 +209,9 @@ struct PortConfig {
 
 /// A handle to one listening port. Dropping it closes the port's connections.
 #[derive(Debug)]
-struct PortHandle {
+struct RpcPortHandle {
     local_addr: SocketAddr,
-    member_call_handler: MemberCallHandler,
+    member_call_handler: ForwardedRpcHandler,
     method_names: BTreeSet<&'static str>,
     /// Notifies a port that is holding back its clients to start serving them.
     start_signal: Arc<Notify>,
@@ -217,8 +219,8 @@ struct PortHandle {
     shutdown: ShutdownTokens,
 }
 
-impl PortHandle {
-    async fn start(config: PortConfig) -> Result<Self, RpcServerError> {
+impl RpcPortHandle {
+    async fn start(config: RpcPortConfig) -> Result<Self, RpcServerError> {
         let addr = config.listen;
         let listen = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => RpcServerError::AddressInUse { addr },
@@ -234,7 +236,7 @@ impl PortHandle {
             config.response_bytes_max as usize,
             config.timeouts.batch,
         ));
-        let member_call_handler = MemberCallHandler::new(&dispatcher, &config.filters);
+        let member_call_handler = ForwardedRpcHandler::new(&dispatcher, &config.filters);
         let request_bytes_max = config.request_bytes_max as usize;
         let port = Arc::new(RpcPort {
             filter: config.filter,
@@ -248,11 +250,11 @@ impl PortHandle {
             timeouts: config.timeouts,
             compresses_responses: config.compresses_responses,
             cors: config.cors,
-            connections: PortConnections::new(
+            connections: RpcPortConnections::new(
                 config.connection_count_max,
                 shutdown.connections.clone(),
             ),
-            runtime_selector: RuntimeSelector::new(config.runtime),
+            runtime_selector: TokioRuntimeSelector::new(config.runtime),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
         });
@@ -270,7 +272,7 @@ impl PortHandle {
     }
 }
 
-impl Drop for PortHandle {
+impl Drop for RpcPortHandle {
     fn drop(&mut self) {
         self.shutdown.connections.cancel();
     }
@@ -280,8 +282,8 @@ impl Drop for PortHandle {
 pub struct RpcServerHandle {
     api: Arc<RpcApi>,
     drain_state: Arc<DrainState>,
-    public: PortHandle,
-    engine: Option<PortHandle>,
+    public: RpcPortHandle,
+    engine: Option<RpcPortHandle>,
 }
 
 impl fmt::Debug for RpcServerHandle {
@@ -307,14 +309,14 @@ impl RpcServerHandle {
     }
 
     /// Returns a handle for calls that other members forward, and for calls within this process.
-    pub fn member_call_handler(&self) -> MemberCallHandler {
+    pub fn forwarded_rpc_handler(&self) -> ForwardedRpcHandler {
         self.public.member_call_handler.clone()
     }
 
     /// Returns a handle that saves and loads a development chain's state, without the size and time
     /// limits of an RPC request.
-    pub fn saved_states(&self) -> StateFileHandle {
-        StateFileHandle::new(self.api.clone())
+    pub fn state_dump_handle(&self) -> StateDumpHandle {
+        StateDumpHandle::new(self.api.clone())
     }
 
     /// Returns the names of the methods served on the public port.
@@ -330,7 +332,7 @@ impl RpcServerHandle {
     /// Reports on `/readyz` that the node is stopping, and returns once load balancers have had
     /// time to notice. Requests are served until then. WebSockets are then closed with code 1012,
     /// which makes clients reconnect to another node.
-    pub async fn drain(&self, drain: DrainPolicy) {
+    pub async fn drain(&self, drain: ShutdownDrainPolicy) {
         tokio::time::sleep(self.drain_state.start_drain(drain, Instant::now())).await;
         self.public.shutdown.websockets.cancel();
     }
@@ -338,7 +340,7 @@ impl RpcServerHandle {
     /// Closes the Engine API port and drops its connections without responding to running calls. A
     /// consensus client fails over to another node when its connection breaks, but not when it
     /// receives an error.
-    pub fn stop_engine(&self) {
+    pub fn stop_engine_api(&self) {
         if let Some(engine) = &self.engine {
             engine.shutdown.connections.cancel();
         }
@@ -356,7 +358,7 @@ impl RpcServerHandle {
 
     /// Stops accepting requests and lets running ones finish. This is idempotent.
     pub fn stop(&self) {
-        self.stop_engine();
+        self.stop_engine_api();
         self.public.shutdown.requests.cancel();
     }
 

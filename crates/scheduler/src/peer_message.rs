@@ -1,7 +1,7 @@
 //! The messages that members exchange outside Raft, and their encoding.
 //!
 //! A message is `version, kind, payload`. Transactions travel as in the log
-//! ([`AdmissionBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered
+//! ([`TxAdmissionBatch::encode`]: sender and EIP-2718 bytes), so their senders are not recovered
 //! again. Headers are RLP, everything else is postcard. The transport adds framing, deadlines and
 //! the identity of the peer.
 
@@ -15,7 +15,7 @@ use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
-    AdmissionBatch, LogEntry, LogEntryDecodeError, NodeId, PartitionSet, SubmittedPayload,
+    AccountPartitionSet, LogEntry, LogEntryDecodeError, NodeId, SubmittedPayload, TxAdmissionBatch,
 };
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -50,7 +50,7 @@ const KIND_PAYLOAD: u8 = 51;
 pub enum PeerRequest {
     /// Admit these transactions to the pool. Only the leader serves this; another member responds
     /// with [`PeerResponse::Refused`].
-    SubmitTransactions(AdmissionBatch),
+    SubmitTransactions(TxAdmissionBatch),
     /// Report the node's id, its Raft state and its head block.
     Status,
     /// Propose this encoded log entry on behalf of a consensus client. Only the leader serves this.
@@ -177,7 +177,7 @@ impl PeerRequest {
             }
             Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Payload(work) }) => {
                 let header = alloy_rlp::encode(&*work.header);
-                let batch = AdmissionBatch { transactions: work.transactions.clone() }.encode();
+                let batch = TxAdmissionBatch { transactions: work.transactions.clone() }.encode();
                 let id = to_postcard(id);
                 [&[PEER_MESSAGE_VERSION, KIND_EXECUTE_PAYLOAD], &id[..], &header, &batch]
                     .concat()
@@ -201,7 +201,7 @@ impl PeerRequest {
     pub fn decode(bytes: &[u8]) -> Result<Self, PeerMessageError> {
         match unframe_message(bytes)? {
             (KIND_SUBMIT, payload) => {
-                Ok(Self::SubmitTransactions(AdmissionBatch::decode(payload)?))
+                Ok(Self::SubmitTransactions(TxAdmissionBatch::decode(payload)?))
             }
             (KIND_STATUS, []) => Ok(Self::Status),
             (KIND_STATUS, rest) => Err(PeerMessageError::TrailingBytes { count: rest.len() }),
@@ -227,13 +227,13 @@ impl PeerRequest {
             (KIND_EXECUTE_PAYLOAD, payload) => {
                 let (id, mut rest) = postcard::take_from_bytes::<WorkUnitId>(payload)?;
                 let header = Arc::new(Header::decode(&mut rest)?);
-                let transactions = AdmissionBatch::decode(rest)?.transactions;
+                let transactions = TxAdmissionBatch::decode(rest)?.transactions;
                 let task = WorkUnitTask::Payload(PayloadExecutionTask { header, transactions });
                 Ok(Self::ExecuteWorkUnit(WorkUnit { id, task }))
             }
             (KIND_HASH_SUBTRIES, payload) => {
                 let ((id, partitions), changes) =
-                    postcard::take_from_bytes::<(WorkUnitId, PartitionSet)>(payload)?;
+                    postcard::take_from_bytes::<(WorkUnitId, AccountPartitionSet)>(payload)?;
                 let changes = Bytes::copy_from_slice(changes);
                 let task = WorkUnitTask::Subtries(SubtrieHashTask { partitions, changes });
                 Ok(Self::ExecuteWorkUnit(WorkUnit { id, task }))
@@ -316,14 +316,19 @@ impl PeerResponse {
 /// Encodes the result of a remote execution: id, member and duration as postcard, followed by the
 /// raw result.
 fn encode_work_unit_result(kind: u8, response: &WorkUnitResult) -> Bytes {
-    let header = to_postcard(&(response.unit_id, response.executor, response.run_us));
-    [&[PEER_MESSAGE_VERSION, kind], &header[..], &response.result].concat().into()
+    let header = to_postcard(&(response.unit_id, response.executor, response.execution_time_us));
+    [&[PEER_MESSAGE_VERSION, kind], &header[..], &response.encoded_outcomes].concat().into()
 }
 
 fn decode_work_unit_result(payload: &[u8]) -> Result<WorkUnitResult, PeerMessageError> {
     let (header, result) = postcard::take_from_bytes::<(WorkUnitId, NodeId, u64)>(payload)?;
-    let (unit_id, executor, run_us) = header;
-    Ok(WorkUnitResult { unit_id, executor, run_us, result: Bytes::copy_from_slice(result) })
+    let (unit_id, executor, execution_time_us) = header;
+    Ok(WorkUnitResult {
+        unit_id,
+        executor,
+        execution_time_us,
+        encoded_outcomes: Bytes::copy_from_slice(result),
+    })
 }
 
 fn frame_message(kind: u8, payload: &[u8]) -> Bytes {

@@ -10,7 +10,7 @@ use blockraft_primitives::{
     NodeId,
     limits::{SENDER_RECOVERY_BACKOFF_US, SENDER_RECOVERY_IN_FLIGHT_MAX},
 };
-use blockraft_txpool::{AdmissionRules, PoolError, allowed_impersonated_sender, rejects_high_s};
+use blockraft_txpool::{PoolError, TxAdmissionRules, allowed_impersonated_sender, rejects_high_s};
 use std::collections::BTreeMap;
 
 /// Minimum number of transactions in a batch whose sender recovery is delegated to another member.
@@ -44,7 +44,7 @@ pub enum SenderRecoveryPolicy {
 /// invalid (EIP-2); this is checked here, so that sender recovery does not depend on the hardfork.
 pub fn sender_recovery_input(
     tx: &TxEnvelope,
-    rules: &AdmissionRules,
+    rules: &TxAdmissionRules,
 ) -> Result<SignedHash, PoolError> {
     let signature = tx.signature();
     let is_signed = allowed_impersonated_sender(tx, rules).is_none();
@@ -186,10 +186,10 @@ mod tests {
         balancer.choose_peer(NOW, node, Some(1), [1, 2, 3], count)
     }
 
-    fn rules() -> AdmissionRules {
+    fn rules() -> TxAdmissionRules {
         let spec =
             ChainSpec::new(&fixture_network_config("Osaka", TEST_CHAIN_ID).unwrap()).unwrap();
-        AdmissionRules::after_head(&spec, &Header::default(), &ClusterOptions::default())
+        TxAdmissionRules::after_head(&spec, &Header::default(), &ClusterOptions::default())
     }
 
     #[test]

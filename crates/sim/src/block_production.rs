@@ -3,17 +3,17 @@
 
 use crate::{
     SIMULATION_START_UNIX_MS,
-    chain::BlockCorruption,
     invariants::SimulationObservation,
     node::{
         NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
         SimulatedPeerPacket,
     },
+    simulated_chain::BlockCorruption,
 };
 use blockraft_primitives::{ClusterVersion, MonotonicMillis, NodeId, Transaction};
 use blockraft_replica::{
-    BatchAdmissionResponse, BlockBuildId, BlockBuildRequest, BlockProducerAction,
-    BlockProducerInput, ChainView, ClockReading, precheck_transactions,
+    BlockBuildId, BlockBuildRequest, BlockProducerAction, BlockProducerInput, ChainView,
+    ClockReading, TxBatchAdmissionResponse, precheck_transactions,
 };
 use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
@@ -21,7 +21,7 @@ use blockraft_txpool::TxBatchRefusal;
 /// The submitter of a transaction batch, this node or a peer, that waits for the leader's admission
 /// results.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum SubmittingGateway {
+pub(crate) enum TxBatchOrigin {
     Local { attempt: u64 },
     Peer { node: NodeId, attempt: u64 },
 }
@@ -36,7 +36,7 @@ impl SimulatedNode {
 
     pub(crate) fn step_producer(
         &mut self,
-        input: BlockProducerInput<SubmittingGateway>,
+        input: BlockProducerInput<TxBatchOrigin>,
         ctx: &mut NodeEventContext<'_>,
     ) {
         for action in self.producer.step(&self.chain, self.clock_reading(ctx.now), input) {
@@ -53,11 +53,7 @@ impl SimulatedNode {
     ) {
         match PeerRequest::decode(request) {
             Ok(PeerRequest::SubmitTransactions(batch)) => {
-                self.on_submission(
-                    batch.transactions,
-                    SubmittingGateway::Peer { node, attempt },
-                    ctx,
-                );
+                self.on_submission(batch.transactions, TxBatchOrigin::Peer { node, attempt }, ctx);
             }
             other => {
                 ctx.observer.record_violation("wire", format!("a submission arrived as {other:?}"))
@@ -68,7 +64,7 @@ impl SimulatedNode {
     pub(crate) fn on_submission(
         &mut self,
         transactions: Vec<Transaction>,
-        submitter: SubmittingGateway,
+        submitter: TxBatchOrigin,
         ctx: &mut NodeEventContext<'_>,
     ) {
         match precheck_transactions(&self.chain, transactions) {
@@ -85,7 +81,7 @@ impl SimulatedNode {
 
     fn perform_producer_action(
         &mut self,
-        action: BlockProducerAction<SubmittingGateway>,
+        action: BlockProducerAction<TxBatchOrigin>,
         ctx: &mut NodeEventContext<'_>,
     ) {
         match action {
@@ -121,15 +117,13 @@ impl SimulatedNode {
 
     pub(crate) fn respond_to_gateway(
         &mut self,
-        submitter: SubmittingGateway,
-        verdicts: BatchAdmissionResponse,
+        submitter: TxBatchOrigin,
+        verdicts: TxBatchAdmissionResponse,
         ctx: &mut NodeEventContext<'_>,
     ) {
         match submitter {
-            SubmittingGateway::Local { attempt } => {
-                self.finish_forward_attempt(attempt, verdicts, ctx)
-            }
-            SubmittingGateway::Peer { node, attempt } => {
+            TxBatchOrigin::Local { attempt } => self.finish_forward_attempt(attempt, verdicts, ctx),
+            TxBatchOrigin::Peer { node, attempt } => {
                 let response =
                     verdicts.map_or_else(PeerResponse::Refused, PeerResponse::AdmissionVerdicts);
                 let packet =
@@ -147,7 +141,7 @@ impl SimulatedNode {
     ) {
         let corruption = self.random_corruption(request, ctx);
         let proposal = self.chain.build_block(request, corruption);
-        if request.instant_batch.is_some()
+        if request.instant_mining_batch.is_some()
             && let Ok(proposal) = &proposal
         {
             ctx.observer.instant_block_hashes.insert(proposal.block.header.hash());
@@ -160,12 +154,12 @@ impl SimulatedNode {
             }
             Ok(_) => {}
             // A batch that forms no block is admitted instead.
-            Err(_) if request.instant_batch.is_some() => {
+            Err(_) if request.instant_mining_batch.is_some() => {
                 ctx.observer.instant_block_counts.failed += 1
             }
             Err(error) => {
                 ctx.observer.trace.add_line(ctx.now, self.id, || format!("build failed: {error}"));
-                let command_index = self.chain.development_state().log_index;
+                let command_index = self.chain.development_state().last_change_log_index;
                 let height = self.chain.head().number;
                 ctx.observer.observe(&SimulationObservation::BuildFailed {
                     term: build.term,
@@ -200,7 +194,7 @@ impl SimulatedNode {
         let checks_headers = settings.cluster_version() >= ClusterVersion::V2
             && !settings.is_development_in_replicated_state();
         // Instant blocks are rarer, so they are corrupted more often.
-        let permille = if request.instant_batch.is_some() { 120 } else { 70 };
+        let permille = if request.instant_mining_batch.is_some() { 120 } else { 70 };
         (ctx.is_injecting_faults && ctx.rng.chance_permille(permille)).then(|| {
             if checks_headers && ctx.rng.chance_permille(500) {
                 BlockCorruption::GasLimit

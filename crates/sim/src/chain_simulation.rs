@@ -2,10 +2,9 @@
 //! clients and the faults.
 
 use crate::{
-    ChainSimulationMutant, ChainSimulationOptions, Summary,
-    chain::{FatalNodeError, SimulatedChainConfig},
+    ChainSimulationMutant, ChainSimulationOptions, ChainSimulationStats,
+    event_trace::SIMULATOR_TRACE_ID,
     faults::{self, CORRECT_CLOCK_OFFSET_MS_MAX, SimulatedFault},
-    gateway::ClientTxResponse,
     invariant_observer::InvariantObserver,
     invariants::{FinalClusterState, SimulationObservation},
     network::SimulatedNetwork,
@@ -13,9 +12,10 @@ use crate::{
         NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
         SimulatedPeerPacket,
     },
-    raft_membership::Members,
+    raft_membership::SimulatedRaftMembership,
     rng::SeededRng,
-    trace::SIMULATOR_TRACE_ID,
+    simulated_chain::{FatalNodeError, SimulatedChainConfig},
+    tx_gateway::ClientTxResponse,
     workload::{
         EncodedClientTransaction, SENDER_COUNT_MAX, TransactionGenerator, allowlist_without_sender,
         member_genesis, simulation_genesis,
@@ -23,10 +23,10 @@ use crate::{
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    ClusterGenesis, NodeId, generate_raft_id, limits::POOL_TX_COUNT_MAX, node_number,
+    ClusterGenesis, NodeId, generate_raft_id, limits::POOL_TX_COUNT_MAX, node_number_from_raft_id,
 };
 use blockraft_replica::{ChainView, TxSubmissionFailure, is_transaction_known};
-use blockraft_scheduler::DistributionPolicy;
+use blockraft_scheduler::ExecutionDistributionPolicy;
 use blockraft_txpool::PoolError;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -118,13 +118,13 @@ impl ChainSimulation {
     pub(crate) fn new(seed: u64, options: &ChainSimulationOptions) -> Self {
         let mut rng = SeededRng::new(seed);
         let workload = TransactionGenerator::new(rng.next_in_range(2..=SENDER_COUNT_MAX));
-        let clients_await_inclusion = matches!(seed % 7, 0 | 6) && options.mutant.is_none();
+        let clients_await_inclusion = matches!(seed % 7, 0 | 6) && options.injected_bug.is_none();
         let block_time_ms =
             if clients_await_inclusion { 0 } else { [0, 0, 0, 100, 1000][rng.next_index(5)] };
         // Reverts can hide a bug's effects, so the other planted bugs are looked for on chains that
         // only grow.
         let reverts = seed % 4 == 2
-            && matches!(options.mutant, None | Some(ChainSimulationMutant::RevertsIgnored));
+            && matches!(options.injected_bug, None | Some(ChainSimulationMutant::RevertsIgnored));
         let mut genesis = simulation_genesis(
             &workload.sender_addresses(),
             block_time_ms,
@@ -132,7 +132,7 @@ impl ChainSimulation {
             reverts,
         );
         let has_allowlists = seed % 5 == 3
-            && matches!(options.mutant, None | Some(ChainSimulationMutant::DeniedStayPooled));
+            && matches!(options.injected_bug, None | Some(ChainSimulationMutant::DeniedStayPooled));
         genesis.options.senders = has_allowlists.then(|| allowlist_without_sender(0));
         let pool_capacity = if seed % 3 == 1 { SMALL_POOL_CAPACITY } else { POOL_TX_COUNT_MAX };
         let machines = [3, 3, 5][rng.next_index(3)];
@@ -141,15 +141,20 @@ impl ChainSimulation {
         let initial_member_count = if rng.chance_permille(400) { 1 } else { machines };
         let retained_entry_count = [15, 2000][rng.next_index(2)];
         let distributes = options
-            .mutant
+            .injected_bug
             .map_or(seed % 11 < 3, |it| it == ChainSimulationMutant::LateUnitsAwaited);
-        let distribution =
-            if distributes { DistributionPolicy::Always } else { DistributionPolicy::Off };
+        let distribution = if distributes {
+            ExecutionDistributionPolicy::Always
+        } else {
+            ExecutionDistributionPolicy::Off
+        };
         let node = |machine| {
-            let initial_members = (machine == 0)
-                .then(|| Members::with_initial_voters((0..initial_member_count).map(id)));
+            let initial_members = (machine == 0).then(|| {
+                SimulatedRaftMembership::with_initial_voters((0..initial_member_count).map(id))
+            });
             let genesis = Arc::new(member_genesis(&genesis, machine));
-            let config = SimulatedChainConfig { genesis, pool_capacity, mutant: options.mutant };
+            let config =
+                SimulatedChainConfig { genesis, pool_capacity, mutant: options.injected_bug };
             SimulatedNode::new(
                 id(machine),
                 initial_members,
@@ -227,7 +232,7 @@ impl ChainSimulation {
                 self.run_on_node(node, |node, ctx| node.handle_event(event, ctx));
             }
             ChainSimulationEvent::DeliverPacket { from, to, packet } => {
-                let machine = node_number(to);
+                let machine = node_number_from_raft_id(to);
                 if let Some(delay) = self.remaining_pause_ms(machine) {
                     return self
                         .schedule(delay, ChainSimulationEvent::DeliverPacket { from, to, packet });
@@ -315,7 +320,7 @@ impl ChainSimulation {
                     );
                 }
                 SimulatedNodeEffect::SendPacket { to, packet } => {
-                    let machine = node_number(to);
+                    let machine = node_number_from_raft_id(to);
                     if machine == id || machine >= self.nodes.len() as u64 {
                         continue;
                     }
@@ -523,7 +528,8 @@ impl ChainSimulation {
         };
         let has_correct_clock =
             |node: &SimulatedNode| node.clock.wall_offset_ms.abs() <= CORRECT_CLOCK_OFFSET_MS_MAX;
-        let others = || self.nodes.iter().filter(|node| node_number(node.id) != machine);
+        let others =
+            || self.nodes.iter().filter(|node| node_number_from_raft_id(node.id) != machine);
         ms.abs() <= CORRECT_CLOCK_OFFSET_MS_MAX
             || self.nodes.iter().all(has_three_voters) && others().all(has_correct_clock)
     }
@@ -532,18 +538,18 @@ impl ChainSimulation {
     /// the membership. A learner may be promoted before the loss of its disk is noticed.
     fn can_wipe_disk_safely(&self, machine: NodeId) -> bool {
         let survives = |id| {
-            let number = node_number(id);
+            let number = node_number_from_raft_id(id);
             number != machine && self.nodes[number as usize].id == id
         };
-        let others = self.nodes.iter().filter(|node| node_number(node.id) != machine);
+        let others = self.nodes.iter().filter(|node| node_number_from_raft_id(node.id) != machine);
         let mut memberships =
             others.map(|node| node.raft.members()).filter(|m| !m.all_ids().is_empty());
-        let retains_majority = |members: &Members| {
+        let retains_majority = |members: &SimulatedRaftMembership| {
             let voters = || members.voters.last().into_iter().flatten();
             let lost_learners = members.learners.iter().filter(|id| !survives(**id));
             // A promoted learner replaces the earlier id of its machine.
             let machines: BTreeSet<_> =
-                voters().chain(lost_learners).map(|id| node_number(*id)).collect();
+                voters().chain(lost_learners).map(|id| node_number_from_raft_id(*id)).collect();
             members.is_quorum(survives)
                 && 2 * voters().filter(|id| survives(**id)).count() > machines.len()
         };
@@ -618,25 +624,30 @@ impl ChainSimulation {
         self.observer.observe(&SimulationObservation::RunEnded(&final_state));
     }
 
-    pub(crate) fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> ChainSimulationStats {
         let chain = &self.nodes[0].chain;
         let applied = &self.observer.applied_block_indexes;
         let distinct: BTreeSet<_> = applied.iter().map(|(hash, _)| hash).collect();
-        Summary {
-            blocks: chain.head().number,
+        ChainSimulationStats {
+            final_height: chain.head().number,
             transactions: chain.ledger.blocks.iter().map(|block| block.transactions.len()).sum(),
-            pipelined: self.observer.pipelined_block_count,
-            unwound: chain.ledger.appended_block_count - chain.head().number,
-            repeated: applied.len() - distinct.len(),
-            evicted: self.observer.evicted_txs.len(),
-            denied: self.observer.denied_txs.len(),
-            refused: self.observer.rejected_block_indexes.len(),
-            instant: self.observer.instant_block_counts,
-            terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
-            remote_outcomes: self.observer.remote_outcome_count,
-            wipes: self.wiped_disk_count,
-            wrong_clocks: self.wrong_clock_count,
-            virtual_ms: self.now,
+            pipelined_blocks: self.observer.pipelined_block_count,
+            unwound_blocks: chain.ledger.appended_block_count - chain.head().number,
+            reapplied_blocks: applied.len() - distinct.len(),
+            evicted_transactions: self.observer.evicted_txs.len(),
+            disallowed_transactions: self.observer.denied_txs.len(),
+            rejected_blocks: self.observer.rejected_block_indexes.len(),
+            instant_blocks: self.observer.instant_block_counts,
+            last_raft_term: self
+                .nodes
+                .iter()
+                .map(|node| node.raft.term())
+                .max()
+                .unwrap_or_default(),
+            remote_tx_outcomes: self.observer.remote_outcome_count,
+            disk_wipes: self.wiped_disk_count,
+            clock_faults: self.wrong_clock_count,
+            simulated_time_ms: self.now,
         }
     }
 }

@@ -1,34 +1,34 @@
-//! Distributed execution: runs a leader's [`JobTracker`] and the other members' [`WorkUnitGuard`]
-//! on the simulated network.
+//! Distributed execution: runs a leader's [`ExecutionJobTracker`] and the other members'
+//! [`WorkUnitFencingGuard`] on the simulated network.
 //!
 //! When a job closes, the block is built from the outcomes that were stored, and must equal the
 //! block of the serial executor.
 
 use crate::{
     ChainSimulationMutant,
-    chain::{FatalNodeError, SimulatedChain},
     node::{
         NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
         SimulatedPeerPacket,
     },
+    simulated_chain::{FatalNodeError, SimulatedChain},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BlockExecutionInput, ExecutionOptions, SpeculativeTxOutcome,
-    build_block_parallel, decode_tx_outcomes, encode_tx_outcomes, execute_block_share,
-    execute_legacy_block_share, next_block_header,
+    build_block_parallel, decode_tx_outcomes, encode_tx_outcomes, execute_tx_subset,
+    execute_tx_subset_legacy, next_block_header,
 };
 use blockraft_primitives::{MemoryState, NodeId, ReplicatedSettings, Transaction};
 use blockraft_replica::{
     BlockBuildId, BlockBuildRequest, BlockProducerInput, BlockProposal, BlockProposer, ChainView,
-    LocalBlockOptions, UnappliedBlock, cluster_block_attributes, state_after_unapplied,
+    LocalBlockOptions, UnappliedBlock, cluster_block_attributes, state_after_unapplied_blocks,
 };
 use blockraft_scheduler::{
-    BlockToExecute, DistributionPolicy, ExecutionFeedback, ExecutionJobId, ExecutorSyncState,
-    JobBlockSource, JobCommand, JobEvent, JobTracker, MonotonicMicros, PoolBlockParams,
-    RefusedWorkUnit, WorkUnit, WorkUnitDecision, WorkUnitGuard, WorkUnitRefusal, WorkUnitResult,
-    WorkUnitTask,
+    BlockExecutionFeedback, BlockToExecute, ExecutionDistributionPolicy, ExecutionJobBlockSource,
+    ExecutionJobCommand, ExecutionJobEvent, ExecutionJobId, ExecutionJobTracker,
+    ExecutorNodeStatus, MonotonicMicros, PoolBlockBuildParams, RefusedWorkUnit, WorkUnit,
+    WorkUnitAcceptance, WorkUnitFencingGuard, WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -39,9 +39,9 @@ pub(crate) const WORK_UNIT_PARENT_TIMEOUT_MS: u64 = 200;
 /// A simulated node's state in distributed execution, both as a leader and as an executor.
 #[derive(Debug)]
 pub(crate) struct DistributedExecutionState {
-    pub(crate) distribution: DistributionPolicy,
-    tracker: JobTracker,
-    work_unit_guard: WorkUnitGuard,
+    pub(crate) distribution: ExecutionDistributionPolicy,
+    tracker: ExecutionJobTracker,
+    work_unit_guard: WorkUnitFencingGuard,
     job: Option<DistributedBlockJob>,
     timer_at: Option<MonotonicMicros>,
 }
@@ -70,12 +70,12 @@ struct BlockExecutionInputs {
 }
 
 impl DistributedExecutionState {
-    pub(crate) fn new(id: NodeId, distribution: DistributionPolicy) -> Self {
-        let tracker = JobTracker::new(id, B256::ZERO, 1, distribution);
+    pub(crate) fn new(id: NodeId, distribution: ExecutionDistributionPolicy) -> Self {
+        let tracker = ExecutionJobTracker::new(id, B256::ZERO, 1, distribution);
         Self {
             distribution,
             tracker,
-            work_unit_guard: WorkUnitGuard::default(),
+            work_unit_guard: WorkUnitFencingGuard::default(),
             job: None,
             timer_at: None,
         }
@@ -93,11 +93,11 @@ impl BlockExecutionInputs {
         let header = &next_block_header(spec, &self.parent, &self.attributes);
         let input =
             BlockExecutionInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
-        let state = state_after_unapplied(self.state.clone(), &self.unapplied_blocks);
-        let execute = if job.has_legacy_outcomes() {
-            execute_legacy_block_share
+        let state = state_after_unapplied_blocks(self.state.clone(), &self.unapplied_blocks);
+        let execute = if job.uses_legacy_outcome_encoding() {
+            execute_tx_subset_legacy
         } else {
-            execute_block_share
+            execute_tx_subset
         };
         execute(&input, &state, indices, ExecutionOptions::with_threads(1))
             .expect("the state is in memory")
@@ -114,8 +114,8 @@ impl SimulatedNode {
         serial_proposal: BlockProposal,
         ctx: &mut NodeEventContext<'_>,
     ) -> Option<BlockProposal> {
-        if self.distributed_execution.distribution == DistributionPolicy::Off
-            || request.instant_batch.is_some()
+        if self.distributed_execution.distribution == ExecutionDistributionPolicy::Off
+            || request.instant_mining_batch.is_some()
         {
             return Some(serial_proposal);
         }
@@ -123,21 +123,22 @@ impl SimulatedNode {
         if plan.has_overrides() {
             return Some(serial_proposal);
         }
-        let BlockBuildInput { parent, attributes, candidates, .. } = plan.execution_input();
-        let source = JobBlockSource::Pool(PoolBlockParams {
+        let BlockBuildInput { parent, attributes, candidate_transactions, .. } =
+            plan.execution_input();
+        let source = ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
             term: request.proposer.term,
             timestamp: attributes.timestamp,
             fee_recipient: attributes.fee_recipient,
             gas_limit: attributes.gas_limit,
-            pool_index: plan.applied_log_index,
+            pool_log_index: plan.applied_log_index,
             admission_ids: plan.admission_ids().to_vec(),
         });
         let work = BlockToExecute {
             height: parent.number + 1,
-            parent: parent.hash(),
-            version: self.chain.settings().cluster_version(),
+            parent_hash: parent.hash(),
+            cluster_version: self.chain.settings().cluster_version(),
             source,
-            transactions: candidates.to_vec(),
+            transactions: candidate_transactions.to_vec(),
         };
         let inputs = BlockExecutionInputs {
             settings: self.chain.settings(),
@@ -145,14 +146,17 @@ impl SimulatedNode {
             unapplied_blocks: plan.unapplied_blocks.to_vec(),
             parent: parent.clone(),
             attributes: attributes.clone(),
-            transactions: candidates.to_vec(),
+            transactions: candidate_transactions.to_vec(),
         };
         self.close_job(ctx);
         let commands =
             self.distributed_execution.tracker.start_block(MonotonicMicros(1000 * ctx.now), work);
         let mut local_proposal = None;
-        match commands.iter().find(|command| matches!(command, JobCommand::RunLocalShare { .. })) {
-            Some(&JobCommand::RunLocalShare { job: id, .. }) => {
+        match commands
+            .iter()
+            .find(|command| matches!(command, ExecutionJobCommand::RunLocalShare { .. }))
+        {
+            Some(&ExecutionJobCommand::RunLocalShare { job: id, .. }) => {
                 self.distributed_execution.job = Some(DistributedBlockJob {
                     id,
                     build_id,
@@ -170,7 +174,7 @@ impl SimulatedNode {
     /// Reports the role, the voters and the head to the state machine that tracks distributed
     /// execution.
     pub(crate) fn update_job_tracker(&mut self, ctx: &mut NodeEventContext<'_>) {
-        if self.distributed_execution.distribution != DistributionPolicy::Off {
+        if self.distributed_execution.distribution != ExecutionDistributionPolicy::Off {
             let members = self.raft.members();
             let leader_term = self.raft.is_leader().then(|| self.raft.term());
             let peers = members
@@ -178,22 +182,26 @@ impl SimulatedNode {
                 .into_iter()
                 .filter(|id| *id != self.id && members.is_voter(*id))
                 .collect();
-            self.on_job_event(JobEvent::RoleChanged { leader_term, peers }, ctx);
+            self.on_job_event(ExecutionJobEvent::RoleChanged { leader_term, peers }, ctx);
             self.on_job_event(
-                JobEvent::BlockApplied { height: self.chain.ledger.head().number },
+                ExecutionJobEvent::BlockApplied { height: self.chain.ledger.head().number },
                 ctx,
             );
         }
     }
 
-    pub(crate) fn on_job_event(&mut self, event: JobEvent, ctx: &mut NodeEventContext<'_>) {
-        if event == JobEvent::Timer
+    pub(crate) fn on_job_event(
+        &mut self,
+        event: ExecutionJobEvent,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
+        if event == ExecutionJobEvent::Timer
             && self.chain.config.mutant == Some(ChainSimulationMutant::LateUnitsAwaited)
         {
             return;
         }
         let now = MonotonicMicros(1000 * ctx.now);
-        if event != JobEvent::Timer
+        if event != ExecutionJobEvent::Timer
             || self.distributed_execution.timer_at.take_if(|at| *at <= now).is_some()
         {
             for command in self.distributed_execution.tracker.step(now, event) {
@@ -202,15 +210,19 @@ impl SimulatedNode {
         }
     }
 
-    fn perform_job_command(&mut self, command: JobCommand, ctx: &mut NodeEventContext<'_>) {
+    fn perform_job_command(
+        &mut self,
+        command: ExecutionJobCommand,
+        ctx: &mut NodeEventContext<'_>,
+    ) {
         match (command, &mut self.distributed_execution.job) {
-            (JobCommand::SendWorkUnit { to, unit }, _) => {
+            (ExecutionJobCommand::SendWorkUnit { to, unit }, _) => {
                 // Sometimes the connection breaks. Otherwise only the tracker's deadlines notice a
                 // lost work unit.
                 if ctx.is_injecting_faults && ctx.rng.chance_permille(300) {
                     ctx.schedule(
                         20..=300,
-                        SimulatedNodeEvent::JobTrackerInput(JobEvent::WorkUnitLost {
+                        SimulatedNodeEvent::JobTrackerInput(ExecutionJobEvent::WorkUnitLost {
                             to,
                             unit: unit.id,
                         }),
@@ -221,20 +233,20 @@ impl SimulatedNode {
                     packet: SimulatedPeerPacket::WorkUnitRequest(Box::new(unit)),
                 });
             }
-            (JobCommand::RunLocalShare { job, share, indices }, Some(open_job))
+            (ExecutionJobCommand::RunLocalShare { job, share, indices }, Some(open_job))
                 if open_job.id == job =>
             {
                 open_job.outcomes.insert(share, open_job.inputs.execute(open_job.id, &indices));
                 ctx.schedule(
                     0..=3,
-                    SimulatedNodeEvent::JobTrackerInput(JobEvent::LocalShareDone {
+                    SimulatedNodeEvent::JobTrackerInput(ExecutionJobEvent::LocalShareDone {
                         job,
                         share,
                         elapsed_us: 500,
                     }),
                 );
             }
-            (JobCommand::StoreResult { job, share, indices, result }, Some(open_job))
+            (ExecutionJobCommand::StoreResult { job, share, indices, result }, Some(open_job))
                 if open_job.id == job =>
             {
                 let outcomes = decode_tx_outcomes(&result).expect("a member has encoded them");
@@ -247,15 +259,21 @@ impl SimulatedNode {
                         .collect(),
                 );
             }
-            (JobCommand::SetTimer { at }, _) => {
+            (ExecutionJobCommand::SetTimer { at }, _) => {
                 self.distributed_execution.timer_at = Some(at);
                 let delay = at.0.div_ceil(1000).saturating_sub(ctx.now);
-                ctx.schedule(delay..=delay, SimulatedNodeEvent::JobTrackerInput(JobEvent::Timer));
+                ctx.schedule(
+                    delay..=delay,
+                    SimulatedNodeEvent::JobTrackerInput(ExecutionJobEvent::Timer),
+                );
             }
-            (JobCommand::CloseJob { job }, Some(open_job)) if open_job.id == job => {
+            (ExecutionJobCommand::CloseJob { job }, Some(open_job)) if open_job.id == job => {
                 self.close_job(ctx)
             }
-            (JobCommand::CloseJob { .. } | JobCommand::ExecuteLocally { .. }, _) => {}
+            (
+                ExecutionJobCommand::CloseJob { .. } | ExecutionJobCommand::ExecuteLocally { .. },
+                _,
+            ) => {}
             // No simulated member computes wrongly, so results never differ.
             (command, _) => ctx
                 .observer
@@ -288,22 +306,29 @@ impl SimulatedNode {
             attributes,
             transactions,
         } = &job.inputs;
-        let input =
-            BlockBuildInput { spec: settings.spec(), parent, attributes, candidates: transactions };
-        let remote_outcomes = std::mem::take(&mut job.outcomes).into_values().flatten().collect();
+        let input = BlockBuildInput {
+            spec: settings.spec(),
+            parent,
+            attributes,
+            candidate_transactions: transactions,
+        };
+        let remote_tx_outcomes =
+            std::mem::take(&mut job.outcomes).into_values().flatten().collect();
         let options = ExecutionOptions {
-            remote_outcomes,
+            remote_tx_outcomes,
             record_writes: true,
             ..ExecutionOptions::with_threads(1)
         };
         let result = build_block_parallel(
             &input,
-            &state_after_unapplied(state.clone(), unapplied_blocks),
+            &state_after_unapplied_blocks(state.clone(), unapplied_blocks),
             options,
         )?;
-        let feedback =
-            ExecutionFeedback { writes: result.written_locations, ..ExecutionFeedback::default() };
-        self.distributed_execution.tracker.learn_from_block(transactions, &feedback);
+        let feedback = BlockExecutionFeedback {
+            writes: result.written_locations,
+            ..BlockExecutionFeedback::default()
+        };
+        self.distributed_execution.tracker.update_predictions(transactions, &feedback);
         let built = result.block;
         let serial = &job.serial_proposal.block_entry;
         let header = Header { state_root: serial.header.state_root, ..built.header };
@@ -323,8 +348,8 @@ impl SimulatedNode {
         ctx: &mut NodeEventContext<'_>,
     ) {
         let head = self.chain.ledger.head();
-        let position = ExecutorSyncState {
-            cluster: B256::ZERO,
+        let position = ExecutorNodeStatus {
+            cluster_id: B256::ZERO,
             term: self.raft.term(),
             leader: self.raft.leader(),
             height: head.number,
@@ -332,25 +357,27 @@ impl SimulatedNode {
             applied_index: self.chain.applied_index(),
         };
         let result = match self.distributed_execution.work_unit_guard.check(&unit, &position) {
-            WorkUnitDecision::Run => execute_work_unit(&self.chain, &unit),
-            WorkUnitDecision::Wait if ctx.now < deadline => {
+            WorkUnitAcceptance::Run => execute_work_unit(&self.chain, &unit),
+            WorkUnitAcceptance::Wait if ctx.now < deadline => {
                 return ctx.schedule(5..=15, SimulatedNodeEvent::RetryWorkUnit { unit, deadline });
             }
-            WorkUnitDecision::Wait => Err(position.lag_refusal()),
-            WorkUnitDecision::Refuse(refusal) => Err(refusal),
+            WorkUnitAcceptance::Wait => Err(position.refusal_for_lagging()),
+            WorkUnitAcceptance::Refuse(refusal) => Err(refusal),
         };
         let unit_id = unit.id;
         let executor = self.id;
         let event = match result {
-            Ok(result) => JobEvent::ResultReceived(WorkUnitResult {
+            Ok(result) => ExecutionJobEvent::ResultReceived(WorkUnitResult {
                 unit_id,
                 executor,
-                run_us: 500,
-                result: result.into(),
+                execution_time_us: 500,
+                encoded_outcomes: result.into(),
             }),
-            Err(refusal) => {
-                JobEvent::WorkUnitRefused(RefusedWorkUnit { echo: unit_id, executor, refusal })
-            }
+            Err(refusal) => ExecutionJobEvent::WorkUnitRefused(RefusedWorkUnit {
+                echo: unit_id,
+                executor,
+                refusal,
+            }),
         };
         ctx.effects.push(SimulatedNodeEffect::SendPacket {
             to: unit_id.fence.leader,
@@ -362,7 +389,9 @@ impl SimulatedNode {
 /// Executes a work unit's transactions on the head, and returns their encoded results.
 fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>, WorkUnitRefusal> {
     let WorkUnitTask::Pool(work) = &unit.task else { return Err(WorkUnitRefusal::Failed) };
-    let find = |&id| chain.pool().get_by_id(id).cloned().ok_or(WorkUnitRefusal::Transaction { id });
+    let find = |&id| {
+        chain.pool().get_by_admission_id(id).cloned().ok_or(WorkUnitRefusal::Transaction { id })
+    };
     let transactions = work.transactions.iter().map(find).collect::<Result<_, _>>()?;
     let parent = chain.ledger.head().clone();
     let fence = unit.id.fence;

@@ -1,7 +1,7 @@
 //! The faults that a run injects in its first phase, chosen randomly from the seed.
 
 use crate::{network::SimulatedNetwork, node::SimulatedNode, rng::SeededRng};
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 
 /// The offset of a wrong clock from the true time: one month.
 const WRONG_CLOCK_OFFSET_MS: i64 = 30 * 86_400_000;
@@ -36,7 +36,7 @@ impl SimulatedFault {
         // Faults of the leader are the interesting ones.
         let node = leader
             .filter(|_| rng.chance_permille(600))
-            .map_or(random_node, |leader| node_number(leader.id));
+            .map_or(random_node, |leader| node_number_from_raft_id(leader.id));
         match rng.next_below(100) {
             0..=9 => Self::Wipe { node, down_ms: rng.next_in_range(20..=1500) },
             10..=24 => Self::Crash { nodes: vec![node], down_ms: rng.next_in_range(20..=1500) },

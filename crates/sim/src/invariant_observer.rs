@@ -2,14 +2,16 @@
 //! invariants.
 
 use crate::{
-    InstantCounts, SIMULATION_START_UNIX_MS,
-    chain::SimulatedChain,
-    invariants::{Fingerprint, SimulationInvariantSet, SimulationObservation},
-    trace::SimulationTrace,
+    InstantBlockBuildCounts, SIMULATION_START_UNIX_MS,
+    event_trace::SimulationTrace,
+    invariants::{SimulationInvariantSet, SimulationObservation, TxPoolFingerprint},
+    simulated_chain::SimulatedChain,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{LogEntry, NodeId, Transaction};
-use blockraft_replica::{AppliedEntryResult, BlockProposer, ChainEvent, ChainView, EntryRejection};
+use blockraft_replica::{
+    AppliedEntryResult, BlockProposer, ChainEvent, ChainView, LogEntryRejection,
+};
 use blockraft_txpool::PoolRemovalReason;
 use std::collections::BTreeSet;
 
@@ -28,7 +30,7 @@ pub(crate) struct InvariantObserver {
     /// The hashes of the instant blocks that leaders have built, each directly from a submitted
     /// batch.
     pub(crate) instant_block_hashes: BTreeSet<B256>,
-    pub(crate) instant_block_counts: InstantCounts,
+    pub(crate) instant_block_counts: InstantBlockBuildCounts,
     /// The highest log index that any member has applied.
     highest_applied_index: u64,
     /// The log indexes of blocks that were rejected as invalid.
@@ -63,7 +65,7 @@ impl InvariantObserver {
             remote_outcome_count: 0,
             applied_block_indexes: BTreeSet::new(),
             instant_block_hashes: BTreeSet::new(),
-            instant_block_counts: InstantCounts::default(),
+            instant_block_counts: InstantBlockBuildCounts::default(),
             highest_applied_index: 0,
             rejected_block_indexes: BTreeSet::new(),
             evicted_txs: BTreeSet::new(),
@@ -89,8 +91,8 @@ impl InvariantObserver {
         self.observe(&SimulationObservation::LogIndexReached {
             node,
             index: chain.applied_index(),
-            pool: Fingerprint::from_pool(&chain.pool()),
-            command_index: chain.development_state().log_index,
+            pool: TxPoolFingerprint::from_pool(&chain.pool()),
+            command_index: chain.development_state().last_change_log_index,
             head: (head.number, head.hash()),
         });
     }
@@ -105,7 +107,7 @@ impl InvariantObserver {
     ) {
         let ObservedLogEntry { node, bytes, pool_before: mut known, result, events } = entry;
         let index = chain.applied_index();
-        let command_index = chain.development_state().log_index;
+        let command_index = chain.development_state().last_change_log_index;
         self.trace.add_line(now, node, || format!("{index}: {result:?}"));
         if index > self.highest_applied_index {
             self.highest_applied_index = index;
@@ -162,7 +164,9 @@ impl InvariantObserver {
             (AppliedEntryResult::AdmittedWithoutBlock { .. }, _) => {
                 self.instant_block_counts.rejected += 1
             }
-            (_, [ChainEvent::InstantBlockAdded(_)]) => self.instant_block_counts.added += 1,
+            (_, [ChainEvent::InstantBlockAdded(_)]) => {
+                self.instant_block_counts.appended_with_batch += 1
+            }
             (_, [ChainEvent::BlockAdded(block)]) => {
                 self.instant_block_counts.overdue +=
                     u64::from(self.instant_block_hashes.contains(&block.hash()));
@@ -190,7 +194,7 @@ impl InvariantObserver {
         &mut self,
         chain: &SimulatedChain,
         bytes: &[u8],
-        rejection: &EntryRejection,
+        rejection: &LogEntryRejection,
     ) {
         let header = &match LogEntry::decode(bytes) {
             Ok(LogEntry::Block(entry)) => entry.header,
@@ -202,16 +206,18 @@ impl InvariantObserver {
         let is_logged_in_build_term =
             BlockProposer::from_header(header).is_some_and(|origin| origin.term == term);
         match rejection {
-            EntryRejection::StaleBlock => {
+            LogEntryRejection::StaleBlock => {
                 self.observe(&SimulationObservation::BlockOutdated { hash })
             }
-            EntryRejection::ParentNotHead => self.observe(&SimulationObservation::BlockNotOnHead {
-                command_index: chain.development_state().log_index,
-                number: header.number,
-                hash,
-                parent: header.parent_hash,
-                is_logged_in_build_term,
-            }),
+            LogEntryRejection::ParentNotHead => {
+                self.observe(&SimulationObservation::BlockNotOnHead {
+                    command_index: chain.development_state().last_change_log_index,
+                    number: header.number,
+                    hash,
+                    parent: header.parent_hash,
+                    is_logged_in_build_term,
+                })
+            }
             _ => {
                 self.rejected_block_indexes.insert(index);
                 self.observe(&SimulationObservation::BlockRejected {

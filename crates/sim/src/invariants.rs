@@ -1,28 +1,28 @@
 //! The invariants of every run, with one file per property. Each receives the observations of a run
 //! in order and reports the first violation.
 
-use crate::chain::SimulatedChain;
+use crate::simulated_chain::SimulatedChain;
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, ReplicatedSettings, SealedBlock};
-use blockraft_replica::{ChainView, EntryRejection};
+use blockraft_replica::{ChainView, LogEntryRejection};
 use blockraft_txpool::TransactionPool;
 use std::sync::Arc;
 
-mod allowlists_hold;
-mod log_is_held;
+mod allowlists_enforced;
+mod block_agreement;
+mod liveness;
 mod no_acked_tx_lost;
+mod no_future_timestamps;
+mod no_premature_compaction;
+mod no_stale_rejections;
 mod nonces_contiguous;
-mod one_block_at_a_height;
 mod one_leader_per_term;
 mod only_valid_blocks;
-mod pools_equal;
-mod progress;
-mod refusals_are_current;
 mod serial_equivalence;
-mod settings_hold;
-mod time_holds;
+mod settings_agreement;
+mod txpools_identical;
 
-pub(crate) use pools_equal::Fingerprint;
+pub(crate) use txpools_identical::TxPoolFingerprint;
 
 /// An event of a simulation run, which is checked against the invariants.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(crate) enum SimulationObservation<'a> {
     LogIndexReached {
         node: NodeId,
         index: u64,
-        pool: Fingerprint,
+        pool: TxPoolFingerprint,
         /// The log index of the last test method command, such as a revert.
         command_index: u64,
         head: (u64, B256),
@@ -70,7 +70,7 @@ pub(crate) enum SimulationObservation<'a> {
     /// A committed block on the head was rejected as invalid.
     BlockRejected {
         hash: B256,
-        rejection: &'a EntryRejection,
+        rejection: &'a LogEntryRejection,
         /// Whether the block was logged in the term in which it was built.
         is_logged_in_build_term: bool,
     },
@@ -153,19 +153,19 @@ pub(crate) struct SimulationInvariantSet(Vec<Box<dyn SimulationInvariant>>);
 impl SimulationInvariantSet {
     pub(crate) fn new() -> Self {
         Self(vec![
-            Box::new(one_leader_per_term::OneLeaderPerTerm::default()),
-            Box::new(one_block_at_a_height::OneBlockAtAHeight::default()),
-            Box::new(only_valid_blocks::OnlyValidBlocks::default()),
-            Box::new(nonces_contiguous::NoncesContiguous::default()),
-            Box::new(pools_equal::PoolsEqual::default()),
-            Box::new(no_acked_tx_lost::NoAckedTxLost::default()),
-            Box::new(serial_equivalence::SerialEquivalence),
-            Box::new(settings_hold::SettingsHold::default()),
-            Box::new(allowlists_hold::AllowlistsHold),
-            Box::new(refusals_are_current::RefusalsAreCurrent::default()),
-            Box::new(time_holds::TimeHolds),
-            Box::new(log_is_held::LogIsHeld::default()),
-            Box::new(progress::Progress::default()),
+            Box::new(one_leader_per_term::OneLeaderPerTermInvariant::default()),
+            Box::new(block_agreement::OneBlockPerHeightInvariant::default()),
+            Box::new(only_valid_blocks::BlockValidityInvariant::default()),
+            Box::new(nonces_contiguous::ContiguousNoncesInvariant::default()),
+            Box::new(txpools_identical::TxPoolsEqualInvariant::default()),
+            Box::new(no_acked_tx_lost::NoAckedTxLostInvariant::default()),
+            Box::new(serial_equivalence::SerialEquivalenceInvariant),
+            Box::new(settings_agreement::ChainSettingsInvariant::default()),
+            Box::new(allowlists_enforced::AllowlistEnforcementInvariant),
+            Box::new(no_stale_rejections::NoStaleRefusalInvariant::default()),
+            Box::new(no_future_timestamps::BlockTimestampInvariant),
+            Box::new(no_premature_compaction::LogRetentionInvariant::default()),
+            Box::new(liveness::LivenessInvariant::default()),
         ])
     }
 

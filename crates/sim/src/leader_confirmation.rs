@@ -2,16 +2,16 @@
 //! term, as Raft's read barrier does in the node.
 
 use crate::{
-    block_production::SubmittingGateway,
+    block_production::TxBatchOrigin,
     invariants::SimulationObservation,
-    mutants::ChainSimulationMutant,
     node::{
         NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
         SimulatedPeerPacket,
     },
+    planted_bugs::ChainSimulationMutant,
 };
 use blockraft_primitives::NodeId;
-use blockraft_replica::UnmergedAdmissionVerdicts;
+use blockraft_replica::PrecheckAndPoolVerdicts;
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,13 +23,13 @@ const LEADER_CONFIRMATION_TIMEOUT_MS: u64 = 200;
 /// id that is never reused.
 #[derive(Debug, Default)]
 pub(crate) struct PendingLeaderConfirmations {
-    pub(crate) waiting: BTreeMap<u64, UnconfirmedAdmissionVerdicts>,
+    pub(crate) waiting: BTreeMap<u64, UnconfirmedTxAdmissions>,
     next_id: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct UnconfirmedAdmissionVerdicts {
-    submitter: SubmittingGateway,
+pub(crate) struct UnconfirmedTxAdmissions {
+    submitter: TxBatchOrigin,
     verdicts: Vec<Result<(), PoolError>>,
     term: u64,
     decided_at: u64,
@@ -41,15 +41,15 @@ impl SimulatedNode {
     /// member still leading, a quorum confirms its term first.
     pub(crate) fn send_verdicts(
         &mut self,
-        submitter: SubmittingGateway,
-        pending: UnmergedAdmissionVerdicts,
+        submitter: TxBatchOrigin,
+        pending: PrecheckAndPoolVerdicts,
         ctx: &mut NodeEventContext<'_>,
     ) {
         let needs_confirmation = pending.needs_leader_confirmation()
             && self.chain.config.mutant != Some(ChainSimulationMutant::RefusalUnconfirmed);
         let verdicts = pending.merge(&self.chain);
         let term = self.raft.term();
-        let held = UnconfirmedAdmissionVerdicts {
+        let held = UnconfirmedTxAdmissions {
             submitter,
             verdicts,
             term,
@@ -104,11 +104,7 @@ impl SimulatedNode {
         }
     }
 
-    fn release_verdicts(
-        &mut self,
-        held: UnconfirmedAdmissionVerdicts,
-        ctx: &mut NodeEventContext<'_>,
-    ) {
+    fn release_verdicts(&mut self, held: UnconfirmedTxAdmissions, ctx: &mut NodeEventContext<'_>) {
         if held.verdicts.iter().any(Result::is_err) {
             ctx.observer.observe(&SimulationObservation::RefusalSent {
                 term: held.term,

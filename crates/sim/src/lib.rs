@@ -3,7 +3,7 @@
 //! **Public API**: [`run_chain_simulation`] runs one seed and returns the outcome. Every member
 //! runs the product's `replica` crate, with the real pool, executor, trie and encodings. This crate
 //! supplies what surrounds it: Raft, disks, the network, clocks and clients.
-//! [`run_follow_simulation`] runs a cluster that follows another chain, and
+//! [`run_chain_follow_simulation`] runs a cluster that follows another chain, and
 //! [`run_recovery_simulation`] one that recovers from a fault outside Raft's model.
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an
@@ -19,37 +19,39 @@
 //! product's code: a simulator that does not find them would not find real ones.
 
 mod block_production;
-mod chain;
 mod chain_simulation;
-mod clock_probes;
+mod clock_skew_probes;
+mod cluster_recovery;
 mod distributed_execution;
+mod event_trace;
 mod faults;
-mod follow;
-mod gateway;
+mod follow_upstream;
 mod invariant_observer;
 mod invariants;
 mod leader_confirmation;
 mod log_entry_builders;
-mod mutants;
 mod network;
 mod node;
 mod operator_actions;
+mod planted_bugs;
 mod raft;
 mod raft_membership;
-mod recovery;
 mod rng;
+mod simulated_chain;
 mod simulated_storage;
 mod state_transfer;
-mod trace;
+mod tx_gateway;
 mod workload;
 
 use chain_simulation::ChainSimulation;
-pub use follow::{FollowSimulationSummary, run_follow_simulation, run_upstream_reset_simulation};
-pub use mutants::ChainSimulationMutant;
-pub use recovery::{
-    ClusterRecoveryMutant, ClusterRecoveryOutcome, DataLossSafeguard, FaultOutsideRaftModel,
-    RecoverySummary, run_recovery_simulation, run_recovery_without_safeguard,
+pub use cluster_recovery::{
+    ClusterRecoveryMutant, DataLossSafeguard, FaultOutsideRaftModel, RecoverySimulationOutcome,
+    RecoverySimulationStats, run_recovery_simulation, run_recovery_without_safeguard,
 };
+pub use follow_upstream::{
+    ChainFollowSimulationStats, run_chain_follow_simulation, run_upstream_reset_simulation,
+};
+pub use planted_bugs::ChainSimulationMutant;
 
 /// The Unix time at which a simulated run starts, in milliseconds.
 const SIMULATION_START_UNIX_MS: u64 = 1_800_000_000_000;
@@ -58,51 +60,51 @@ const SIMULATION_START_UNIX_MS: u64 = 1_800_000_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ChainSimulationOptions {
     /// The deliberate bug to plant, to show that the invariants detect it.
-    pub mutant: Option<ChainSimulationMutant>,
+    pub injected_bug: Option<ChainSimulationMutant>,
     /// Whether to retain every line of the trace, instead of only the last ones.
     pub retains_whole_trace: bool,
 }
 
 /// Event counts of one run of the chain simulator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct ChainSimulationStats {
     /// Height of the chain at the end.
-    pub blocks: u64,
+    pub final_height: u64,
     /// Number of transactions in the chain.
     pub transactions: usize,
     /// Number of blocks built on a parent that was not applied yet.
-    pub pipelined: u64,
+    pub pipelined_blocks: u64,
     /// Number of blocks that reverts removed from the chain.
-    pub unwound: u64,
+    pub unwound_blocks: u64,
     /// Number of blocks that were applied again after a revert, with the same hash.
-    pub repeated: usize,
+    pub reapplied_blocks: usize,
     /// Number of transactions that were evicted from the pool.
-    pub evicted: usize,
+    pub evicted_transactions: usize,
     /// Number of transactions that a change of an allowlist removed from the pool.
-    pub denied: usize,
+    pub disallowed_transactions: usize,
     /// Number of committed blocks that were rejected as invalid.
-    pub refused: usize,
+    pub rejected_blocks: usize,
     /// Counts of instant blocks, which are built from a batch of transactions before its admission.
-    pub instant: InstantCounts,
+    pub instant_blocks: InstantBlockBuildCounts,
     /// Number of transaction execution results that followers computed for a leader.
-    pub remote_outcomes: u64,
+    pub remote_tx_outcomes: u64,
     /// The last Raft term.
-    pub terms: u64,
+    pub last_raft_term: u64,
     /// Number of disks that were erased.
-    pub wipes: u64,
+    pub disk_wipes: u64,
     /// Number of clocks that were set wrong by a month.
-    pub wrong_clocks: u64,
+    pub clock_faults: u64,
     /// Simulated duration of the run, in milliseconds.
-    pub virtual_ms: u64,
+    pub simulated_time_ms: u64,
 }
 
 /// Counts of instant blocks, which are built directly from a submitted batch of transactions, by
 /// their outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InstantCounts {
+pub struct InstantBlockBuildCounts {
     /// Number of instant blocks that were appended in the same log entry as the transaction batch
     /// that they were built from.
-    pub added: u64,
+    pub appended_with_batch: u64,
     /// Number of instant blocks that were rejected, while their transaction batch was admitted to
     /// the pool.
     pub rejected: u64,
@@ -123,7 +125,7 @@ pub struct ChainSimulationOutcome {
     /// The last lines of the simulation's event trace, or all of them if the options request that.
     pub trace: Vec<String>,
     /// Counts of the run's blocks, transactions and faults.
-    pub summary: Summary,
+    pub summary: ChainSimulationStats,
 }
 
 /// Runs the chain simulator for one seed.

@@ -2,24 +2,24 @@
 
 use crate::{
     SIMULATION_START_UNIX_MS,
-    chain::{BlockCorruption, FatalNodeError, SimulatedChain},
+    simulated_chain::{BlockCorruption, FatalNodeError, SimulatedChain},
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
 use blockraft_primitives::{
-    AdmissionBatch, DevelopmentCommand, FinalityHashes, InstantBlockEntry, LogEntry, NewHeadEntry,
-    PayloadEntry, SavedStateBlock, StateDiff, Transaction, encode_stored_receipts,
-    encode_stored_transactions,
+    DevelopmentCommand, ExecutedPayloadLogEntry, FinalityHashes, InstantMiningLogEntry, LogEntry,
+    NewHeadLogEntry, StateDiff, StateDumpBlock, Transaction, TxAdmissionBatch,
+    encode_stored_receipts, encode_stored_transactions,
 };
 use blockraft_replica::{BlockBuildRequest, BlockProposer, ChainView, LocalBlockOptions};
 use std::sync::Arc;
 
 impl SimulatedChain {
-    /// Builds a block from the pool, or directly from `instant_batch`, and returns its log entry.
-    /// This chain will accept the block unchecked.
+    /// Builds a block from the pool, or directly from `instant_mining_batch`, and returns its log
+    /// entry. This chain will accept the block unchecked.
     pub(crate) fn block_entry(
         &mut self,
         proposer: BlockProposer,
-        instant_batch: Option<Vec<Transaction>>,
+        instant_mining_batch: Option<Vec<Transaction>>,
         corruption: Option<BlockCorruption>,
     ) -> Result<LogEntry, FatalNodeError> {
         let head = self.head();
@@ -32,29 +32,32 @@ impl SimulatedChain {
             unapplied_blocks: Vec::new(),
             in_flight_nonces: Arc::default(),
             execution_time_max: None,
-            last_command_index: self.development_state().log_index,
-            instant_batch,
+            last_dev_command_index: self.development_state().last_change_log_index,
+            instant_mining_batch,
         };
         let proposal = self.build_block(&request, corruption)?;
         self.locally_built_block = Some(proposal.block.header.hash());
         let mut block = proposal.block_entry;
-        let Some(transactions) = request.instant_batch else { return Ok(LogEntry::Block(block)) };
+        let Some(transactions) = request.instant_mining_batch else {
+            return Ok(LogEntry::Block(block));
+        };
         block.transactions.clear();
-        let entry = InstantBlockEntry { batch: AdmissionBatch { transactions }, block: *block };
+        let entry =
+            InstantMiningLogEntry { tx_batch: TxAdmissionBatch { transactions }, block: *block };
         Ok(LogEntry::InstantBlock(Box::new(entry)))
     }
 
     /// Returns the log entry of a development command.
     pub(crate) fn development_command_entry(&self, command: DevelopmentCommand) -> LogEntry {
         LogEntry::Development(Box::new(
-            self.development_state().entry_for_command(command, SIMULATION_START_UNIX_MS),
+            self.development_state().log_entry_for_command(command, SIMULATION_START_UNIX_MS),
         ))
     }
 
     /// Returns the log entry that loads `count` empty blocks of a state dump.
     pub(crate) fn saved_state_entry(&self, count: u64) -> LogEntry {
         let head = self.head();
-        let block = |offset| SavedStateBlock {
+        let block = |offset| StateDumpBlock {
             header: Header { number: head.number + offset, ..self.empty_child_header(&head) },
             transactions: encode_stored_transactions(&[]).into(),
             receipts: encode_stored_receipts(&[]).into(),
@@ -66,10 +69,10 @@ impl SimulatedChain {
     }
 
     /// Returns the entry that replaces the head by an empty block.
-    pub(crate) fn reorg_entry(&self) -> Result<NewHeadEntry, FatalNodeError> {
+    pub(crate) fn reorg_entry(&self) -> Result<NewHeadLogEntry, FatalNodeError> {
         let head = self.head();
         let ancestor = self.header(head.number.saturating_sub(1))?.ok_or("no parent")?;
-        let payload = PayloadEntry {
+        let payload = ExecutedPayloadLogEntry {
             header: self.empty_child_header(&ancestor),
             transactions: Vec::new(),
             withdrawals: Some(Vec::new()),
@@ -78,7 +81,7 @@ impl SimulatedChain {
             access_list: None,
             ommers: Vec::new(),
         };
-        Ok(NewHeadEntry {
+        Ok(NewHeadLogEntry {
             expected_head: head.hash(),
             ancestor_number: ancestor.number,
             ancestor_hash: ancestor.hash(),

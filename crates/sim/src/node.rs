@@ -3,28 +3,28 @@
 
 use crate::{
     SIMULATION_START_UNIX_MS,
-    block_production::SubmittingGateway,
-    chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
-    clock_probes::SimulatedClock,
+    block_production::TxBatchOrigin,
+    clock_skew_probes::SimulatedClock,
     distributed_execution::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_MS},
-    gateway::{ClientTxResponse, SimulatedGateway},
     invariant_observer::{InvariantObserver, ObservedLogEntry},
     invariants::SimulationObservation,
     leader_confirmation::PendingLeaderConfirmations,
-    mutants::MutatedBlockProducer,
+    planted_bugs::ProducerWithPlantedBug,
     raft::{SimulatedRaft, SimulatedRaftMessage, SimulatedRaftOutput},
-    raft_membership::Members,
+    raft_membership::SimulatedRaftMembership,
     rng::SeededRng,
+    simulated_chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
     simulated_storage::SimulatedDisk,
     state_transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage},
+    tx_gateway::{ClientTxResponse, SimulatedGateway},
 };
 use alloy_primitives::Bytes;
-use blockraft_primitives::{LogPosition, MonotonicMillis, NodeId};
+use blockraft_primitives::{MonotonicMillis, NodeId, RaftLogPosition};
 use blockraft_replica::{
     AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProducerInput, ChainView,
     ClockReading, ProposalFailure, ProposedEntryId,
 };
-use blockraft_scheduler::{DistributionPolicy, JobEvent, WorkUnit};
+use blockraft_scheduler::{ExecutionDistributionPolicy, ExecutionJobEvent, WorkUnit};
 use std::{collections::BTreeMap, rc::Rc};
 
 /// Number of entries that may accumulate in the log before it is compacted.
@@ -41,7 +41,7 @@ pub(crate) enum SimulatedNodeEvent {
     /// channels, it sees only the latest values.
     RoleChanged,
     EntriesApplied,
-    ProducerInput(BlockProducerInput<SubmittingGateway>),
+    ProducerInput(BlockProducerInput<TxBatchOrigin>),
     /// The block producer's periodic checks are due.
     ProducerTick,
     BuildBlock {
@@ -52,7 +52,7 @@ pub(crate) enum SimulatedNodeEvent {
     RetryBarrier {
         term: u64,
     },
-    JobTrackerInput(JobEvent),
+    JobTrackerInput(ExecutionJobEvent),
     /// Transactions received from the leader for execution check again whether their parent block
     /// is applied.
     RetryWorkUnit {
@@ -88,7 +88,7 @@ pub(crate) enum SimulatedPeerPacket {
     },
     StateTransfer(SimulatedStateTransferMessage),
     WorkUnitRequest(Box<WorkUnit>),
-    WorkUnitResponse(Box<JobEvent>),
+    WorkUnitResponse(Box<ExecutionJobEvent>),
     /// A batch of transactions that a gateway forwards to the leader, as an encoded peer request.
     SubmitRequest {
         attempt: u64,
@@ -157,7 +157,7 @@ pub(crate) struct SimulatedNode {
     retained_entry_count: u64,
     pub(crate) raft: SimulatedRaft,
     pub(crate) chain: SimulatedChain,
-    pub(crate) producer: MutatedBlockProducer,
+    pub(crate) producer: ProducerWithPlantedBug,
     /// The time at which the block producer's timer fires.
     pub(crate) producer_timer_at: Option<MonotonicMillis>,
     /// The Raft term and the log index of the settings when this node last proposed a change of
@@ -184,10 +184,10 @@ pub(crate) struct SimulatedNode {
 impl SimulatedNode {
     pub(crate) fn new(
         id: NodeId,
-        initial_members: Option<Members>,
+        initial_members: Option<SimulatedRaftMembership>,
         retained_entry_count: u64,
         config: SimulatedChainConfig,
-        distribution: DistributionPolicy,
+        distribution: ExecutionDistributionPolicy,
     ) -> Result<Self, FatalNodeError> {
         let disk = SimulatedDisk::new(&config.genesis);
         let chain = SimulatedChain::open(config, disk)?;
@@ -196,7 +196,7 @@ impl SimulatedNode {
             id,
             retained_entry_count,
             raft: SimulatedRaft::new(id, initial_members),
-            producer: MutatedBlockProducer::new(&chain, now, id),
+            producer: ProducerWithPlantedBug::new(&chain, now, id),
             producer_timer_at: None,
             last_settings_proposal: None,
             gateway: SimulatedGateway::default(),
@@ -248,7 +248,7 @@ impl SimulatedNode {
         self.barrier = None;
         self.producer_timer_at = None;
         let now = self.clock_reading(ctx.now);
-        self.producer = MutatedBlockProducer::new(&self.chain, now, self.id);
+        self.producer = ProducerWithPlantedBug::new(&self.chain, now, self.id);
         self.step_producer(BlockProducerInput::EntriesApplied, ctx);
         ctx.observer.observe_position(self.id, &self.chain);
         ctx.schedule(0..=50, SimulatedNodeEvent::ProducerInput(BlockProducerInput::ServingClients));
@@ -383,7 +383,7 @@ impl SimulatedNode {
     pub(crate) fn install_transferred_state(
         &mut self,
         disk: &SimulatedDisk,
-        members: Rc<Members>,
+        members: Rc<SimulatedRaftMembership>,
         ctx: &mut NodeEventContext<'_>,
     ) -> Result<(), FatalNodeError> {
         let position = disk.ledger.applied_index_and_term();
@@ -452,7 +452,7 @@ impl SimulatedNode {
             let Some(entry) = self.raft.entry(index).cloned() else {
                 return Err(format!("entry {index} is to be applied and not in the log").into());
             };
-            let position = LogPosition { term: entry.term, leader: 0, index };
+            let position = RaftLogPosition { term: entry.term, leader: 0, index };
             let result = self.apply_entry(position, &entry.payload, ctx)?;
             ctx.observer.observe_position(self.id, &self.chain);
             if let Some((term, id)) = self.proposals.remove(&index) {
@@ -467,7 +467,7 @@ impl SimulatedNode {
     /// Applies one entry. Raft's internal entries are empty and have no result.
     fn apply_entry(
         &mut self,
-        position: LogPosition,
+        position: RaftLogPosition,
         bytes: &[u8],
         ctx: &mut NodeEventContext<'_>,
     ) -> Result<Option<AppliedEntryResult>, FatalNodeError> {

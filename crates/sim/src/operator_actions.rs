@@ -7,8 +7,8 @@ use crate::{
 };
 use alloy_primitives::Address;
 use blockraft_primitives::{
-    AllowlistChange, ClusterVersion, DevelopmentCommand, LogEntry, SettingsChange, SettingsEntry,
-    SettingsEntryContent,
+    AllowlistChange, ClusterVersion, DevelopmentCommand, LogEntry, SettingsChange,
+    SettingsEntryContent, SettingsLogEntry,
 };
 use blockraft_replica::ChainView;
 
@@ -16,13 +16,13 @@ impl SimulatedNode {
     /// Proposes the next change of settings if one is due, without waiting for the outcome.
     pub(crate) fn propose_settings_change(&mut self, ctx: &NodeEventContext<'_>) {
         let Some(term) = self.producer.leading_term().filter(|_| !ctx.has_settled) else { return };
-        let after = self.chain.settings().record().index;
+        let after = self.chain.settings().stored_form().index;
         if self.raft.is_leader()
             && self.last_settings_proposal != Some((term, after))
             && let Some(content) = self.next_settings_change()
         {
             self.last_settings_proposal = Some((term, after));
-            let entry = SettingsEntry { after, content };
+            let entry = SettingsLogEntry { after, content };
             self.raft.append(LogEntry::Settings(Box::new(entry)).encode());
         }
     }
@@ -52,7 +52,7 @@ impl SimulatedNode {
     /// others. When the faults have stopped, it allows all, so that the run can settle.
     pub(crate) fn propose_allowlist_change(&mut self, ctx: &mut NodeEventContext<'_>) {
         let settings = self.chain.settings();
-        let lists = &settings.record().allowlists;
+        let lists = &settings.stored_form().allowlists;
         if lists.allows_all_accounts()
             || !self.raft.is_leader()
             || self.producer.leading_term().is_none()
@@ -78,9 +78,10 @@ impl SimulatedNode {
         };
         let change =
             settings.prepare_change(&request, &self.chain.head()).expect("the lists are short");
-        let after = settings.record().index;
+        let after = settings.stored_form().index;
         let content = SettingsEntryContent::Change(change);
-        self.raft.append(LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode());
+        self.raft
+            .append(LogEntry::Settings(Box::new(SettingsLogEntry { after, content })).encode());
     }
 
     /// On a development chain, occasionally proposes a snapshot directly after an admission, or a
@@ -115,7 +116,7 @@ impl SimulatedNode {
         let entry = self
             .chain
             .development_state()
-            .entry_for_command(command, self.clock_reading(ctx.now).unix_ms);
+            .log_entry_for_command(command, self.clock_reading(ctx.now).unix_ms);
         self.raft.append(LogEntry::Development(Box::new(entry)).encode());
     }
 }

@@ -8,9 +8,9 @@
 
 mod membership_views;
 
-use crate::{raft_membership::Members, rng::SeededRng};
+use crate::{raft_membership::SimulatedRaftMembership, rng::SeededRng};
 use alloy_primitives::Bytes;
-use blockraft_primitives::{NodeId, generate_raft_id, node_number};
+use blockraft_primitives::{NodeId, generate_raft_id, node_number_from_raft_id};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
@@ -30,7 +30,7 @@ const MEMBER_CONTACT_TIMEOUT_MS: u64 = 400;
 pub(crate) struct SimulatedRaftEntry {
     pub(crate) term: u64,
     pub(crate) payload: Bytes,
-    members: Option<Rc<Members>>,
+    members: Option<Rc<SimulatedRaftMembership>>,
 }
 
 #[derive(Clone, Debug)]
@@ -97,12 +97,12 @@ pub(crate) struct SimulatedRaft {
     voted_for: Option<NodeId>,
     /// Index and term of the last compacted entry.
     last_purged: (u64, u64),
-    members_at_last_purged: Rc<Members>,
+    members_at_last_purged: Rc<SimulatedRaftMembership>,
     entries: VecDeque<SimulatedRaftEntry>,
     synced_index: u64,
     // Volatile.
     /// The log index and the members of the last membership entry in the log, committed or not.
-    members: (u64, Rc<Members>),
+    members: (u64, Rc<SimulatedRaftMembership>),
     role: SimulatedRaftRole,
     leader: Option<NodeId>,
     commit_index: u64,
@@ -135,7 +135,7 @@ impl fmt::Display for SimulatedRaft {
 
 impl SimulatedRaft {
     /// Creates a member, whose log is empty unless it bootstraps the cluster.
-    pub(crate) fn new(id: NodeId, initial_members: Option<Members>) -> Self {
+    pub(crate) fn new(id: NodeId, initial_members: Option<SimulatedRaftMembership>) -> Self {
         let bootstrap_entry = |members| SimulatedRaftEntry {
             term: 0,
             payload: Bytes::new(),
@@ -175,7 +175,8 @@ impl SimulatedRaft {
     /// Simulates the loss of the disk. A Raft id belongs to one log, so the member gets a new id.
     pub(crate) fn wipe_log(&mut self) {
         let lost_log_count = self.lost_log_count + 1;
-        let id = generate_raft_id(node_number(self.id), lost_log_count).expect("machines are few");
+        let id = generate_raft_id(node_number_from_raft_id(self.id), lost_log_count)
+            .expect("machines are few");
         *self = Self { lost_log_count, ..Self::new(id, None) };
     }
 
@@ -183,12 +184,12 @@ impl SimulatedRaft {
         self.id
     }
 
-    pub(crate) fn members(&self) -> &Members {
+    pub(crate) fn members(&self) -> &SimulatedRaftMembership {
         &self.members.1
     }
 
     /// Returns the membership that is in effect at a log index.
-    pub(crate) fn members_at(&self, index: u64) -> Rc<Members> {
+    pub(crate) fn members_at(&self, index: u64) -> Rc<SimulatedRaftMembership> {
         let entry_count = index.saturating_sub(self.last_purged.0) as usize;
         let newest =
             self.entries.iter().take(entry_count).rev().find_map(|entry| entry.members.clone());
@@ -383,7 +384,11 @@ impl SimulatedRaft {
         self.append_as_leader(payload, None)
     }
 
-    fn append_as_leader(&mut self, payload: Bytes, members: Option<Rc<Members>>) -> u64 {
+    fn append_as_leader(
+        &mut self,
+        payload: Bytes,
+        members: Option<Rc<SimulatedRaftMembership>>,
+    ) -> u64 {
         self.entries.push_back(SimulatedRaftEntry { term: self.term, payload, members });
         self.reload_membership();
         self.outputs.push(SimulatedRaftOutput::SyncLog);
@@ -592,7 +597,11 @@ impl SimulatedRaft {
 
     /// Updates the log after the state machine was replaced by a snapshot at `(index, term)` with
     /// these members.
-    pub(crate) fn on_snapshot_installed(&mut self, position: (u64, u64), members: Rc<Members>) {
+    pub(crate) fn on_snapshot_installed(
+        &mut self,
+        position: (u64, u64),
+        members: Rc<SimulatedRaftMembership>,
+    ) {
         let (index, term) = position;
         if self.term_at(index) == Some(term) {
             self.compact(index);

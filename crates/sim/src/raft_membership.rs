@@ -1,22 +1,22 @@
 //! The membership of a simulated cluster, and the changes that its leader makes.
 
 use blockraft_membership::{
-    AutomaticMembershipChange, MembershipView, NodeIntroduction, RejoinDecision, decide_rejoin,
+    AutomaticMembershipChange, MembershipView, NodeDiscoveryInfo, RejoinDecision, decide_rejoin,
     has_learner_caught_up, is_member_unresponsive, next_membership_change,
 };
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::collections::BTreeSet;
 
 /// The voters and learners of a simulated cluster, as of one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Members {
+pub(crate) struct SimulatedRaftMembership {
     /// The voter sets: one normally, and two during joint consensus, when both need a quorum.
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
     /// Members that receive the log but do not vote.
     pub(crate) learners: BTreeSet<NodeId>,
 }
 
-impl Members {
+impl SimulatedRaftMembership {
     pub(crate) fn with_initial_voters(ids: impl IntoIterator<Item = NodeId>) -> Self {
         Self { voters: vec![ids.into_iter().collect()], learners: BTreeSet::new() }
     }
@@ -50,8 +50,11 @@ impl Members {
         mut newcomers: impl Iterator<Item = NodeId>,
     ) -> Option<Self> {
         let target = self.voters.last()?;
-        let members_on_machine =
-            |id| view.members.iter().filter(move |it| node_number(it.id) == node_number(id));
+        let members_on_machine = |id| {
+            view.members
+                .iter()
+                .filter(move |it| node_number_from_raft_id(it.id) == node_number_from_raft_id(id))
+        };
         let operator_promotion = || {
             let mut learners = view
                 .members
@@ -70,9 +73,9 @@ impl Members {
                 Some(Self { voters, learners: &self.learners - &promoted })
             }
             None => newcomers.find_map(|id| {
-                let introduction = NodeIntroduction { id, ..NodeIntroduction::default() };
+                let introduction = NodeDiscoveryInfo { id, ..NodeDiscoveryInfo::default() };
                 let RejoinDecision::AddLearner { replaces } =
-                    decide_rejoin(view, node_number(id), &introduction)
+                    decide_rejoin(view, node_number_from_raft_id(id), &introduction)
                 else {
                     return None;
                 };

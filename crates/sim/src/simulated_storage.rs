@@ -4,9 +4,9 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, keccak256};
 use blockraft_membership::HeadAtLogIndex;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
-    DevelopmentChainState, MemoryState, SealedBlock, SettingsRecord, SlotChange, StateDiff,
-    StateMachineStep, StoredPoolChange,
+    Account, AccountChange, AccountDiff, AppliedLogPosition, ClusterGenesis, DevelopmentChainState,
+    MemoryState, PoolAdmissionId, SealedBlock, SlotChange, StateDiff, StateMachineUpdate,
+    StoredClusterSettings, StoredPoolChange,
 };
 use blockraft_trie::StateTrie;
 use std::{collections::BTreeMap, sync::Arc};
@@ -16,13 +16,13 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(crate) struct SimulatedStorageWrite {
     /// The height to which the chain is unwound before this write is applied.
     pub(crate) unwind_to: Option<u64>,
-    pub(crate) step: StateMachineStep,
+    pub(crate) step: StateMachineUpdate,
 }
 
 /// An applied change that the chain's head does not reflect: an admission to the pool or a change
 /// of the settings, identified by a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NonBlockChange {
+pub(crate) enum PoolOrSettingsChange {
     Admission(B256),
     Settings(B256),
 }
@@ -32,21 +32,21 @@ pub(crate) enum NonBlockChange {
 pub(crate) struct InMemoryLedger {
     genesis: Sealed<Header>,
     genesis_state: Arc<MemoryState>,
-    pub(crate) applied: AppliedPosition,
+    pub(crate) applied: AppliedLogPosition,
     pub(crate) state: Arc<MemoryState>,
     /// The blocks from height 1 on.
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
     diffs: Vec<Arc<StateDiff>>,
     /// The height of each included transaction, by hash.
     pub(crate) tx_heights: BTreeMap<B256, u64>,
-    pub(crate) settings: Arc<SettingsRecord>,
+    pub(crate) settings: Arc<StoredClusterSettings>,
     pub(crate) development: Arc<DevelopmentChainState>,
     /// The number of blocks ever appended, including those that were unwound.
     pub(crate) appended_block_count: u64,
     /// The head after each log entry, from the first one on.
     pub(crate) head_history: Vec<HeadAtLogIndex>,
     /// Every admission to the pool and every change of the settings, in order.
-    pub(crate) non_block_changes: Vec<NonBlockChange>,
+    pub(crate) non_block_changes: Vec<PoolOrSettingsChange>,
 }
 
 impl InMemoryLedger {
@@ -58,7 +58,7 @@ impl InMemoryLedger {
         Self {
             genesis: genesis.header.clone(),
             genesis_state: state.clone(),
-            applied: AppliedPosition::default(),
+            applied: AppliedLogPosition::default(),
             state,
             blocks: Vec::new(),
             diffs: Vec::new(),
@@ -100,7 +100,7 @@ impl InMemoryLedger {
 
     /// Returns the pool admissions and settings changes after the longest prefix that `other`
     /// shares.
-    pub(crate) fn changes_missing_in(&self, other: &Self) -> &[NonBlockChange] {
+    pub(crate) fn changes_missing_in(&self, other: &Self) -> &[PoolOrSettingsChange] {
         let pairs = self.non_block_changes.iter().zip(&other.non_block_changes);
         &self.non_block_changes[pairs.take_while(|(local, other)| local == other).count()..]
     }
@@ -146,16 +146,16 @@ impl InMemoryLedger {
         for change in &step.pool_changes {
             if let StoredPoolChange::Put(record) = change {
                 self.non_block_changes
-                    .push(NonBlockChange::Admission(*record.transaction.tx_hash()));
+                    .push(PoolOrSettingsChange::Admission(*record.transaction.tx_hash()));
             }
         }
         if let Some(settings) = step.settings.as_ref().filter(|it| it.index != self.settings.index)
         {
             self.non_block_changes
-                .push(NonBlockChange::Settings(keccak256(format!("{:?}", settings.changes))));
+                .push(PoolOrSettingsChange::Settings(keccak256(format!("{:?}", settings.changes))));
         }
         self.settings = step.settings.as_ref().unwrap_or(&self.settings).clone();
-        self.development = step.development.as_ref().unwrap_or(&self.development).clone();
+        self.development = step.dev_chain_state.as_ref().unwrap_or(&self.development).clone();
     }
 
     /// Builds the trie of the head's state from scratch.
@@ -180,7 +180,7 @@ impl InMemoryLedger {
 pub(crate) struct SimulatedDisk {
     pub(crate) ledger: InMemoryLedger,
     /// The encoded transactions of the pool, by admission id.
-    pub(crate) pool_records: BTreeMap<AdmissionId, Vec<u8>>,
+    pub(crate) pool_records: BTreeMap<PoolAdmissionId, Vec<u8>>,
 }
 
 impl SimulatedDisk {
@@ -193,7 +193,7 @@ impl SimulatedDisk {
         for change in &write.step.pool_changes {
             match change {
                 StoredPoolChange::Put(record) => {
-                    self.pool_records.insert(record.id, record.encode())
+                    self.pool_records.insert(record.admission_id, record.encode())
                 }
                 StoredPoolChange::Remove(id) => self.pool_records.remove(id),
             };

@@ -2,11 +2,11 @@
 //! All members retain their logs while that is in progress.
 
 use crate::{
-    chain::FatalNodeError,
     invariants::SimulationObservation,
     node::{NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedPeerPacket},
     raft::MACHINE_COUNT_MAX,
-    raft_membership::Members,
+    raft_membership::SimulatedRaftMembership,
+    simulated_chain::FatalNodeError,
     simulated_storage::SimulatedDisk,
 };
 use blockraft_primitives::NodeId;
@@ -24,7 +24,7 @@ pub(crate) enum SimulatedStateTransferMessage {
     PullState,
     State {
         disk: Rc<SimulatedDisk>,
-        members: Rc<Members>,
+        members: Rc<SimulatedRaftMembership>,
     },
     /// Requests that the receiver retain the log after this index.
     HoldLog(u64),
@@ -45,7 +45,7 @@ pub(crate) struct SimulatedStateTransfer {
 #[derive(Debug)]
 struct SimulatedStateDownload {
     disk: Rc<SimulatedDisk>,
-    members: Rc<Members>,
+    members: Rc<SimulatedRaftMembership>,
     /// The time at which the state download is complete and verified.
     ready_at: u64,
 }

@@ -5,14 +5,14 @@
 //! recovery would take half of a run's time.
 
 use crate::{
-    chain::{EXECUTOR_PANIC_CALLDATA, FatalNodeError, SimulatedChain},
     rng::SeededRng,
+    simulated_chain::{EXECUTOR_PANIC_CALLDATA, FatalNodeError, SimulatedChain},
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex};
 use blockraft_primitives::{Allowlist, ClusterGenesis, Transaction, impersonated_signature};
-use blockraft_replica::current_admission_rules;
+use blockraft_replica::current_tx_admission_rules;
 use blockraft_txpool::decode_raw_transaction;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -79,8 +79,8 @@ pub(crate) fn next_transaction(
     rng: &mut SeededRng,
 ) -> Result<Transaction, FatalNodeError> {
     let nonce = chain.ledger.state.accounts[&sender_address(1)].nonce;
-    let mut rules = current_admission_rules(chain);
-    rules.chain.allows_any_sender = true;
+    let mut rules = current_tx_admission_rules(chain);
+    rules.chain_rules.skips_sender_checks = true;
     Ok(decode_raw_transaction(
         &TransactionGenerator::new(1).build_transaction(rng, 0, nonce, 20, false).raw,
         &rules,

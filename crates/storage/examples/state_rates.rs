@@ -11,11 +11,11 @@
 use alloy_consensus::{Header, Sealable};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
-    CommittedBlock, LogPosition, SealedBlock, StateDiff, StateReader,
+    Account, AccountChange, AccountDiff, AppliedLogPosition, ClusterGenesis, CommittedBlock,
+    PoolAdmissionId, RaftLogPosition, SealedBlock, StateDiff, StateReader,
 };
 use blockraft_storage::{
-    NodeIdentity, StateMachineStep, Store, StoreOptions, init_datadir,
+    NodeIdentity, StateMachineUpdate, Store, StoreOptions, init_datadir,
     state_transfer::{StateTransferPlan, StateTransferSource},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -75,11 +75,11 @@ fn apply(store: &Store, diff: StateDiff) {
         withdrawals: None,
     };
     let index = block.number();
-    store.apply(StateMachineStep {
-        applied_position: AppliedPosition {
-            position: Some(LogPosition { term: 1, leader: 1, index }),
+    store.apply(StateMachineUpdate {
+        applied_position: AppliedLogPosition {
+            position: Some(RaftLogPosition { term: 1, leader: 1, index }),
             membership: vec![],
-            next_admission: AdmissionId(0),
+            next_admission: PoolAdmissionId(0),
         },
         block: Some(CommittedBlock {
             block: Arc::new(block),
@@ -88,7 +88,7 @@ fn apply(store: &Store, diff: StateDiff) {
         }),
         pool_changes: vec![],
         settings: None,
-        development: None,
+        dev_chain_state: None,
     });
 }
 

@@ -6,41 +6,41 @@
 //! reads them from either location.
 
 mod base_values;
-pub(crate) mod block_excerpt;
+mod block_chunks;
+mod block_index;
+pub(crate) mod block_location_catalog;
 pub(crate) mod block_record;
 pub(crate) mod block_search;
-mod block_slices;
+pub(crate) mod block_search_order;
 pub(crate) mod blocks;
-pub(crate) mod body;
-pub(crate) mod cache;
-pub(crate) mod catalog;
+pub(crate) mod body_encoding;
 mod checksum;
-mod hard_links;
 mod immutable_file;
-mod index;
 mod index_keys;
 mod index_merge;
-mod index_run;
 pub(crate) mod maintenance;
 mod maintenance_state;
+pub(crate) mod partial_block_read;
 pub(crate) mod recent_blocks;
 pub(crate) mod repair;
-mod rlp_items;
-pub(crate) mod search_order;
-mod segment;
+mod segment_file;
+mod segment_hard_links;
+pub(crate) mod size_bounded_cache;
+mod sorted_index_file;
+mod zero_copy_rlp;
 
 use crate::{
-    BlockRecord, StorageError, StoreOptions,
+    EncodedBlockRecord, StorageError, StoreOptions,
     chain::blocks::BlockStore,
     mdbx::env::{MdbxEnv, MdbxWriteTx},
     tables::{CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, POOL},
-    types::PoolRecordUpdate,
+    types::TxPoolRecordUpdate,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    AppliedPosition, CommittedBlock, DevelopmentChainState, FinalityHashes, PoolTransactionRecord,
-    SettingsRecord,
+    AppliedLogPosition, CommittedBlock, DevelopmentChainState, FinalityHashes,
+    PoolTransactionRecord, StoredClusterSettings,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ pub(crate) struct ChainMeta {
     pub(crate) head: (u64, B256),
     /// The log position that the state machine has applied. The stored pool belongs to this
     /// position.
-    pub(crate) applied: AppliedPosition,
+    pub(crate) applied: AppliedLogPosition,
 }
 
 impl ChainDatabase {
@@ -99,10 +99,10 @@ impl ChainDatabase {
 
     /// Reads the replicated settings that log entries have changed. Returns the default if none are
     /// stored.
-    pub(crate) fn read_settings(&self) -> Result<SettingsRecord, StorageError> {
+    pub(crate) fn read_settings(&self) -> Result<StoredClusterSettings, StorageError> {
         let tx = self.env.begin_read()?;
         let Some(bytes) = tx.get(CHAIN_META, SETTINGS_KEY)? else {
-            return Ok(SettingsRecord::default());
+            return Ok(StoredClusterSettings::default());
         };
         serde_json::from_slice(&bytes)
             .map_err(|error| StorageError::corrupt("settings", error.to_string()))
@@ -124,8 +124,8 @@ impl ChainDatabase {
     pub(crate) fn write(
         &self,
         blocks: &[&CommittedBlock],
-        pool: &[PoolRecordUpdate<'_>],
-        settings: Option<&SettingsRecord>,
+        pool: &[TxPoolRecordUpdate<'_>],
+        settings: Option<&StoredClusterSettings>,
         development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
@@ -148,7 +148,7 @@ impl ChainDatabase {
     /// stores the position.
     pub(crate) fn truncate(
         &self,
-        pool: &[PoolRecordUpdate<'_>],
+        pool: &[TxPoolRecordUpdate<'_>],
         development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
@@ -161,7 +161,10 @@ impl ChainDatabase {
 
     /// Durably appends blocks to a chain that is being built. The first block after the genesis
     /// block may have any number.
-    pub(crate) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+    pub(crate) fn append_records(
+        &self,
+        records: &[EncodedBlockRecord],
+    ) -> Result<(), StorageError> {
         self.blocks.append_records(records)
     }
 
@@ -219,7 +222,7 @@ fn read_finality(env: &MdbxEnv) -> Result<FinalityHashes, StorageError> {
     }
 }
 
-fn write_pool(tx: &MdbxWriteTx<'_>, pool: &[PoolRecordUpdate<'_>]) -> Result<(), StorageError> {
+fn write_pool(tx: &MdbxWriteTx<'_>, pool: &[TxPoolRecordUpdate<'_>]) -> Result<(), StorageError> {
     let mut table = tx.cursor(POOL)?;
     for (id, record) in pool {
         let key = id.0.to_be_bytes();
@@ -270,7 +273,7 @@ impl ChainMeta {
 mod tests {
     use super::*;
     use alloy_primitives::hex;
-    use blockraft_primitives::{AdmissionId, LogPosition};
+    use blockraft_primitives::{PoolAdmissionId, RaftLogPosition};
 
     #[test]
     fn chain_metadata_encoding_is_stable() {
@@ -278,10 +281,10 @@ mod tests {
             genesis: B256::repeat_byte(0x11),
             shards: 4,
             head: (300, B256::repeat_byte(0x22)),
-            applied: AppliedPosition {
-                position: Some(LogPosition { term: 2, leader: 3, index: 400 }),
+            applied: AppliedLogPosition {
+                position: Some(RaftLogPosition { term: 2, leader: 3, index: 400 }),
                 membership: vec![0xaa, 0xbb],
-                next_admission: AdmissionId(5),
+                next_admission: PoolAdmissionId(5),
             },
         };
         let bytes = meta.encode();

@@ -8,7 +8,7 @@ use std::fmt;
 /// A report of damaged data on disk, with its location as far as it is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct DamageReport {
+pub struct DataCorruptionReport {
     /// The index of the damaged state shard; `None` if the damage is in the chain's database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<usize>,
@@ -31,7 +31,7 @@ pub struct DamageReport {
     pub problem: String,
 }
 
-impl DamageReport {
+impl DataCorruptionReport {
     /// Creates a report of damage that affects a whole state shard.
     pub fn in_shard(shard: usize, problem: impl Into<String>) -> Self {
         Self { shard: Some(shard), problem: problem.into(), ..Self::default() }
@@ -68,7 +68,7 @@ impl DamageReport {
     }
 }
 
-impl fmt::Display for DamageReport {
+impl fmt::Display for DataCorruptionReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.shard {
             Some(shard) => write!(f, "shard {shard}")?,

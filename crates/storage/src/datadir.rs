@@ -27,26 +27,26 @@
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```
 
-pub(crate) mod disk;
+mod database_generation;
+pub(crate) mod disk_space;
 pub(crate) mod durable_write;
-mod generation;
-mod genesis_rules;
-mod identity;
+pub(crate) mod file_removal;
+mod genesis_config_reader;
 pub(crate) mod layout;
 pub(crate) mod marker_file;
-pub(crate) mod removal;
+pub(crate) mod mounted_volumes;
+mod node_identity;
 pub(crate) mod retired_generations;
 pub(crate) mod system_resources;
-pub(crate) mod volumes;
 
+pub(crate) use database_generation::DatabaseGenerationPaths;
 pub(crate) use durable_write::{create_dirs_durably, rename_durably, sync_dir, write_file_durably};
-pub(crate) use generation::DatabaseGeneration;
-pub(crate) use layout::FolderLayout;
-pub(crate) use removal::{
+pub(crate) use file_removal::{
     clear_folder, remove_file_if_exists, remove_folder, remove_folder_if_empty,
 };
+pub(crate) use layout::DataFolderKind;
 
-use crate::{PendingFile, StorageError};
+use crate::{AtomicFileWriter, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{
@@ -170,7 +170,7 @@ impl DataDir {
         state_root: B256,
     ) -> Result<ClusterGenesis, StorageError> {
         self.read_genesis_with(|file| {
-            genesis_rules::read_genesis_without_accounts(file, state_root)
+            genesis_config_reader::read_genesis_without_accounts(file, state_root)
         })?
         .ok_or_else(|| self.not_initialised_error())
     }
@@ -206,7 +206,7 @@ impl DataDir {
 
     pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
         let path = self.root.join(GENESIS_FILE);
-        let mut file = PendingFile::create_exclusive(&path)?;
+        let mut file = AtomicFileWriter::create_exclusive(&path)?;
         let mut out = BufWriter::new(&mut file);
         let written = genesis.write_json(&mut out).and_then(|()| out.flush());
         written.map_err(|error| StorageError::io(&path, error))?;
@@ -222,7 +222,7 @@ impl DataDir {
         self.ensure_replaceable()?;
         fs::create_dir_all(&init_dir.root)
             .map_err(|error| StorageError::io(&init_dir.root, error))?;
-        clear_folder(&init_dir.root, FolderLayout::DataDir)?;
+        clear_folder(&init_dir.root, DataFolderKind::DataDir)?;
         sync_dir(&self.root)?;
         Ok(init_dir)
     }
@@ -238,7 +238,7 @@ impl DataDir {
         // Foreign files keep the folder of a finished `init` in place.
         let init_dir = self.init_dir().root;
         let is_interrupted = list_dir(&init_dir).is_ok_and(|paths| {
-            paths.is_empty() || FolderLayout::DataDir.has_managed_files(&init_dir)
+            paths.is_empty() || DataFolderKind::DataDir.has_managed_files(&init_dir)
         });
         self.has_chain_without_genesis() && !is_interrupted
     }
@@ -259,7 +259,7 @@ impl DataDir {
     /// last.
     pub(crate) fn finish_init(&self) -> Result<(), StorageError> {
         let init_dir = self.init_dir();
-        let mut entries = FolderLayout::DataDir.managed_entries(&init_dir.root)?;
+        let mut entries = DataFolderKind::DataDir.managed_entries(&init_dir.root)?;
         entries.retain(|entry| !entry.path.ends_with(INIT_FOLDER));
         entries.sort_by_key(|entry| entry.path.ends_with(GENESIS_FILE));
         for entry in entries {
@@ -270,14 +270,14 @@ impl DataDir {
                     self.set_current_generation(number)?;
                 }
                 Some(_) => {}
-                None => volumes::move_and_replace(&entry, &self.root)?,
+                None => mounted_volumes::move_and_replace(&entry, &self.root)?,
             }
             fail::fail_point!("init-moved", |_| Err(StorageError::Injected {
                 point: "init-moved"
             }));
         }
         sync_dir(&self.root)?;
-        remove_folder(&init_dir.root, FolderLayout::DataDir)
+        remove_folder(&init_dir.root, DataFolderKind::DataDir)
     }
 
     /// Returns the error for a data directory without a genesis file.

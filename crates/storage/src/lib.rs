@@ -14,8 +14,8 @@
 //!   are ahead.
 //! - An applied step becomes visible to readers immediately and atomically. A view always refers to
 //!   the same block.
-//! - Backups, generations and files are created atomically. A file written through [`PendingFile`]
-//!   or [`write_file_durably`] is on disk with its name when the call returns.
+//! - Backups, generations and files are created atomically. A file written through
+//!   [`AtomicFileWriter`] or [`write_file_durably`] is on disk with its name when the call returns.
 //! - MDBX environments are never opened with a writable map.
 //!
 //! **Terms**: an *environment* is one MDBX file. A *shard* is the environment of a range of
@@ -40,36 +40,36 @@ mod store;
 mod tables;
 mod types;
 
-pub use chain::block_excerpt::{
-    BlockExcerpt, EventLogMatcher, IncludedTransaction, TransactionSelector,
-};
-pub use chain::block_record::BlockRecord;
-pub use chain::block_search::BlockSearch;
-pub use chain::cache::BoundedCache;
+pub use chain::block_record::EncodedBlockRecord;
+pub use chain::block_search::MatchingBlockIterator;
+pub use chain::block_search_order::BlockSearchOrder;
 pub use chain::maintenance::SegmentSealPolicy;
-pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
-pub use chain::search_order::SearchOrder;
-pub use damage::DamageReport;
-pub use datadir::disk::{DiskSpace, disk_space};
-pub use datadir::durable_write::{
-    PendingFile, create_dirs_durably, rename_durably, sync_dir, write_file_durably,
+pub use chain::partial_block_read::{
+    EventLogMatcher, IncludedTransaction, PartialBlock, TransactionSelector,
 };
+pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
+pub use chain::size_bounded_cache::BoundedCache;
+pub use damage::DataCorruptionReport;
+pub use datadir::disk_space::{DiskSpace, disk_space};
+pub use datadir::durable_write::{
+    AtomicFileWriter, create_dirs_durably, rename_durably, sync_dir, write_file_durably,
+};
+pub use datadir::file_removal::remove_file_if_exists;
 pub use datadir::marker_file::MarkerFile;
-pub use datadir::removal::remove_file_if_exists;
 pub use datadir::retired_generations::{
-    RetiredChainInfo, RetiredDataEntry, RetiredDataKind, RetiredGenerationCopy,
+    RetiredChainInfo, RetiredDataKind, RetiredDatabaseOrFile, RetiredGenerationCopy,
 };
 pub use datadir::system_resources::{free_disk_bytes, major_page_fault_count, memory_limit_bytes};
 pub use error::StorageError;
 pub use log::RaftLog;
-pub use mdbx::baseline_tables::MdbxBaselineTables;
+pub use mdbx::benchmark_tables::MdbxBenchmarkTables;
 pub use mdbx::prefetch::PagePrefetcher;
 pub use state::shard::{StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind};
 pub use store::compact::{CompactionReport, compact_datadir};
+pub use store::database_archival::{list_retired_generations, remove_retired_generation};
 pub use store::fork_base::StoredForkBaseValues;
 pub use store::head_change_lock::HeadChangeGuard;
 pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
-pub use store::retirement::{list_retired_generations, remove_retired_generation};
 pub use store::staging_datadir::StagingDataDir;
 pub use store::state_view::StateView;
 pub use store::trie_store::{TrieStore, TrieTableLock};
@@ -79,7 +79,7 @@ pub use store::{
 };
 pub use tables::TableStats;
 pub use types::{
-    AccountWithPreimage, EventLogQuery, HistoryVersion, NodeIdentity, PersistBacklog,
-    PersistReport, RaftLogBounds, RaftLogRecord, SlotWithPreimage, StateMachineStep, StoreOptions,
-    TransactionLocation,
+    AccountWithPreimage, ChainHistoryEpoch, EventLogQuery, NodeIdentity, PersistBacklog,
+    PersistReport, RaftLogBounds, RaftLogRecord, SlotWithPreimage, StateMachineUpdate,
+    StoreOptions, TransactionLocation,
 };

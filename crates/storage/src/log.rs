@@ -16,10 +16,10 @@ use crate::{
 };
 use bytes::Bytes;
 use files::{FIRST_FILE_NUMBER, LOG_FILE_BYTES, LogFileAppender, RaftLogFolder};
-use frame::{LogEntryInfo, LogFrame, LogFrameAction, RaftLogMetadata, entry_checksum};
-use index::{LogEntryIndex, LogEntryLocation};
+use frame::{LogEntryInfo, RaftLogFrame, RaftLogFrameAction, RaftLogMetadata, entry_checksum};
+use index::{LogEntryLocation, LogEntryLocationIndex};
 use parking_lot::{Mutex, RwLock};
-use pending_appends::PendingAppends;
+use pending_appends::PendingLogAppends;
 use std::{
     fs::{self, File},
     io,
@@ -48,13 +48,13 @@ struct RaftLogInner {
     folder: RaftLogFolder,
     /// The write lock. A writer holds it from reading `index` until its write is applied to
     /// `index`.
-    writer: Mutex<LogWriteState>,
+    writer: Mutex<RaftLogWriteState>,
     /// The in-memory table of the file positions of the log's entries. This lock is never held
     /// during I/O.
-    index: RwLock<LogEntryIndex>,
+    index: RwLock<LogEntryLocationIndex>,
     /// The committed log id, which may be newer than the one on disk.
     committed: Mutex<Option<Bytes>>,
-    pending_appends: PendingAppends,
+    pending_appends: PendingLogAppends,
     /// The folder or first file that opening had to create. It is removed again if nothing is
     /// written, so that a missing original can be put back.
     created_path: Option<PathBuf>,
@@ -64,7 +64,7 @@ struct RaftLogInner {
 
 /// The state that the log's write lock protects.
 #[derive(Debug)]
-struct LogWriteState {
+struct RaftLogWriteState {
     appender: LogFileAppender,
     /// Whether anything has been written since the log was opened.
     has_written: bool,
@@ -111,10 +111,10 @@ impl RaftLog {
         let (index, appender) = recovery::recover_log(&folder)?;
         let inner = RaftLogInner {
             folder,
-            writer: Mutex::new(LogWriteState { appender, has_written: false }),
+            writer: Mutex::new(RaftLogWriteState { appender, has_written: false }),
             committed: Mutex::new(index.metadata.committed.clone()),
             index: RwLock::new(index),
-            pending_appends: PendingAppends::default(),
+            pending_appends: PendingLogAppends::default(),
             created_path,
             _lock: lock,
         };
@@ -149,8 +149,11 @@ impl RaftLog {
             point: "log-append-before-commit"
         }));
         let metadata = self.inner.next_metadata();
-        let frame =
-            LogFrame { action: LogFrameAction::WriteFrom(from), marks: metadata, entries: infos };
+        let frame = RaftLogFrame {
+            action: RaftLogFrameAction::WriteFrom(from),
+            marks: metadata,
+            entries: infos,
+        };
         self.inner.write_frame(&mut writer, frame, entries)
     }
 
@@ -248,11 +251,11 @@ impl RaftLog {
         if self.bounds()?.last.is_none_or(|last| index > last) {
             return Ok(());
         }
-        let action = LogFrameAction::WriteFrom(index);
+        let action = RaftLogFrameAction::WriteFrom(index);
         let metadata = self.inner.next_metadata();
         self.inner.write_frame(
             &mut writer,
-            LogFrame { action, marks: metadata, entries: Vec::new() },
+            RaftLogFrame { action, marks: metadata, entries: Vec::new() },
             &[],
         )
     }
@@ -276,7 +279,7 @@ impl RaftLog {
         metadata.purged = Some((index, Bytes::copy_from_slice(purged)));
         self.inner.write_frame(
             &mut writer,
-            LogFrame { marks: metadata, ..LogFrame::default() },
+            RaftLogFrame { marks: metadata, ..RaftLogFrame::default() },
             &[],
         )?;
         self.finish_snapshot_install(index)
@@ -307,7 +310,7 @@ impl RaftLog {
         };
         self.inner.write_frame(
             &mut writer,
-            LogFrame { marks: metadata, ..LogFrame::default() },
+            RaftLogFrame { marks: metadata, ..RaftLogFrame::default() },
             &[],
         )
     }
@@ -336,7 +339,7 @@ impl RaftLog {
         let metadata = RaftLogMetadata { needed: Some(index), ..self.inner.next_metadata() };
         self.inner.write_frame(
             &mut writer,
-            LogFrame { marks: metadata, ..LogFrame::default() },
+            RaftLogFrame { marks: metadata, ..RaftLogFrame::default() },
             &[],
         )
     }
@@ -356,8 +359,8 @@ impl RaftLogInner {
 
     fn write_frame(
         &self,
-        writer: &mut LogWriteState,
-        frame: LogFrame,
+        writer: &mut RaftLogWriteState,
+        frame: RaftLogFrame,
         entries: &[RaftLogRecord],
     ) -> Result<(), StorageError> {
         let position = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]));
@@ -373,8 +376,10 @@ impl Drop for RaftLogInner {
     /// Appends a closing frame (write record) to the log file, so that damage in the one before it
     /// is never taken for an interrupted write.
     fn drop(&mut self) {
-        let frame =
-            LogFrame { marks: self.index.get_mut().metadata.clone(), ..LogFrame::default() };
+        let frame = RaftLogFrame {
+            marks: self.index.get_mut().metadata.clone(),
+            ..RaftLogFrame::default()
+        };
         let writer = self.writer.get_mut();
         if writer.has_written
             && let Err(error) = writer.appender.close(&frame)
@@ -386,7 +391,7 @@ impl Drop for RaftLogInner {
         }
         if let Some(created) = self.created_path.as_ref().filter(|_| !writer.has_written)
             && let Err(error) = if created.is_dir() {
-                datadir::remove_folder(created, datadir::FolderLayout::RaftLog)
+                datadir::remove_folder(created, datadir::DataFolderKind::RaftLog)
             } else {
                 datadir::remove_file_if_exists(created)
             }

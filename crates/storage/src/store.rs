@@ -3,15 +3,15 @@
 pub(crate) mod blocks;
 pub(crate) mod compact;
 pub(crate) mod database;
+pub(crate) mod database_archival;
 pub(crate) mod divergence_evidence;
 pub(crate) mod fork_base;
 pub(crate) mod genesis;
-mod hashed_diffs;
+mod hashed_state_diffs;
 pub(crate) mod head_change_lock;
-mod inherited_take_over;
+mod imported_chain_marker;
 pub(crate) mod maintenance;
 pub(crate) mod persist;
-pub(crate) mod retirement;
 pub(crate) mod reverse_diff;
 pub(crate) mod staging_datadir;
 mod startup_checks;
@@ -23,11 +23,12 @@ pub(crate) mod unwind;
 mod unwind_tracker;
 
 use crate::{
-    AccountWithPreimage, DamageReport, NodeIdentity, PersistBacklog, PersistReport, RaftLog,
-    SlotWithPreimage, StateMachineStep, StateView, StorageError, StoreOptions, TransactionLocation,
+    AccountWithPreimage, DataCorruptionReport, NodeIdentity, PersistBacklog, PersistReport,
+    RaftLog, SlotWithPreimage, StateMachineUpdate, StateView, StorageError, StoreOptions,
+    TransactionLocation,
     datadir::{
         DataDir, DataDirLock,
-        disk::{DiskSpace, disk_space},
+        disk_space::{DiskSpace, disk_space},
         system_resources::free_disk_bytes,
     },
     migrate,
@@ -41,9 +42,9 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
-    AppliedPosition, ClusterGenesis, DevelopmentChainState, FinalityHashes, MemoryState, NodeId,
-    PoolTransactionRecord, ReplicatedSettings, SealedBlock, SettingsRecord, StateDiff,
-    StateDiffIndex, StateReadError, node_number,
+    AppliedLogPosition, ClusterGenesis, DevelopmentChainState, FinalityHashes, MemoryState, NodeId,
+    PoolTransactionRecord, ReplicatedSettings, SealedBlock, StateDiff, StateDiffIndex,
+    StateReadError, StoredClusterSettings, node_number_from_raft_id,
 };
 use parking_lot::RwLock;
 use std::{path::Path, sync::Arc};
@@ -62,7 +63,7 @@ pub fn init_datadir(
 ) -> Result<(), StorageError> {
     let _lock = DataDirLock::acquire(datadir)?;
     let dir = DataDir::new(datadir);
-    retirement::resume_retirement(&dir, StoreOptions::default())?;
+    database_archival::resume_retirement(&dir, StoreOptions::default())?;
     if dir.has_genesis() {
         let stored = load_genesis_rules(
             &dir,
@@ -73,8 +74,8 @@ pub fn init_datadir(
         }
         let stored = dir.read_identity()?;
         let datadir = datadir.to_owned();
-        let got = node_number(stored.node_id);
-        let expected = node_number(identity.node_id);
+        let got = node_number_from_raft_id(stored.node_id);
+        let expected = node_number_from_raft_id(identity.node_id);
         if got != expected {
             return Err(StorageError::NodeIdMismatch { datadir, got, expected });
         }
@@ -177,7 +178,7 @@ impl Store {
             return Err(dir.not_initialised_error());
         }
         let identity = dir.read_identity()?;
-        retirement::resume_retirement(&dir, options)?;
+        database_archival::resume_retirement(&dir, options)?;
         let current = dir.current_generation()?;
         let chain = open_current_chain(&dir, &current, options)?;
         let genesis = Arc::new(load_genesis_rules(&dir, &chain)?);
@@ -197,7 +198,7 @@ impl Store {
         dir.remove_leftovers(&database.generation)?;
         migrate::remove_obsolete_files(&dir)?;
         if options.is_durable {
-            retirement::update_downgrade_fence(&dir, options)?;
+            database_archival::update_downgrade_fence(&dir, options)?;
         }
         let database = RwLock::new(Arc::new(database));
         let inner = StoreInner {
@@ -272,7 +273,7 @@ impl Store {
     }
 
     /// Returns the position of the last applied log entry, which may not be persisted yet.
-    pub fn applied_position(&self) -> AppliedPosition {
+    pub fn applied_position(&self) -> AppliedLogPosition {
         self.database().live_state.read().applied.clone()
     }
 
@@ -292,13 +293,14 @@ impl Store {
     ///
     /// # Panics
     /// If the block does not follow the head, its diff is not sorted, or the settings are invalid.
-    pub fn apply(&self, step: StateMachineStep) {
+    pub fn apply(&self, step: StateMachineUpdate) {
         let settings = step.settings.clone();
-        let development = step.development.clone();
+        let development = step.dev_chain_state.clone();
         self.database_with_log().apply(step);
         self.set_development_state(development);
         if let Some(record) = settings {
-            let settings = ReplicatedSettings::new(&self.genesis(), SettingsRecord::clone(&record));
+            let settings =
+                ReplicatedSettings::new(&self.genesis(), StoredClusterSettings::clone(&record));
             let settings = settings.expect("settings are checked before they are applied");
             *self.inner.settings.write() = Arc::new(settings);
         }
@@ -319,15 +321,15 @@ impl Store {
     /// # Errors
     /// [`StorageError::UnwindOutOfRange`] if block `to` does not exist or is older than the
     /// retained history.
-    pub fn unwind(&self, to: u64, step: StateMachineStep) -> Result<(), StorageError> {
-        let development = step.development.clone();
+    pub fn unwind(&self, to: u64, step: StateMachineUpdate) -> Result<(), StorageError> {
+        let development = step.dev_chain_state.clone();
         self.database_with_log().unwind(to, step)?;
         self.set_development_state(development);
         Ok(())
     }
 
     /// Returns how much is applied but not yet persisted. The caller must stop applying when this
-    /// exceeds [`blockraft_primitives::limits::OVERLAY_BLOCK_COUNT_MAX`].
+    /// exceeds [`blockraft_primitives::limits::UNPERSISTED_BLOCK_COUNT_MAX`].
     pub fn unpersisted_backlog(&self) -> PersistBacklog {
         self.database().live_state.read().backlog
     }
@@ -348,7 +350,7 @@ impl Store {
 
     /// Returns the last applied position that is synced to disk. The Raft log may be purged up to
     /// it.
-    pub fn persisted_position(&self) -> AppliedPosition {
+    pub fn persisted_position(&self) -> AppliedLogPosition {
         self.database().persisted_meta.read().applied.clone()
     }
 
@@ -390,11 +392,11 @@ impl Store {
 
     /// Returns the header of the head block.
     pub fn head(&self) -> Sealed<Header> {
-        Sealed::clone(&self.shared_head())
+        Sealed::clone(&self.head_arc())
     }
 
     /// Returns [`Self::head`] without copying it.
-    pub fn shared_head(&self) -> Arc<Sealed<Header>> {
+    pub fn head_arc(&self) -> Arc<Sealed<Header>> {
         self.database().live_state.read().head.clone()
     }
 
@@ -410,7 +412,7 @@ impl Store {
 
     /// Returns the configured number of blocks below the head whose state is retained.
     pub fn state_retention_blocks(&self) -> u64 {
-        self.database().options.history_blocks
+        self.database().options.state_history_blocks
     }
 
     /// Returns the state at a block, including the edits that clients made on a development chain.
@@ -423,7 +425,7 @@ impl Store {
             .inner
             .development
             .read()
-            .edits_on_block(number)
+            .account_edits_at_block(number)
             .map(|edits| edits.diff_index.clone());
         self.state_view_with_edits(number, edits)
     }
@@ -511,7 +513,7 @@ impl Store {
             database.persist_locked()?;
         };
         database.shards.iter().try_for_each(|shard| shard.dump_state(&mut state))?;
-        if let Some(edits) = self.development_state().edits_on_block(head) {
+        if let Some(edits) = self.development_state().account_edits_at_block(head) {
             state.apply(&edits.merged_diff());
         }
         Ok(state)
@@ -555,7 +557,7 @@ impl Store {
 
     /// Returns the corrupt records in one partition of the flat state. Each record is checked in
     /// isolation.
-    pub fn find_damaged_records(&self, partition: u8) -> Vec<DamageReport> {
+    pub fn find_damaged_records(&self, partition: u8) -> Vec<DataCorruptionReport> {
         let database = self.database();
         let mut damage = Vec::new();
         let shard = &database.shards[self.shard_of_partition(partition)];

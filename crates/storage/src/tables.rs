@@ -53,7 +53,7 @@ pub(crate) const LOG_TABLES: &[TableDefinition] = &[LOG_ENTRIES, LOG_META];
 
 /// The headers of format 3: `block (8)` -> `hash (32), header RLP`.
 pub(crate) const HEADERS: TableDefinition = TableDefinition { name: "headers", index: 0 };
-/// The block bodies of format 3: `block (8)` -> the body, see `body.rs`.
+/// The block bodies of format 3: `block (8)` -> the body, see `body_encoding.rs`.
 pub(crate) const BODIES: TableDefinition = TableDefinition { name: "bodies", index: 1 };
 /// The receipts of format 3: `block (8)` -> the output of `encode_stored_receipts`.
 pub(crate) const RECEIPTS: TableDefinition = TableDefinition { name: "receipts", index: 2 };
@@ -68,7 +68,7 @@ pub(crate) const LOG_INDEX: TableDefinition = TableDefinition { name: "log_index
 pub(crate) const POOL: TableDefinition = TableDefinition { name: "pool", index: 6 };
 /// The chain's metadata. `state` -> the chain's progress, see `chain::ChainMeta`. Written in the
 /// same transaction as the data that it describes. `settings` -> the settings changed through the
-/// log, as JSON (`SettingsRecord`); absent if there are none. `finality` ->
+/// log, as JSON (`StoredClusterSettings`); absent if there are none. `finality` ->
 /// `safe (32), finalized (32)`: the blocks that a consensus client last set; absent if it set none.
 /// `development` -> the development state (`Development`); absent on a production chain.
 pub(crate) const CHAIN_META: TableDefinition = TableDefinition { name: "meta", index: 7 };
@@ -80,7 +80,7 @@ pub(crate) const ACCESS_LISTS: TableDefinition = TableDefinition { name: "access
 /// `bytes, crc32c of key and bytes (4)`. The parts are:
 /// 0. `hash (32), header RLP`. The hash is kept so that it is not computed again.
 /// 1. The transactions with their senders, the ommers, and from Shanghai on the withdrawals. See
-///    `body.rs`.
+///    `body_encoding.rs`.
 /// 2. The output of `encode_stored_receipts`; then the index keys (6 each) of the accounts
 ///    that only code has changed.
 /// 3. All index keys of the block (6 each), from which the in-memory index is loaded at startup.
@@ -89,7 +89,8 @@ pub(crate) const BLOCKS: TableDefinition = TableDefinition { name: "blocks", ind
 /// `postcard of catalog::Listed, crc32c (4)`.
 pub(crate) const SEGMENTS: TableDefinition = TableDefinition { name: "segment_list", index: 10 };
 /// The metadata of block storage: `extent` -> the block ranges by location; `runs` -> the files of
-/// the index; `head` -> a copy of the last header. Each with a checksum, see `catalog.rs`.
+/// the index; `head` -> a copy of the last header. Each with a checksum, see
+/// `block_location_catalog.rs`.
 pub(crate) const BLOCK_META: TableDefinition = TableDefinition { name: "block_meta", index: 11 };
 
 /// A fork's upstream values that were replicated through the log: `key (32)` ->

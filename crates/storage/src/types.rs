@@ -1,9 +1,9 @@
 //! The value types of this crate's public API.
 
 use alloy_primitives::{Address, B256, U256};
-pub use blockraft_primitives::StateMachineStep;
+pub use blockraft_primitives::StateMachineUpdate;
 use blockraft_primitives::{
-    Account, AdmissionId, AppliedPosition, NodeId, PoolTransactionRecord, limits,
+    Account, AppliedLogPosition, NodeId, PoolAdmissionId, PoolTransactionRecord, limits,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ pub struct NodeIdentity {
 pub struct StoreOptions {
     /// The number of blocks below the head whose state remains readable; `u64::MAX` retains all
     /// history.
-    pub history_blocks: u64,
+    pub state_history_blocks: u64,
     /// The number of latest blocks that are retained with their receipts; `u64::MAX` retains all. A
     /// block whose state is retained is never pruned.
     pub retained_blocks: u64,
@@ -38,7 +38,7 @@ pub struct StoreOptions {
 impl Default for StoreOptions {
     fn default() -> Self {
         Self {
-            history_blocks: limits::HISTORY_BLOCK_COUNT_DEFAULT,
+            state_history_blocks: limits::STATE_HISTORY_BLOCK_COUNT_DEFAULT,
             retained_blocks: u64::MAX,
             map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
             is_durable: true,
@@ -59,7 +59,7 @@ pub struct PersistBacklog {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PersistReport {
     /// The applied log position that is now on disk.
-    pub applied: AppliedPosition,
+    pub applied_position: AppliedLogPosition,
     /// The number of blocks that this call wrote.
     pub block_count: usize,
     /// The number of accounts and slots that the written blocks changed, counted separately for
@@ -107,8 +107,8 @@ pub struct RaftLogBounds {
     pub last: Option<u64>,
 }
 
-/// The net effect of many [`StoredPoolChange`]s on one stored record.
-pub(crate) type PoolRecordUpdate<'a> = (AdmissionId, Option<&'a PoolTransactionRecord>);
+/// The net effect of many changes of the pool on one stored record.
+pub(crate) type TxPoolRecordUpdate<'a> = (PoolAdmissionId, Option<&'a PoolTransactionRecord>);
 
 /// A non-empty slot with the preimage of its hashed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,9 +132,10 @@ pub struct AccountWithPreimage {
     pub account: Account,
 }
 
-/// Identifies a period in which the chain has only grown. See [`crate::Store::history_version`].
+/// Identifies a period in which the chain has only grown. See
+/// [`crate::Store::chain_history_epoch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct HistoryVersion {
+pub struct ChainHistoryEpoch {
     pub(crate) generation: u64,
     pub(crate) unwind_count: usize,
 }

@@ -1,9 +1,9 @@
 //! Shared code of the workspace's tests. `tests/support.py` is its counterpart for Python scripts.
 //!
-//! **Public API:** [`packs`] reads the public suites, [`report_skipped_test()`] reports a skipped
-//! test, [`reserve_ports`] reserves ports, [`ChildProcessGuard`] guards a child process,
+//! **Public API:** [`suite_packs`] reads the public suites, [`report_skipped_test()`] reports a
+//! skipped test, [`reserve_ports`] reserves ports, [`ChildProcessGuard`] guards a child process,
 //! [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send requests,
-//! [`wait_until`] and [`eventually`] poll, and [`ForeignFileCanaries`] detects deleted files.
+//! [`wait_until()`] and [`eventually`] poll, and [`CanaryFiles`] detects deleted files.
 //! [`extract_shell_lines`] and [`run_shell_script`] run the shell blocks of a page, and
 //! [`PowerLossDisk`] drops unflushed writes.
 //!
@@ -14,27 +14,27 @@
 #![expect(clippy::disallowed_methods, reason = "tests read clocks and spawn threads")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
-mod foreign_files;
+mod child_process;
 mod markdown_scripts;
 mod node_process;
-mod poll;
 mod ports;
 mod power_loss;
-mod process;
 mod rpc_client;
-mod skip;
-pub mod suite_packs;
+mod skipped_tests;
+pub mod test_suite_archives;
 mod transactions;
+mod unrelated_file_check;
+mod wait_until;
 
-pub use foreign_files::ForeignFileCanaries;
+pub use child_process::{ChildProcessGuard, send_signal, wait_for_pid_exit};
 pub use markdown_scripts::{extract_shell_lines, run_shell_script};
 pub use node_process::NodeProcess;
-pub use poll::{WAIT_TIMEOUT, eventually, wait_until};
 pub use ports::{has_loopback_aliases, reserve_ports};
 pub use power_loss::PowerLossDisk;
-pub use process::{ChildProcessGuard, send_signal, wait_for_pid_exit};
 pub use rpc_client::{RpcClient, http_get};
-pub use skip::report_skipped_test;
+pub use skipped_tests::report_skipped_test;
 pub use transactions::{
-    TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,
+    TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_value_transfer,
 };
+pub use unrelated_file_check::CanaryFiles;
+pub use wait_until::{WAIT_TIMEOUT, eventually, wait_until};

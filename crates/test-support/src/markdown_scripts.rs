@@ -1,6 +1,6 @@
 //! Extracts and runs the shell blocks of Markdown pages.
 
-use crate::{ChildProcessGuard, poll::try_wait_until};
+use crate::{ChildProcessGuard, wait_until::try_wait_until};
 use std::{
     env,
     fs::{self, File},

@@ -4,7 +4,7 @@ use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::R
 use alloy_primitives::{Address, Signature, TxKind, U256};
 use std::sync::Arc;
 
-/// The chain id of every [`unsigned_transfer`].
+/// The chain id of every [`unsigned_value_transfer`].
 pub const TEST_CHAIN_ID: u64 = 1337;
 
 /// Returns the address of the test sender with this number.
@@ -13,7 +13,7 @@ pub fn test_sender_address(number: u64) -> Address {
 }
 
 /// Returns an unsigned zero-value transfer that costs at most `21_000 * fee` wei.
-pub fn unsigned_transfer(from: u64, nonce: u64, fee: u128) -> Arc<Recovered<TxEnvelope>> {
+pub fn unsigned_value_transfer(from: u64, nonce: u64, fee: u128) -> Arc<Recovered<TxEnvelope>> {
     let tx = TxEip1559 {
         chain_id: TEST_CHAIN_ID,
         nonce,

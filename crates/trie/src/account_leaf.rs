@@ -1,14 +1,14 @@
 //! The leaves of the account trie, and the side table that holds their rarely used fields.
 
 use crate::{
-    TrieError, TrieSource,
-    branch_record::{BranchTableUpdate, NodeWeight},
+    TrieError, TrieNodeSource,
     leaf::{TrieLeaf, encode_uint},
-    loader::{FlatStateLeaf, LoadedSubtrie, TrieLoader},
+    logical_clock::TrieLogicalTime,
+    node_loader::{FlatStateLeaf, LoadedSubtrie, TrieLoader},
     node_rlp,
-    source::KeyPrefixRange,
+    node_source::KeyPrefixRange,
     storage_trie::StorageTrie,
-    tick::TrieTick,
+    stored_branch_node::{SubtrieLeafCount, TrieBranchTableUpdate},
 };
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -23,13 +23,13 @@ pub(crate) struct AccountLeaf {
     nonce: u64,
     /// The low 128 bits of the balance.
     balance_low: [u64; 2],
-    extra_index: SideTableIndex,
+    extra_index: AccountSideTableIndex,
 }
 
 /// One-based index into the table that holds the rarely used fields of a subtrie's account leaves.
 /// Zero means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SideTableIndex(u32);
+pub(crate) struct AccountSideTableIndex(u32);
 
 /// The extra fields of an account that has code, storage, or a balance of at least 2^128 wei.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct AccountExtraFields {
     balance_high: [u64; 2],
     pub(crate) storage: Option<Box<StorageTrie>>,
     /// The logical time of the account's last change in the trie.
-    changed_at: TrieTick,
+    changed_at: TrieLogicalTime,
     /// The storage root as of the last hashing.
     pub(crate) storage_root: B256,
     /// Whether `storage_root` must be recomputed.
@@ -51,7 +51,7 @@ impl Default for AccountExtraFields {
             code_hash: KECCAK256_EMPTY,
             balance_high: [0; 2],
             storage: None,
-            changed_at: TrieTick::ZERO,
+            changed_at: TrieLogicalTime::ZERO,
             storage_root: EMPTY_ROOT_HASH,
             storage_dirty: false,
         }
@@ -62,29 +62,32 @@ impl Default for AccountExtraFields {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AccountSideTable {
     entries: Vec<AccountExtraFields>,
-    free_indices: Vec<SideTableIndex>,
+    free_indices: Vec<AccountSideTableIndex>,
     /// The indices of the accounts whose storage root must be recomputed. May contain duplicates.
-    pub(crate) dirty_indices: Vec<SideTableIndex>,
+    pub(crate) dirty_indices: Vec<AccountSideTableIndex>,
 }
 
 impl AccountSideTable {
-    pub(crate) fn get(&self, index: SideTableIndex) -> Option<&AccountExtraFields> {
+    pub(crate) fn get(&self, index: AccountSideTableIndex) -> Option<&AccountExtraFields> {
         (index.0 != 0).then(|| &self.entries[index.0 as usize - 1])
     }
 
-    pub(crate) fn get_mut(&mut self, index: SideTableIndex) -> Option<&mut AccountExtraFields> {
+    pub(crate) fn get_mut(
+        &mut self,
+        index: AccountSideTableIndex,
+    ) -> Option<&mut AccountExtraFields> {
         (index.0 != 0).then(|| &mut self.entries[index.0 as usize - 1])
     }
 
-    fn allocate(&mut self) -> SideTableIndex {
+    fn allocate(&mut self) -> AccountSideTableIndex {
         self.free_indices.pop().unwrap_or_else(|| {
             crate::arena::reserve_by_eighth(&mut self.entries, 1);
             self.entries.push(AccountExtraFields::default());
-            SideTableIndex(self.entries.len() as u32)
+            AccountSideTableIndex(self.entries.len() as u32)
         })
     }
 
-    fn remove(&mut self, index: SideTableIndex) {
+    fn remove(&mut self, index: AccountSideTableIndex) {
         if let Some(extra) = self.get_mut(index) {
             *extra = AccountExtraFields::default();
             self.free_indices.push(index);
@@ -98,7 +101,7 @@ impl AccountSideTable {
     pub(crate) fn memory_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<AccountExtraFields>()
             + (self.free_indices.capacity() + self.dirty_indices.capacity())
-                * size_of::<SideTableIndex>()
+                * size_of::<AccountSideTableIndex>()
             + self
                 .entries
                 .iter()
@@ -128,7 +131,9 @@ impl AccountLeaf {
         let [low_0, low_1, high_0, high_1] = *account.balance.as_limbs();
         self.nonce = account.nonce;
         self.balance_low = [low_0, low_1];
-        if self.extra_index == SideTableIndex(0) && (account.has_code() || (high_0 | high_1) != 0) {
+        if self.extra_index == AccountSideTableIndex(0)
+            && (account.has_code() || (high_0 | high_1) != 0)
+        {
             self.extra_index = side_table.allocate();
         }
         if let Some(extra) = side_table.get_mut(self.extra_index) {
@@ -143,7 +148,7 @@ impl AccountLeaf {
         &mut self,
         side_table: &'a mut AccountSideTable,
     ) -> &'a mut StorageTrie {
-        if self.extra_index == SideTableIndex(0) {
+        if self.extra_index == AccountSideTableIndex(0) {
             self.extra_index = side_table.allocate();
         }
         self.mark_storage_dirty(side_table);
@@ -152,7 +157,7 @@ impl AccountLeaf {
     }
 
     /// Records the logical time of a change to the account or its storage.
-    pub(crate) fn record_change(&self, side_table: &mut AccountSideTable, clock: TrieTick) {
+    pub(crate) fn record_change(&self, side_table: &mut AccountSideTable, clock: TrieLogicalTime) {
         if let Some(extra) = self.extra_fields_mut(side_table) {
             extra.changed_at = clock;
         }
@@ -165,7 +170,7 @@ impl AccountLeaf {
         root: B256,
         side_table: &mut AccountSideTable,
     ) {
-        if self.extra_index == SideTableIndex(0) {
+        if self.extra_index == AccountSideTableIndex(0) {
             self.extra_index = side_table.allocate();
         }
         let extra = side_table.get_mut(self.extra_index).expect("just inserted");
@@ -214,7 +219,7 @@ impl AccountLeaf {
     /// leaf.
     pub(crate) fn free_extra_fields(&mut self, side_table: &mut AccountSideTable) {
         side_table.remove(self.extra_index);
-        self.extra_index = SideTableIndex(0);
+        self.extra_index = AccountSideTableIndex(0);
     }
 
     fn mark_storage_dirty(&self, side_table: &mut AccountSideTable) {
@@ -230,13 +235,13 @@ impl AccountLeaf {
 impl TrieLeaf for AccountLeaf {
     type SideTable = AccountSideTable;
 
-    fn weight(&self, side_table: &mut AccountSideTable) -> NodeWeight {
-        NodeWeight::ONE.saturating_add(
-            self.clean_storage_mut(side_table).map_or(NodeWeight::ZERO, StorageTrie::weight),
+    fn weight(&self, side_table: &mut AccountSideTable) -> SubtrieLeafCount {
+        SubtrieLeafCount::ONE.saturating_add(
+            self.clean_storage_mut(side_table).map_or(SubtrieLeafCount::ZERO, StorageTrie::weight),
         )
     }
 
-    fn last_change(&self, side_table: &AccountSideTable) -> Option<TrieTick> {
+    fn last_change(&self, side_table: &AccountSideTable) -> Option<TrieLogicalTime> {
         self.extra_fields(side_table)
             .filter(|extra| extra.storage.is_some())
             .map(|extra| extra.changed_at)
@@ -245,8 +250,8 @@ impl TrieLeaf for AccountLeaf {
     fn collect_storage_records(
         &self,
         side_table: &mut AccountSideTable,
-        since: TrieTick,
-        out: &mut BranchTableUpdate,
+        since: TrieLogicalTime,
+        out: &mut TrieBranchTableUpdate,
     ) {
         if let Some(storage) = self.clean_storage_mut(side_table) {
             storage.collect_records(self.key, since, out);
@@ -283,7 +288,7 @@ impl FlatStateLeaf for AccountLeaf {
     type Value = (Account, bool);
 
     fn visit_range(
-        source: &dyn TrieSource,
+        source: &dyn TrieNodeSource,
         span: &KeyPrefixRange,
         visit: &mut dyn FnMut(B256, Self::Value) -> bool,
     ) -> Result<(), TrieError> {

@@ -5,16 +5,19 @@
 //! other child references (32 bytes each, so hashing a branch reads one range instead of sixteen
 //! nodes). Freed runs are kept in one free list per length.
 
-use crate::{branch_record::NodeWeight, leaf::TrieLeaf, node_rlp::NodeRef, tick::TrieTick};
+use crate::{
+    leaf::TrieLeaf, logical_clock::TrieLogicalTime, node_rlp::TrieNodeRef,
+    stored_branch_node::SubtrieLeafCount,
+};
 use alloy_primitives::B256;
 
 /// A handle to a trie node in an arena: empty, a leaf, a branch, or a stub for an evicted node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeHandle(u32);
+pub(crate) struct TrieNodeHandle(u32);
 
-/// The kind and arena index of a trie node, decoded from its [`NodeHandle`].
+/// The kind and arena index of a trie node, decoded from its [`TrieNodeHandle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NodeKind {
+pub(crate) enum TrieNodeKind {
     Empty,
     Leaf(u32),
     Branch(u32),
@@ -22,7 +25,7 @@ pub(crate) enum NodeKind {
     Stub(u32),
 }
 
-impl NodeHandle {
+impl TrieNodeHandle {
     pub(crate) const EMPTY: Self = Self(u32::MAX);
     const LEAF_BIT: u32 = 1 << 31;
     /// The bit of a trie node handle that marks the node as evicted from memory.
@@ -41,15 +44,15 @@ impl NodeHandle {
     }
 
     #[inline]
-    pub(crate) const fn kind(self) -> NodeKind {
+    pub(crate) const fn kind(self) -> TrieNodeKind {
         if self.0 == Self::EMPTY.0 {
-            NodeKind::Empty
+            TrieNodeKind::Empty
         } else if self.0 & Self::LEAF_BIT != 0 {
-            NodeKind::Leaf(self.0 & !Self::LEAF_BIT)
+            TrieNodeKind::Leaf(self.0 & !Self::LEAF_BIT)
         } else if self.0 & Self::STUB_BIT != 0 {
-            NodeKind::Stub(self.0 & !Self::STUB_BIT)
+            TrieNodeKind::Stub(self.0 & !Self::STUB_BIT)
         } else {
-            NodeKind::Branch(self.0)
+            TrieNodeKind::Branch(self.0)
         }
     }
 }
@@ -57,7 +60,7 @@ impl NodeHandle {
 /// The fixed-size part of a trie branch node; its children are in a contiguous range (run) of the
 /// arena. Each mask has one bit per nibble.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BranchHeader {
+pub(crate) struct TrieBranchHeader {
     /// The arena position of the branch's first child. In a freed header, the index of the next
     /// freed header.
     pub(crate) run_start: u32,
@@ -73,17 +76,17 @@ pub(crate) struct BranchHeader {
     pub(crate) depth: u8,
     /// The cached number of accounts and slots below the branch. Zero until it is computed, and
     /// reset by a change.
-    pub(crate) weight: NodeWeight,
+    pub(crate) weight: SubtrieLeafCount,
     /// The logical time of the last change below this trie branch.
-    pub(crate) changed_at: TrieTick,
+    pub(crate) changed_at: TrieLogicalTime,
 }
 
-impl BranchHeader {
+impl TrieBranchHeader {
     /// Records a change below this trie branch, and invalidates its cached count of accounts and
     /// slots.
     #[inline]
-    pub(crate) const fn record_change(&mut self, clock: TrieTick) {
-        self.weight = NodeWeight::ZERO;
+    pub(crate) const fn record_change(&mut self, clock: TrieLogicalTime) {
+        self.weight = SubtrieLeafCount::ZERO;
         self.changed_at = clock;
     }
 
@@ -106,24 +109,24 @@ impl BranchHeader {
 /// A placeholder for a trie node that was evicted from memory. It covers all keys that start with
 /// the first `depth` nibbles of `key`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct NodeStub {
+pub(crate) struct EvictedTrieNodeStub {
     pub(crate) key: B256,
     pub(crate) depth: u8,
-    pub(crate) weight: NodeWeight,
+    pub(crate) weight: SubtrieLeafCount,
 }
 
 const FREE_LIST_END: u32 = u32::MAX;
 
 /// Storage for the nodes of one subtrie, with free lists for reuse.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeArena<L: TrieLeaf> {
-    pub(crate) branches: Vec<BranchHeader>,
-    pub(crate) children: Vec<NodeHandle>,
+pub(crate) struct TrieNodeArena<L: TrieLeaf> {
+    pub(crate) branches: Vec<TrieBranchHeader>,
+    pub(crate) children: Vec<TrieNodeHandle>,
     pub(crate) child_refs: Vec<[u8; 32]>,
     pub(crate) leaves: Vec<L>,
-    pub(crate) stubs: Vec<NodeStub>,
+    pub(crate) stubs: Vec<EvictedTrieNodeStub>,
     /// The logical time of the trie change that is being made.
-    pub(crate) clock: TrieTick,
+    pub(crate) clock: TrieLogicalTime,
     free_stubs: Vec<u32>,
     free_leaves: Vec<u32>,
     free_branch: u32,
@@ -132,7 +135,7 @@ pub(crate) struct NodeArena<L: TrieLeaf> {
     free_runs: [u32; 15],
 }
 
-impl<L: TrieLeaf> Default for NodeArena<L> {
+impl<L: TrieLeaf> Default for TrieNodeArena<L> {
     fn default() -> Self {
         Self {
             branches: Vec::new(),
@@ -140,7 +143,7 @@ impl<L: TrieLeaf> Default for NodeArena<L> {
             child_refs: Vec::new(),
             leaves: Vec::new(),
             stubs: Vec::new(),
-            clock: TrieTick::ZERO,
+            clock: TrieLogicalTime::ZERO,
             free_stubs: Vec::new(),
             free_leaves: Vec::new(),
             free_branch: FREE_LIST_END,
@@ -149,37 +152,37 @@ impl<L: TrieLeaf> Default for NodeArena<L> {
     }
 }
 
-impl<L: TrieLeaf> NodeArena<L> {
+impl<L: TrieLeaf> TrieNodeArena<L> {
     pub(crate) const fn leaf_count(&self) -> usize {
         self.leaves.len() - self.free_leaves.len()
     }
 
-    pub(crate) fn insert_stub(&mut self, stub: NodeStub) -> NodeHandle {
+    pub(crate) fn insert_stub(&mut self, stub: EvictedTrieNodeStub) -> TrieNodeHandle {
         if let Some(index) = self.free_stubs.pop() {
             self.stubs[index as usize] = stub;
-            return NodeHandle::stub(index);
+            return TrieNodeHandle::stub(index);
         }
         reserve_by_eighth(&mut self.stubs, 1);
         self.stubs.push(stub);
-        NodeHandle::stub(self.stubs.len() as u32 - 1)
+        TrieNodeHandle::stub(self.stubs.len() as u32 - 1)
     }
 
     pub(crate) fn remove_stub(&mut self, index: u32) {
         self.free_stubs.push(index);
     }
 
-    pub(crate) fn insert_leaf(&mut self, leaf: L) -> NodeHandle {
+    pub(crate) fn insert_leaf(&mut self, leaf: L) -> TrieNodeHandle {
         if let Some(index) = self.free_leaves.pop() {
             self.leaves[index as usize] = leaf;
-            return NodeHandle::leaf(index);
+            return TrieNodeHandle::leaf(index);
         }
         reserve_by_eighth(&mut self.leaves, 1);
         self.leaves.push(leaf);
         assert!(
-            self.leaves.len() < NodeHandle::LEAF_BIT as usize,
+            self.leaves.len() < TrieNodeHandle::LEAF_BIT as usize,
             "a subtrie has fewer than 2^31 leaves"
         );
-        NodeHandle::leaf(self.leaves.len() as u32 - 1)
+        TrieNodeHandle::leaf(self.leaves.len() as u32 - 1)
     }
 
     pub(crate) fn remove_leaf(&mut self, index: u32) -> L {
@@ -192,16 +195,16 @@ impl<L: TrieLeaf> NodeArena<L> {
         &mut self,
         depth: usize,
         child_mask: u16,
-        children: &[NodeHandle],
-    ) -> NodeHandle {
+        children: &[TrieNodeHandle],
+    ) -> TrieNodeHandle {
         let depth = depth as u8;
         let changed_at = self.clock;
-        let branch = BranchHeader {
+        let branch = TrieBranchHeader {
             child_mask,
             dirty_mask: child_mask,
             depth,
             changed_at,
-            ..BranchHeader::default()
+            ..TrieBranchHeader::default()
         };
         self.insert_branch_copy(&branch, children, &[])
     }
@@ -210,36 +213,36 @@ impl<L: TrieLeaf> NodeArena<L> {
     /// and `refs` are their references.
     pub(crate) fn insert_branch_copy(
         &mut self,
-        branch: &BranchHeader,
-        children: &[NodeHandle],
+        branch: &TrieBranchHeader,
+        children: &[TrieNodeHandle],
         refs: &[[u8; 32]],
-    ) -> NodeHandle {
+    ) -> TrieNodeHandle {
         let run = self.allocate_run(children.len());
         self.children[run..run + children.len()].copy_from_slice(children);
         self.child_refs[run..run + refs.len()].copy_from_slice(refs);
-        let branch = BranchHeader { run_start: run as u32, ..*branch };
+        let branch = TrieBranchHeader { run_start: run as u32, ..*branch };
         let index = self.free_branch;
         if index == FREE_LIST_END {
             reserve_by_eighth(&mut self.branches, 1);
             self.branches.push(branch);
-            return NodeHandle::branch(self.branches.len() as u32 - 1);
+            return TrieNodeHandle::branch(self.branches.len() as u32 - 1);
         }
         self.free_branch = self.branches[index as usize].run_start;
         self.branches[index as usize] = branch;
-        NodeHandle::branch(index)
+        TrieNodeHandle::branch(index)
     }
 
     /// Returns the hash or inline RLP of a trie branch's child at `nibble`, which must exist and
     /// not be dirty.
-    pub(crate) fn child_ref(&self, branch: &BranchHeader, nibble: usize) -> NodeRef {
-        NodeRef::from_stored(
+    pub(crate) fn child_ref(&self, branch: &TrieBranchHeader, nibble: usize) -> TrieNodeRef {
+        TrieNodeRef::from_stored(
             &self.child_refs[branch.child_position(nibble)],
             branch.inline_mask & (1 << nibble) != 0,
         )
     }
 
     /// Sets the hashes or inline RLP of all children of a new trie branch.
-    pub(crate) fn set_child_refs(&mut self, index: u32, refs: &[NodeRef]) {
+    pub(crate) fn set_child_refs(&mut self, index: u32, refs: &[TrieNodeRef]) {
         let branch = &mut self.branches[index as usize];
         let mask = branch.child_mask;
         for (nibble, node) in (0..16).filter(|nibble| mask & (1 << nibble) != 0).zip(refs) {
@@ -250,7 +253,7 @@ impl<L: TrieLeaf> NodeArena<L> {
     }
 
     /// Adds a child to the trie branch and marks it dirty.
-    pub(crate) fn add_child(&mut self, index: u32, nibble: usize, child: NodeHandle) {
+    pub(crate) fn add_child(&mut self, index: u32, nibble: usize, child: TrieNodeHandle) {
         let branch = self.branches[index as usize];
         let old = branch.run_start as usize;
         let count = branch.child_count();
@@ -290,7 +293,7 @@ impl<L: TrieLeaf> NodeArena<L> {
         let branch = self.branches[index as usize];
         self.free_run(branch.run_start as usize, branch.child_count());
         self.branches[index as usize] =
-            BranchHeader { run_start: self.free_branch, ..Default::default() };
+            TrieBranchHeader { run_start: self.free_branch, ..Default::default() };
         self.free_branch = index;
     }
 
@@ -302,11 +305,11 @@ impl<L: TrieLeaf> NodeArena<L> {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.branches.capacity() * size_of::<BranchHeader>()
-            + self.children.capacity() * size_of::<NodeHandle>()
+        self.branches.capacity() * size_of::<TrieBranchHeader>()
+            + self.children.capacity() * size_of::<TrieNodeHandle>()
             + self.child_refs.capacity() * size_of::<[u8; 32]>()
             + self.leaves.capacity() * size_of::<L>()
-            + self.stubs.capacity() * size_of::<NodeStub>()
+            + self.stubs.capacity() * size_of::<EvictedTrieNodeStub>()
             + self.free_stubs.capacity() * size_of::<u32>()
             + self.free_leaves.capacity() * size_of::<u32>()
     }
@@ -320,13 +323,13 @@ impl<L: TrieLeaf> NodeArena<L> {
         let run = self.children.len();
         reserve_by_eighth(&mut self.children, len);
         reserve_by_eighth(&mut self.child_refs, len);
-        self.children.resize(run + len, NodeHandle::EMPTY);
+        self.children.resize(run + len, TrieNodeHandle::EMPTY);
         self.child_refs.resize(run + len, [0; 32]);
         run
     }
 
     fn free_run(&mut self, run: usize, len: usize) {
-        self.children[run] = NodeHandle(self.free_runs[len - 2]);
+        self.children[run] = TrieNodeHandle(self.free_runs[len - 2]);
         self.free_runs[len - 2] = run as u32;
     }
 

@@ -1,16 +1,16 @@
 //! Builds a whole trie in memory from accounts that are sorted by hash, partition by partition.
 
 use crate::{
-    StateTrie, SubtrieRoot, TrieError, TrieSource,
+    StateTrie, SubtrieRoot, TrieError, TrieNodeSource,
     account_leaf::{AccountLeaf, AccountSideTable},
-    branch_record::BranchTableUpdate,
     leaf::SlotLeaf,
-    loader::{BranchRecordSink, LoadedSubtrie, TrieLoader, TrieMemoryBudget},
-    source::KeyPrefixRange,
+    logical_clock::TrieLogicalTime,
+    node_loader::{LoadedSubtrie, TrieBranchSink, TrieLoader, TrieMemoryBudget},
+    node_source::KeyPrefixRange,
     state_trie::refresh_storage_roots,
     storage_trie::StorageTrie,
-    subtrie::{NodeHashBuffers, Subtrie, SubtrieTopNode},
-    tick::TrieTick,
+    stored_branch_node::TrieBranchTableUpdate,
+    subtrie::{Subtrie, SubtrieTopNode, TrieHashingBuffers},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
@@ -78,9 +78,9 @@ impl SubtrieBuilder {
     pub fn finish(self) -> BuiltSubtrie {
         let mut leaves = self.leaves;
         leaves.shrink_to_fit();
-        let mut subtrie = Subtrie::build(leaves, self.side_table, TrieTick::ZERO);
+        let mut subtrie = Subtrie::build(leaves, self.side_table, TrieLogicalTime::ZERO);
         refresh_storage_roots(&mut [&mut subtrie]);
-        let mut tops = Subtrie::hash_group(&mut [&mut subtrie], &mut NodeHashBuffers::new());
+        let mut tops = Subtrie::hash_group(&mut [&mut subtrie], &mut TrieHashingBuffers::new());
         let top = tops.pop().expect("one top for one subtrie");
         BuiltSubtrie { prefix: self.prefix, subtrie, top }
     }
@@ -95,20 +95,20 @@ impl BuiltSubtrie {
     /// Fails if the source or the sink fails, or if the flat state is out of order.
     pub fn load(
         prefix: u8,
-        source: &dyn TrieSource,
+        source: &dyn TrieNodeSource,
         budget: &TrieMemoryBudget,
-        sink: Option<&BranchRecordSink<'_>>,
+        sink: Option<&TrieBranchSink<'_>>,
     ) -> Result<Self, TrieError> {
-        let loader = TrieLoader { source, budget, sink, tick: TrieTick::LOADED };
+        let loader = TrieLoader { source, budget, sink, tick: TrieLogicalTime::INITIAL };
         let LoadedSubtrie { trie, top, .. } =
             loader.load(&KeyPrefixRange::partition(prefix), true)?;
         Ok(Self { prefix, subtrie: trie, top })
     }
 
     /// Returns the on-disk form of the trie partition's in-memory branches.
-    pub fn branch_records(&mut self) -> BranchTableUpdate {
-        let mut update = BranchTableUpdate::new(&KeyPrefixRange::partition(self.prefix));
-        self.subtrie.collect_records(None, TrieTick::ZERO, &mut update);
+    pub fn branch_records(&mut self) -> TrieBranchTableUpdate {
+        let mut update = TrieBranchTableUpdate::new(&KeyPrefixRange::partition(self.prefix));
+        self.subtrie.collect_records(None, TrieLogicalTime::ZERO, &mut update);
         update
     }
 

@@ -1,9 +1,9 @@
 //! The trait of trie leaves, and the leaves of storage tries.
 
 use crate::{
-    branch_record::{BranchTableUpdate, NodeWeight},
+    logical_clock::TrieLogicalTime,
     node_rlp,
-    tick::TrieTick,
+    stored_branch_node::{SubtrieLeafCount, TrieBranchTableUpdate},
 };
 use alloy_primitives::{B256, U256};
 
@@ -15,11 +15,11 @@ pub(crate) trait TrieLeaf: Clone + Default + std::fmt::Debug + Send + Sync {
     fn key(&self) -> &B256;
     /// Returns the number of accounts and slots that the leaf stands for: one, plus those of its
     /// storage.
-    fn weight(&self, _side_table: &mut Self::SideTable) -> NodeWeight {
-        NodeWeight::ONE
+    fn weight(&self, _side_table: &mut Self::SideTable) -> SubtrieLeafCount {
+        SubtrieLeafCount::ONE
     }
     /// Returns the logical time of the leaf's last change, if it has storage.
-    fn last_change(&self, _side_table: &Self::SideTable) -> Option<TrieTick> {
+    fn last_change(&self, _side_table: &Self::SideTable) -> Option<TrieLogicalTime> {
         None
     }
     /// Adds the on-disk form of the branches in the leaf's storage trie that changed after `since`
@@ -27,8 +27,8 @@ pub(crate) trait TrieLeaf: Clone + Default + std::fmt::Debug + Send + Sync {
     fn collect_storage_records(
         &self,
         _side_table: &mut Self::SideTable,
-        _since: TrieTick,
-        _out: &mut BranchTableUpdate,
+        _since: TrieLogicalTime,
+        _out: &mut TrieBranchTableUpdate,
     ) {
     }
     /// Moves the leaf from one subtrie to another.

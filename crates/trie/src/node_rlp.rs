@@ -43,14 +43,14 @@ pub(crate) fn truncate_key(key: &B256, nibbles: usize) -> B256 {
 
 /// A trie node's reference to a child: its hash, or its RLP if that is shorter than 32 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeRef {
+pub(crate) struct TrieNodeRef {
     bytes: [u8; 32],
     /// Length of the trie node reference in bytes: 32 for a hash, less for inline RLP. RLP of 32
     /// bytes or more is always hashed.
     len: u8,
 }
 
-impl NodeRef {
+impl TrieNodeRef {
     pub(crate) const fn from_hash(hash: B256) -> Self {
         Self { bytes: hash.0, len: 32 }
     }
@@ -121,7 +121,7 @@ pub(crate) fn encode_extension(
     key: &B256,
     start: usize,
     end: usize,
-    child: &NodeRef,
+    child: &TrieNodeRef,
     out: &mut Vec<u8>,
 ) {
     out.clear();
@@ -131,11 +131,11 @@ pub(crate) fn encode_extension(
 }
 
 /// Encodes a branch node, overwriting `out`. `child` returns the reference for each nibble.
-pub(crate) fn encode_branch(child: impl Fn(usize) -> Option<NodeRef>, out: &mut Vec<u8>) {
+pub(crate) fn encode_branch(child: impl Fn(usize) -> Option<TrieNodeRef>, out: &mut Vec<u8>) {
     out.clear();
-    let children: [Option<NodeRef>; 16] = std::array::from_fn(child);
+    let children: [Option<TrieNodeRef>; 16] = std::array::from_fn(child);
     let payload =
-        1 + children.iter().map(|c| c.as_ref().map_or(1, NodeRef::encoded_len)).sum::<usize>();
+        1 + children.iter().map(|c| c.as_ref().map_or(1, TrieNodeRef::encoded_len)).sum::<usize>();
     encode_list_header(payload, out);
     for child in &children {
         match child {

@@ -10,8 +10,8 @@
 use crate::{
     TrieError,
     leaf::TrieLeaf,
-    node_rlp::{self, NodeRef, common_prefix_len, nibble_at},
-    subtrie::{NodeHashBuffers, Subtrie, SubtrieTopNode},
+    node_rlp::{self, TrieNodeRef, common_prefix_len, nibble_at},
+    subtrie::{Subtrie, SubtrieTopNode, TrieHashingBuffers},
 };
 use alloy_primitives::{B256, Bytes};
 use rayon::prelude::*;
@@ -168,7 +168,7 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
                 tops.push(top);
             }
         }
-        let hash = |buffers: &mut NodeHashBuffers,
+        let hash = |buffers: &mut TrieHashingBuffers,
                     (subtries, tops): SubtrieHashGroup<'_, '_, L>| {
             prepare(subtries);
             for (top, new) in tops.iter_mut().zip(Subtrie::hash_group(subtries, buffers)) {
@@ -176,11 +176,11 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
             }
         };
         if subtries.len() < PARALLEL_HASH_SUBTRIES_MIN {
-            hash(&mut NodeHashBuffers::new(), (&mut subtries, &mut tops));
+            hash(&mut TrieHashingBuffers::new(), (&mut subtries, &mut tops));
         } else {
             split_into_hash_groups(&mut subtries, &mut tops, dirty_count)
                 .into_par_iter()
-                .for_each_init(NodeHashBuffers::new, hash);
+                .for_each_init(TrieHashingBuffers::new, hash);
         }
     }
 
@@ -266,7 +266,7 @@ pub(crate) fn join_siblings(tops: &[SubtrieTopNode], depth: usize) -> SubtrieTop
     let mut rlp = Vec::new();
     encode_joining_branch(tops, depth, &mut rlp);
     let key = first.key().map_or(B256::ZERO, |key| node_rlp::truncate_key(key, depth));
-    SubtrieTopNode::Branch { key, depth, node: NodeRef::from_rlp(&rlp) }
+    SubtrieTopNode::Branch { key, depth, node: TrieNodeRef::from_rlp(&rlp) }
 }
 
 fn encode_joining_branch(tops: &[SubtrieTopNode], depth: usize, rlp: &mut Vec<u8>) {
@@ -299,7 +299,7 @@ fn prove_joining_branch(
             existing_key,
             *start,
             depth,
-            &NodeRef::from_rlp(&branch),
+            &TrieNodeRef::from_rlp(&branch),
             &mut extension,
         );
         nodes.push(node_rlp::copy_node(&extension));

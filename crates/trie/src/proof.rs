@@ -3,12 +3,12 @@
 use crate::{
     StateTrie, TrieError,
     account_leaf::{AccountLeaf, AccountSideTable},
-    arena::NodeKind,
+    arena::TrieNodeKind,
     leaf::TrieLeaf,
-    node_rlp::{self, NodeRef, common_prefix_len, nibble_at},
-    state_context::StateUpdateContext,
+    node_rlp::{self, TrieNodeRef, common_prefix_len, nibble_at},
     storage_trie::{StorageTrie, hash_slot},
     subtrie::{STUB_NOT_RELOADED, Subtrie},
+    update_context::StateTrieUpdateContext,
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -46,8 +46,11 @@ impl StateTrie {
     /// Reloads the evicted trie nodes on the paths to an account and to the given hashed slots.
     pub(crate) fn reload_paths(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
         self.touched_key_count += 1 + slots.len() as u64;
-        let context =
-            StateUpdateContext { source: self.source.as_deref(), account: None, clock: self.clock };
+        let context = StateTrieUpdateContext {
+            source: self.source.as_deref(),
+            account: None,
+            clock: self.clock,
+        };
         let reveal_slots = |leaf: &mut AccountLeaf, side_table: &mut AccountSideTable| {
             if let Some(storage) = leaf.clean_storage_mut(side_table) {
                 let context = context.for_storage(*key);
@@ -79,23 +82,23 @@ impl<L: TrieLeaf> Subtrie<L> {
         let mut is_root = start == 0;
         loop {
             match node {
-                NodeKind::Empty => return,
-                NodeKind::Stub(_) => unreachable!("{STUB_NOT_RELOADED}"),
-                NodeKind::Leaf(index) => {
+                TrieNodeKind::Empty => return,
+                TrieNodeKind::Stub(_) => unreachable!("{STUB_NOT_RELOADED}"),
+                TrieNodeKind::Leaf(index) => {
                     let leaf = &self.arena.leaves[index as usize];
                     leaf.encode_value(&self.side_table, &mut value);
                     node_rlp::encode_leaf(leaf.key(), start, &value, &mut rlp);
                     nodes.push(node_rlp::copy_node(&rlp));
                     return;
                 }
-                NodeKind::Branch(index) => {
+                TrieNodeKind::Branch(index) => {
                     let branch = &self.arena.branches[index as usize];
                     let depth = usize::from(branch.depth);
                     self.encode_branch(index, &mut rlp);
                     let branch_rlp = node_rlp::copy_node(&rlp);
                     if depth > start {
                         let existing_key = self.any_key_below(node);
-                        let branch_ref = NodeRef::from_rlp(&rlp);
+                        let branch_ref = TrieNodeRef::from_rlp(&rlp);
                         node_rlp::encode_extension(
                             existing_key,
                             start,

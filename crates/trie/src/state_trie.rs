@@ -1,14 +1,14 @@
 //! The state trie: applies state diffs and computes state roots.
 
 use crate::{
-    TrieSource,
+    TrieNodeSource,
     account_leaf::{AccountLeaf, AccountSideTable},
     error::TrieError,
+    logical_clock::TrieLogicalTime,
     partitioned_trie::PartitionedTrie,
-    state_context::StateUpdateContext,
     storage_trie::{self, StorageTrie, hash_slot},
     subtrie::Subtrie,
-    tick::TrieTick,
+    update_context::StateTrieUpdateContext,
 };
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -25,17 +25,17 @@ use std::sync::Arc;
 pub struct StateTrie {
     pub(crate) accounts: PartitionedTrie<AccountLeaf>,
     /// The source of evicted nodes; `None` if the whole trie is in memory.
-    pub(crate) source: Option<Arc<dyn TrieSource>>,
+    pub(crate) source: Option<Arc<dyn TrieNodeSource>>,
     /// The logical time that new changes of the trie get.
-    pub(crate) clock: TrieTick,
-    pub(crate) eviction_cursor: EvictionCursor,
+    pub(crate) clock: TrieLogicalTime,
+    pub(crate) eviction_cursor: TrieEvictionCursor,
     pub(crate) touched_key_count: u64,
 }
 
 /// The position at which evicting trie nodes from memory continues: an account partition, and one
 /// of the 16 first nibbles of its large storage tries.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct EvictionCursor {
+pub(crate) struct TrieEvictionCursor {
     pub(crate) prefix: u8,
     pub(crate) row: usize,
 }
@@ -66,8 +66,11 @@ impl StateTrie {
             out.extend_from_slice(change.address.as_slice());
         });
         self.touched_key_count += diff.key_count() as u64;
-        let context =
-            StateUpdateContext { source: self.source.as_deref(), account: None, clock: self.clock };
+        let context = StateTrieUpdateContext {
+            source: self.source.as_deref(),
+            account: None,
+            clock: self.clock,
+        };
         self.accounts.update_keys(&keys, |subtrie, key, index| {
             apply_account_diff(subtrie, key, &diff.accounts[index], &context)
         })
@@ -162,7 +165,7 @@ fn apply_account_diff(
     subtrie: &mut Subtrie<AccountLeaf>,
     key: &B256,
     diff: &AccountDiff,
-    context: &StateUpdateContext<'_>,
+    context: &StateTrieUpdateContext<'_>,
 ) -> Result<(), TrieError> {
     if diff.change == AccountChange::Deleted {
         if let Some(mut leaf) = subtrie.remove(key, context)? {
@@ -201,7 +204,7 @@ fn write_storage(
     leaf: &mut AccountLeaf,
     diff: &AccountDiff,
     side_table: &mut AccountSideTable,
-    context: &StateUpdateContext<'_>,
+    context: &StateTrieUpdateContext<'_>,
 ) -> Result<bool, TrieError> {
     let wiped = diff.storage_wiped && leaf.wipe_storage(side_table);
     // Writing zeros to an account without storage changes nothing.

@@ -3,14 +3,14 @@
 
 use crate::{
     TrieError,
-    arena::NodeKind,
-    branch_record::{BranchRecord, BranchTableUpdate, NodeWeight},
+    arena::TrieNodeKind,
     leaf::SlotLeaf,
+    logical_clock::TrieLogicalTime,
+    node_source::KeyPrefixRange,
     partitioned_trie::{PartitionedTrie, SUBTRIE_COUNT, SUBTRIES_PER_ROW},
-    source::KeyPrefixRange,
-    state_context::StateUpdateContext,
-    subtrie::{EvictionBounds, NodeHashBuffers, Subtrie},
-    tick::TrieTick,
+    stored_branch_node::{StoredTrieBranch, SubtrieLeafCount, TrieBranchTableUpdate},
+    subtrie::{Subtrie, TrieEvictionBounds, TrieHashingBuffers},
+    update_context::StateTrieUpdateContext,
 };
 use alloy_primitives::{B256, Bytes, U256, keccak256};
 use blockraft_keccak::keccak256_batch;
@@ -40,7 +40,7 @@ impl StorageTrie {
     /// Builds a storage trie from non-zero slots that are sorted by hashed key. Nothing is hashed
     /// yet.
     pub(crate) fn build(leaves: Vec<SlotLeaf>) -> Self {
-        let mut trie = Subtrie::build(leaves, (), TrieTick::ZERO);
+        let mut trie = Subtrie::build(leaves, (), TrieLogicalTime::ZERO);
         if trie.leaf_count() < SPLIT_THRESHOLD_SLOTS {
             Self::Small(trie)
         } else {
@@ -63,7 +63,7 @@ impl StorageTrie {
     pub(crate) fn update(
         &mut self,
         changes: &[SlotChange],
-        context: &StateUpdateContext<'_>,
+        context: &StateTrieUpdateContext<'_>,
     ) -> Result<(), TrieError> {
         let keys = keccak256_batch(changes, |change, out| {
             out.extend_from_slice(&change.slot.to_be_bytes::<32>());
@@ -91,7 +91,7 @@ impl StorageTrie {
     pub(crate) fn reload_path(
         &mut self,
         key: &B256,
-        context: &StateUpdateContext<'_>,
+        context: &StateTrieUpdateContext<'_>,
     ) -> Result<(), TrieError> {
         let subtrie = match self {
             Self::Small(trie) => trie,
@@ -125,12 +125,12 @@ impl StorageTrie {
 
     /// Returns the number of slots, saturating at the count from which a branch is stored on disk.
     /// The trie must be hashed.
-    pub(crate) fn weight(&mut self) -> NodeWeight {
+    pub(crate) fn weight(&mut self) -> SubtrieLeafCount {
         let partitioned = match self {
             Self::Small(trie) => return trie.weight(trie.root),
             Self::Partitioned(partitioned) => partitioned,
         };
-        let mut sum = NodeWeight::ZERO;
+        let mut sum = SubtrieLeafCount::ZERO;
         for prefix in 0..=u8::MAX {
             let subtrie = partitioned.subtrie_mut(prefix);
             sum = sum.saturating_add(subtrie.weight(subtrie.root));
@@ -146,8 +146,8 @@ impl StorageTrie {
     pub(crate) fn collect_records(
         &mut self,
         account: B256,
-        since: TrieTick,
-        out: &mut BranchTableUpdate,
+        since: TrieLogicalTime,
+        out: &mut TrieBranchTableUpdate,
     ) {
         match self {
             Self::Small(trie) => trie.collect_records(Some(account), since, out),
@@ -157,7 +157,7 @@ impl StorageTrie {
 
     /// Evicts nodes of a hashed storage trie from memory. A split trie evicts the given row; an
     /// unsplit one is evicted entirely when `row` is 0. Returns whether the trie is split.
-    pub(crate) fn evict(&mut self, row: usize, bounds: &EvictionBounds) -> bool {
+    pub(crate) fn evict(&mut self, row: usize, bounds: &TrieEvictionBounds) -> bool {
         match self {
             Self::Small(trie) if row == 0 => trie.evict(bounds),
             Self::Small(_) => {}
@@ -194,21 +194,21 @@ impl PartitionedTrie<SlotLeaf> {
     pub(crate) fn collect_records(
         &mut self,
         account: B256,
-        since: TrieTick,
-        out: &mut BranchTableUpdate,
+        since: TrieLogicalTime,
+        out: &mut TrieBranchTableUpdate,
     ) {
         let span = KeyPrefixRange::storage(account);
         let mut rlp = Vec::new();
         let mut row = |row: usize| {
-            BranchRecord(std::array::from_fn(|column| {
+            StoredTrieBranch(std::array::from_fn(|column| {
                 let prefix = (row * SUBTRIES_PER_ROW + column) as u8;
                 let node = self.subtrie_top(prefix).node_ref(2, &mut rlp)?;
                 let subtrie = self.subtrie_mut(prefix);
                 Some((node, subtrie.weight(subtrie.root)))
             }))
         };
-        let rows: Vec<BranchRecord> = (0..SUBTRIES_PER_ROW).map(&mut row).collect();
-        let root = BranchRecord(std::array::from_fn(|row| {
+        let rows: Vec<StoredTrieBranch> = (0..SUBTRIES_PER_ROW).map(&mut row).collect();
+        let root = StoredTrieBranch(std::array::from_fn(|row| {
             Some((self.row_top(row).node_ref(1, &mut rlp)?, rows[row].weight()))
         }));
         out.push_if_heavy(&span, &root);
@@ -237,7 +237,7 @@ pub(crate) fn compute_storage_roots(storages: &mut [&mut StorageTrie]) -> Vec<B2
             StorageTrie::Partitioned(partitioned) => large.push((partitioned, root)),
         }
     }
-    let hash = |buffers: &mut NodeHashBuffers,
+    let hash = |buffers: &mut TrieHashingBuffers,
                 (tries, roots): (&mut [&mut _], &mut [&mut B256])| {
         for (root, top) in roots.iter_mut().zip(Subtrie::hash_group(tries, buffers)) {
             **root = top.root_hash();
@@ -245,13 +245,13 @@ pub(crate) fn compute_storage_roots(storages: &mut [&mut StorageTrie]) -> Vec<B2
     };
     if small.len() <= HASH_GROUP_TRIES {
         if !small.is_empty() {
-            hash(&mut NodeHashBuffers::new(), (&mut small, &mut small_roots));
+            hash(&mut TrieHashingBuffers::new(), (&mut small, &mut small_roots));
         }
     } else {
         let groups = small
             .par_chunks_mut(HASH_GROUP_TRIES)
             .zip(small_roots.par_chunks_mut(HASH_GROUP_TRIES));
-        groups.for_each_init(NodeHashBuffers::new, hash);
+        groups.for_each_init(TrieHashingBuffers::new, hash);
     }
     large.into_par_iter().for_each(|(partitioned, root)| *root = partitioned.compute_root(|_| {}));
     roots
@@ -266,12 +266,13 @@ pub(crate) fn hash_slot(slot: U256) -> B256 {
 /// trie is split.
 fn reload_upper_levels(
     trie: &mut Subtrie<SlotLeaf>,
-    context: &StateUpdateContext<'_>,
+    context: &StateTrieUpdateContext<'_>,
 ) -> Result<(), TrieError> {
     for prefix in 0..=u8::MAX {
         loop {
             let walk = trie.walk(&B256::right_padding_from(&[prefix]));
-            let (NodeKind::Stub(stub), Some(parent)) = (walk.end_node, walk.path().last()) else {
+            let (TrieNodeKind::Stub(stub), Some(parent)) = (walk.end_node, walk.path().last())
+            else {
                 break;
             };
             if trie.arena.branches[*parent as usize].depth >= 2 {
@@ -289,8 +290,8 @@ fn split_into_subtries(trie: &mut Subtrie<SlotLeaf>) -> PartitionedTrie<SlotLeaf
     let mut stack = vec![trie.root];
     while let Some(node) = stack.pop() {
         match node.kind() {
-            NodeKind::Empty => {}
-            NodeKind::Branch(index) if trie.node_depth(node) < 2 => {
+            TrieNodeKind::Empty => {}
+            TrieNodeKind::Branch(index) if trie.node_depth(node) < 2 => {
                 stack.extend(trie.children_of(index))
             }
             kind => {
@@ -306,7 +307,7 @@ fn set_slot(
     trie: &mut Subtrie<SlotLeaf>,
     key: &B256,
     value: U256,
-    context: &StateUpdateContext<'_>,
+    context: &StateTrieUpdateContext<'_>,
 ) -> Result<(), TrieError> {
     if value.is_zero() {
         return trie.remove(key, context).map(drop);

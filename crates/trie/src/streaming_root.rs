@@ -5,10 +5,10 @@ use crate::{
     SubtrieRoot, TrieError,
     account_leaf::encode_account,
     leaf::{SlotLeaf, TrieLeaf},
+    logical_clock::TrieLogicalTime,
     node_rlp::{common_prefix_len, nibble_at},
     partitioned_trie::join_siblings,
-    subtrie::{NodeHashBuffers, Subtrie, SubtrieTopNode},
-    tick::TrieTick,
+    subtrie::{Subtrie, SubtrieTopNode, TrieHashingBuffers},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
@@ -21,7 +21,7 @@ const BATCHED_LEAVES_MIN: usize = 8;
 /// Computes the root of one state trie partition from accounts and slots that arrive in key order.
 /// An account's slots come before the account.
 #[derive(Debug)]
-pub struct StreamingRootBuilder {
+pub struct StreamingSubtrieHasher {
     prefix: u8,
     accounts: SortedLeafHasher,
     slots: SortedLeafHasher,
@@ -32,7 +32,7 @@ pub struct StreamingRootBuilder {
 struct SortedLeafHasher {
     /// The most recent trie leaves, which are not hashed yet.
     leaves: Vec<EncodedLeaf>,
-    right_edge: UnfinishedBranches,
+    right_edge: UnfinishedTrieBranches,
 }
 
 /// A trie leaf whose value is already RLP-encoded.
@@ -44,14 +44,14 @@ struct EncodedLeaf {
 
 /// The unfinished branches on the right edge of a trie whose subtries arrive in key order.
 #[derive(Debug, Default)]
-struct UnfinishedBranches {
+struct UnfinishedTrieBranches {
     /// The depth and the finished children of each branch above the last subtrie.
     branches: Vec<(usize, [SubtrieTopNode; 16])>,
     /// The root node of the most recently added subtrie, and one of its keys.
     last_subtrie: Option<(B256, SubtrieTopNode)>,
 }
 
-impl StreamingRootBuilder {
+impl StreamingSubtrieHasher {
     /// Creates a builder for the root of the accounts whose hashed addresses begin with the byte
     /// `prefix`.
     pub fn new(prefix: u8) -> Self {
@@ -123,8 +123,9 @@ impl SortedLeafHasher {
                     self.right_edge.add(key, SubtrieTopNode::Leaf { key, value });
                 }
             } else {
-                let mut trie = Subtrie::build(leaves.collect(), (), TrieTick::ZERO);
-                let mut tops = Subtrie::hash_group(&mut [&mut trie], &mut NodeHashBuffers::new());
+                let mut trie = Subtrie::build(leaves.collect(), (), TrieLogicalTime::ZERO);
+                let mut tops =
+                    Subtrie::hash_group(&mut [&mut trie], &mut TrieHashingBuffers::new());
                 self.right_edge.add(first, tops.pop().expect("one top for one subtrie"));
             }
         }
@@ -143,7 +144,7 @@ impl TrieLeaf for EncodedLeaf {
     }
 }
 
-impl UnfinishedBranches {
+impl UnfinishedTrieBranches {
     /// Adds the complete subtrie that contains `key` to the unfinished branches on the trie's right
     /// edge.
     fn add(&mut self, key: B256, top: SubtrieTopNode) {

@@ -6,19 +6,19 @@
 //! stored in its parent. Changed paths are marked dirty up to the root and rehashed by
 //! [`Subtrie::hash_group`].
 
-mod branch_records;
+mod branch_persistence;
+mod evicted_nodes;
 mod hashing;
-mod stubs;
 
-pub(crate) use hashing::NodeHashBuffers;
-pub(crate) use stubs::{EvictionBounds, InMemoryUpdateContext, UpdateContext};
+pub(crate) use evicted_nodes::{InMemorySubtrieContext, SubtrieUpdateContext, TrieEvictionBounds};
+pub(crate) use hashing::TrieHashingBuffers;
 
 use crate::{
-    arena::{NodeArena, NodeHandle, NodeKind},
+    arena::{TrieNodeArena, TrieNodeHandle, TrieNodeKind},
     error::TrieError,
     leaf::TrieLeaf,
-    node_rlp::{self, KEY_NIBBLES, NodeRef, common_prefix_len, nibble_at},
-    tick::TrieTick,
+    logical_clock::TrieLogicalTime,
+    node_rlp::{self, KEY_NIBBLES, TrieNodeRef, common_prefix_len, nibble_at},
 };
 use alloy_primitives::{B256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
@@ -29,8 +29,8 @@ pub(crate) const STUB_NOT_RELOADED: &str = "what is needed was read before";
 /// A Merkle-Patricia trie over the keys of one prefix.
 #[derive(Clone, Debug)]
 pub(crate) struct Subtrie<L: TrieLeaf> {
-    pub(crate) arena: NodeArena<L>,
-    pub(crate) root: NodeHandle,
+    pub(crate) arena: TrieNodeArena<L>,
+    pub(crate) root: TrieNodeHandle,
     pub(crate) root_dirty: bool,
     /// Approximate number of nodes that need hashing.
     dirty_estimate: u32,
@@ -50,7 +50,7 @@ pub(crate) enum SubtrieTopNode {
     Branch {
         key: B256,
         depth: usize,
-        node: NodeRef,
+        node: TrieNodeRef,
     },
 }
 
@@ -65,17 +65,17 @@ impl SubtrieTopNode {
 
     /// Returns the hash or inline RLP that a parent holds if this node starts at nibble `start`;
     /// `None` if the subtrie is empty.
-    pub(crate) fn node_ref(&self, start: usize, rlp: &mut Vec<u8>) -> Option<NodeRef> {
+    pub(crate) fn node_ref(&self, start: usize, rlp: &mut Vec<u8>) -> Option<TrieNodeRef> {
         match self {
             Self::Empty => None,
             Self::Leaf { key, value } => {
                 node_rlp::encode_leaf(key, start, value, rlp);
-                Some(NodeRef::from_rlp(rlp))
+                Some(TrieNodeRef::from_rlp(rlp))
             }
             Self::Branch { depth, node, .. } if *depth == start => Some(*node),
             Self::Branch { key, depth, node } => {
                 node_rlp::encode_extension(key, start, *depth, node, rlp);
-                Some(NodeRef::from_rlp(rlp))
+                Some(TrieNodeRef::from_rlp(rlp))
             }
         }
     }
@@ -99,7 +99,7 @@ impl SubtrieTopNode {
 pub(crate) struct TrieWalk {
     branches: [u32; KEY_NIBBLES],
     len: usize,
-    pub(crate) end_node: NodeKind,
+    pub(crate) end_node: TrieNodeKind,
 }
 
 impl TrieWalk {
@@ -111,8 +111,8 @@ impl TrieWalk {
 impl<L: TrieLeaf> Default for Subtrie<L> {
     fn default() -> Self {
         Self {
-            arena: NodeArena::default(),
-            root: NodeHandle::EMPTY,
+            arena: TrieNodeArena::default(),
+            root: TrieNodeHandle::EMPTY,
             root_dirty: true,
             dirty_estimate: 0,
             side_table: L::SideTable::default(),
@@ -122,7 +122,7 @@ impl<L: TrieLeaf> Default for Subtrie<L> {
 
 impl<L: TrieLeaf> Subtrie<L> {
     /// Builds a trie from leaves that are sorted by key. Nothing is hashed yet.
-    pub(crate) fn build(leaves: Vec<L>, side_table: L::SideTable, clock: TrieTick) -> Self {
+    pub(crate) fn build(leaves: Vec<L>, side_table: L::SideTable, clock: TrieLogicalTime) -> Self {
         assert!(
             leaves.is_sorted_by(|a, b| a.key() < b.key()),
             "leaves to build from are sorted and unique"
@@ -137,10 +137,10 @@ impl<L: TrieLeaf> Subtrie<L> {
         trie
     }
 
-    fn build_range(&mut self, from: usize, to: usize) -> NodeHandle {
+    fn build_range(&mut self, from: usize, to: usize) -> TrieNodeHandle {
         match to - from {
-            0 => return NodeHandle::EMPTY,
-            1 => return NodeHandle::leaf(from as u32),
+            0 => return TrieNodeHandle::EMPTY,
+            1 => return TrieNodeHandle::leaf(from as u32),
             _ => {}
         }
         let leaves = &self.arena.leaves;
@@ -156,7 +156,7 @@ impl<L: TrieLeaf> Subtrie<L> {
             ends[count] = next;
             count += 1;
         }
-        let mut children = [NodeHandle::EMPTY; 16];
+        let mut children = [TrieNodeHandle::EMPTY; 16];
         let mut start = from;
         for (child, end) in children.iter_mut().zip(&ends[..count]) {
             *child = self.build_range(start, *end);
@@ -166,7 +166,7 @@ impl<L: TrieLeaf> Subtrie<L> {
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
-        matches!(self.root.kind(), NodeKind::Empty)
+        matches!(self.root.kind(), TrieNodeKind::Empty)
     }
 
     /// Returns whether the subtrie has changed since it was last hashed.
@@ -186,24 +186,24 @@ impl<L: TrieLeaf> Subtrie<L> {
 
     pub(crate) fn get(&self, key: &B256) -> Option<&L> {
         let walk = self.walk(key);
-        assert!(!matches!(walk.end_node, NodeKind::Stub(_)), "{STUB_NOT_RELOADED}");
+        assert!(!matches!(walk.end_node, TrieNodeKind::Stub(_)), "{STUB_NOT_RELOADED}");
         self.matching_leaf(&walk, key).map(|index| &self.arena.leaves[index as usize])
     }
 
     /// Prefetches the paths to `keys`, level by level, so that the memory accesses for many keys
     /// overlap. Otherwise each step down would stall on memory.
     pub(crate) fn prefetch_paths<'a>(&self, keys: impl Iterator<Item = &'a B256> + Clone) {
-        let mut nodes: Vec<NodeHandle> = keys.clone().map(|_| self.root).collect();
+        let mut nodes: Vec<TrieNodeHandle> = keys.clone().map(|_| self.root).collect();
         loop {
             let mut descended = false;
             for (node, key) in nodes.iter_mut().zip(keys.clone()) {
-                if let NodeKind::Branch(index) = node.kind() {
+                if let TrieNodeKind::Branch(index) = node.kind() {
                     let branch = &self.arena.branches[index as usize];
                     let digit = nibble_at(key, usize::from(branch.depth));
                     *node = if branch.has_child(digit) {
                         self.arena.children[branch.child_position(digit)]
                     } else {
-                        NodeHandle::EMPTY
+                        TrieNodeHandle::EMPTY
                     };
                     descended = true;
                 }
@@ -214,7 +214,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         }
         let mut seen = 0;
         for node in nodes {
-            if let NodeKind::Leaf(index) = node.kind() {
+            if let TrieNodeKind::Leaf(index) = node.kind() {
                 seen ^= self.arena.leaves[index as usize].key().0[31];
             }
         }
@@ -227,7 +227,7 @@ impl<L: TrieLeaf> Subtrie<L> {
     pub(crate) fn upsert(
         &mut self,
         key: &B256,
-        context: &impl UpdateContext<L>,
+        context: &impl SubtrieUpdateContext<L>,
         insert: impl FnOnce(&mut L::SideTable) -> Option<L>,
         change: impl FnOnce(&mut L, &mut L::SideTable) -> Result<bool, TrieError>,
     ) -> Result<(), TrieError> {
@@ -248,7 +248,7 @@ impl<L: TrieLeaf> Subtrie<L> {
     pub(crate) fn remove(
         &mut self,
         key: &B256,
-        context: &impl UpdateContext<L>,
+        context: &impl SubtrieUpdateContext<L>,
     ) -> Result<Option<L>, TrieError> {
         self.arena.clock = context.clock();
         let walk = self.reload_path(key, context)?;
@@ -264,10 +264,10 @@ impl<L: TrieLeaf> Subtrie<L> {
         let mut stack = vec![self.root];
         while let Some(node) = stack.pop() {
             match node.kind() {
-                NodeKind::Empty => {}
-                NodeKind::Leaf(index) => out.push(&self.arena.leaves[index as usize]),
-                NodeKind::Branch(index) => stack.extend(self.children_of(index).iter().rev()),
-                NodeKind::Stub(_) => unreachable!("{STUB_NOT_RELOADED}"),
+                TrieNodeKind::Empty => {}
+                TrieNodeKind::Leaf(index) => out.push(&self.arena.leaves[index as usize]),
+                TrieNodeKind::Branch(index) => stack.extend(self.children_of(index).iter().rev()),
+                TrieNodeKind::Stub(_) => unreachable!("{STUB_NOT_RELOADED}"),
             }
         }
         out
@@ -278,7 +278,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         size_of::<Self>() + self.arena.memory_bytes()
     }
 
-    pub(crate) fn children_of(&self, index: u32) -> &[NodeHandle] {
+    pub(crate) fn children_of(&self, index: u32) -> &[TrieNodeHandle] {
         let branch = &self.arena.branches[index as usize];
         &self.arena.children[branch.run_start as usize..][..branch.child_count()]
     }
@@ -287,7 +287,7 @@ impl<L: TrieLeaf> Subtrie<L> {
     /// such a child.
     pub(crate) fn walk(&self, key: &B256) -> TrieWalk {
         let mut walk = TrieWalk { branches: [0; KEY_NIBBLES], len: 0, end_node: self.root.kind() };
-        while let NodeKind::Branch(index) = walk.end_node {
+        while let TrieNodeKind::Branch(index) = walk.end_node {
             walk.branches[walk.len] = index;
             walk.len += 1;
             let branch = &self.arena.branches[index as usize];
@@ -302,19 +302,21 @@ impl<L: TrieLeaf> Subtrie<L> {
 
     fn matching_leaf(&self, walk: &TrieWalk, key: &B256) -> Option<u32> {
         match walk.end_node {
-            NodeKind::Leaf(index) if self.arena.leaves[index as usize].key() == key => Some(index),
+            TrieNodeKind::Leaf(index) if self.arena.leaves[index as usize].key() == key => {
+                Some(index)
+            }
             _ => None,
         }
     }
 
     /// Returns any key below `node`. All keys there share its leading nibbles.
-    pub(crate) fn any_key_below(&self, mut node: NodeKind) -> &B256 {
+    pub(crate) fn any_key_below(&self, mut node: TrieNodeKind) -> &B256 {
         loop {
             match node {
-                NodeKind::Leaf(index) => return self.arena.leaves[index as usize].key(),
-                NodeKind::Branch(index) => node = self.children_of(index)[0].kind(),
-                NodeKind::Stub(index) => return &self.arena.stubs[index as usize].key,
-                NodeKind::Empty => unreachable!("only a root can be empty"),
+                TrieNodeKind::Leaf(index) => return self.arena.leaves[index as usize].key(),
+                TrieNodeKind::Branch(index) => node = self.children_of(index)[0].kind(),
+                TrieNodeKind::Stub(index) => return &self.arena.stubs[index as usize].key,
+                TrieNodeKind::Empty => unreachable!("only a root can be empty"),
             }
         }
     }
@@ -334,8 +336,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         self.root_dirty = true;
     }
 
-    fn attach_leaf(&mut self, walk: &TrieWalk, key: &B256, leaf: NodeHandle) {
-        if walk.end_node == NodeKind::Empty {
+    fn attach_leaf(&mut self, walk: &TrieWalk, key: &B256, leaf: TrieNodeHandle) {
+        if walk.end_node == TrieNodeKind::Empty {
             self.root = leaf;
             self.root_dirty = true;
             return;
@@ -369,7 +371,7 @@ impl<L: TrieLeaf> Subtrie<L> {
     /// Removes the leaf of `key` under the last branch of `path` (or under the root).
     fn detach_leaf(&mut self, path: &[u32], key: &B256) {
         let Some((index, above)) = path.split_last() else {
-            self.root = NodeHandle::EMPTY;
+            self.root = TrieNodeHandle::EMPTY;
             self.root_dirty = true;
             return;
         };
@@ -389,14 +391,14 @@ impl<L: TrieLeaf> Subtrie<L> {
 
     /// Returns the child towards `key` of the last branch in `path`, or the root if `path` is
     /// empty.
-    fn child(&self, path: &[u32], key: &B256) -> NodeHandle {
+    fn child(&self, path: &[u32], key: &B256) -> TrieNodeHandle {
         path.last().map_or(self.root, |index| {
             let branch = &self.arena.branches[*index as usize];
             self.arena.children[branch.child_position(nibble_at(key, usize::from(branch.depth)))]
         })
     }
 
-    pub(crate) fn set_child(&mut self, path: &[u32], key: &B256, node: NodeHandle) {
+    pub(crate) fn set_child(&mut self, path: &[u32], key: &B256, node: TrieNodeHandle) {
         match path.last() {
             None => self.root = node,
             Some(index) => {

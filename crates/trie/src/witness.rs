@@ -51,25 +51,25 @@ impl WitnessKeys {
         Self(accounts)
     }
 
-    /// Collects the trie nodes of a block's execution witness. `proof_nodes` is
+    /// Collects the trie nodes of a block's execution witness. `path_to` is
     /// [`StateTrie::proof_nodes`] on the parent's state; it is called in two passes, each in the
     /// order of the accounts' keys.
     ///
     /// # Errors
-    /// Returns the first error of `proof_nodes`.
+    /// Returns the first error of `path_to`.
     pub fn collect_nodes<E>(
         &self,
         mut path_to: impl FnMut(HashedStateKey) -> Result<Vec<Bytes>, E>,
     ) -> Result<BTreeSet<Bytes>, E> {
         let mut nodes = BTreeSet::new();
-        let mut account_removals = RemovalTracker::default();
+        let mut account_removals = TrieKeyRemovalTracker::default();
         for (&account, keys) in &self.0 {
             let path = path_to(HashedStateKey { account, slot: None })?;
             if keys.is_removed {
                 account_removals.add(&account, &path);
             }
             nodes.extend(path);
-            let mut slot_removals = RemovalTracker::default();
+            let mut slot_removals = TrieKeyRemovalTracker::default();
             for (&slot, &is_removed) in &keys.slots {
                 let path = path_to(HashedStateKey { account, slot: Some(slot) })?;
                 if is_removed {
@@ -108,9 +108,9 @@ impl StateTrie {
 /// The branches above the removed keys of one trie, by position. Each has the mask of its children
 /// without a removed key.
 #[derive(Default)]
-struct RemovalTracker(BTreeMap<Nibbles, u16>);
+struct TrieKeyRemovalTracker(BTreeMap<Nibbles, u16>);
 
-impl RemovalTracker {
+impl TrieKeyRemovalTracker {
     fn add(&mut self, key: &B256, path: &[Bytes]) {
         let mut depth = 0;
         for node in path {

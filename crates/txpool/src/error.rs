@@ -255,7 +255,7 @@ pub enum PoolError {
 impl PoolError {
     /// Returns whether a transaction rejected by this stateless check may become valid after a
     /// later block, because a hardfork or setting changes the rule.
-    pub const fn may_pass_later(&self) -> bool {
+    pub const fn may_become_valid(&self) -> bool {
         matches!(
             self,
             Self::TypeBeforeFork { .. }

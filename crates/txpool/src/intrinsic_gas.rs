@@ -95,7 +95,7 @@ mod amsterdam {
 
 /// The kind of a transaction's recipient, on which its intrinsic gas depends from Amsterdam on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecipientKind {
+pub enum TxRecipientKind {
     /// The recipient is the sender's own account; also assumed while the sender is unknown, since
     /// nothing is cheaper.
     Sender,
@@ -112,17 +112,17 @@ pub enum RecipientKind {
 /// costs (new accounts and slots, delegations) are charged in addition during execution.
 pub fn amsterdam_intrinsic_and_floor_gas(
     input: IntrinsicGasInput<'_>,
-    recipient: RecipientKind,
+    recipient: TxRecipientKind,
 ) -> (u64, u64) {
     use amsterdam as price;
     let base = price::TX_BASE_GAS
         + match recipient {
-            RecipientKind::Sender => 0,
-            RecipientKind::Other { receives_value: false } => price::OTHER_RECIPIENT_GAS,
-            RecipientKind::Other { receives_value: true } => {
+            TxRecipientKind::Sender => 0,
+            TxRecipientKind::Other { receives_value: false } => price::OTHER_RECIPIENT_GAS,
+            TxRecipientKind::Other { receives_value: true } => {
                 price::OTHER_RECIPIENT_GAS + price::VALUE_TRANSFER_GAS
             }
-            RecipientKind::NewContract => price::CREATE_GAS,
+            TxRecipientKind::NewContract => price::CREATE_GAS,
         };
     let bytes = input.data.len() as u64;
     let zeros = input.data.iter().filter(|byte| **byte == 0).count() as u64;
@@ -195,12 +195,12 @@ mod tests {
             authorization_count: 0,
         };
         let gas = |recipient| amsterdam_intrinsic_and_floor_gas(bare, recipient);
-        assert_eq!(gas(RecipientKind::Sender), (12_000, 12_000));
-        assert_eq!(gas(RecipientKind::Other { receives_value: false }), (15_000, 15_000));
-        assert_eq!(gas(RecipientKind::Other { receives_value: true }), (21_000, 21_000));
+        assert_eq!(gas(TxRecipientKind::Sender), (12_000, 12_000));
+        assert_eq!(gas(TxRecipientKind::Other { receives_value: false }), (15_000, 15_000));
+        assert_eq!(gas(TxRecipientKind::Other { receives_value: true }), (21_000, 21_000));
         let create = IntrinsicGasInput { data: &[0; 33], is_create: true, ..bare };
         assert_eq!(
-            amsterdam_intrinsic_and_floor_gas(create, RecipientKind::NewContract),
+            amsterdam_intrinsic_and_floor_gas(create, TxRecipientKind::NewContract),
             (24_000 + 4 * 33 + 4, 24_000 + 64 * 33)
         );
         let storage_keys = vec![B256::ZERO; 3];
@@ -208,7 +208,7 @@ mod tests {
         let lists = IntrinsicGasInput { access_list: Some(&list), authorization_count: 2, ..bare };
         let intrinsic = 12_000 + 4_180 + 3 * 4_048 + 2 * 7_816;
         assert_eq!(
-            amsterdam_intrinsic_and_floor_gas(lists, RecipientKind::Sender),
+            amsterdam_intrinsic_and_floor_gas(lists, TxRecipientKind::Sender),
             (intrinsic, 12_000 + 64 * 116)
         );
     }

@@ -9,27 +9,27 @@
 //! [`limits`](blockraft_primitives::limits).
 
 mod blob_error;
-mod checks;
 mod error;
 mod intrinsic_gas;
 mod pool;
+mod stateless_validation;
 #[cfg(test)]
 mod testing;
 
 pub use blob_error::BlobError;
-pub use checks::{
-    AdmissionRules, SubmissionRules, UnpayableTransaction, allowed_impersonated_sender,
-    check_raw_tx_allowlists, decode_raw_transaction, finish_sender_recovery,
-    load_kzg_trusted_setup, parse_raw_transaction, raw_transaction_hash, recover_transaction,
-    rejects_high_s, validate_unpayable_transaction,
-};
 pub use error::{PoolError, TxBatchRefusal};
 pub use intrinsic_gas::{
-    IntrinsicGasInput, IntrinsicGasRules, RecipientKind, amsterdam_intrinsic_and_floor_gas,
+    IntrinsicGasInput, IntrinsicGasRules, TxRecipientKind, amsterdam_intrinsic_and_floor_gas,
     calldata_floor_gas, intrinsic_gas,
 };
 pub use pool::{
-    BlockCandidateOrder, BlockInclusionError, BlockInclusionResult, InFlightNonces,
-    PoolAdmissionResult, PoolExpiryTracker, PoolRemovalReason, PoolTaskRunner, PoolUpdateTask,
-    PrecheckedBatch, SenderPoolContent, TransactionPool,
+    BlockInclusionError, CandidateTxOrder, InFlightNonces, PoolAdmissionResult,
+    PoolBlockInclusionResult, PoolExpiryTracker, PoolRemovalReason, PoolTaskRunner, PoolUpdateTask,
+    PrecheckedTxBatch, SenderPoolContent, TransactionPool,
+};
+pub use stateless_validation::{
+    LocalTxSubmissionRules, TxAdmissionRules, UnpayableTransaction, allowed_impersonated_sender,
+    check_raw_tx_allowlists, decode_raw_transaction, finish_sender_recovery,
+    load_kzg_trusted_setup, parse_raw_transaction, raw_transaction_hash, recover_transaction,
+    rejects_high_s, validate_unpayable_transaction,
 };

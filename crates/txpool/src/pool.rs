@@ -9,12 +9,12 @@
 //! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its
 //! own are in the pool, else *queued*; *live* when it may still be offered, *retired* when it was
 //! replaced, it was evicted, or its sender can no longer pay for it. A retired transaction keeps
-//! its id as long as a block that was cut earlier can still be applied (`BlockEntry::pool_index`),
-//! because such a block may contain it.
+//! its id as long as a block that was cut earlier can still be applied
+//! (`BlockLogEntry::pool_log_index`), because such a block may contain it.
 //!
 //! Members of different releases must derive the same pool from the same log, so a changed
 //! admission rule applies only from the cluster version that introduced it
-//! ([`AdmissionRules::version`](crate::AdmissionRules::version)).
+//! ([`TxAdmissionRules::cluster_version`](crate::TxAdmissionRules::cluster_version)).
 //!
 //! **Invariants**: there is one live transaction per sender and nonce; live nonces are never below
 //! the state nonce; candidates have no nonce gap; counts and bytes never exceed the limits.
@@ -24,10 +24,10 @@ mod allowlists;
 mod authorization_nonces;
 mod block_inclusion;
 mod candidate_selection;
-mod development_commands;
+mod dev_chain_commands;
+mod engine_api_blocks;
 mod eviction;
 mod expiry;
-mod external_blocks;
 mod parallel_admission;
 mod removal_history;
 mod sender_partitions;
@@ -35,10 +35,10 @@ mod sender_queue;
 #[cfg(test)]
 mod tests;
 
-pub use admission::{PoolAdmissionResult, PrecheckedBatch};
+pub use admission::{PoolAdmissionResult, PrecheckedTxBatch};
 pub(crate) use allowlists::check_allowlists;
-pub use block_inclusion::{BlockInclusionError, BlockInclusionResult};
-pub use candidate_selection::{BlockCandidateOrder, InFlightNonces};
+pub use block_inclusion::{BlockInclusionError, PoolBlockInclusionResult};
+pub use candidate_selection::{CandidateTxOrder, InFlightNonces};
 pub use expiry::PoolExpiryTracker;
 pub use removal_history::PoolRemovalReason;
 pub use sender_partitions::{PoolTaskRunner, PoolUpdateTask};
@@ -47,9 +47,9 @@ use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, map::B256Map};
 use blockraft_primitives::{
-    Account, AdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
+    Account, PoolAdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
 };
-use candidate_selection::TxSelectionIndex;
+use candidate_selection::ExecutableTxIndex;
 use eviction::PoolCapacity;
 use removal_history::PoolRemovalHistory;
 use sender_partitions::{SenderQueuePartition, SenderQueues};
@@ -63,21 +63,21 @@ use std::{
 /// block.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionPool {
-    next_id: AdmissionId,
-    records: BTreeMap<AdmissionId, PoolEntry>,
+    next_admission_id: PoolAdmissionId,
+    records: BTreeMap<PoolAdmissionId, PoolEntry>,
     /// The sequence numbers, by hash, of the transactions that may still be offered to a block.
-    ids_by_hash: B256Map<AdmissionId>,
+    ids_by_hash: B256Map<PoolAdmissionId>,
     /// Each sender's queue of transactions that may still be offered to a block.
     senders: SenderQueues,
     /// Ids of the retired transactions, which are no longer offered but may be in a proposed block,
     /// ordered by the index of the log entry that retired them.
-    retired: BTreeSet<(u64, AdmissionId)>,
+    retired: BTreeSet<(u64, PoolAdmissionId)>,
     /// Each sender's next executable transaction, derived from `senders` on first use. Followers
     /// rarely need it.
-    selection_index: OnceLock<TxSelectionIndex>,
+    selection_index: OnceLock<ExecutableTxIndex>,
     /// Authority, nonce and transaction id of each EIP-7702 authorization in a transaction that may
     /// still be offered to a block, derived from `senders`.
-    authorizations: BTreeSet<(Address, u64, AdmissionId)>,
+    authorizations: BTreeSet<(Address, u64, PoolAdmissionId)>,
     removal_history: PoolRemovalHistory,
     capacity: PoolCapacity,
     executable_count: usize,
@@ -141,10 +141,10 @@ impl TransactionPool {
     /// `account_of` reads the state that the records belong to.
     pub fn restore(
         records: Vec<PoolTransactionRecord>,
-        next_id: AdmissionId,
+        next_admission_id: PoolAdmissionId,
         mut account_of: impl FnMut(Address) -> Account,
     ) -> Self {
-        let mut pool = Self { next_id, ..Self::default() };
+        let mut pool = Self { next_admission_id, ..Self::default() };
         for record in records {
             if record.replaced_at_index.is_none() {
                 let sender = record.transaction.signer();
@@ -160,14 +160,14 @@ impl TransactionPool {
 
     /// Returns the pooled transaction with this hash, unless it was replaced, evicted or otherwise
     /// retired.
-    pub fn get_by_hash(&self, hash: &B256) -> Option<(AdmissionId, &Transaction)> {
+    pub fn get_by_hash(&self, hash: &B256) -> Option<(PoolAdmissionId, &Transaction)> {
         let id = *self.ids_by_hash.get(hash)?;
-        Some((id, self.get_by_id(id)?))
+        Some((id, self.get_by_admission_id(id)?))
     }
 
     /// Returns the transaction with this pool sequence number, even if it is retained only because
     /// a proposed block may contain it.
-    pub fn get_by_id(&self, id: AdmissionId) -> Option<&Transaction> {
+    pub fn get_by_admission_id(&self, id: PoolAdmissionId) -> Option<&Transaction> {
         self.records.get(&id).map(|entry| &entry.record.transaction)
     }
 
@@ -206,8 +206,8 @@ impl TransactionPool {
     }
 
     /// Returns the sequence number that the next transaction to enter the pool gets.
-    pub fn next_id(&self) -> AdmissionId {
-        self.next_id
+    pub fn next_admission_id(&self) -> PoolAdmissionId {
+        self.next_admission_id
     }
 
     /// Returns the number of transactions in the pool, including replaced or evicted ones that are
@@ -230,17 +230,18 @@ impl TransactionPool {
 
     fn insert_record(&mut self, record: PoolTransactionRecord, bytes: usize) {
         if let Some(log_index) = record.replaced_at_index {
-            self.retired.insert((log_index, record.id));
+            self.retired.insert((log_index, record.admission_id));
             self.retired_bytes += bytes;
         }
-        self.next_id = self.next_id.max(AdmissionId(record.id.0 + 1));
+        self.next_admission_id =
+            self.next_admission_id.max(PoolAdmissionId(record.admission_id.0 + 1));
         self.size_bytes += bytes;
         let sender = record.transaction.signer();
         let nonce = record.transaction.nonce();
-        self.records.insert(record.id, PoolEntry { record, bytes, sender, nonce });
+        self.records.insert(record.admission_id, PoolEntry { record, bytes, sender, nonce });
     }
 
-    fn remove_record(&mut self, id: AdmissionId) -> Option<PoolTransactionRecord> {
+    fn remove_record(&mut self, id: PoolAdmissionId) -> Option<PoolTransactionRecord> {
         let entry = self.records.remove(&id)?;
         self.size_bytes -= entry.bytes;
         if let Some(log_index) = entry.record.replaced_at_index {
@@ -254,7 +255,7 @@ impl TransactionPool {
     /// retained for proposed blocks. `log_index` is the index of the entry being applied.
     fn retire_record(
         &mut self,
-        id: AdmissionId,
+        id: PoolAdmissionId,
         log_index: u64,
         reason: PoolRemovalReason,
     ) -> StoredPoolChange {
@@ -335,7 +336,7 @@ impl TransactionPool {
 /// Compares the fields that decide a pool's behaviour; the others are derived from them.
 impl PartialEq for TransactionPool {
     fn eq(&self, other: &Self) -> bool {
-        self.next_id == other.next_id
+        self.next_admission_id == other.next_admission_id
             && self.records == other.records
             && self.senders == other.senders
             && self.retired == other.retired

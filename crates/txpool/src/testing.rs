@@ -1,6 +1,6 @@
 //! Shared helpers for this crate's unit tests.
 
-use crate::AdmissionRules;
+use crate::TxAdmissionRules;
 use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
@@ -14,13 +14,13 @@ pub(crate) fn osaka() -> ChainConfig {
     fixture_network_config("Osaka", TEST_CHAIN_ID).expect("a network of this name")
 }
 
-pub(crate) fn rules_of(config: &ChainConfig) -> AdmissionRules {
+pub(crate) fn rules_of(config: &ChainConfig) -> TxAdmissionRules {
     let spec = ChainSpec::new(config).expect("forks are in order");
     let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..Header::default() };
-    AdmissionRules::after_head(&spec, &head, &ClusterOptions::default())
+    TxAdmissionRules::after_head(&spec, &head, &ClusterOptions::default())
 }
 
-pub(crate) fn rules() -> AdmissionRules {
+pub(crate) fn rules() -> TxAdmissionRules {
     rules_of(&osaka())
 }
 

@@ -3,7 +3,7 @@
 use alloy_primitives::B256;
 use serde::Deserialize;
 
-/// The chain id and block that identify a chain. A [pinned](crate::UpstreamClient::pinned_to)
+/// The chain id and block that identify a chain. A [pinned](crate::UpstreamClient::pinned_to_chain)
 /// client uses an endpoint only after it has verified both there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpstreamChainIdentity {

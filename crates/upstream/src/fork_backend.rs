@@ -1,28 +1,28 @@
 //! The upstream's state at the origin block. Values are cached, and concurrent readers of a missing
 //! key share one fetch.
 
-mod deferred_senders;
 mod persistence;
+mod senders_awaiting_state;
 
 pub use persistence::BaseValueLogQueue;
 
 use crate::{
     FetchedUpstreamValue, ForkOriginBlock, UpstreamCall, UpstreamCallResult, UpstreamClient,
-    UpstreamError, UpstreamRetryPolicy, UpstreamStateKey, call_budget,
-    state_fetcher::UpstreamStateFetcher, value_cache::UpstreamValueCache,
+    UpstreamError, UpstreamRetryPolicy, UpstreamStateKey, call_rate_limit,
+    state_cache::UpstreamValueCache, state_fetcher::UpstreamStateFetcher,
 };
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
 use arc_swap::ArcSwap;
 use blockraft_primitives::{
     Account, ForkBaseValue, StateReadError, StateReader, limits::FORK_RESPONSE_CACHE_BYTES_MAX,
 };
-use deferred_senders::SendersAwaitingFetch;
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared, join_all},
 };
 use parking_lot::{Mutex, RwLock};
 use persistence::BaseValueLogProgress;
+use senders_awaiting_state::SendersAwaitingUpstreamState;
 use serde_json::value::RawValue;
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -42,7 +42,7 @@ const LOCAL_TRANSACTION_COUNT_MAX: usize = 16 * 1024;
 
 /// A callback that persists values fetched from a fork's upstream. It is called before a reader
 /// sees them.
-pub type PersistRecordsCallback = Box<dyn Fn(&[FetchedUpstreamValue]) + Send + Sync>;
+pub type PersistForkValuesCallback = Box<dyn Fn(&[FetchedUpstreamValue]) + Send + Sync>;
 
 type SharedFetchFuture = Shared<BoxFuture<'static, Result<(), UpstreamError>>>;
 
@@ -50,7 +50,7 @@ type SharedFetchFuture = Shared<BoxFuture<'static, Result<(), UpstreamError>>>;
 /// share the cache and the fetches.
 ///
 /// As a [`StateReader`], it blocks until a missing value has been fetched. A
-/// [`TrialRunStateReader`](crate::TrialRunStateReader) does not block.
+/// [`SpeculativeForkStateReader`](crate::SpeculativeForkStateReader) does not block.
 #[derive(Clone)]
 pub struct ForkBackend(Arc<ForkBackendInner>);
 
@@ -61,14 +61,14 @@ struct ForkBackendInner {
     in_flight_fetches: Mutex<HashMap<UpstreamStateKey, SharedFetchFuture>>,
     /// The error of the last fetch from the upstream, if it failed.
     last_fetch_error: Mutex<Option<String>>,
-    persist_records: Option<PersistRecordsCallback>,
-    deferred_senders: SendersAwaitingFetch,
+    persist_records: Option<PersistForkValuesCallback>,
+    deferred_senders: SendersAwaitingUpstreamState,
     /// The hashes of the latest transactions that were sent to this fork, oldest first.
     local_transactions: Mutex<VecDeque<B256>>,
     /// The progress of writing fetched values to the Raft log; `None` unless the fork is
     /// persistent.
     log_progress: Option<watch::Sender<BaseValueLogProgress>>,
-    /// The channel on which [`ForkBackend::switch_logging_to`] hands the task that logs fetched
+    /// The channel on which [`ForkBackend::switch_replication_to`] hands the task that logs fetched
     /// values over to the backend that replaces this one.
     successor_sender: Mutex<Option<oneshot::Sender<BaseValueLogQueue>>>,
     runtime: Handle,
@@ -87,7 +87,7 @@ impl ForkBackend {
         origin: ForkOriginBlock,
         upstream: Arc<UpstreamClient>,
         records: Vec<FetchedUpstreamValue>,
-        journal: Option<PersistRecordsCallback>,
+        journal: Option<PersistForkValuesCallback>,
     ) -> Self {
         let mut values = UpstreamValueCache::new(origin.number, None);
         records.into_iter().for_each(|record| values.insert(record));
@@ -98,7 +98,7 @@ impl ForkBackend {
         origin: ForkOriginBlock,
         upstream: Arc<UpstreamClient>,
         mut values: UpstreamValueCache,
-        persist_records: Option<PersistRecordsCallback>,
+        persist_records: Option<PersistForkValuesCallback>,
         log_progress: Option<watch::Sender<BaseValueLogProgress>>,
     ) -> Self {
         values.insert(FetchedUpstreamValue::BlockHash(origin.number, origin.hash));
@@ -112,7 +112,7 @@ impl ForkBackend {
             in_flight_fetches: Mutex::default(),
             last_fetch_error: Mutex::default(),
             persist_records,
-            deferred_senders: SendersAwaitingFetch::default(),
+            deferred_senders: SendersAwaitingUpstreamState::default(),
             local_transactions: Mutex::default(),
             log_progress,
             successor_sender: Mutex::default(),
@@ -172,9 +172,13 @@ impl ForkBackend {
         )))
     }
 
-    /// Fetches the keys that a [`TrialRunStateReader`](crate::TrialRunStateReader) has guessed.
-    /// Only the first one is certain to be needed, so failures of the others are ignored.
-    pub async fn fetch_guessed(&self, keys: &[UpstreamStateKey]) -> Result<(), StateReadError> {
+    /// Fetches the keys that a [`SpeculativeForkStateReader`](crate::SpeculativeForkStateReader)
+    /// has guessed. Only the first one is certain to be needed, so failures of the others are
+    /// ignored.
+    pub async fn fetch_speculated_keys(
+        &self,
+        keys: &[UpstreamStateKey],
+    ) -> Result<(), StateReadError> {
         let fetched = self.fetch(keys.to_vec()).await;
         if keys.first().is_some_and(|key| self.is_cached(key)) { Ok(()) } else { fetched }
     }
@@ -193,8 +197,8 @@ impl ForkBackend {
         self.0.fetcher.load().calls_to_fetch(key)
     }
 
-    /// Blocks the thread until [`Self::fetch_guessed`] completes or `time_limit` has elapsed. The
-    /// fetch continues after a timeout.
+    /// Blocks the thread until [`Self::fetch_speculated_keys`] completes or `time_limit` has
+    /// elapsed. The fetch continues after a timeout.
     pub fn fetch_with_timeout(
         &self,
         keys: &[UpstreamStateKey],
@@ -208,14 +212,14 @@ impl ForkBackend {
             ))
         };
         block_in_place(|| {
-            futures::executor::block_on(timeout(time_limit, self.fetch_guessed(keys)))
+            futures::executor::block_on(timeout(time_limit, self.fetch_speculated_keys(keys)))
         })
         .map_err(timeout_error)?
     }
 
-    /// Blocks the thread until [`Self::fetch_guessed`] has ended.
+    /// Blocks the thread until [`Self::fetch_speculated_keys`] has ended.
     pub(crate) fn fetch_blocking(&self, keys: &[UpstreamStateKey]) -> Result<(), StateReadError> {
-        block_in_place(|| futures::executor::block_on(self.fetch_guessed(keys)))
+        block_in_place(|| futures::executor::block_on(self.fetch_speculated_keys(keys)))
     }
 
     /// Makes a JSON-RPC call to the upstream and caches its result, if the result is not `null` and
@@ -305,7 +309,7 @@ impl ForkBackend {
         self.0.local_transactions.lock().contains(hash)
     }
 
-    pub(crate) fn deferred_senders(&self) -> &SendersAwaitingFetch {
+    pub(crate) fn deferred_senders(&self) -> &SendersAwaitingUpstreamState {
         &self.0.deferred_senders
     }
 
@@ -349,7 +353,7 @@ impl ForkBackend {
         if new.is_empty() {
             return Ok(fetches);
         }
-        call_budget::spend_call_budget(new.len())?;
+        call_rate_limit::spend_call_budget(new.len())?;
         metrics::counter!("blockraft_fork_misses_total").increment(new.len() as u64);
         let backend = self.clone();
         let task_keys = new.clone();

@@ -98,7 +98,7 @@ impl ForkOriginBlock {
         let origin = Self::fetch_header(&upstream, block, chain_id).await?;
         match upstream.endpoints() {
             [source] => source.mark_verified(origin.chain_identity()),
-            _ => upstream.pinned_to(origin.chain_identity()).verify_endpoints().await?,
+            _ => upstream.pinned_to_chain(origin.chain_identity()).verify_endpoints().await?,
         }
         Ok(origin)
     }

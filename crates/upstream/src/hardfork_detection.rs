@@ -13,7 +13,7 @@ use serde_json::Value;
 
 // A new hardfork's header fields, system contracts and precompiles belong in the lists below and
 // in `hardfork_from_config`.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 /// The oldest hardfork that is assumed for a chain with neither a built-in schedule nor a config.
 /// Every later hardfork shows in a header, so it is not assumed even when mainnet has it.

@@ -2,10 +2,10 @@
 //! a replay.
 //!
 //! **Public API**: [`UpstreamClient`] makes requests, [`ForkOriginBlock::resolve`] pins a block,
-//! [`ForkBackend`] is the state after that block, and a [`TrialRunStateReader`] finds the keys that
-//! a run needs, so that they are fetched together. [`ForkBackend::new_persistent`] creates a
-//! backend whose values are persisted in the Raft log. [`ExecutionWitnessState`] is the state that
-//! an execution witness holds.
+//! [`ForkBackend`] is the state after that block, and a [`SpeculativeForkStateReader`] finds the
+//! keys that a run needs, so that they are fetched together. [`ForkBackend::new_persistent`]
+//! creates a backend whose values are persisted in the Raft log. [`ExecutionWitnessState`] is the
+//! state that an execution witness holds.
 //!
 //! **Invariants**: a base value never changes once it is known, unless the log has an earlier one.
 //! A failed fetch is an error, never a value. A trial run's guesses affect only which keys are
@@ -17,7 +17,7 @@
 //! origin.
 
 mod adaptive_batching;
-mod call_budget;
+mod call_rate_limit;
 mod chain_identity;
 mod client_options;
 mod endpoint;
@@ -30,22 +30,22 @@ mod hardfork_detection;
 mod request_throttle;
 mod rpc_call;
 mod rpc_client;
+mod speculative_prefetch;
+mod state_cache;
 mod state_fetcher;
 mod transport;
-mod trial_run;
 mod url;
-mod value_cache;
 
 pub use self::url::EndpointUrl;
-pub use call_budget::UpstreamCallBudget;
+pub use call_rate_limit::UpstreamCallBudget;
 pub use chain_identity::UpstreamChainIdentity;
 pub use client_options::{UpstreamOptions, UpstreamRetryPolicy};
 pub use error::{UpstreamError, UpstreamRpcError};
 pub use execution_witness::ExecutionWitnessState;
-pub use fork_backend::{BaseValueLogQueue, ForkBackend, PersistRecordsCallback};
+pub use fork_backend::{BaseValueLogQueue, ForkBackend, PersistForkValuesCallback};
 pub use fork_origin::{ForkBlockSelector, ForkOriginBlock};
 pub use hardfork_detection::DetectedHardforkRules;
 pub use rpc_call::{UpstreamCall, UpstreamCallResult};
-pub use rpc_client::{RelayedUpstreamCalls, UpstreamClient};
-pub use trial_run::TrialRunStateReader;
-pub use value_cache::{FetchedUpstreamValue, LoggedBaseValueReader, UpstreamStateKey};
+pub use rpc_client::{RelayedUpstreamRequest, UpstreamClient};
+pub use speculative_prefetch::SpeculativeForkStateReader;
+pub use state_cache::{FetchedUpstreamValue, LoggedBaseValueReader, UpstreamStateKey};

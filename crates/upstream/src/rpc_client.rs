@@ -4,7 +4,7 @@ use crate::{
     EndpointUrl, UpstreamCall, UpstreamCallResult, UpstreamChainIdentity, UpstreamError,
     UpstreamOptions, UpstreamRetryPolicy,
     adaptive_batching::{EndpointRequestAttempt, RequestBatchingState},
-    call_budget,
+    call_rate_limit,
     endpoint::UpstreamEndpoint,
     error::sanitize_provider_message,
     request_throttle::RateLimitThrottle,
@@ -35,7 +35,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// JSON-RPC calls that another member relays to its upstream on this member's behalf, and the
 /// channel for an outcome of each.
-pub type RelayedUpstreamCalls = (Vec<UpstreamCall>, oneshot::Sender<Vec<UpstreamCallResult>>);
+pub type RelayedUpstreamRequest = (Vec<UpstreamCall>, oneshot::Sender<Vec<UpstreamCallResult>>);
 
 /// A JSON-RPC client for the endpoints of another chain, with batching, failover and retries.
 pub struct UpstreamClient {
@@ -48,7 +48,7 @@ pub struct UpstreamClient {
 struct SharedUpstreamState {
     /// The endpoints; empty if calls are relayed through another member.
     endpoints: Vec<UpstreamEndpoint>,
-    relay: Option<mpsc::Sender<RelayedUpstreamCalls>>,
+    relay: Option<mpsc::Sender<RelayedUpstreamRequest>>,
     options: UpstreamOptions,
     /// The index of the endpoint that the next request tries first.
     preferred_endpoint: AtomicUsize,
@@ -68,7 +68,7 @@ struct RetriedUpstreamRequest<'a> {
 
 /// The result of offering a request's pending calls to each endpoint once.
 #[derive(Default)]
-struct FailoverRoundResult {
+struct EndpointFailoverResult {
     has_progress: bool,
     /// Whether a call that was sent alone has failed. The failure of a batch does not count as an
     /// attempt.
@@ -100,14 +100,14 @@ impl UpstreamClient {
 
     /// Creates the upstream client of a member that has no upstream URL, and the queue of its
     /// calls, which another member has to make.
-    pub fn new_relayed() -> (Self, mpsc::Receiver<RelayedUpstreamCalls>) {
+    pub fn new_relayed() -> (Self, mpsc::Receiver<RelayedUpstreamRequest>) {
         let (relay, queue) = mpsc::channel(UPSTREAM_REQUEST_COUNT_MAX);
         (Self::with_endpoints(Vec::new(), Some(relay), UpstreamOptions::default()), queue)
     }
 
     fn with_endpoints(
         endpoints: Vec<UpstreamEndpoint>,
-        relay: Option<mpsc::Sender<RelayedUpstreamCalls>>,
+        relay: Option<mpsc::Sender<RelayedUpstreamRequest>>,
         options: UpstreamOptions,
     ) -> Self {
         let shared = SharedUpstreamState {
@@ -123,7 +123,7 @@ impl UpstreamClient {
 
     /// Returns a client on the same connections that uses only the endpoints which match
     /// `identity`.
-    pub fn pinned_to(&self, identity: UpstreamChainIdentity) -> Self {
+    pub fn pinned_to_chain(&self, identity: UpstreamChainIdentity) -> Self {
         Self { shared: self.shared.clone(), expected_identity: Some(identity) }
     }
 
@@ -169,7 +169,7 @@ impl UpstreamClient {
 
     /// Makes a JSON-RPC call to the upstream, and returns its result as raw JSON.
     pub async fn call(&self, call: UpstreamCall, retry: UpstreamRetryPolicy) -> UpstreamCallResult {
-        call_budget::spend_call_budget(1)?;
+        call_rate_limit::spend_call_budget(1)?;
         self.call_all(&[call], retry).await.pop().expect("one outcome for each call")
     }
 
@@ -218,7 +218,7 @@ impl UpstreamClient {
 
     async fn relay_calls(
         &self,
-        relay: &mpsc::Sender<RelayedUpstreamCalls>,
+        relay: &mpsc::Sender<RelayedUpstreamRequest>,
         calls: &[UpstreamCall],
     ) -> Vec<UpstreamCallResult> {
         let _permit =
@@ -285,10 +285,10 @@ impl UpstreamClient {
 
     /// Sends the pending calls to the preferred endpoint, and those that fail to the next one. A
     /// call stays pending if no endpoint served it and at least one failed transiently.
-    async fn send_round(&self, request: &mut RetriedUpstreamRequest<'_>) -> FailoverRoundResult {
+    async fn send_round(&self, request: &mut RetriedUpstreamRequest<'_>) -> EndpointFailoverResult {
         let first = self.shared.preferred_endpoint.load(Ordering::Relaxed);
         let count = self.endpoints().len();
-        let mut round = FailoverRoundResult::default();
+        let mut round = EndpointFailoverResult::default();
         let mut is_retried = vec![false; request.calls.len()];
         for (attempt, at) in (first..first + count).map(|at| at % count).enumerate() {
             if request.pending_calls.is_empty() {

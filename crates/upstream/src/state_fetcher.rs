@@ -58,7 +58,7 @@ impl UpstreamStateFetcher {
             has_account_info: None,
             accepts_block_hash: !upstream.options().reads_state_by_number,
         };
-        let upstream = Arc::new(upstream.pinned_to(origin.chain_identity()));
+        let upstream = Arc::new(upstream.pinned_to_chain(origin.chain_identity()));
         Self {
             upstream,
             capabilities: Mutex::new(capabilities),

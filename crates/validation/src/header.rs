@@ -11,7 +11,7 @@ use alloy_primitives::{B64, U256};
 use blockraft_primitives::{ChainSpec, Hardfork, PoaBlockRules, PoaEngine, PoaExtraDataError};
 
 // A new hardfork may add header fields, or rules for headers and bodies.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 /// The ways in which a cluster's own chain deviates from Ethereum's header rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -143,7 +143,7 @@ fn validate_gas_limit(
     // GoQuorum's engines do not bound the change, and its miner raises a low limit in one step.
     if spec
         .poa_schedule()
-        .is_some_and(|signers| signers.is_quorum() && signers.rules_for_header(header).is_some())
+        .is_some_and(|signers| signers.is_goquorum() && signers.rules_for_header(header).is_some())
     {
         return Ok(());
     }

@@ -25,5 +25,5 @@ pub use error::ConsensusError;
 pub use goquorum::validate_goquorum_block;
 pub use header::{HeaderValidationRules, validate_header};
 pub use ommers::{AncestorBlock, OMMER_DEPTH_MAX, validate_ommers};
-pub use roots::{HashedReceipts, receipts_root_and_bloom, transactions_root};
+pub use roots::{ReceiptsRootPrefix, receipts_root_and_bloom, transactions_root};
 pub use sender_recovery::recover_block_senders;

@@ -32,19 +32,19 @@ pub fn receipts_root_and_bloom(
     transactions: &[Transaction],
     receipts: &[Receipt],
 ) -> (B256, Bloom) {
-    HashedReceipts::default().root_and_bloom(transactions, receipts)
+    ReceiptsRootPrefix::default().root_and_bloom(transactions, receipts)
 }
 
 /// The trie leaves and the bloom of a block's first receipts, which can be computed while later
 /// transactions run.
 #[derive(Debug, Default)]
-pub struct HashedReceipts {
+pub struct ReceiptsRootPrefix {
     /// Hashes of the receipts' trie leaves, in block order.
     leaf_hashes: Vec<B256>,
     bloom: Bloom,
 }
 
-impl HashedReceipts {
+impl ReceiptsRootPrefix {
     /// Hashes consecutive receipts in parallel. `first` is the block index of the first one.
     pub fn new(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
         let chunk_size = chunk_len(receipts.len());

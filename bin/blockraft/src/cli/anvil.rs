@@ -183,7 +183,7 @@ struct AnvilCompatFlag {
     /// as `-x`.
     names: &'static str,
     arity: FlagArity,
-    support: FlagSupport,
+    support: AnvilFlagSupport,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,7 +194,7 @@ enum FlagArity {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FlagSupport {
+enum AnvilFlagSupport {
     /// The node always behaves as this anvil flag requests.
     AlwaysOn,
     /// The flag has no effect, for this reason.
@@ -203,64 +203,67 @@ enum FlagSupport {
     Unsupported(&'static str),
 }
 
-const IGNORED_HISTORY_FLAG: FlagSupport =
-    FlagSupport::Ignored("the chain is on disk, with all of its history");
-const IGNORED_OUTPUT_FLAG: FlagSupport = FlagSupport::Ignored("log output is always plain text");
-const UNSUPPORTED_NETWORK_FLAG: FlagSupport =
-    FlagSupport::Unsupported("the chain follows Ethereum's rules");
+const IGNORED_HISTORY_FLAG: AnvilFlagSupport =
+    AnvilFlagSupport::Ignored("the chain is on disk, with all of its history");
+const IGNORED_OUTPUT_FLAG: AnvilFlagSupport =
+    AnvilFlagSupport::Ignored("log output is always plain text");
+const UNSUPPORTED_NETWORK_FLAG: AnvilFlagSupport =
+    AnvilFlagSupport::Unsupported("the chain follows Ethereum's rules");
 
 const fn compat_flag(
     names: &'static str,
     arity: FlagArity,
-    support: FlagSupport,
+    support: AnvilFlagSupport,
 ) -> AnvilCompatFlag {
     AnvilCompatFlag { names, arity, support }
 }
 
 const ANVIL_COMPAT_FLAGS: &[AnvilCompatFlag] = &[
-    compat_flag("verbosity -v", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("verbosity -v", FlagArity::None, AnvilFlagSupport::AlwaysOn),
     compat_flag("color", FlagArity::One, IGNORED_OUTPUT_FLAG),
     compat_flag("json", FlagArity::None, IGNORED_OUTPUT_FLAG),
     compat_flag("md", FlagArity::None, IGNORED_OUTPUT_FLAG),
     compat_flag(
         "threads -j jobs",
         FlagArity::One,
-        FlagSupport::Ignored("the thread count follows the available cores"),
+        AnvilFlagSupport::Ignored("the thread count follows the available cores"),
     ),
     compat_flag("max-persisted-states", FlagArity::One, IGNORED_HISTORY_FLAG),
     compat_flag("prune-history", FlagArity::Optional, IGNORED_HISTORY_FLAG),
-    compat_flag("preserve-historical-states", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("preserve-historical-states", FlagArity::None, AnvilFlagSupport::AlwaysOn),
     compat_flag("transaction-block-keeper", FlagArity::One, IGNORED_HISTORY_FLAG),
     compat_flag("cache-path", FlagArity::One, IGNORED_HISTORY_FLAG),
     compat_flag(
         "max-transactions",
         FlagArity::One,
-        FlagSupport::Ignored("only gas limits the number of transactions in a block"),
+        AnvilFlagSupport::Ignored("only gas limits the number of transactions in a block"),
     ),
-    compat_flag("steps-tracing tracing", FlagArity::None, FlagSupport::AlwaysOn),
-    compat_flag("no-request-size-limit", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("steps-tracing tracing", FlagArity::None, AnvilFlagSupport::AlwaysOn),
+    compat_flag("no-request-size-limit", FlagArity::None, AnvilFlagSupport::AlwaysOn),
     compat_flag(
         "memory-limit",
         FlagArity::One,
-        FlagSupport::Ignored("only gas limits the memory of a call"),
+        AnvilFlagSupport::Ignored("only gas limits the memory of a call"),
     ),
     compat_flag(
         "print-traces enable-trace-printing",
         FlagArity::None,
-        FlagSupport::Ignored("debug_traceTransaction has them"),
+        AnvilFlagSupport::Ignored("debug_traceTransaction has them"),
     ),
-    compat_flag("no-fork-node-info", FlagArity::None, FlagSupport::AlwaysOn),
-    compat_flag("no-bal", FlagArity::None, FlagSupport::AlwaysOn),
+    compat_flag("no-fork-node-info", FlagArity::None, AnvilFlagSupport::AlwaysOn),
+    compat_flag("no-bal", FlagArity::None, AnvilFlagSupport::AlwaysOn),
     compat_flag(
         "disable-pool-balance-checks",
         FlagArity::None,
-        FlagSupport::Unsupported("senders always pay for their transactions"),
+        AnvilFlagSupport::Unsupported("senders always pay for their transactions"),
     ),
     compat_flag("celo", FlagArity::None, UNSUPPORTED_NETWORK_FLAG),
     compat_flag(
         "optimism",
         FlagArity::None,
-        FlagSupport::Ignored("local blocks follow Ethereum's rules, without L1 fee and deposits"),
+        AnvilFlagSupport::Ignored(
+            "local blocks follow Ethereum's rules, without L1 fee and deposits",
+        ),
     ),
     compat_flag("tempo", FlagArity::None, UNSUPPORTED_NETWORK_FLAG),
     compat_flag("network -n", FlagArity::One, UNSUPPORTED_NETWORK_FLAG),
@@ -297,11 +300,11 @@ impl AnvilCompatFlags {
         let mut notes = Vec::new();
         for flag in &self.0 {
             match flag.support {
-                FlagSupport::AlwaysOn => {}
-                FlagSupport::Ignored(reason) => {
+                AnvilFlagSupport::AlwaysOn => {}
+                AnvilFlagSupport::Ignored(reason) => {
                     notes.push(format!("--{} has no effect: {reason}", flag.name()));
                 }
-                FlagSupport::Unsupported(reason) => {
+                AnvilFlagSupport::Unsupported(reason) => {
                     anyhow::bail!("--{} is not supported: {reason}", flag.name())
                 }
             }

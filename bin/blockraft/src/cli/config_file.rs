@@ -114,7 +114,7 @@ fn format_flag_value(key: &str, value: &Value) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{node::ExecutionDistributionArg, *},
+        super::{node::DistributedExecutionModeArg, *},
         *,
     };
 
@@ -174,7 +174,7 @@ mod tests {
         let file = parse_config("fee-recipient = \"\"\nlog-json = \"yes\"\ndistribution = \"Off\"")
             .unwrap();
         assert_eq!((file.fee_recipient, file.log_json), (None, Some(true)));
-        assert_eq!(file.distribution, Some(ExecutionDistributionArg::Off));
+        assert_eq!(file.distribution, Some(DistributedExecutionModeArg::Off));
         assert_eq!(
             parse_error("threads = 0"),
             "invalid value '0' for '--threads <THREADS>': 0 is not in 1..=256"

@@ -2,7 +2,7 @@
 
 use super::{
     AuthRpcArgs, BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, TestKeyArg, hardfork_parser,
-    node::ExecutionDistributionArg, parse_block_time, parse_ether_as_wei, parse_retention,
+    node::DistributedExecutionModeArg, parse_block_time, parse_ether_as_wei, parse_retention,
     transactions::tps_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
@@ -110,7 +110,7 @@ pub(crate) struct DevnetArgs {
     /// block time, which sends each group of conflicting transactions to the owner of one of its
     /// accounts, and `auto` with `--block-time 0`.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
-    pub(crate) distribution: Option<ExecutionDistributionArg>,
+    pub(crate) distribution: Option<DistributedExecutionModeArg>,
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
     #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = tps_parser())]
     pub(crate) load: Option<u32>,

@@ -3,7 +3,7 @@
 mod urls;
 
 use alloy_primitives::B256;
-use blockraft_rpc::{AdminKey, TestKey};
+use blockraft_rpc::{AdminKey, TestMethodApiKey};
 use blockraft_upstream::{EndpointUrl, ForkBlockSelector, UpstreamClient, UpstreamOptions};
 use clap::{Args, builder::BoolishValueParser, value_parser};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -112,13 +112,13 @@ impl TestKeyArg {
     /// Parses the test key, the secret that protects the development RPC methods. clap does not
     /// parse it, because clap's error message would reveal it. An empty environment variable means
     /// no key, because Docker Compose passes unset variables as empty ones.
-    pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestKey>> {
+    pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestMethodApiKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
             if tracing::enabled!(tracing::Level::WARN) {
                 tracing::warn!("{warning}")
             } else {
-                crate::system::output::print_progress(&format!("warning: {warning}"))
+                crate::system::terminal_output::print_progress(&format!("warning: {warning}"))
             }
         }
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)

@@ -8,7 +8,7 @@ use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
-use blockraft_node::{DistributionPolicy, SenderRecoveryPolicy, SubmissionRules};
+use blockraft_node::{ExecutionDistributionPolicy, LocalTxSubmissionRules, SenderRecoveryPolicy};
 use blockraft_primitives::NodeId;
 use clap::{Args, ValueEnum, builder::BoolishValueParser};
 use std::{
@@ -168,10 +168,10 @@ pub(crate) struct NodeArgs {
     pub(crate) threads: Option<u16>,
     /// Whether other members execute parts of the blocks that this node builds.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
-    pub(crate) distribution: Option<ExecutionDistributionArg>,
+    pub(crate) distribution: Option<DistributedExecutionModeArg>,
     /// Has no effect: the leader always computes the state root.
     #[arg(long, env = "BLOCKRAFT_ROOT_SHARING", ignore_case = true)]
-    pub(crate) root_sharing: Option<ExecutionDistributionArg>,
+    pub(crate) root_sharing: Option<DistributedExecutionModeArg>,
     /// The member that recovers the senders of transactions sent to this node.
     #[arg(long, env = "BLOCKRAFT_RECOVER_AT", ignore_case = true)]
     pub(crate) recover_at: Option<SenderRecoveryPolicyArg>,
@@ -194,7 +194,7 @@ pub(crate) struct NodeArgs {
 
 /// When work is shared with other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ExecutionDistributionArg {
+pub(crate) enum DistributedExecutionModeArg {
     /// Never: the leader does all of this work.
     Off,
     /// If it is predicted to save time.
@@ -205,12 +205,12 @@ pub(crate) enum ExecutionDistributionArg {
     Always,
 }
 
-impl From<ExecutionDistributionArg> for DistributionPolicy {
-    fn from(arg: ExecutionDistributionArg) -> Self {
+impl From<DistributedExecutionModeArg> for ExecutionDistributionPolicy {
+    fn from(arg: DistributedExecutionModeArg) -> Self {
         match arg {
-            ExecutionDistributionArg::Off => Self::Off,
-            ExecutionDistributionArg::Auto => Self::Auto,
-            ExecutionDistributionArg::Always => Self::Always,
+            DistributedExecutionModeArg::Off => Self::Off,
+            DistributedExecutionModeArg::Auto => Self::Auto,
+            DistributedExecutionModeArg::Always => Self::Always,
         }
     }
 }
@@ -247,8 +247,8 @@ impl NodeArgs {
 
     /// Returns the rules that this node applies to submitted transactions, in addition to the
     /// chain's rules.
-    pub(crate) fn submission_rules(&self) -> anyhow::Result<SubmissionRules> {
-        let mut rules = SubmissionRules::default();
+    pub(crate) fn submission_rules(&self) -> anyhow::Result<LocalTxSubmissionRules> {
+        let mut rules = LocalTxSubmissionRules::default();
         if let Some(ether) = &self.rpc_txfeecap {
             let cap =
                 parse_ether(ether).with_context(|| format!("invalid --rpc.txfeecap {ether}"))?;

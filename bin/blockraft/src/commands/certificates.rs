@@ -8,13 +8,13 @@ use crate::{
         CertificateAuthorityArgs, CertificateCommand, DEFAULT_CLUSTER_NAME, MemberCertificateArgs,
     },
     system::{
-        output::{self, OutputFormat},
+        terminal_output::{self, OutputFormat},
         text_file,
     },
 };
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
-use blockraft_storage::{PendingFile, create_dirs_durably};
+use blockraft_storage::{AtomicFileWriter, create_dirs_durably};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -59,14 +59,16 @@ fn run_ca(args: &CertificateAuthorityArgs, format: OutputFormat) -> anyhow::Resu
     let cert = dir.join(CA_CERT_FILE);
     let key = dir.join(CA_KEY_FILE);
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::json!({ "ca": cert, "key": key })),
-        OutputFormat::Text => output::print_result(&format!(
+        OutputFormat::Json => {
+            terminal_output::print_json(&serde_json::json!({ "ca": cert, "key": key }))
+        }
+        OutputFormat::Text => terminal_output::print_result(&format!(
             "{} is the certificate authority of cluster {cluster_name}; keep {} off the members' machines\n\n\
              next, issue a certificate for each member:\n  \
              blockraft cluster cert --dir {} --node-id 1,2,3",
             cert.display(),
             key.display(),
-            output::shell_quote(dir),
+            terminal_output::shell_quote(dir),
         )),
     }
     Ok(())
@@ -85,14 +87,14 @@ fn run_cert(args: &MemberCertificateArgs, format: OutputFormat) -> anyhow::Resul
                 let MemberTlsFiles { ca, cert, key } = files;
                 serde_json::json!({ "nodeId": id, "ca": ca, "cert": cert, "key": key })
             };
-            output::print_json(&node_id.iter().zip(&issued).map(file).collect::<Vec<_>>());
+            terminal_output::print_json(&node_id.iter().zip(&issued).map(file).collect::<Vec<_>>());
         }
         OutputFormat::Text => {
             let mut text = String::new();
             for MemberTlsFiles { cert, key, .. } in &issued {
                 text += &format!("{} {}\n", cert.display(), key.display());
             }
-            output::print_result(&format!(
+            terminal_output::print_result(&format!(
                 "{text}\nnext, copy {CA_CERT_FILE} and a member's own two files to its machine, and start it with:\n  \
                  blockraft node ... --raft-tls-ca {CA_CERT_FILE} --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key",
                 id = node_id[0],
@@ -238,8 +240,8 @@ fn cluster_name_of_valid_authority(ca: &str) -> anyhow::Result<String> {
 }
 
 /// Prepares the atomic replacement of a file: a running member reloads renewed certificates.
-fn stage_pem_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<PendingFile> {
-    let file = PendingFile::create_with_mode(path, mode).and_then(|file| {
+fn stage_pem_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<AtomicFileWriter> {
+    let file = AtomicFileWriter::create_with_mode(path, mode).and_then(|file| {
         file.set_permissions(Permissions::from_mode(mode))?;
         file.with_content(text.as_bytes())
     });

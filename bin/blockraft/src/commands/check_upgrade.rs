@@ -5,8 +5,8 @@ use crate::{
     cli::CheckUpgradeArgs,
     commands::{node::create_runtime, status},
     system::{
-        output::{self, OutputFormat},
         rpc_client::RpcEndpoint,
+        terminal_output::{self, OutputFormat},
     },
 };
 use blockraft_primitives::NodeId;
@@ -33,9 +33,11 @@ pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Resu
     let reason =
         check_upgrade_safety(&create_runtime()?.block_on(join_all(probes)).into_iter().collect())?;
     match format {
-        OutputFormat::Text => output::print_result(&format!("the upgrade may proceed: {reason}")),
+        OutputFormat::Text => {
+            terminal_output::print_result(&format!("the upgrade may proceed: {reason}"))
+        }
         OutputFormat::Json => {
-            output::print_json(&serde_json::json!({ "safe": true, "reason": reason }));
+            terminal_output::print_json(&serde_json::json!({ "safe": true, "reason": reason }));
         }
     }
     Ok(ExitCode::SUCCESS)

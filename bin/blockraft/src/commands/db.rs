@@ -5,12 +5,12 @@ use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
     commands::node::create_runtime,
     system::{
-        output::{self, OutputFormat},
-        progress::copy_progress_printer,
+        progress_bar::copy_progress_printer,
+        terminal_output::{self, OutputFormat},
     },
 };
 use blockraft_node::offline::{
-    self, DamageReport, MaintenanceStore, MdbxEnvironmentSize, ShardRebuildSource,
+    self, DataCorruptionReport, MaintenanceStore, MdbxEnvironmentSize, ShardRebuildSource,
     StateRepairReport, StateScrubProgress, StateScrubReport, StoreOptions,
 };
 use blockraft_storage::StorageError;
@@ -37,13 +37,13 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
         DbCommand::Scrub(args) => run_scrub(&args, format),
         DbCommand::Repair(args) => run_repair(&args, format),
         DbCommand::Compact(args) => run_compact(&args, format),
-        DbCommand::Retired(args) => super::retired::run(args, format).map(|()| true),
+        DbCommand::Retired(args) => super::retired_chains::run(args, format).map(|()| true),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_DAMAGED),
         Err(error) => {
-            output::print_error(&error, format);
+            terminal_output::print_error(&error, format);
             ExitCode::from(EXIT_INCONCLUSIVE)
         }
     }
@@ -67,11 +67,12 @@ fn explain_locked_datadir(error: StorageError) -> anyhow::Error {
 }
 
 fn run_compact(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let compaction = blockraft_storage::compact_datadir(&args.datadir, output::print_progress)
-        .map_err(explain_locked_datadir)?;
+    let compaction =
+        blockraft_storage::compact_datadir(&args.datadir, terminal_output::print_progress)
+            .map_err(explain_locked_datadir)?;
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::to_value(compaction)?),
-        OutputFormat::Text => output::print_result(&format!(
+        OutputFormat::Json => terminal_output::print_json(&serde_json::to_value(compaction)?),
+        OutputFormat::Text => terminal_output::print_result(&format!(
             "compacted the chain and state from {} bytes to {} bytes",
             compaction.bytes_before, compaction.bytes_after
         )),
@@ -84,7 +85,7 @@ fn run_stats(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let sizes = maintenance.environment_sizes();
     let snapshots = maintenance.legacy_snapshot_paths()?;
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "block": maintenance.head().number,
             "blockHash": maintenance.head().hash(),
             "stateRoot": maintenance.head().state_root,
@@ -94,7 +95,11 @@ fn run_stats(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
         })),
         OutputFormat::Text => {
             let head = maintenance.head();
-            output::print_result(&format_sizes_table(head.number, &sizes, snapshots.len()));
+            terminal_output::print_result(&format_sizes_table(
+                head.number,
+                &sizes,
+                snapshots.len(),
+            ));
         }
     }
     Ok(true)
@@ -136,17 +141,17 @@ fn run_check(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let maintenance = open_for_maintenance(args)?;
     let damage = maintenance.quick_damage_check();
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "clean": damage.is_empty(),
             "block": maintenance.head().number,
             "damage": damage,
         })),
-        OutputFormat::Text if damage.is_empty() => output::print_result(&format!(
+        OutputFormat::Text if damage.is_empty() => terminal_output::print_result(&format!(
             "clean: {} shards at block {}",
             maintenance.shard_count(),
             maintenance.head().number
         )),
-        OutputFormat::Text => output::print_result(&format_damage_list(&damage)),
+        OutputFormat::Text => terminal_output::print_result(&format_damage_list(&damage)),
     }
     Ok(damage.is_empty())
 }
@@ -161,13 +166,13 @@ fn run_scrub(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     Ok(report.is_clean())
 }
 
-fn scrub_blocks(maintenance: &MaintenanceStore) -> anyhow::Result<Vec<DamageReport>> {
+fn scrub_blocks(maintenance: &MaintenanceStore) -> anyhow::Result<Vec<DataCorruptionReport>> {
     let blocks = maintenance.head().number + 1;
     let last_reported = Cell::new(0);
     Ok(maintenance.scrub_blocks(|scrubbed_count| {
         let tenth = 10 * scrubbed_count / blocks;
         if last_reported.replace(tenth) < tenth {
-            output::print_progress(&format!("{scrubbed_count} of {blocks} blocks"));
+            terminal_output::print_progress(&format!("{scrubbed_count} of {blocks} blocks"));
         }
     })?)
 }
@@ -176,13 +181,13 @@ fn scrub_blocks(maintenance: &MaintenanceStore) -> anyhow::Result<Vec<DamageRepo
 /// the damage that remains.
 fn repair_blocks(
     args: &DbRepairArgs,
-) -> anyhow::Result<(MaintenanceStore, Vec<DamageReport>, Vec<DamageReport>)> {
+) -> anyhow::Result<(MaintenanceStore, Vec<DataCorruptionReport>, Vec<DataCorruptionReport>)> {
     let maintenance = open_for_maintenance(&args.db)?;
     let found = scrub_blocks(&maintenance)?;
     if found.is_empty() {
         return Ok((maintenance, found, Vec::new()));
     }
-    found.iter().for_each(|damage| output::print_progress(&damage.to_string()));
+    found.iter().for_each(|damage| terminal_output::print_progress(&damage.to_string()));
     let (maintenance, repaired_count) = match &args.from {
         Some(backup) => {
             let repaired_count = maintenance.repair_blocks_from_backup(backup)?;
@@ -196,9 +201,9 @@ fn repair_blocks(
         }
     };
     let remaining = scrub_blocks(&maintenance)?;
-    output::print_progress(&format!("{repaired_count} blocks were replaced"));
+    terminal_output::print_progress(&format!("{repaired_count} blocks were replaced"));
     if !remaining.is_empty() && args.peer.is_none() && args.from.is_none() {
-        output::print_progress(
+        terminal_output::print_progress(
             "repairing damaged blocks requires an intact copy: specify a member with --peer or a backup with \
              --from, or start this member so that it fetches them",
         );
@@ -211,7 +216,7 @@ fn scrub_state_and_locate_damage(
 ) -> anyhow::Result<StateScrubReport> {
     let mut report = offline::scrub_state(maintenance, scrub_progress_printer())?;
     if !report.root_matches() {
-        output::print_progress(
+        terminal_output::print_progress(
             "the state root is wrong: rebuilding the shards to locate the damage",
         );
         offline::locate_state_damage(maintenance, &mut report)?;
@@ -223,7 +228,7 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
     let (mut maintenance, mut found, mut remaining) = repair_blocks(args)?;
     let report = scrub_state_and_locate_damage(&mut maintenance)?;
     for damage in &report.damage {
-        output::print_progress(&damage.to_string());
+        terminal_output::print_progress(&damage.to_string());
     }
     let mut repaired = match &args.peer {
         Some(peer) => offline::repair_state_from_peer(
@@ -243,7 +248,7 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
                 scrub_progress_printer(),
             ) {
                 Err(error) if args.from.is_none() => {
-                    output::print_progress(&format!(
+                    terminal_output::print_progress(&format!(
                         "{error}\nre-executing the stored blocks instead"
                     ));
                     let mut rebuild_progress = copy_progress_printer("executed");
@@ -263,12 +268,12 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
     found.retain(|damage| !report.damage.contains(damage));
     found.extend(report.damage);
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "found": found,
             "repaired": repaired,
         })),
         OutputFormat::Text => {
-            output::print_result(&format_repair_report(&repaired, found.is_empty()))
+            terminal_output::print_result(&format_repair_report(&repaired, found.is_empty()))
         }
     }
     Ok(repaired.report.is_clean())
@@ -297,9 +302,9 @@ fn print_scrub_report(report: &StateScrubReport, format: OutputFormat) {
         OutputFormat::Json => {
             let mut value = serde_json::to_value(report).expect("a report has string keys");
             value["clean"] = report.is_clean().into();
-            output::print_json(&value);
+            terminal_output::print_json(&value);
         }
-        OutputFormat::Text => output::print_result(&format_scrub_report(report)),
+        OutputFormat::Text => terminal_output::print_result(&format_scrub_report(report)),
     }
 }
 
@@ -316,7 +321,7 @@ fn format_scrub_report(report: &StateScrubReport) -> String {
     out
 }
 
-fn format_damage_list(damage: &[DamageReport]) -> String {
+fn format_damage_list(damage: &[DataCorruptionReport]) -> String {
     let lines: Vec<String> = damage.iter().map(|damage| format!("damaged: {damage}")).collect();
     format!(
         "{}\nnext: put back a file that was moved or replaced; otherwise run `blockraft db repair`, with --peer or --from for \
@@ -331,7 +336,7 @@ fn scrub_progress_printer() -> impl Fn(StateScrubProgress) + Sync {
     move |progress: StateScrubProgress| {
         let step = progress.partitions / PARTITIONS_PER_PROGRESS_LINE;
         if last_reported.fetch_max(step, Ordering::Relaxed) < step {
-            output::print_progress(&format!(
+            terminal_output::print_progress(&format!(
                 "{} of 256 partitions, {} accounts, {} slots",
                 progress.partitions, progress.accounts, progress.slots
             ));

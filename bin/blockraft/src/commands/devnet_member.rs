@@ -4,12 +4,12 @@
 //! If it lacks the devnet's test key, it refuses the methods that the key guards.
 
 use super::{
-    devnet_socket::{self, AttachResponse, DevnetRequest},
+    devnet_control_socket::{self, DevnetAttachResponse, DevnetRequest},
     last_run_settings::LastRunSettings,
 };
-use crate::{cli::NodeArgs, system::output};
+use crate::{cli::NodeArgs, system::terminal_output};
 use alloy_primitives::B256;
-use blockraft_api::ActivityLogLine;
+use blockraft_api::DevConsoleLine;
 use blockraft_primitives::NodeId;
 use std::{
     io::Write,
@@ -32,7 +32,7 @@ const ACTIVITY_QUEUE_LEN_MAX: usize = 1_024;
 pub(super) struct DevnetConnection {
     _stream: Option<UnixStream>,
     /// Sends lines to the devnet's terminal, if it has one.
-    pub(super) activity_sender: Option<mpsc::Sender<ActivityLogLine>>,
+    pub(super) activity_sender: Option<mpsc::Sender<DevConsoleLine>>,
 }
 
 /// Attaches to the running devnet if `args` describe one of its members, and applies the devnet's
@@ -42,21 +42,24 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
     let Some((root, id)) = args.datadir.as_deref().and_then(parse_devnet_member_dir) else {
         return Ok(DevnetConnection::default());
     };
-    let attached =
-        devnet_socket::send_devnet_request(&root, &DevnetRequest::Attach(id), ATTACH_TIMEOUT)
-            .unwrap_or_else(|error| {
-                output::print_warning(&format!(
-                    "the devnet will not stop this node at Ctrl-C: {error:#}"
-                ));
-                None
-            });
-    let (attachment, stream): (Option<AttachResponse>, _) = attached.unzip();
+    let attached = devnet_control_socket::send_devnet_request(
+        &root,
+        &DevnetRequest::Attach(id),
+        ATTACH_TIMEOUT,
+    )
+    .unwrap_or_else(|error| {
+        terminal_output::print_warning(&format!(
+            "the devnet will not stop this node at Ctrl-C: {error:#}"
+        ));
+        None
+    });
+    let (attachment, stream): (Option<DevnetAttachResponse>, _) = attached.unzip();
     let is_guarded = match &attachment {
         Some(attachment) => attachment.has_test_key,
         None => LastRunSettings::may_have_had_test_key(&root),
     };
     if is_guarded && args.key.test_key.is_none() && has_test_methods(args)? {
-        output::print_warning(&format!(
+        terminal_output::print_warning(&format!(
             "this node lacks its devnet's --test-key, so it refuses test methods and signing to \
              every client; give --test-key, or start it with: {}",
             member_restart_command(&root, id)
@@ -76,7 +79,7 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
 /// Returns the command that starts a stopped member of the devnet on `root`.
 pub(crate) fn member_restart_command(root: &Path, id: NodeId) -> String {
     let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
-    format!("blockraft devnet restart {id} --datadir {}", output::shell_quote(root))
+    format!("blockraft devnet restart {id} --datadir {}", terminal_output::shell_quote(root))
 }
 
 /// Fails with a remedy if `config` is the missing `node.toml` of a running devnet's member, as
@@ -84,7 +87,7 @@ pub(crate) fn member_restart_command(root: &Path, id: NodeId) -> String {
 pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
     if !config.exists()
         && let Some((root, id)) = config.parent().and_then(parse_devnet_member_dir)
-        && devnet_socket::is_devnet_running(&root)
+        && devnet_control_socket::is_devnet_running(&root)
     {
         anyhow::bail!(
             "{} does not exist; the running devnet creates it again with: {}",
@@ -101,8 +104,8 @@ fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId)> {
     [std::path::absolute(datadir), datadir.canonicalize()].into_iter().flatten().find_map(|path| {
         let id = path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?;
         let root = path.parent()?;
-        let is_devnet =
-            LastRunSettings::exists(root) || root.join(devnet_socket::DEVNET_SOCKET_NAME).exists();
+        let is_devnet = LastRunSettings::exists(root)
+            || root.join(devnet_control_socket::DEVNET_SOCKET_NAME).exists();
         is_devnet.then(|| (root.to_owned(), id))
     })
 }
@@ -137,13 +140,13 @@ fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
 }
 
 /// Starts a thread that writes lines to the devnet, so that a slow terminal cannot stall the node.
-fn spawn_activity_writer(mut stream: UnixStream) -> std::io::Result<mpsc::Sender<ActivityLogLine>> {
-    let (lines, mut queue) = mpsc::channel::<ActivityLogLine>(ACTIVITY_QUEUE_LEN_MAX);
+fn spawn_activity_writer(mut stream: UnixStream) -> std::io::Result<mpsc::Sender<DevConsoleLine>> {
+    let (lines, mut queue) = mpsc::channel::<DevConsoleLine>(ACTIVITY_QUEUE_LEN_MAX);
     std::thread::Builder::new().name("activity".to_owned()).spawn(move || {
         while let Some(line) = queue.blocking_recv() {
             // Timed blocks and `--load` would bury the lines of a user's contracts.
             if line.kind.is_diagnostic()
-                && stream.write_all(&devnet_socket::encode_json_line(&line)).is_err()
+                && stream.write_all(&devnet_control_socket::encode_json_line(&line)).is_err()
             {
                 return;
             }

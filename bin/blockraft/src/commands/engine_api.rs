@@ -2,13 +2,13 @@
 
 use crate::{
     cli::AuthRpcArgs,
-    system::{output, text_file},
+    system::{terminal_output, text_file},
 };
 use alloy_primitives::B256;
 use anyhow::Context;
 use blockraft_launch::EngineApiConfig;
 use blockraft_rpc::JwtSecret;
-use blockraft_storage::{PendingFile, create_dirs_durably};
+use blockraft_storage::{AtomicFileWriter, create_dirs_durably};
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -41,7 +41,7 @@ pub(crate) fn load_engine_api_config(
         listen: engine_api_address(args),
         secret,
         virtual_hosts: args.vhosts.clone().unwrap_or_default(),
-        commit: format!("0x{:0<8}", env!("BLOCKRAFT_COMMIT")),
+        git_commit: format!("0x{:0<8}", env!("BLOCKRAFT_COMMIT")),
     }))
 }
 
@@ -104,10 +104,10 @@ fn create_jwt_secret(path: &Path) -> anyhow::Result<JwtSecret> {
         create_dirs_durably(folder)
             .with_context(|| format!("cannot create {}", folder.display()))?;
     }
-    PendingFile::create_with_mode(path, 0o600)
+    AtomicFileWriter::create_with_mode(path, 0o600)
         .and_then(|file| file.with_content(secret.to_hex().as_bytes())?.publish_new())
         .with_context(|| format!("cannot write the JWT secret {}", path.display()))?;
-    output::print_progress(&format!(
+    terminal_output::print_progress(&format!(
         "generated a JWT secret for the Engine API: {}",
         path.display()
     ));

@@ -5,10 +5,10 @@ use crate::{
     system::{
         datadir,
         logging::start_logging,
-        output::{self, OutputFormat},
         output_file,
-        progress::BlockProgressDisplay,
+        progress_bar::BlockProgressDisplay,
         signal_cleanup,
+        terminal_output::{self, OutputFormat},
     },
 };
 use anyhow::Context;
@@ -53,7 +53,7 @@ pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result
     }
     progress.finish();
     if !omitted_settings.is_empty() {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "warning: the exported file does not include these settings: {}. Add them to the genesis file used for the \
              import, or use `blockraft snapshot save`, which keeps all settings",
             omitted_settings.join(", ")
@@ -61,9 +61,9 @@ pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result
     }
     let text = format!("exported {count} blocks from {from} to {to} {file_size_bytes} bytes");
     match format {
-        _ if to_stdout => output::print_progress(&text),
-        OutputFormat::Text => output::print_result(&text),
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        _ if to_stdout => terminal_output::print_progress(&text),
+        OutputFormat::Text => terminal_output::print_result(&text),
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "exported": count,
             "from": from,
             "to": to,

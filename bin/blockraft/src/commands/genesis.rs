@@ -3,17 +3,17 @@
 use crate::{
     cli::NewGenesisArgs,
     commands::{
+        cluster_settings::warn_of_allowlists,
         init::{DEV_GENESIS, activate_hardforks_up_to, add_default_blob_limits},
-        settings::warn_of_allowlists,
     },
     system::{
-        output::{self, OutputFormat},
         output_file,
+        terminal_output::{self, OutputFormat},
     },
 };
 use anyhow::{Context, ensure};
 use blockraft_primitives::{Allowlists, ClusterGenesis, ClusterOptions, Hardfork};
-use blockraft_storage::PendingFile;
+use blockraft_storage::AtomicFileWriter;
 use std::process::ExitCode;
 
 /// Block gas limit, unless a flag or a forked block sets it.
@@ -30,27 +30,27 @@ pub(crate) fn run(
     let mut text = Vec::new();
     genesis.write_json(&mut text)?;
     let Some(file) = &args.out else {
-        output::print_result(&String::from_utf8(text)?);
+        terminal_output::print_result(&String::from_utf8(text)?);
         output_file::sync_stdout().context("cannot write standard output")?;
         return Ok(ExitCode::SUCCESS);
     };
     text.push(b'\n');
     let written =
-        PendingFile::create_new(file).and_then(|file| file.with_content(&text)?.publish_new());
+        AtomicFileWriter::create_new(file).and_then(|file| file.with_content(&text)?.publish_new());
     written
         .with_context(|| format!("cannot write the genesis file {} (its directory must be writable, and the file must not exist yet)", file.display()))?;
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "file": file,
             "chainId": genesis.spec.chain_id,
             "genesisHash": genesis.hash(),
         })),
-        OutputFormat::Text => output::print_result(&format!(
+        OutputFormat::Text => terminal_output::print_result(&format!(
             "{} defines chain {} with genesis block {}\n\nnext, try it on this machine:\n  blockraft devnet --genesis {}{}",
             file.display(),
             genesis.spec.chain_id,
             genesis.hash(),
-            output::shell_quote(file),
+            terminal_output::shell_quote(file),
             if args.fork.upstream.has_url() { " --fork-url URL" } else { "" },
         )),
     }

@@ -5,9 +5,9 @@ use crate::{
     cli::{self, Cli, CliCommand, HealthCheckArgs, config_file},
     commands::node::create_runtime,
     system::{
-        output::{self, OutputFormat},
         ports::locally_reachable_address,
         rpc_client::{ReadinessResponse, RpcEndpoint},
+        terminal_output::{self, OutputFormat},
     },
 };
 use anyhow::Context;
@@ -33,8 +33,8 @@ pub(crate) fn run(args: HealthCheckArgs, format: OutputFormat) -> anyhow::Result
     let probes = urls.iter().map(|url| require_ready(url).boxed());
     let (readiness, _) = create_runtime()?.block_on(select_ok(probes))?;
     match format {
-        OutputFormat::Text => output::print_result("ready"),
-        OutputFormat::Json => output::print_json(&readiness),
+        OutputFormat::Text => terminal_output::print_result("ready"),
+        OutputFormat::Json => terminal_output::print_json(&readiness),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -6,8 +6,8 @@ use crate::{
     system::{
         datadir,
         logging::start_logging,
-        output::{self, OutputFormat},
-        progress::{self, BlockProgressDisplay},
+        progress_bar::{self, BlockProgressDisplay},
+        terminal_output::{self, OutputFormat},
         thread_count,
     },
 };
@@ -56,8 +56,8 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
         ),
     }
     let mut options = StoreOptions::default();
-    options.history_blocks =
-        args.history.map_or(options.history_blocks, BlockRetention::block_count);
+    options.state_history_blocks =
+        args.history.map_or(options.state_history_blocks, BlockRetention::block_count);
     let store = datadir::open_store_when_unlocked(&args.datadir, options)?;
     let mut progress = BlockProgressDisplay::start("imported", total);
     let trie_bytes = args.trie_memory.map(|mib| mib as usize * (1 << 20));
@@ -75,20 +75,20 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     let elapsed = progress.finish();
     if imported.progress.imported_blocks > 0 {
         let ChainImportProgress { imported_blocks: blocks, gas_used, .. } = imported.progress;
-        output::print_progress(&progress::format_throughput_summary(
+        terminal_output::print_progress(&progress_bar::format_throughput_summary(
             "imported", blocks, gas_used, elapsed,
         ));
-        output::print_progress(&format_stage_utilisation(&imported.stage_times, elapsed));
+        terminal_output::print_progress(&format_stage_utilisation(&imported.stage_times, elapsed));
     }
     print_import_summary(&imported, elapsed, format);
     if imported.failure.is_none()
         && genesis.spec.poa_schedule().is_some()
         && is_read_only_chain(&store)
     {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "the chain is read-only. Once its signers have stopped and all blocks are here, continue it with: \
              blockraft take-over --datadir {}",
-            output::shell_quote(&args.datadir)
+            terminal_output::shell_quote(&args.datadir)
         ));
     }
     let Some(failure) = imported.failure else { return Ok(ExitCode::SUCCESS) };
@@ -142,14 +142,14 @@ fn print_import_summary(imported: &ChainImportSummary, elapsed: Duration, format
         imported;
     match format {
         OutputFormat::Text => {
-            output::print_result(&format!(
+            terminal_output::print_result(&format!(
                 "imported {} blocks head {head_hash} root {state_root}",
                 progress.imported_blocks
             ));
         }
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "imported": progress.imported_blocks,
-            "known": progress.known_blocks,
+            "known": progress.already_known_blocks,
             "transactions": progress.transactions,
             "gas": progress.gas_used,
             "number": head_number,

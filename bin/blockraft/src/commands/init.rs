@@ -6,7 +6,7 @@ use crate::{
     system::{
         datadir::retry_while_locked,
         huge_pages,
-        output::{self, OutputFormat},
+        terminal_output::{self, OutputFormat},
     },
 };
 use alloy_genesis::ChainConfig;
@@ -46,35 +46,35 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
                 &dump,
                 &header,
             )?;
-            output::print_progress("the state root matches the header; writing the state");
+            terminal_output::print_progress("the state root matches the header; writing the state");
             prepare_datadir(&datadir, &genesis, node_id, &cluster_name)?;
             genesis
         }
     };
     if let Some(warning) = missing_system_contracts_warning(&genesis) {
-        output::print_progress(&warning);
+        terminal_output::print_progress(&warning);
     }
     if genesis.has_poa_rules && genesis.genesis.config.shanghai_time.is_none() {
-        output::print_progress(
+        terminal_output::print_progress(
             "this chain does not activate Shanghai, so contracts from current compilers will fail on it: `blockraft \
              settings set --hardfork osaka` brings the running chain to current rules",
         );
     } else if genesis.genesis.config.london_block.is_none() {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "warning: this chain has the rules of {:?} and never reaches London, so most of today's contracts and wallets \
              fail on it: `blockraft genesis` writes a file with current forks",
             genesis.spec.active_hardfork(&genesis.header)
         ));
     }
     match format {
-        OutputFormat::Json => output::print_json(&serde_json::json!({
+        OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
             "datadir": datadir,
             "nodeId": node_id,
             "chainId": genesis.spec.chain_id,
             "genesisHash": genesis.hash(),
             "stateRoot": genesis.header.state_root,
         })),
-        OutputFormat::Text => output::print_result(&format!(
+        OutputFormat::Text => terminal_output::print_result(&format!(
             "initialised {} for node {}\n\
              chain id     {}\n\
              genesis hash {}\n\
@@ -87,7 +87,7 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
             genesis.spec.chain_id,
             genesis.hash(),
             genesis.header.state_root,
-            output::shell_quote(&datadir),
+            terminal_output::shell_quote(&datadir),
         )),
     }
     Ok(ExitCode::SUCCESS)
@@ -99,7 +99,7 @@ pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
         File::open(path).with_context(|| format!("cannot read genesis file {}", path.display()))?;
     let bytes = file.metadata().map_or(0, |metadata| metadata.len());
     if bytes > LARGE_GENESIS_BYTES {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "reading and hashing the accounts of {} ({} MiB)",
             path.display(),
             bytes >> 20
@@ -107,18 +107,19 @@ pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
     }
     let genesis = ClusterGenesis::from_file(file).with_context(|| path.display().to_string())?;
     for note in &genesis.hardfork_notes {
-        output::print_progress(&format!("{}: {note}", path.display()));
+        terminal_output::print_progress(&format!("{}: {note}", path.display()));
     }
     for finding in diagnose_genesis(&genesis) {
-        output::print_progress(&format!("warning: {}: {finding}", path.display()));
+        terminal_output::print_progress(&format!("warning: {}: {finding}", path.display()));
     }
     Ok(genesis)
 }
 
 #[expect(clippy::disallowed_methods, reason = "a fork far ahead is harmless")]
 fn diagnose_genesis(genesis: &ClusterGenesis) -> Vec<GenesisDiagnostic> {
-    genesis
-        .diagnose_keys(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+    genesis.diagnose_unsupported_keys(
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+    )
 }
 
 /// Fails if a JSON key of the genesis describes a chain that this release refuses to create.
@@ -156,13 +157,16 @@ pub(crate) fn prepare_datadir_from_genesis_file(
                 genesis.header.state_root,
             )?;
             for difference in stored.differences(&genesis) {
-                output::print_progress(&format!("{} keeps {difference}", datadir.display()));
+                terminal_output::print_progress(&format!(
+                    "{} keeps {difference}",
+                    datadir.display()
+                ));
             }
             // Both have one state root, so the accounts are the same.
             Ok(ClusterGenesis { accounts: genesis.accounts, ..stored })
         }
         Err(_) if is_legacy_datadir_of_genesis_file(datadir, file, node_id, cluster_name) => {
-            output::print_progress(&format!(
+            terminal_output::print_progress(&format!(
                 "{} was created by an earlier release, which interpreted {} differently; the existing chain is unchanged",
                 datadir.display(),
                 file.display(),
@@ -211,7 +215,7 @@ pub(crate) fn accept_unrecorded_cluster_name(
     if derive_cluster_id(&stored, "") != derive_cluster_id(&given, "") {
         return Err(error);
     }
-    output::print_progress(&format!(
+    terminal_output::print_progress(&format!(
         "warning: {} does not record the name of this node's cluster: start once with --cluster-name to record it",
         datadir.join(CLUSTER_NAME_FILE).display()
     ));
@@ -278,14 +282,16 @@ pub(crate) fn development_genesis(
 
 /// Activates the post-Paris hardforks up to `newest` at genesis, and disables all later ones.
 pub(crate) fn activate_hardforks_up_to(config: &mut ChainConfig, newest: Hardfork) {
-    for hardfork in Hardfork::all_required().filter(|hardfork| hardfork.activates_by_timestamp()) {
+    for hardfork in
+        Hardfork::all_non_optional().filter(|hardfork| hardfork.activates_by_timestamp())
+    {
         hardfork.set_activation_in_config(config, (hardfork <= newest).then_some(0));
     }
 }
 
 /// Adds the public networks' blob limits for each hardfork up to `newest` that has none configured.
 pub(crate) fn add_default_blob_limits(config: &mut ChainConfig, newest: Hardfork) {
-    for hardfork in Hardfork::all_required().filter(|hardfork| *hardfork <= newest) {
+    for hardfork in Hardfork::all_non_optional().filter(|hardfork| *hardfork <= newest) {
         if let Some(params) = hardfork.blob_params() {
             config.blob_schedule.entry(hardfork.name().to_owned()).or_insert(params);
         }
@@ -309,7 +315,7 @@ pub(crate) fn check_dev_datadir_layout(datadir: &Path, is_devnet: bool) -> anyho
 
 /// Returns a warning if the genesis state lacks system contracts that the chain's blocks will call.
 fn missing_system_contracts_warning(genesis: &ClusterGenesis) -> Option<String> {
-    let missing = blockraft_execution::request_contract_addresses(&genesis.spec, u64::MAX - 1)
+    let missing = blockraft_execution::execution_request_contracts(&genesis.spec, u64::MAX - 1)
         .iter()
         .filter(|address| {
             genesis.accounts.get(**address).is_none_or(|account| account.code.is_none())
@@ -437,7 +443,7 @@ pub(crate) fn cluster_name_flag(datadir: &Path) -> anyhow::Result<String> {
         == derive_cluster_id(&genesis, &name);
     Ok(match (is_name_correct, name == DEFAULT_CLUSTER_NAME) {
         (true, true) => String::new(),
-        (true, false) => format!(" --cluster-name {}", output::shell_quote(name)),
+        (true, false) => format!(" --cluster-name {}", terminal_output::shell_quote(name)),
         // Earlier releases did not record the name.
         (false, _) => " --cluster-name THE-CLUSTERS-NAME".to_owned(),
     })

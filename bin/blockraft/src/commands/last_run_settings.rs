@@ -3,10 +3,10 @@
 
 use crate::{
     accounts::{self, DevAccount},
-    system::{output, text_file},
+    system::{terminal_output, text_file},
 };
 use alloy_primitives::B256;
-use blockraft_storage::PendingFile;
+use blockraft_storage::AtomicFileWriter;
 use serde::{Deserialize, Serialize};
 use std::{io, path::Path};
 
@@ -34,7 +34,7 @@ impl LastRunSettings {
         let path = root.join(LAST_RUN_FILE);
         Self::parse(&path).unwrap_or_else(|error| {
             if path.exists() {
-                output::print_warning(&format!("{} is ignored: {error}; repair it, or delete it and repeat the first run's flags", path.display()));
+                terminal_output::print_warning(&format!("{} is ignored: {error}; repair it, or delete it and repeat the first run's flags", path.display()));
             }
             Self::default()
         })
@@ -65,11 +65,11 @@ impl LastRunSettings {
                 return Ok(());
             }
             let content = serde_json::to_vec_pretty(self)?;
-            PendingFile::create_with_mode(&path, 0o600)?.with_content(&content)?.publish()?;
+            AtomicFileWriter::create_with_mode(&path, 0o600)?.with_content(&content)?.publish()?;
             if stored.is_none_or(|stored| stored.keys != self.keys)
                 && self.has_custom_mnemonic_keys()
             {
-                output::print_progress(&format!(
+                terminal_output::print_progress(&format!(
                     "the private keys of --mnemonic are stored in {}; leave it out of copies that you share",
                     path.display()
                 ));
@@ -77,7 +77,7 @@ impl LastRunSettings {
             Ok(())
         };
         if let Err(error) = write() {
-            output::print_warning(&format!(
+            terminal_output::print_warning(&format!(
                 "cannot update {}: {error}; repeat this run's flags at the next start",
                 path.display()
             ));
@@ -88,7 +88,7 @@ impl LastRunSettings {
     /// are withheld from a run without a test key.
     pub(crate) fn accessible_accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
         if self.had_test_key && !has_test_key && self.has_custom_mnemonic_keys() {
-            output::print_warning(
+            terminal_output::print_warning(
                 "the accounts of this chain's --mnemonic stay locked without --test-key",
             );
             return Vec::new();

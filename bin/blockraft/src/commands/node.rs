@@ -3,11 +3,11 @@
 use crate::{
     cli::{BlockRetention, ClusterMemberArg, NodeArgs, config_file},
     commands::{
-        devnet_member, engine_api, genesis_check_cache, init, node_development, script_host,
+        development_member, devnet_member, engine_api, genesis_check_cache, init, js_tracer_host,
     },
     system::{
         datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging,
-        open_file_limit, output, ports, signals, thread_count, tls_certificate,
+        open_file_limit, ports, signals, terminal_output, thread_count, tls_certificate,
     },
     version,
 };
@@ -15,10 +15,10 @@ use anyhow::Context;
 use blockraft_launch::{LaunchedNode, NodeConfig, RpcOptions, RpcRuntime};
 use blockraft_node::{
     BlockProductionOptions, MemberAddresses, NodeError, PersistentForkOptions, RaftOptions,
-    StorageOptions, has_no_peers, is_read_only_chain, offline,
+    StorageOptions, is_new_or_single_member, is_read_only_chain, offline,
 };
-use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_rpc::DrainPolicy;
+use blockraft_primitives::{ClusterGenesis, node_number_from_raft_id};
+use blockraft_rpc::ShutdownDrainPolicy;
 use blockraft_storage::StoreOptions;
 use blockraft_upstream::UpstreamClient;
 use std::{
@@ -93,7 +93,7 @@ pub(crate) fn warn_of_shared_chain_id(genesis: &ClusterGenesis, address: SocketA
         .as_ref()
         .is_some_and(|forked| forked.chain_id == genesis.spec.chain_id);
     if has_upstream_chain_id && !address.ip().is_loopback() {
-        output::print_progress(
+        terminal_output::print_progress(
             "warning: a transaction that is signed for this fork is valid on the forked chain, too: give it another --chain-id",
         );
     }
@@ -142,7 +142,7 @@ pub(crate) async fn serve_with_auto_repair(
     );
     let repaired = tokio::select! {
         stop = signals::wait_for_stop_signal(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
-        repaired = offline::auto_repair_state(config.services()) => repaired.context(
+        repaired = offline::auto_repair_state(config.services_config()) => repaired.context(
             "automatic repair of the state failed (see `blockraft db repair --help`). If the other members continue the chain, \
              save and then remove this data directory, and start the node again"
         )?,
@@ -217,7 +217,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         args.datadir.take().context("no data directory is configured: specify --datadir")?;
     let rpc_addr = args.rpc_addr();
     let is_development = args.development.unwrap_or(false);
-    let mut follow = args.follow.to_options(rpc_addr)?;
+    let mut follow_chain = args.follow.to_options(rpc_addr)?;
     anyhow::ensure!(
         !(is_development && args.follow.is_enabled()),
         "--development cannot be combined with --follow, because a following node has no test methods: remove --development"
@@ -233,7 +233,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("--genesis requires --node-id")?;
         let name = args.cluster_name.clone().unwrap_or_else(|| init::read_cluster_name(&datadir));
-        let adapt = if is_development { node_development::into_development_genesis } else { Ok };
+        let adapt = if is_development { development_member::into_development_genesis } else { Ok };
         let prepare = || match init::prepare_datadir_from_genesis_file(
             &datadir, genesis, adapt, node_id, &name,
         ) {
@@ -245,12 +245,12 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         if let Err(error) = genesis_check_cache::prepare_unless_genesis_unchanged(
             &datadir, genesis, node_id, &name, prepare,
         ) {
-            follow.transitions =
+            follow_chain.poa_transitions =
                 init::accept_added_transitions(&datadir, genesis, node_id, &name, error)?;
         }
     }
     if is_development {
-        node_development::apply_development_defaults(&mut args, &datadir)?;
+        development_member::apply_development_defaults(&mut args, &datadir)?;
     }
     let history = resolve_history_retention(&args)?;
     let submission_rules = args.submission_rules()?;
@@ -286,7 +286,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let raft_addr = raft_addr
         .context("no listen address for peer connections is configured: specify --raft-addr")?;
     if members.is_empty() {
-        output::print_progress(
+        terminal_output::print_progress(
             "no members configured: this node will resume its existing cluster membership, or wait to be added to a cluster",
         );
     }
@@ -323,37 +323,39 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         rpc: RpcOptions {
             listen: rpc_addr,
             client_version: version::client_version(args.client_name.as_deref()),
-            commit: version::GIT_COMMIT.to_owned(),
+            git_commit: version::GIT_COMMIT.to_owned(),
             serves_ui: args.ui.unwrap_or(false),
             cors_domains: args.http_corsdomain.unwrap_or_default(),
             virtual_hosts: args.http_vhosts.unwrap_or_default(),
             namespaces: args.http_api.unwrap_or_default(),
             signers: args.devnet_keys.unwrap_or_default(),
-            test_key: args.key.parse_test_key()?,
+            test_method_key: args.key.parse_test_key()?,
             admin_key: args.key.parse_admin_key()?,
             certificate: tls_certificate::certificate_source_from_files(
                 args.http_tls_cert,
                 args.http_tls_key,
             )?,
-            script_host: script_host::script_host_executable(),
+            js_tracer_program: js_tracer_host::script_host_executable(),
             trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
-            drain: args.drain.map_or(DrainPolicy::Adaptive, DrainPolicy::Fixed),
+            shutdown_drain: args
+                .drain
+                .map_or(ShutdownDrainPolicy::Adaptive, ShutdownDrainPolicy::Fixed),
             activity_log: None,
             runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {
-            history_blocks: Some(history.block_count()),
+            state_history_blocks: Some(history.block_count()),
             retained_blocks: args.blocks.map(BlockRetention::block_count),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
             trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
             is_temporary: false,
         },
-        blocks: BlockProductionOptions {
+        block_production: BlockProductionOptions {
             block_time_ms: args.block_time.map(|block_time| block_time.0),
             fee_recipient: args.fee_recipient,
             threads: Some(thread_count::worker_thread_count(args.threads.map(usize::from))),
-            distribution: args.distribution.unwrap_or_default().into(),
-            root_sharing: args.root_sharing.is_some(),
+            execution_distribution: args.distribution.unwrap_or_default().into(),
+            root_sharing_flag_given: args.root_sharing.is_some(),
             sender_recovery_policy: args.recover_at.unwrap_or_default().into(),
             submission_rules,
         },
@@ -363,13 +365,14 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             upstream: upstream.map(|(upstream, _)| upstream),
             ..PersistentForkOptions::default()
         },
-        follow,
+        follow_chain,
         datadir,
     })
 }
 
 fn resolve_history_retention(args: &NodeArgs) -> anyhow::Result<BlockRetention> {
-    let default = BlockRetention::Blocks(blockraft_primitives::limits::HISTORY_BLOCK_COUNT_DEFAULT);
+    let default =
+        BlockRetention::Blocks(blockraft_primitives::limits::STATE_HISTORY_BLOCK_COUNT_DEFAULT);
     BlockRetention::resolve_state_history(args.history, args.blocks, default)
 }
 
@@ -380,9 +383,10 @@ fn standalone_node_id(datadir: &Path, has_upstream: bool) -> anyhow::Result<Opti
         return Ok(None);
     }
     let store = datadir::open_store_when_unlocked(datadir, StoreOptions::default())?;
-    let is_foreign = has_upstream || !store.settings().record().source.is_unrecorded();
-    let is_standalone = is_read_only_chain(&store) || (is_foreign && has_no_peers(&store)?);
-    Ok(is_standalone.then(|| node_number(store.identity().node_id)))
+    let is_foreign = has_upstream || !store.settings().stored_form().source.is_unrecorded();
+    let is_standalone =
+        is_read_only_chain(&store) || (is_foreign && is_new_or_single_member(&store)?);
+    Ok(is_standalone.then(|| node_number_from_raft_id(store.identity().node_id)))
 }
 
 #[cfg(test)]

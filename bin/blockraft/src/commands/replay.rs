@@ -6,26 +6,27 @@
 //! its outcomes to the leader as bytes. Simulated executors run sequentially, so that each has the
 //! whole machine. A block's time is that of the slowest share plus the leader's subsequent work.
 
-mod archive;
+mod block_pack_fetcher;
+mod block_pack_reader;
+mod block_pack_writer;
 mod block_replayer;
 mod chain_config;
 mod cluster_client;
 mod generated_chain;
 mod hardfork_detection;
 mod html_report;
-mod pack_fetcher;
-mod pack_reader;
-mod pack_writer;
 mod pre_state;
 mod report;
+mod tar_extraction;
 mod text_report;
 
 use crate::{
-    cli::{ReplayArgs, connect_upstream},
+    cli::{BlockReplayArgs, connect_upstream},
     commands::node::create_runtime,
     system::{
-        output::{self, OutputFormat},
-        output_file, thread_count,
+        output_file,
+        terminal_output::{self, OutputFormat},
+        thread_count,
     },
 };
 use alloy_genesis::ChainConfig;
@@ -39,7 +40,7 @@ use blockraft_upstream::{
 };
 use cluster_client::ReplayClusterClient;
 use generated_chain::GeneratedChain;
-use report::{BlockReplayReport, BlockReplayStatus, ReplayTotals};
+use report::{BlockReplayReport, BlockReplayStatus, BlockReplayTotals};
 use serde_json::json;
 use std::{
     path::{Path, PathBuf},
@@ -58,12 +59,12 @@ const DEFAULT_PACK_DIR: &str = "replay-pack";
 const WARM_STATE_CAVEAT: &str =
     "The state is warm, in memory: these figures are not comparable with runs on a full database.";
 
-pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: &BlockReplayArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     if let Some(folder) = args.page.as_deref().and_then(Path::parent) {
         ensure!(
             folder.as_os_str().is_empty() || folder.is_dir(),
             "--page: directory {} does not exist",
-            output::shell_quote(folder)
+            terminal_output::shell_quote(folder)
         );
     }
     let given = args.genesis.as_deref().map(read_chain_config).transpose()?;
@@ -76,9 +77,11 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
         ),
         None if !args.rpc_url.is_empty() => create_runtime()?.block_on(fetch_pack(args, given))?,
         None => {
-            let folders =
-                pack_reader::find_block_folders(&resolve_pack_folders(&args.dirs, &mut unpacked)?)?;
-            let config = match (given, pack_reader::find_chain_config_file(&folders[0])?) {
+            let folders = block_pack_reader::find_block_folders(&resolve_pack_folders(
+                &args.dirs,
+                &mut unpacked,
+            )?)?;
+            let config = match (given, block_pack_reader::find_chain_config_file(&folders[0])?) {
                 (Some(config), _) => config,
                 (None, Some(file)) => read_chain_config(&file)?,
                 (None, None) => chain_config::public_chain_config(chain_config::MAINNET_CHAIN_ID)
@@ -92,13 +95,13 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     let mut add = |report: BlockReplayReport| {
         if format == OutputFormat::Text {
             if reports.is_empty() {
-                output::print_result(&text_report::format_table_headings());
+                terminal_output::print_result(&text_report::format_table_headings());
             }
-            output::print_result(&text_report::format_block_row(&report));
+            terminal_output::print_result(&text_report::format_block_row(&report));
         }
         reports.push(report);
     };
-    let mut pack_reader = pack_reader::PackReader::default();
+    let mut pack_reader = block_pack_reader::RecordedBlockReader::default();
     for folder in &folders {
         add(match pack_reader.read_block(folder, &replayer.spec) {
             Ok(block) => replayer.replay_block(folder, &block)?,
@@ -118,7 +121,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn create_replayer(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<BlockReplayer> {
+fn create_replayer(args: &BlockReplayArgs, config: ChainConfig) -> anyhow::Result<BlockReplayer> {
     let thread_count = thread_count::worker_thread_count(args.threads);
     let pool = rayon::ThreadPoolBuilder::new()
         .num_threads(thread_count)
@@ -145,17 +148,20 @@ fn create_replayer(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Blo
 fn report_replay_totals(
     replayer: &BlockReplayer,
     reports: &[BlockReplayReport],
-    args: &ReplayArgs,
+    args: &BlockReplayArgs,
     format: OutputFormat,
 ) -> anyhow::Result<usize> {
-    let total =
-        ReplayTotals::from_reports(reports, replayer.executor_count, replayer.repetition_count);
+    let total = BlockReplayTotals::from_reports(
+        reports,
+        replayer.executor_count,
+        replayer.repetition_count,
+    );
     let passed = reports.iter().filter(|report| report.status == BlockReplayStatus::Passed).count();
     let failed = reports.len() - passed;
     match format {
         OutputFormat::Text => {
             let footer = text_report::format_table_footer(&total, reports);
-            output::print_result(&format!(
+            terminal_output::print_result(&format!(
                 "{footer}\n{WARM_STATE_CAVEAT}\n{passed} passed, {failed} failed"
             ))
         }
@@ -169,18 +175,18 @@ fn report_replay_totals(
                 "passed": passed,
                 "failed": failed,
             });
-            output::print_result(&result.to_string());
+            terminal_output::print_result(&result.to_string());
         }
     }
     if let Some(file) = &args.page {
         let environment =
-            html_report::ReplayEnvironment::capture(replayer, args.generate.is_some());
+            html_report::BlockReplayEnvironment::capture(replayer, args.generate.is_some());
         output_file::write_output_file(
             file,
             html_report::render_html_report(&environment, reports, &total),
         )
         .with_context(|| format!("cannot write {}", file.display()))?;
-        output::print_progress(&format!("wrote the report page to {}", file.display()));
+        terminal_output::print_progress(&format!("wrote the report page to {}", file.display()));
     }
     Ok(failed)
 }
@@ -188,7 +194,7 @@ fn report_replay_totals(
 /// Downloads the requested blocks and their pre-states into a folder (a pack), and returns their
 /// folders and the chain configuration.
 async fn fetch_pack(
-    args: &ReplayArgs,
+    args: &BlockReplayArgs,
     given: Option<ChainConfig>,
 ) -> anyhow::Result<(Vec<PathBuf>, ChainConfig)> {
     let options = UpstreamOptions {
@@ -205,7 +211,7 @@ async fn fetch_pack(
     // With several URLs, all must serve the chain id of the one that responded.
     let upstream = match args.rpc_url.len() {
         1 => upstream,
-        _ => Arc::new(upstream.pinned_to(UpstreamChainIdentity { chain_id, block: None })),
+        _ => Arc::new(upstream.pinned_to_chain(UpstreamChainIdentity { chain_id, block: None })),
     };
     upstream.verify_endpoints().await?;
     let number = async |block| match block {
@@ -225,11 +231,16 @@ async fn fetch_pack(
     );
     ensure!(from <= to, "--from {from} must not be greater than --to {to}");
     let pack = args.pack.as_deref().unwrap_or_else(|| Path::new(DEFAULT_PACK_DIR));
-    let config =
-        pack_fetcher::resolve_and_save_chain_config(&upstream, chain_id, pack, given, from..=to)
-            .await?;
+    let config = block_pack_fetcher::resolve_and_save_chain_config(
+        &upstream,
+        chain_id,
+        pack,
+        given,
+        from..=to,
+    )
+    .await?;
     let config = chain_config::with_hardfork_overrides(&config, &args.forks)?;
-    let fetcher = pack_fetcher::PackFetcher::new(
+    let fetcher = block_pack_fetcher::ReplayBlockDownloader::new(
         upstream,
         pack.to_owned(),
         chain_config::chain_spec_from_config(config.clone())?,
@@ -241,9 +252,9 @@ async fn fetch_pack(
 }
 
 fn print_pack_hint(pack: &Path) {
-    output::print_progress(&format!(
+    terminal_output::print_progress(&format!(
         "run `blockraft replay {}` to replay the downloaded blocks offline",
-        output::shell_quote(pack)
+        terminal_output::shell_quote(pack)
     ));
 }
 
@@ -256,7 +267,7 @@ fn resolve_pack_folders(
     let mut folders = packs.to_vec();
     for folder in folders.iter_mut().filter(|pack| !pack.is_dir()) {
         let temporary =
-            archive::unpack_archive(folder).with_context(|| folder.display().to_string())?;
+            tar_extraction::unpack_archive(folder).with_context(|| folder.display().to_string())?;
         *folder = temporary.path().to_owned();
         unpacked.push(temporary);
     }
@@ -264,6 +275,6 @@ fn resolve_pack_folders(
 }
 
 fn read_chain_config(file: &Path) -> anyhow::Result<ChainConfig> {
-    chain_config::parse_chain_config(pack_reader::read_json_file(file)?)
+    chain_config::parse_chain_config(block_pack_reader::read_json_file(file)?)
         .with_context(|| file.display().to_string())
 }

@@ -5,15 +5,15 @@ use crate::{
     cli::{ClusterMemberArg, SnapshotCommand, SnapshotRestoreArgs},
     commands::init,
     system::{
-        output::{self, OutputFormat, shell_quote},
         output_file,
-        progress::copy_progress_printer,
+        progress_bar::copy_progress_printer,
         signal_cleanup,
+        terminal_output::{self, OutputFormat, shell_quote},
     },
 };
 use anyhow::Context;
 use blockraft_node::{MemberAddresses, backup::LiveBackupSource, offline};
-use blockraft_primitives::{ClusterGenesis, node_number};
+use blockraft_primitives::{ClusterGenesis, node_number_from_raft_id};
 use blockraft_storage::state_transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
 use serde_json::{Value, json};
 use std::{
@@ -26,11 +26,11 @@ const STANDARD_INPUT: &str = "standard input";
 const STANDARD_OUTPUT: &str = "standard output";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let mut print: fn(&str) = output::print_result;
+    let mut print: fn(&str) = terminal_output::print_result;
     let (result, text) = match command {
         SnapshotCommand::Save { file, incremental, node } => {
             if is_standard_output(&file) {
-                print = output::print_progress;
+                print = terminal_output::print_progress;
             }
             run_save(&file, incremental, &node.datadir)?
         }
@@ -78,7 +78,8 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
         output_file::sync_stdout().with_context(|| format!("cannot write {STANDARD_OUTPUT}"))?;
     }
     let result = json!({ "file": file, "block": last_block, "firstBlock": first_block, "bytes": written_bytes });
-    let number = node_number(blockraft_storage::read_datadir_identity(datadir)?.node_id);
+    let number =
+        node_number_from_raft_id(blockraft_storage::read_datadir_identity(datadir)?.node_id);
     let text = format!(
         "{} has {}, {written_bytes} bytes were written\n\n\
          to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
@@ -211,7 +212,7 @@ fn choose_genesis(
         "{mismatch}: the backup has genesis hash {got}, not {expected}"
     );
     for difference in embedded.differences(&given) {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "warning: the backup has {difference} as in {}",
             file.display()
         ));

@@ -1,7 +1,7 @@
 //! Reads the state dump and block header from which `blockraft init` starts a chain at a later
 //! block.
 
-use crate::system::{compression::decompressing_reader, output};
+use crate::system::{compression::decompressing_reader, terminal_output};
 use alloy_consensus::Header;
 use alloy_primitives::{B256, hex};
 use anyhow::{Context, ensure};
@@ -31,7 +31,10 @@ pub(super) fn read_genesis_from_state_dump(
     };
     let inner =
         decompressing_reader(inner).with_context(|| format!("cannot read {}", dump.display()))?;
-    output::print_progress(&format!("reading and hashing the state after block {}", header.number));
+    terminal_output::print_progress(&format!(
+        "reading and hashing the state after block {}",
+        header.number
+    ));
     rules
         .with_state_dump(&header, ProgressReportingReader { inner, bytes_read: 0 })
         .with_context(|| dump.display().to_string())
@@ -78,7 +81,7 @@ impl io::Read for ProgressReportingReader {
         let lines = self.bytes_read / BYTES_PER_PROGRESS_LINE;
         self.bytes_read += len as u64;
         if self.bytes_read / BYTES_PER_PROGRESS_LINE > lines {
-            output::print_progress(&format!("read {} MiB", self.bytes_read >> 20));
+            terminal_output::print_progress(&format!("read {} MiB", self.bytes_read >> 20));
         }
         Ok(len)
     }

@@ -4,11 +4,11 @@ use crate::{
     cli::ClusterStatusArgs,
     commands::node::create_runtime,
     system::{
-        output::{
+        rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error},
+        terminal_output::{
             self, OutputFormat, bold_style, dim_style, error_style, escape_for_terminal,
             style_for_terminal,
         },
-        rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error},
     },
 };
 use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus};
@@ -30,7 +30,7 @@ pub(crate) fn run(args: ClusterStatusArgs, format: OutputFormat) -> anyhow::Resu
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_UNHEALTHY),
         Err(error) => {
-            output::print_error(&error, format);
+            terminal_output::print_error(&error, format);
             ExitCode::from(EXIT_UNREACHABLE)
         }
     })
@@ -53,10 +53,10 @@ async fn print_node_status(
         // `--http.api` may leave the method out.
         (Err(_), Some(readiness)) => {
             match format {
-                OutputFormat::Json => output::print_json(readiness),
-                OutputFormat::Text if readiness.ready => output::print_result("ready"),
+                OutputFormat::Json => terminal_output::print_json(readiness),
+                OutputFormat::Text if readiness.ready => terminal_output::print_result("ready"),
                 OutputFormat::Text => {
-                    output::print_result(&format!(
+                    terminal_output::print_result(&format!(
                         "not ready: {}",
                         escape_for_terminal(&readiness.reasons.join("; "))
                     ));
@@ -70,8 +70,8 @@ async fn print_node_status(
         add_member_liveness(&node, &mut status.cluster).await;
     }
     match format {
-        OutputFormat::Json => output::print_json(&status),
-        OutputFormat::Text => output::print_result(&format_status_table(&status)),
+        OutputFormat::Json => terminal_output::print_json(&status),
+        OutputFormat::Text => terminal_output::print_result(&format_status_table(&status)),
     }
     Ok(match readiness {
         Some(readiness) => readiness.ready,
@@ -215,7 +215,7 @@ pub(crate) fn write_member_table(out: &mut String, cluster: &ClusterStatus) -> s
             ),
             Some(it) => format!(
                 ", downloading the state: {}",
-                crate::system::progress::format_percent_and_eta(it.percent, it.seconds_left)
+                crate::system::progress_bar::format_percent_and_eta(it.percent, it.seconds_left)
             ),
             None => String::new(),
         };

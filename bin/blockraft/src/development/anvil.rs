@@ -1,6 +1,6 @@
 //! `blockraft anvil`: a development node that accepts anvil's flags and discards its chain on exit.
 
-mod extra_listeners;
+mod extra_rpc_listeners;
 mod fork_reset;
 mod genesis;
 mod state_file;
@@ -10,19 +10,18 @@ use crate::{
     cli::{AnvilArgs, BlockRetention, TransactionOrder},
     commands::node::{create_runtime, create_standalone_runtime},
     development::{
-        activity_printer,
         datadir::create_temp_datadir,
-        dev::DevNodeConfig,
         fork::{self, ForkedChain},
-        startup_banner,
+        single_node::DevNodeConfig,
+        startup_banner, tx_block_printer,
     },
     system::{
         huge_pages,
         logging::start_quiet_logging,
-        output::{self, OutputFormat},
         output_file,
         ports::{self, locally_reachable_address},
         signals,
+        terminal_output::{self, OutputFormat},
     },
     version,
 };
@@ -30,7 +29,7 @@ use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_launch::LaunchedNode;
 use blockraft_primitives::{DevelopmentCommand, DevelopmentControlChange};
-use extra_listeners::ExtraListenerFuture;
+use extra_rpc_listeners::ExtraRpcListenerFuture;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
@@ -51,7 +50,7 @@ const TEMP_DATADIR_LABEL: &str = "anvil";
 pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_quiet_logging();
     for note in args.other.check_supported()? {
-        output::print_progress(&note);
+        terminal_output::print_progress(&note);
     }
     huge_pages::disable_transparent_huge_pages();
     let local_addr = SocketAddr::new(
@@ -88,7 +87,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
-        activity_printer::spawn_unthrottled_printer(!args.disable_console_log)
+        tx_block_printer::spawn_unthrottled_printer(!args.disable_console_log)
     };
     let node = DevNodeConfig {
         datadir: datadir.0.clone(),
@@ -126,7 +125,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
                 .await?;
         }
         if let Some(state) = state {
-            state.load(&running.saved_states(), &mut dump_path).await?;
+            state.load(&running.state_dump_handle(), &mut dump_path).await?;
         }
         let relays =
             start_extra_listeners(&args, locally_reachable_address(running.rpc_addr())).await?;
@@ -141,9 +140,9 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         match format {
             _ if args.silent => {}
             OutputFormat::Text => {
-                output::print_result(&banner_text(&args, &node, running.rpc_addr()))
+                terminal_output::print_result(&banner_text(&args, &node, running.rpc_addr()))
             }
-            OutputFormat::Json => output::print_json(&config_json(&args, &node)),
+            OutputFormat::Json => terminal_output::print_json(&config_json(&args, &node)),
         }
         let result = serve_until_stopped(&mut running, relays, stop, &args, dump_path).await;
         if let Some(socket) = &args.ipc {
@@ -198,13 +197,16 @@ fn initial_commands(args: &AnvilArgs, node: &DevNodeConfig) -> Vec<DevelopmentCo
 async fn start_extra_listeners(
     args: &AnvilArgs,
     rpc_addr: SocketAddr,
-) -> anyhow::Result<Vec<ExtraListenerFuture>> {
+) -> anyhow::Result<Vec<ExtraRpcListenerFuture>> {
     let mut started = Vec::new();
     for host in args.host.iter().skip(1) {
-        started.push(extra_listeners::listen_tcp(*host, rpc_addr).await?);
+        started.push(extra_rpc_listeners::listen_tcp(*host, rpc_addr).await?);
     }
     started.extend(
-        args.ipc.as_deref().map(|path| extra_listeners::listen_ipc(path, rpc_addr)).transpose()?,
+        args.ipc
+            .as_deref()
+            .map(|path| extra_rpc_listeners::listen_ipc(path, rpc_addr))
+            .transpose()?,
     );
     Ok(started)
 }
@@ -213,14 +215,14 @@ async fn start_extra_listeners(
 /// and at shutdown.
 async fn serve_until_stopped(
     node: &mut LaunchedNode,
-    relays: Vec<ExtraListenerFuture>,
+    relays: Vec<ExtraRpcListenerFuture>,
     stop: impl Future<Output = std::io::Result<()>>,
     args: &AnvilArgs,
     dump_path: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    let mut relays: FuturesUnordered<ExtraListenerFuture> = relays.into_iter().collect();
+    let mut relays: FuturesUnordered<ExtraRpcListenerFuture> = relays.into_iter().collect();
     let (stop_sender, stop_receiver) = std::sync::mpsc::channel();
-    let states = node.saved_states();
+    let states = node.state_dump_handle();
     let interval = Duration::from_secs(args.state_interval);
     let saver = dump_path.map(|file| {
         tokio::task::spawn_blocking(move || {
@@ -268,7 +270,10 @@ impl TemporaryDatadir {
 impl Drop for TemporaryDatadir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            output::print_progress(&format!("cannot remove {}: {error}", self.0.display()));
+            terminal_output::print_progress(&format!(
+                "cannot remove {}: {error}",
+                self.0.display()
+            ));
         }
     }
 }

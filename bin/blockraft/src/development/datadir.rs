@@ -1,6 +1,6 @@
 //! The data directory of `dev` and `devnet`, which is a temporary one without `--datadir`.
 
-use crate::system::{output, signals};
+use crate::system::{signals, terminal_output};
 use anyhow::Context;
 use std::{
     path::{Path, PathBuf},
@@ -43,10 +43,10 @@ impl Drop for DevDatadirGuard {
             && (self.is_retained_on_exit.load(Relaxed)
                 || std::fs::remove_dir_all(&self.path).is_err())
         {
-            output::print_progress(&format!(
+            terminal_output::print_progress(&format!(
                 "the temporary directory was kept; delete it, or continue its chain with: blockraft {} --datadir {}",
                 self.command_name,
-                output::shell_quote(&self.path)
+                terminal_output::shell_quote(&self.path)
             ));
         }
     }

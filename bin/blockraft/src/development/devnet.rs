@@ -1,7 +1,7 @@
 //! `blockraft devnet`: a cluster of real processes on loopback, stopped together.
 
-mod addresses;
-mod plan;
+mod cluster_config;
+mod listen_addresses;
 mod readiness;
 mod restart;
 mod supervisor;
@@ -9,9 +9,9 @@ mod supervisor;
 use crate::{
     cli::{DevnetArgs, DevnetCommand},
     commands::{
-        devnet_socket::is_devnet_running,
+        devnet_control_socket::is_devnet_running,
         last_run_settings::LastRunSettings,
-        load::{LoadGenerator, RoundRobinClient},
+        load_generator::{LoadGenerator, RoundRobinClient},
         node::create_runtime,
     },
     development::{
@@ -20,15 +20,15 @@ use crate::{
     },
     system::{
         datadir::devnet_node_dirs,
-        output::{self, OutputFormat},
         ports::{self, locally_reachable_address},
         signals,
+        terminal_output::{self, OutputFormat},
     },
 };
 use anyhow::{Context, ensure};
-use blockraft_node::operator::is_node_running;
+use blockraft_node::operator_api::is_node_running;
 use blockraft_primitives::NodeId;
-use plan::{DevnetLaunchPlan, DevnetNodePlan};
+use cluster_config::{DevnetLaunchPlan, DevnetNodePlan};
 use std::{
     io::{self, IsTerminal},
     path::Path,
@@ -65,7 +65,7 @@ pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<Exit
         );
     }
     let listener =
-        addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
+        listen_addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
     listener.set_nonblocking(true)?;
     plan.write_files()?;
     runtime.block_on(async {
@@ -74,7 +74,7 @@ pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<Exit
             !args.silent && format == OutputFormat::Text && io::stdout().is_terminal();
         let mut supervisor = DevnetSupervisor::new(&plan, prints_activity);
         let outcome = supervise(&plan, &directory, listener, &mut supervisor, format).await;
-        output::print_progress("stopping all nodes ...");
+        terminal_output::print_progress("stopping all nodes ...");
         supervisor.stop_all().await;
         outcome.map(|()| ExitCode::SUCCESS)
     })
@@ -114,7 +114,7 @@ async fn supervise(
     // One listener serves the whole run, because a signal that arrives between two listeners would
     // be lost.
     let mut stop = pin!(signals::wait_for_stop_signal(plan.exit_with_parent));
-    output::print_progress(&format!("starting {} nodes ...", plan.nodes.len()));
+    terminal_output::print_progress(&format!("starting {} nodes ...", plan.nodes.len()));
     supervisor.spawn_all()?;
     let mut unready_reason = String::new();
     let started = tokio::select! {
@@ -133,7 +133,7 @@ async fn supervise(
         plan.nodes.iter().map(|node| locally_reachable_address(node.rpc_addr).to_string());
     // The forwarder has its own task, so that `--load` does not delay new connections.
     let mut forwarder = JoinSet::new();
-    forwarder.spawn(blockraft_rpc::run_forwarder(listener, members.collect()));
+    forwarder.spawn(blockraft_rpc::run_rpc_forwarder(listener, members.collect()));
     let banner = StartupBanner {
         chain_id: plan.genesis.spec.chain_id,
         hardfork: startup_banner::genesis_hardfork_name(&plan.genesis),
@@ -154,14 +154,14 @@ async fn supervise(
     };
     match format {
         OutputFormat::Text if io::stdout().is_terminal() => {
-            output::print_result(&banner.compact_text())
+            terminal_output::print_result(&banner.compact_text())
         }
-        OutputFormat::Text => output::print_result(&banner.text()),
-        OutputFormat::Json => output::print_json(&banner),
+        OutputFormat::Text => terminal_output::print_result(&banner.text()),
+        OutputFormat::Json => terminal_output::print_json(&banner),
     }
     let load = async {
         if let Err(error) = send_load(plan).await {
-            output::print_error(
+            terminal_output::print_error(
                 &error.context("the load generator (--load) has stopped; the nodes keep running"),
                 format,
             );
@@ -193,7 +193,7 @@ fn reconcile_node_count(
         )
     })?;
     if count < recorded {
-        output::print_warning(&format!(
+        terminal_output::print_warning(&format!(
             "--nodes {count} starts only a part of this devnet's {recorded} nodes"
         ))
     } else {

@@ -1,19 +1,19 @@
 //! Opens a fork: pins a block of the upstream chain, and determines that chain's rules and its
 //! known state.
 
-mod cache;
+mod fork_at_transaction;
 mod genesis;
 mod genesis_template;
-mod partial_block;
-mod persistent;
+mod persistent_fork;
 mod reset;
-mod upstream_rules;
+mod upstream_chain_config;
+mod upstream_state_cache;
 
-pub(crate) use persistent::{
+pub(crate) use persistent_fork::{
     PersistentForkSetup, apply_fork_to_genesis, fork_options_for_stored_genesis,
 };
 
-use crate::{cli::ForkArgs, system::output};
+use crate::{cli::ForkArgs, system::terminal_output};
 use alloy_eips::eip7840::BlobParams;
 use alloy_primitives::U64;
 use anyhow::ensure;
@@ -22,12 +22,12 @@ use blockraft_upstream::{
     DetectedHardforkRules, ForkBackend, ForkBlockSelector, ForkOriginBlock, UpstreamCall,
     UpstreamClient, UpstreamError,
 };
-use cache::ForkDiskCache;
-use partial_block::PartialUpstreamBlock;
+use fork_at_transaction::PartialUpstreamBlock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{net::SocketAddr, sync::Arc};
-use upstream_rules::UpstreamChainFamily;
+use upstream_chain_config::UpstreamChainFamily;
+use upstream_state_cache::ForkDiskCache;
 
 /// An upstream chain pinned at one block, with the rules that were detected there.
 #[derive(Debug)]
@@ -132,7 +132,7 @@ impl ForkedChain {
         // down.
         let (head, config) = tokio::join!(
             backend.call_cached(head, |_| true),
-            upstream_rules::fetch_eth_config(&backend)
+            upstream_chain_config::fetch_eth_config(&backend)
         );
         let head = match head {
             Ok(head) => serde_json::from_str(head.get())?,
@@ -148,15 +148,15 @@ impl ForkedChain {
         detected
             .unknown_hardfork_warning()
             .iter()
-            .for_each(|warning| output::print_progress(warning));
+            .for_each(|warning| terminal_output::print_progress(warning));
         let upstream_hardfork = detected.hardfork;
         let blob_params = detected.blob_params;
         if upstream_hardfork < Hardfork::Paris {
-            output::print_progress(&format!(
+            terminal_output::print_progress(&format!(
                 "the forked block has the rules of {upstream_hardfork}; local blocks have those of Paris"
             ));
         }
-        chain_family.compatibility_note().into_iter().for_each(output::print_progress);
+        chain_family.compatibility_note().into_iter().for_each(terminal_output::print_progress);
         let hardfork = upstream_hardfork.max(Hardfork::Paris);
         let slot_number = U64::deserialize(&head["slotNumber"]).ok().map(|slot| slot.to());
         Ok(Self {
@@ -209,7 +209,7 @@ fn open_backend(
     let url = upstream.urls().next().expect("an upstream has a URL");
     let opened = cache.map(|cache| cache.open(&origin, url)).transpose();
     let opened = opened.unwrap_or_else(|error| {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "warning: the cache of the forked chain's values cannot be used: {error}"
         ));
         None

@@ -8,7 +8,7 @@ use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
     cli::{DevChainArgs, TestKeyArg},
     commands::{init, last_run_settings::LastRunSettings},
-    system::output,
+    system::terminal_output,
 };
 use alloy_primitives::utils::format_ether;
 use blockraft_primitives::{ClusterGenesis, NodeId};
@@ -40,7 +40,7 @@ pub(super) fn open_or_create_chain(
         if stored.is_some() { LastRunSettings::read(root) } else { LastRunSettings::default() };
     let has_test_key = key.test_key.is_some();
     if last_run.had_test_key && !has_test_key {
-        output::print_warning(
+        terminal_output::print_warning(
             "an earlier run had --test-key: without it, test methods are open to every client",
         );
     }
@@ -52,7 +52,7 @@ pub(super) fn open_or_create_chain(
                 drop_unknown_accounts(args, &stored, &last_run, &mut accounts);
             }
             for conflict in ignored_flag_warnings(args, &stored, &accounts) {
-                output::print_warning(&conflict);
+                terminal_output::print_warning(&conflict);
             }
             match args.genesis {
                 Some(_) => reconcile_genesis_file(create(&accounts)?, stored),
@@ -92,7 +92,7 @@ pub(super) fn prepare_dev_datadir(
 /// Warns if the block time in the cluster's replicated settings overrides `--block-time`.
 pub(super) fn warn_if_block_time_ignored(given_ms: u64, effective_ms: u64) {
     if given_ms != effective_ms {
-        output::print_warning(&format!(
+        terminal_output::print_warning(&format!(
             "--block-time is ignored: the chain's settings have {effective_ms} ms; change them with `blockraft settings set --block-time`"
         ));
     }
@@ -111,7 +111,7 @@ fn requested_accounts(
         let mut recorded = last_run.accessible_accounts(has_test_key);
         if !accounts::are_public_test_accounts(&recorded) {
             if count as usize > last_run.keys.len() {
-                output::print_warning(&format!(
+                terminal_output::print_warning(&format!(
                     "--accounts {count} is ignored: the chain has {} accounts",
                     last_run.keys.len()
                 ));
@@ -146,7 +146,7 @@ fn drop_unknown_accounts(
         (None, None) => return,
     };
     if accounts.len() < count {
-        output::print_warning(&format!(
+        terminal_output::print_warning(&format!(
             "{flags}: the existing chain has {} of these {count} accounts, and the others are left out; give a new --datadir to fund them",
             accounts.len()
         ));
@@ -206,7 +206,7 @@ fn ignored_flag_warnings(
 fn reconcile_genesis_file(given: ClusterGenesis, stored: ClusterGenesis) -> ClusterGenesis {
     let is_same = init::genesis_identity_hashes(&given) == init::genesis_identity_hashes(&stored);
     if stored.options.fork.is_some() && !is_same {
-        output::print_warning(
+        terminal_output::print_warning(
             "--genesis is not applied again: the existing fork keeps its genesis",
         );
         return stored;
@@ -215,7 +215,7 @@ fn reconcile_genesis_file(given: ClusterGenesis, stored: ClusterGenesis) -> Clus
         let differences = stored.differences(&given).into_iter();
         // The block time applies to each run.
         for difference in differences.filter(|it| it.key != "config.blockraft.blockTimeMs") {
-            output::print_warning(&format!(
+            terminal_output::print_warning(&format!(
                 "--genesis differs: the existing chain keeps {difference}"
             ));
         }

@@ -9,7 +9,7 @@ use crate::{
     commands::engine_api,
 };
 use alloy_primitives::{U256, utils::format_ether};
-use blockraft_node::{DistributionPolicy, PartitionId, PartitionMap};
+use blockraft_node::{AccountPartitionId, ExecutionDistributionPolicy, PartitionOwnerMap};
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use serde::{Serialize, Serializer};
 use std::{
@@ -45,7 +45,7 @@ pub(crate) struct DevnetStartupBanner {
     #[serde(flatten)]
     pub(crate) banner: StartupBanner,
     #[serde(serialize_with = "serialize_distribution")]
-    pub(crate) distribution: DistributionPolicy,
+    pub(crate) distribution: ExecutionDistributionPolicy,
     pub(crate) shards: u8,
     /// The hosts of the upstreams given with `--follow`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -53,7 +53,7 @@ pub(crate) struct DevnetStartupBanner {
 }
 
 fn serialize_distribution<S: Serializer>(
-    value: &DistributionPolicy,
+    value: &ExecutionDistributionPolicy,
     out: S,
 ) -> Result<S::Ok, S::Error> {
     out.serialize_str(value.name())
@@ -76,23 +76,23 @@ impl DevnetStartupBanner {
     /// Returns the assignment of account partitions to members, by which the leader distributes
     /// execution while all nodes are up. If it uses none, the error describes where transactions
     /// are executed.
-    fn partition_map(&self) -> Result<PartitionMap, &'static str> {
+    fn partition_map(&self) -> Result<PartitionOwnerMap, &'static str> {
         let nodes = &self.banner.nodes;
         match self.distribution {
             _ if nodes.len() < 2 => Err("on the only node"),
             _ if self.banner.fork.is_some() => Err("on the leader, which fetches the forked state"),
-            DistributionPolicy::Off => {
+            ExecutionDistributionPolicy::Off => {
                 Err("on the leader (--distribution always dispatches by partition)")
             }
             _ if nodes[0].engine_api.is_some() || !self.follows.is_empty() => {
                 Err("payloads are split by predicted conflicts")
             }
-            DistributionPolicy::Auto => {
+            ExecutionDistributionPolicy::Auto => {
                 Err("shared where that is faster (--distribution always dispatches by partition)")
             }
-            DistributionPolicy::Always => {
+            ExecutionDistributionPolicy::Always => {
                 let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
-                Ok(PartitionMap::split_evenly(&ids))
+                Ok(PartitionOwnerMap::split_evenly(&ids))
             }
         }
     }
@@ -282,7 +282,7 @@ fn suggested_transfer<'a>(
 ) -> Option<(&'a DevAccount, &'a DevAccount)> {
     let map = cluster.and_then(|cluster| cluster.partition_map().ok());
     let is_owned_by_follower = |account: &&DevAccount| {
-        let partition = PartitionId::of_address(account.address);
+        let partition = AccountPartitionId::of_address(account.address);
         map.as_ref().is_some_and(|map| Some(map.owner(partition)) != banner.leader)
     };
     let mut funded = banner.accounts.iter().filter(|account| !account.balance.is_zero());
@@ -334,7 +334,10 @@ mod tests {
         bare.split("\n\n").nth(1).unwrap().to_owned()
     }
 
-    fn devnet_banner(leader: NodeId, distribution: DistributionPolicy) -> DevnetStartupBanner {
+    fn devnet_banner(
+        leader: NodeId,
+        distribution: ExecutionDistributionPolicy,
+    ) -> DevnetStartupBanner {
         let node = |id| BannerNodeEntry {
             id,
             rpc: String::new(),
@@ -369,15 +372,15 @@ mod tests {
 
     #[test]
     fn startup_banner_lists_account_partitions_only_if_execution_is_assigned_by_partition() {
-        let mut cluster = devnet_banner(1, DistributionPolicy::Always);
+        let mut cluster = devnet_banner(1, ExecutionDistributionPolicy::Always);
         let expected = "\nExecution   by partition: node 1 has 00-55, node 2 56-aa, node 3 ab-ff \
             (--distribution auto shares work only when that is faster)\nState       4 MDBX shards on every node\n";
         assert!(cluster.text().contains(expected), "{}", cluster.text());
         cluster.banner.fork = Some(String::new());
         for other in [
             cluster,
-            devnet_banner(1, DistributionPolicy::Auto),
-            devnet_banner(1, DistributionPolicy::Off),
+            devnet_banner(1, ExecutionDistributionPolicy::Auto),
+            devnet_banner(1, ExecutionDistributionPolicy::Off),
         ] {
             assert!(!other.text().contains("00-55"), "{}", other.text());
         }
@@ -387,7 +390,7 @@ mod tests {
     fn startup_banner_suggests_a_sender_whose_transactions_a_follower_executes() {
         // The first two accounts are in the partitions 0xe9 and 0x00.
         for (leader, sender) in [(1, 0), (2, 0), (3, 1)] {
-            let cluster = devnet_banner(leader, DistributionPolicy::Always);
+            let cluster = devnet_banner(leader, ExecutionDistributionPolicy::Always);
             let key = cluster.banner.accounts[sender].private_key;
             assert!(cluster.text().contains(&format!("--private-key {key} ")), "leader {leader}");
         }
@@ -395,7 +398,7 @@ mod tests {
 
     #[test]
     fn terminal_banner_fits_thirty_lines_with_any_number_of_nodes_and_accounts() {
-        let mut cluster = devnet_banner(2, DistributionPolicy::Always);
+        let mut cluster = devnet_banner(2, ExecutionDistributionPolicy::Always);
         cluster.banner.nodes[1].pid = 4711;
         let text = cluster.compact_text();
         assert!(text.contains("3 nodes\n") && text.contains("  kill -9 4711 "), "{text}");
@@ -431,7 +434,7 @@ mod tests {
 
     #[test]
     fn engine_api_banner_names_the_endpoint_and_secret_instead_of_a_block_time() {
-        let mut cluster = devnet_banner(1, DistributionPolicy::Auto);
+        let mut cluster = devnet_banner(1, ExecutionDistributionPolicy::Auto);
         let blocks =
             |text: &str| text.lines().find(|line| line.starts_with("Blocks")).unwrap().to_owned();
         assert!(blocks(&cluster.text()).contains("every"));

@@ -1,8 +1,8 @@
 //! Finds and opens data directories.
 
-use super::output;
+use super::terminal_output;
 use blockraft_api::ClusterStatus;
-use blockraft_node::operator::{self, is_node_running};
+use blockraft_node::operator_api::{self, is_node_running};
 use blockraft_storage::{StorageError, Store, StoreOptions, datadir_has_chain};
 use futures::future::join_all;
 use std::{
@@ -66,10 +66,10 @@ pub(crate) fn resolve_running_member_dir(datadir: PathBuf) -> PathBuf {
     let index = preferred_member_index(&statuses);
     let (id, path) = &running[index];
     if let Some(reason) = unready_reason(statuses[index].as_ref()) {
-        output::print_warning(&format!(
+        terminal_output::print_warning(&format!(
             "no member of this devnet is known to be ready; using node {id}, whose chain may be \
              out of date ({})",
-            output::escape_for_terminal(&reason)
+            terminal_output::escape_for_terminal(&reason)
         ));
     }
     path.clone()
@@ -83,7 +83,10 @@ fn query_member_statuses<'a>(
         return datadirs.map(|_| None).collect();
     };
     runtime.block_on(join_all(datadirs.map(|datadir| async move {
-        tokio::time::timeout(STATUS_TIMEOUT, operator::query_node_status(datadir)).await.ok()?.ok()
+        tokio::time::timeout(STATUS_TIMEOUT, operator_api::query_node_status(datadir))
+            .await
+            .ok()?
+            .ok()
     })))
 }
 

@@ -1,7 +1,7 @@
 //! Preserves the ownership of a data directory's files when root runs a command in it. The service
 //! runs as the directory's owner, and could not open root-owned files.
 
-use super::output;
+use super::terminal_output;
 use nix::{
     fcntl::{OFlag, openat},
     sys::stat::Mode,
@@ -72,8 +72,8 @@ impl Drop for DatadirOwnerGuard {
         if let Some(error) = restored.err().filter(|error| !is_expected(error)) {
             let user = self.owner_uid;
             let group = self.owner_gid;
-            let datadir = output::shell_quote(&self.datadir);
-            output::print_progress(&format!(
+            let datadir = terminal_output::shell_quote(&self.datadir);
+            terminal_output::print_progress(&format!(
                 "warning: files may belong to root ({error}): run `chown -R {user}:{group} {datadir}`"
             ));
         }

@@ -1,7 +1,7 @@
 //! Writes files whose paths the user has chosen. Such a path may be a link, a pipe, a device or a
 //! file that is mounted into a container, none of which may be replaced by a rename.
 
-use blockraft_storage::{PendingFile, StorageError, sync_dir};
+use blockraft_storage::{AtomicFileWriter, StorageError, sync_dir};
 use std::{
     fs::File,
     io::{self, BufWriter, Seek, Write},
@@ -88,14 +88,14 @@ pub(crate) fn write_buffered<T>(
 
 /// Creates the temporary file that will replace `target`, with the same permissions. Returns `None`
 /// for a dangling link, and for an existing file in a folder that cannot be written.
-fn create_replacement_file(target: &Path) -> Result<Option<PendingFile>, StorageError> {
+fn create_replacement_file(target: &Path) -> Result<Option<AtomicFileWriter>, StorageError> {
     let Ok(existing) = target.symlink_metadata() else {
-        return PendingFile::create(target).map(Some);
+        return AtomicFileWriter::create(target).map(Some);
     };
     if !existing.is_file() {
         return Ok(None);
     }
-    match PendingFile::create_with_mode(target, existing.permissions().mode()) {
+    match AtomicFileWriter::create_with_mode(target, existing.permissions().mode()) {
         Ok(pending) => {
             // File systems without modes refuse this.
             let _ = pending.set_permissions(existing.permissions());

@@ -1,8 +1,8 @@
 //! Cleanup for commands that write files and are stopped by a signal.
 
-use super::{output, signals};
+use super::{signals, terminal_output};
 use anyhow::Context;
-use blockraft_storage::PendingFile;
+use blockraft_storage::AtomicFileWriter;
 
 /// The exit code of an interrupted command.
 const EXIT_INTERRUPTED: i32 = 130;
@@ -19,8 +19,8 @@ pub(crate) fn discard_pending_files_on_signal() -> anyhow::Result<()> {
     };
     let watch = move || {
         if runtime.block_on(stop).is_ok() {
-            let _discarded = PendingFile::discard_all();
-            output::print_progress("error: interrupted by a signal");
+            let _discarded = AtomicFileWriter::discard_all();
+            terminal_output::print_progress("error: interrupted by a signal");
             std::process::exit(EXIT_INTERRUPTED);
         }
     };

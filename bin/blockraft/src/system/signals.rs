@@ -61,7 +61,7 @@ fn spawn_signal_watcher() -> io::Result<()> {
                 if let Some(path) = TEMPORARY_DIRECTORY.get()
                     && std::fs::remove_dir_all(path).is_err()
                 {
-                    super::output::print_progress(&format!(
+                    super::terminal_output::print_progress(&format!(
                         "the temporary directory {} was not removed",
                         path.display()
                     ));

@@ -2,7 +2,7 @@
 //! except [`SLOW_FIXTURES`]. The tests are skipped with a message if the packs are not on this
 //! machine. Expected failures are listed in `docs/conformance.md`.
 
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 use tempfile::TempDir;
 
@@ -24,7 +24,7 @@ impl UnpackedSuite {
         let is_slow = |name: &str| SLOW_FIXTURES.iter().any(|slow| name.ends_with(slow));
         let is_wanted =
             |name: &str| name.contains(&within) && name.ends_with(".json") && !is_slow(name);
-        suite_packs::unpack_suite_files(pack, target.path(), is_wanted)?;
+        test_suite_archives::unpack_suite_files(pack, target.path(), is_wanted)?;
         Some(Self { name: format!("{folder} of {pack}"), folder: target })
     }
 
@@ -135,12 +135,11 @@ fn fixtures_load_identically_from_a_checkout_and_a_packed_archive() {
     let folder = tempfile::tempdir().unwrap();
     let read = |pack| {
         let mut files = Vec::new();
-        let visited = suite_packs::TestSuiteSource::find_in(folder.path(), pack)?.visit_files(
-            &mut |name, file| {
+        let visited = test_suite_archives::TestSuiteSource::find_in(folder.path(), pack)?
+            .visit_files(&mut |name, file| {
                 files.push(format!("{name}: {}", std::io::read_to_string(file)?));
                 Ok(())
-            },
-        );
+            });
         visited.unwrap();
         Some(files)
     };

@@ -83,7 +83,7 @@ fn check_success_or_hardfork_error(hardfork: Hardfork, output: &Output) {
 
 /// Returns the hardforks that `dev`, `devnet`, `genesis` and `replay` offer.
 fn dev_hardforks() -> impl Iterator<Item = Hardfork> {
-    Hardfork::all_required().filter(|hardfork| *hardfork >= Hardfork::Paris)
+    Hardfork::all_non_optional().filter(|hardfork| *hardfork >= Hardfork::Paris)
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! failure names its cause. The tests are skipped with a message if the pack of real blocks is not
 //! on this machine.
 
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -36,7 +36,7 @@ fn stdout_text(output: &Output) -> String {
 fn unpack_mainnet_blocks(parts: &[&str]) -> Option<TempDir> {
     let target = tempfile::tempdir().unwrap();
     let is_wanted = |name: &str| parts.iter().any(|part| Path::new(name).starts_with(part));
-    suite_packs::unpack_suite_files("mainnet-blocks.tar.zst", target.path(), is_wanted)?;
+    test_suite_archives::unpack_suite_files("mainnet-blocks.tar.zst", target.path(), is_wanted)?;
     Some(target)
 }
 

@@ -93,7 +93,7 @@ fn seeded_rng() -> SmallRng {
 #[test]
 fn tracers_agree_on_generated_transactions_on_every_hardfork() {
     let mut rng = seeded_rng();
-    for hardfork in Hardfork::all_required() {
+    for hardfork in Hardfork::all_non_optional() {
         let scenario = generator::generate_scenario(hardfork, &mut rng);
         let chain = TracedNode::start(hardfork, scenario.accounts);
         let raw = scenario.transactions.iter();

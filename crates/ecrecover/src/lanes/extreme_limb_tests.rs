@@ -1,7 +1,7 @@
 //! Tests the formulas on extreme limbs against big integers. `lanes.rs` calls these functions,
 //! because that needs unsafe code.
 
-use super::field::{SimdFieldElement, batch_invert, square_roots};
+use super::field_arithmetic::{SimdFieldElement, batch_invert, square_roots};
 use crate::prime_field::{self, FIELD_PRIME};
 use alloy_primitives::U256;
 use rand::{Rng, SeedableRng, rngs::SmallRng};

@@ -1,6 +1,6 @@
 //! The precomputed table of the generator's multiples.
 
-use super::point_table::PointTableEntry;
+use super::point_table::CurvePointTableEntry;
 use crate::{
     prime_field::{FIELD_MODULUS, FIELD_PRIME, GENERATOR},
     scalar::WINDOW_BITS,
@@ -9,7 +9,7 @@ use alloy_primitives::U256;
 
 /// Returns the multiples G, 2 G, 3 G and so on of the secp256k1 generator, up to the largest value
 /// of a scalar window.
-pub(super) fn generator_multiples() -> Vec<PointTableEntry<3>> {
+pub(super) fn generator_multiples() -> Vec<CurvePointTableEntry<3>> {
     let count = 1 << (WINDOW_BITS - 1);
     let mut points = vec![GENERATOR];
     while points.len() < count {
@@ -40,7 +40,7 @@ pub(super) fn generator_multiples() -> Vec<PointTableEntry<3>> {
         }
     }
     points.truncate(count);
-    points.into_iter().map(PointTableEntry::new).collect()
+    points.into_iter().map(CurvePointTableEntry::new).collect()
 }
 
 /// Returns `a - b` modulo the secp256k1 field prime p, for operands below p.

@@ -1,7 +1,7 @@
 //! Points of the curve `y^2 = x^3 + 7`, one in each lane. The formulas are those of the
 //! Explicit-Formulas Database for curves without a term of x, rearranged.
 
-use super::field::SimdFieldElement;
+use super::field_arithmetic::SimdFieldElement;
 use std::arch::x86_64::__m256i;
 
 /// A point in Jacobian coordinates, `(x / z^2, y / (2 z^3))`; storing twice the usual y saves
@@ -17,14 +17,14 @@ pub(super) struct JacobianPoints {
 /// A running sum of curve points in each SIMD lane. It alternates between two buffers, to avoid
 /// copying points.
 #[derive(Clone, Debug)]
-pub(super) struct PointAccumulator {
+pub(super) struct CurvePointAccumulator {
     points: [JacobianPoints; 2],
     /// Index of the buffer that holds the current sum.
     current: bool,
     temporaries: [SimdFieldElement; 7],
 }
 
-impl PointAccumulator {
+impl CurvePointAccumulator {
     /// Creates an accumulator that starts at the point `(x, y / 2)`.
     pub(super) fn new(x: SimdFieldElement, y: SimdFieldElement, one: SimdFieldElement) -> Self {
         Self { points: [JacobianPoints { x, y, z: one }; 2], current: false, temporaries: [one; 7] }

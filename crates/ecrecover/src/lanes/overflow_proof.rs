@@ -1,9 +1,11 @@
 //! Proves by interval arithmetic that no value in the lanes overflows its word, by evaluating the
-//! formulas of `field.rs`, `jacobian_points.rs` and `batch.rs` over ranges. It starts from the
-//! ranges of freshly read limbs, and widens them with each formula's output until they reach a
-//! fixed point. The formulas can then be applied any number of times, in any order.
+//! formulas of `field_arithmetic.rs`, `jacobian_points.rs` and `batch_recovery.rs` over ranges. It
+//! starts from the ranges of freshly read limbs, and widens them with each formula's output until
+//! they reach a fixed point. The formulas can then be applied any number of times, in any order.
 
-use super::field::{LIMB_BITS, LIMB_SUBTRACTION_BIAS, SIGNED_PRODUCT_BIAS, TOP_LIMB_BITS};
+use super::field_arithmetic::{
+    LIMB_BITS, LIMB_SUBTRACTION_BIAS, SIGNED_PRODUCT_BIAS, TOP_LIMB_BITS,
+};
 use std::ops::{Add, Mul, Sub};
 
 /// An inclusive range of integers.
@@ -13,7 +15,7 @@ struct IntegerInterval {
     high: i128,
 }
 
-type LimbIntervals = [IntegerInterval; 9];
+type LimbValueRanges = [IntegerInterval; 9];
 
 const fn exactly(number: i128) -> IntegerInterval {
     IntegerInterval { low: number, high: number }
@@ -76,27 +78,27 @@ impl IntegerInterval {
 }
 
 fn map_limbs(
-    a: LimbIntervals,
-    b: LimbIntervals,
+    a: LimbValueRanges,
+    b: LimbValueRanges,
     operation: impl Fn(IntegerInterval, IntegerInterval) -> IntegerInterval,
-) -> LimbIntervals {
+) -> LimbValueRanges {
     std::array::from_fn(|k| operation(a[k], b[k]))
 }
 
-fn plus(a: LimbIntervals, b: LimbIntervals) -> LimbIntervals {
+fn plus(a: LimbValueRanges, b: LimbValueRanges) -> LimbValueRanges {
     map_limbs(a, b, IntegerInterval::add)
 }
 
-fn minus(a: LimbIntervals, b: LimbIntervals) -> LimbIntervals {
+fn minus(a: LimbValueRanges, b: LimbValueRanges) -> LimbValueRanges {
     map_limbs(a, b, IntegerInterval::sub)
 }
 
-fn double_limbs(a: LimbIntervals) -> LimbIntervals {
+fn double_limbs(a: LimbValueRanges) -> LimbValueRanges {
     plus(a, a)
 }
 
 /// Widens the value ranges of a field element's limbs to include their negations.
-fn either_sign(a: LimbIntervals) -> LimbIntervals {
+fn either_sign(a: LimbValueRanges) -> LimbValueRanges {
     map_limbs(a, minus([exactly(0); 9], a), IntegerInterval::hull)
 }
 
@@ -104,11 +106,11 @@ fn sum(terms: impl Iterator<Item = IntegerInterval>) -> IntegerInterval {
     terms.reduce(IntegerInterval::add).expect("every column has a term")
 }
 
-fn product_columns(a: LimbIntervals, b: LimbIntervals) -> [IntegerInterval; 17] {
+fn product_columns(a: LimbValueRanges, b: LimbValueRanges) -> [IntegerInterval; 17] {
     std::array::from_fn(|k| sum((k.saturating_sub(8)..=k.min(8)).map(|i| a[i] * b[k - i])))
 }
 
-fn square_columns(a: LimbIntervals) -> [IntegerInterval; 17] {
+fn square_columns(a: LimbValueRanges) -> [IntegerInterval; 17] {
     let d = double_limbs(a);
     std::array::from_fn(|k| {
         let pairs = (k.saturating_sub(8)..k.div_ceil(2)).map(|i| d[i].multiply_unsigned(a[k - i]));
@@ -117,7 +119,7 @@ fn square_columns(a: LimbIntervals) -> [IntegerInterval; 17] {
     })
 }
 
-fn propagate_carries(mut x: LimbIntervals, last_bits: i32) -> (LimbIntervals, IntegerInterval) {
+fn propagate_carries(mut x: LimbValueRanges, last_bits: i32) -> (LimbValueRanges, IntegerInterval) {
     let mut rest = exactly(0);
     for k in [0, 1, 2, 3, 5, 6, 7, 8, 4, 5] {
         let (digit, carry) = x[k].split(if k == 8 { last_bits } else { LIMB_BITS });
@@ -130,7 +132,7 @@ fn propagate_carries(mut x: LimbIntervals, last_bits: i32) -> (LimbIntervals, In
     (x, rest)
 }
 
-fn fold_columns(t: [IntegerInterval; 17]) -> LimbIntervals {
+fn fold_columns(t: [IntegerInterval; 17]) -> LimbValueRanges {
     let (h, rest) = propagate_carries(std::array::from_fn(|k| t[8 + k]), LIMB_BITS);
     let factor = exactly(31_264);
     std::array::from_fn(|k| match k {
@@ -141,33 +143,33 @@ fn fold_columns(t: [IntegerInterval; 17]) -> LimbIntervals {
     })
 }
 
-fn reduce_columns(u: LimbIntervals) -> LimbIntervals {
+fn reduce_columns(u: LimbValueRanges) -> LimbValueRanges {
     let (mut limbs, rest) = propagate_carries(u, TOP_LIMB_BITS);
     limbs[0] = limbs[0] + rest * exactly(977);
     limbs[1] = limbs[1] + rest * exactly(8);
     limbs
 }
 
-fn times(a: LimbIntervals, b: LimbIntervals) -> LimbIntervals {
+fn times(a: LimbValueRanges, b: LimbValueRanges) -> LimbValueRanges {
     reduce_columns(fold_columns(product_columns(a, b)))
 }
 
-fn times_minus(a: LimbIntervals, b: LimbIntervals, c: LimbIntervals) -> LimbIntervals {
+fn times_minus(a: LimbValueRanges, b: LimbValueRanges, c: LimbValueRanges) -> LimbValueRanges {
     let columns = product_columns(a, b);
     let lifted = std::array::from_fn(|k| columns[k] + exactly(SIGNED_PRODUCT_BIAS[k].into()));
     reduce_columns(minus(fold_columns(lifted), c))
 }
 
-fn square(a: LimbIntervals) -> LimbIntervals {
+fn square(a: LimbValueRanges) -> LimbValueRanges {
     reduce_columns(fold_columns(square_columns(a)))
 }
 
-fn triple_square(a: LimbIntervals) -> LimbIntervals {
+fn triple_square(a: LimbValueRanges) -> LimbValueRanges {
     let once = fold_columns(square_columns(a));
     reduce_columns(plus(double_limbs(once), once))
 }
 
-fn square_minus(a: LimbIntervals, c: LimbIntervals) -> LimbIntervals {
+fn square_minus(a: LimbValueRanges, c: LimbValueRanges) -> LimbValueRanges {
     let lifted = plus(
         fold_columns(square_columns(a)),
         LIMB_SUBTRACTION_BIAS.map(|limb| exactly(limb.into())),
@@ -175,9 +177,9 @@ fn square_minus(a: LimbIntervals, c: LimbIntervals) -> LimbIntervals {
     reduce_columns(minus(lifted, c))
 }
 
-/// Returns the limb ranges that `PointAccumulator::double` can produce from a point with limbs in
-/// `r`.
-fn double_point(r: LimbIntervals) -> [LimbIntervals; 3] {
+/// Returns the limb ranges that `CurvePointAccumulator::double` can produce from a point with limbs
+/// in `r`.
+fn double_point(r: LimbValueRanges) -> [LimbValueRanges; 3] {
     let e = triple_square(r);
     let b = square(r);
     let z = times(r, r);
@@ -186,9 +188,9 @@ fn double_point(r: LimbIntervals) -> [LimbIntervals; 3] {
     [x, times_minus(double_limbs(e), minus(d, x), square(b)), z]
 }
 
-/// Returns the limb ranges that `PointAccumulator::add` can produce from an accumulator with limbs
-/// in `r`.
-fn add_point(r: LimbIntervals, x: LimbIntervals, y: LimbIntervals) -> [LimbIntervals; 3] {
+/// Returns the limb ranges that `CurvePointAccumulator::add` can produce from an accumulator with
+/// limbs in `r`.
+fn add_point(r: LimbValueRanges, x: LimbValueRanges, y: LimbValueRanges) -> [LimbValueRanges; 3] {
     let zz = square(r);
     let h = times_minus(x, zz, r);
     let slope = times_minus(y, times(r, zz), r);
@@ -202,7 +204,7 @@ fn add_point(r: LimbIntervals, x: LimbIntervals, y: LimbIntervals) -> [LimbInter
 
 /// Returns the ranges of all products in the affine additions that build a lookup table of curve
 /// points. The inputs' y may be negated.
-fn table_products(r: LimbIntervals) -> Vec<LimbIntervals> {
+fn table_products(r: LimbValueRanges) -> Vec<LimbValueRanges> {
     let zero = [exactly(0); 9];
     let y = either_sign(r);
     let inverted =
@@ -255,7 +257,7 @@ fn field_arithmetic_never_overflows_a_limb() {
         }
         limb_ranges = joined;
     }
-    // The bounds that `field.rs` documents for reduced numbers.
+    // The bounds that `field_arithmetic.rs` documents for reduced numbers.
     assert!(limb_ranges.iter().all(|limb| limb.low == 0 && limb.high < (1 << 29) + (1 << 25)));
     assert_eq!(limb_ranges[8], limb(TOP_LIMB_BITS));
 }

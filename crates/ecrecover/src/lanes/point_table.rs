@@ -1,7 +1,7 @@
 //! Lookup tables of precomputed points. They are stored per lane, because each lane selects a
 //! different point.
 
-use super::{field::SimdFieldElement, load_register, store_register};
+use super::{field_arithmetic::SimdFieldElement, load_register, store_register};
 use crate::prime_field::{self, ENDOMORPHISM_BETA, FIELD_PRIME};
 use alloy_primitives::U256;
 use std::arch::x86_64::{
@@ -13,14 +13,14 @@ use std::arch::x86_64::{
 /// of BETA, the secp256k1 endomorphism's cube root of one.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(16))]
-pub(super) struct PointTableEntry<const COORDINATES: usize> {
+pub(super) struct CurvePointTableEntry<const COORDINATES: usize> {
     /// The lower eight 29-bit limbs of each of the point's coordinates.
     limbs: [[i32; 8]; COORDINATES],
     /// The most significant limb of each of the point's coordinates.
     top_limbs: [i32; 4],
 }
 
-impl PointTableEntry<3> {
+impl CurvePointTableEntry<3> {
     pub(super) fn new([x, y]: [U256; 2]) -> Self {
         let coordinates = [y.add_mod(y, FIELD_PRIME), x, x.mul_mod(ENDOMORPHISM_BETA, FIELD_PRIME)]
             .map(prime_field::to_limbs);
@@ -31,7 +31,7 @@ impl PointTableEntry<3> {
     }
 }
 
-impl<const COORDINATES: usize> PointTableEntry<COORDINATES> {
+impl<const COORDINATES: usize> CurvePointTableEntry<COORDINATES> {
     pub(super) const EMPTY: Self = Self { limbs: [[0; 8]; COORDINATES], top_limbs: [0; 4] };
 
     /// Stores the curve point of each of the four SIMD lanes in that lane's table entry.
@@ -67,7 +67,7 @@ fn pack_low_halves(low: __m256i, high: __m256i) -> __m256i {
 #[inline]
 #[target_feature(enable = "avx2")]
 pub(super) fn gather_coordinate<const COORDINATES: usize>(
-    [a, b, c, d]: [&PointTableEntry<COORDINATES>; 4],
+    [a, b, c, d]: [&CurvePointTableEntry<COORDINATES>; 4],
     [i, j, k, l]: [usize; 4],
 ) -> SimdFieldElement {
     let rows = [

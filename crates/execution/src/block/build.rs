@@ -7,12 +7,12 @@ use super::{
 use crate::{
     evm::{
         bal_builder::BlockAccessListBuilder,
+        block_inputs::{BlockBuildInput, ExecutionOptions},
         env::{BlockAttributes, evm_env, next_block_header},
         error::ExecutionError,
-        input::{BlockBuildInput, ExecutionOptions},
-        prefetch::TxPrefetcher,
+        execution_timeout::ExecutionDeadline,
+        keccak_ecrecover_precomputation::TxPrefetcher,
         tx_rejection::TxRejection,
-        watchdog::ExecutionDeadline,
     },
     rules::gas::tx_gas_min,
     state::tx_selection::BlockTxSelection,
@@ -43,7 +43,7 @@ pub struct BuiltBlock {
     pub skipped_indices: Vec<usize>,
     /// Indices of the candidate transactions to drop from the pool, ascending, each with the
     /// reason.
-    pub dropped: Vec<(usize, TransactionDropReason)>,
+    pub dropped_transactions: Vec<(usize, TransactionDropReason)>,
     /// The included transactions, in block order.
     pub transactions: Vec<Transaction>,
     /// One receipt per included transaction.
@@ -103,11 +103,13 @@ pub fn build_block(
     state: &dyn StateReader,
     parent: &Sealed<Header>,
     attributes: &BlockAttributes,
-    candidates: &[Transaction],
+    candidate_transactions: &[Transaction],
 ) -> Result<BuiltBlock, ExecutionError> {
-    let input = BlockBuildInput { spec, parent, attributes, candidates };
-    let options =
-        SerialRunnerOptions::with_fast_paths(candidates.len(), &ExecutionOptions::default());
+    let input = BlockBuildInput { spec, parent, attributes, candidate_transactions };
+    let options = SerialRunnerOptions::with_fast_paths(
+        candidate_transactions.len(),
+        &ExecutionOptions::default(),
+    );
     build_serially(&input, state, options, None)
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn build_serially(
     options: SerialRunnerOptions,
     deadline: Option<&ExecutionDeadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
-    let mut candidate_count = input.candidates.len();
+    let mut candidate_count = input.candidate_transactions.len();
     loop {
         match try_build_serially(input, candidate_count, state, options.clone(), deadline.cloned())
         {
@@ -140,18 +142,19 @@ fn try_build_serially(
     options: SerialRunnerOptions,
     deadline: Option<ExecutionDeadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
-    let BlockBuildInput { spec, parent, attributes, candidates } = *input;
+    let BlockBuildInput { spec, parent, attributes, candidate_transactions } = *input;
     validate_block_attributes(spec, parent, attributes)?;
     let header = next_block_header(spec, parent, attributes);
     let env = evm_env(spec, &header);
-    let expected_tx_count =
-        candidates.len().min((header.gas_limit / tx_gas_min(spec, header.timestamp)) as usize);
+    let expected_tx_count = candidate_transactions
+        .len()
+        .min((header.gas_limit / tx_gas_min(spec, header.timestamp)) as usize);
     let options = SerialRunnerOptions { expected_tx_count, ..options };
     let mut runner = SerialBlockRunner::start_block(spec, env, state, &header, options)?;
     let mut selection =
         BlockTxSelection::new(spec, &header, attributes, expected_tx_count, deadline);
-    let prefetch = TxPrefetcher::new(candidates.iter());
-    for (index, tx) in candidates.iter().enumerate() {
+    let prefetch = TxPrefetcher::new(candidate_transactions.iter());
+    for (index, tx) in candidate_transactions.iter().enumerate() {
         if index >= candidate_count
             || !selection.may_include(runner.gas_left(), runner.blob_gas_used(), tx)
         {
@@ -205,7 +208,7 @@ pub(crate) fn assemble_block(
         header,
         included_indices: selection.included_indices,
         skipped_indices: selection.skipped_indices,
-        dropped: selection.dropped,
+        dropped_transactions: selection.dropped,
         transactions,
         receipts: output.receipts,
         diff: output.diff,

@@ -4,18 +4,18 @@
 use super::{
     build::{self, BuiltBlock, assemble_block, validate_block_attributes},
     post_execution::{ReceiptsRootAndBloom, finalize_block},
-    serial::{self, ExecutedBlock},
+    serial_execution::{self, ExecutedBlock},
     serial_runner::{BlockExecutionOutput, SerialRunnerOptions},
 };
 use crate::{
     evm::{
         bal_builder::BlockAccessListBuilder,
+        block_inputs::{
+            BlockBuildInput, BlockExecutionInput, ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS,
+        },
         database::ParentBlock,
         env::{evm_env, next_block_header},
         error::ExecutionError,
-        input::{
-            BlockBuildInput, BlockExecutionInput, ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS,
-        },
         system_calls::run_pre_execution_calls,
     },
     parallel::{
@@ -30,31 +30,31 @@ use revm::primitives::hardfork::SpecId;
 
 /// An executed or built block, with statistics of its parallel execution.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ParallelBlockResult<B> {
+pub struct ParallelExecutionResult<B> {
     /// The [`ExecutedBlock`] or [`BuiltBlock`]. It equals the result of serial execution.
     pub block: B,
-    /// Number of the [remote outcomes](ExecutionOptions::remote_outcomes) that were valid.
+    /// Number of the [remote outcomes](ExecutionOptions::remote_tx_outcomes) that were valid.
     pub valid_remote_outcome_count: usize,
     /// Ascending indices of the transactions whose speculative outcomes from other members passed
     /// validation.
     pub valid_remote_indices: Vec<usize>,
     /// Number of transactions that ran again because their speculative reads failed validation.
-    pub executed_again: usize,
+    pub reexecuted_tx_count: usize,
     /// Number of conflicting transactions that a worker thread re-executed, instead of the
     /// committing thread.
-    pub retried_by_workers: usize,
+    pub worker_reexecution_count: usize,
     /// The [written locations](crate::SpeculativeTxOutcome::written_locations) of the successful
     /// transactions, each with the transaction's index, in block order. Empty unless
     /// [requested](ExecutionOptions::record_writes), and for a block that can only run serially.
     pub written_locations: Vec<(usize, Address, Option<U256>)>,
 }
 
-impl<B> ParallelBlockResult<B> {
+impl<B> ParallelExecutionResult<B> {
     fn new(block: B, stats: ParallelExecutionStats) -> Self {
         let ParallelExecutionStats {
             valid_remote_indices,
-            executed_again,
-            retried_by_workers,
+            executed_again: reexecuted_tx_count,
+            retried_by_workers: worker_reexecution_count,
             written_locations,
         } = stats;
         let valid_remote_outcome_count = valid_remote_indices.len();
@@ -62,8 +62,8 @@ impl<B> ParallelBlockResult<B> {
             block,
             valid_remote_outcome_count,
             valid_remote_indices,
-            executed_again,
-            retried_by_workers,
+            reexecuted_tx_count,
+            worker_reexecution_count,
             written_locations,
         }
     }
@@ -75,19 +75,24 @@ pub fn execute_block_parallel(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     options: ExecutionOptions,
-) -> Result<ParallelBlockResult<ExecutedBlock>, ExecutionError> {
+) -> Result<ParallelExecutionResult<ExecutedBlock>, ExecutionError> {
     let runner_options = SerialRunnerOptions::with_fast_paths(input.transactions.len(), &options);
     match run_with_committer(input, state, None, options)? {
-        Some(CommitterOutput { mut output, receipt_roots, stats, .. }) => {
+        Some(ParallelExecutionOutput { mut output, receipt_roots, stats, .. }) => {
             let receipt_roots = receipt_roots.expect("a given block has all its transactions");
             let bal = output.access_list.take().map(BlockAccessListBuilder::seal);
-            let block =
-                serial::verify_block_output(input.spec, input.header, output, receipt_roots, bal)?;
-            Ok(ParallelBlockResult::new(block, stats))
+            let block = serial_execution::verify_block_output(
+                input.spec,
+                input.header,
+                output,
+                receipt_roots,
+                bal,
+            )?;
+            Ok(ParallelExecutionResult::new(block, stats))
         }
         None => {
-            let block = serial::execute_serially(input, state, runner_options)?;
-            Ok(ParallelBlockResult::new(block, ParallelExecutionStats::default()))
+            let block = serial_execution::execute_serially(input, state, runner_options)?;
+            Ok(ParallelExecutionResult::new(block, ParallelExecutionStats::default()))
         }
     }
 }
@@ -98,41 +103,47 @@ pub fn build_block_parallel(
     input: &BlockBuildInput<'_>,
     state: &dyn StateReader,
     options: ExecutionOptions,
-) -> Result<ParallelBlockResult<BuiltBlock>, ExecutionError> {
-    let BlockBuildInput { spec, parent, attributes, candidates } = *input;
-    let runner_options = SerialRunnerOptions::with_fast_paths(candidates.len(), &options);
+) -> Result<ParallelExecutionResult<BuiltBlock>, ExecutionError> {
+    let BlockBuildInput { spec, parent, attributes, candidate_transactions } = *input;
+    let runner_options =
+        SerialRunnerOptions::with_fast_paths(candidate_transactions.len(), &options);
     validate_block_attributes(spec, parent, attributes)?;
     let header = next_block_header(spec, parent, attributes);
     let block = BlockExecutionInput {
         spec,
         header: &header,
-        transactions: candidates,
+        transactions: candidate_transactions,
         ommers: &[],
         withdrawals: &attributes.withdrawals,
     };
     let deadline = options.deadline.clone();
-    let selection =
-        BlockTxSelection::new(spec, &header, attributes, candidates.len(), deadline.clone());
+    let selection = BlockTxSelection::new(
+        spec,
+        &header,
+        attributes,
+        candidate_transactions.len(),
+        deadline.clone(),
+    );
     let committer_output = match run_with_committer(&block, state, Some(selection), options) {
         // Building serially tries again with fewer candidates.
         Err(ExecutionError::AccessListTooLarge { .. }) => None,
         result => result?,
     };
     match committer_output {
-        Some(CommitterOutput { output, selection, stats, .. }) => {
+        Some(ParallelExecutionOutput { output, selection, stats, .. }) => {
             let selection = selection.expect("it was passed in above");
             let block = assemble_block(spec, header, &attributes.withdrawals, selection, output);
-            Ok(ParallelBlockResult::new(block, stats))
+            Ok(ParallelExecutionResult::new(block, stats))
         }
         None => {
             let block = build::build_serially(input, state, runner_options, deadline.as_ref())?;
-            Ok(ParallelBlockResult::new(block, ParallelExecutionStats::default()))
+            Ok(ParallelExecutionResult::new(block, ParallelExecutionStats::default()))
         }
     }
 }
 
 /// The output of a block that was executed by speculative workers and a committer.
-struct CommitterOutput {
+struct ParallelExecutionOutput {
     output: BlockExecutionOutput,
     /// The receipts root and logs bloom. Set only when executing an existing block, not when
     /// building one.
@@ -141,7 +152,8 @@ struct CommitterOutput {
     stats: ParallelExecutionStats,
 }
 
-/// Statistics of a block's parallel execution, which are reported in its [`ParallelBlockResult`].
+/// Statistics of a block's parallel execution, which are reported in its
+/// [`ParallelExecutionResult`].
 #[derive(Default)]
 struct ParallelExecutionStats {
     valid_remote_indices: Vec<usize>,
@@ -158,7 +170,7 @@ fn run_with_committer(
     state: &dyn StateReader,
     selection: Option<BlockTxSelection>,
     options: ExecutionOptions,
-) -> Result<Option<CommitterOutput>, ExecutionError> {
+) -> Result<Option<ParallelExecutionOutput>, ExecutionError> {
     let BlockExecutionInput { spec, header, transactions, .. } = *input;
     let env = evm_env(spec, header);
     if !PARALLEL_EXECUTION_HARDFORKS.contains(&env.cfg_env.spec)
@@ -167,7 +179,12 @@ fn run_with_committer(
         return Ok(None);
     }
     let ExecutionOptions {
-        threads, remote_outcomes, prefix_outcomes, watchdog, code_cache, ..
+        threads,
+        remote_tx_outcomes,
+        pre_executed_tx_outcomes,
+        watchdog,
+        code_cache,
+        ..
     } = options;
     let parent =
         ParentBlockState { state, block: ParentBlock::from_child_header(header), code_cache };
@@ -189,13 +206,16 @@ fn run_with_committer(
         &env,
         watchdog,
         selection,
-        remote_outcomes,
+        remote_tx_outcomes,
         access_list,
     );
     committer.written_locations = options.record_writes.then(Vec::new);
-    committer.planned_threads = &options.planned_threads;
+    committer.planned_threads = &options.thread_by_tx;
     committer.add_outcomes(
-        prefix_outcomes.into_iter().map(|(index, outcome)| (index, Some(outcome))).collect(),
+        pre_executed_tx_outcomes
+            .into_iter()
+            .map(|(index, outcome)| (index, Some(outcome)))
+            .collect(),
     );
     let is_executed = run_transactions_in_parallel(&parent, &mut committer, &mut state, threads)?;
     if !is_executed || state.requires_serial_execution() {
@@ -214,7 +234,7 @@ fn run_with_committer(
         return Err(error);
     }
     let output = finalize_block(input, &env, state, &mut progress, access_list, threads)?;
-    Ok(output.map(|(output, receipt_roots)| CommitterOutput {
+    Ok(output.map(|(output, receipt_roots)| ParallelExecutionOutput {
         output,
         receipt_roots,
         selection: progress.selection,
@@ -231,8 +251,9 @@ const TXS_PER_CONTRACT_CALL_MAX: usize = 8;
 
 /// Returns whether serial execution of the transactions is at least as fast as parallel execution.
 fn is_faster_serially(transactions: &[Transaction], options: &ExecutionOptions) -> bool {
-    let has_outcomes = !options.remote_outcomes.is_empty() || !options.prefix_outcomes.is_empty();
-    if has_outcomes || options.record_writes || !options.planned_threads.is_empty() {
+    let has_outcomes =
+        !options.remote_tx_outcomes.is_empty() || !options.pre_executed_tx_outcomes.is_empty();
+    if has_outcomes || options.record_writes || !options.thread_by_tx.is_empty() {
         return false;
     }
     worker_count(transactions.len(), options.threads) < 2

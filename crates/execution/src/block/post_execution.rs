@@ -5,8 +5,8 @@ use super::serial_runner::BlockExecutionOutput;
 use crate::{
     evm::{
         bal_builder::BlockAccessListBuilder,
+        block_inputs::BlockExecutionInput,
         error::ExecutionError,
-        input::BlockExecutionInput,
         pre_post_execution::{PostExecutionRules, collect_deposit_requests},
         system_calls::run_post_execution_calls,
     },
@@ -18,7 +18,7 @@ use alloy_eips::eip7685::Requests;
 use alloy_evm::{EvmEnv, block::BlockExecutionError};
 use alloy_primitives::{B256, Bloom};
 use blockraft_primitives::{Receipt, StateDiff};
-use blockraft_validation::HashedReceipts;
+use blockraft_validation::ReceiptsRootPrefix;
 use std::mem::take;
 
 /// A block's receipts root and logs bloom.
@@ -87,7 +87,7 @@ impl PostExecutionOutput {
         tx_count: usize,
     ) -> Result<Option<Self>, ExecutionError> {
         if let Some(bal) = &mut access_list {
-            bal.start_step(tx_count as u64 + 1);
+            bal.set_block_access_index(tx_count as u64 + 1);
         }
         let requests = run_post_execution_calls(input, env, &state, &mut access_list)?;
         if state.requires_serial_execution() {
@@ -103,7 +103,7 @@ struct FinalizedReceipts {
     receipts: Vec<Receipt>,
     /// Hashes of the block's first receipts, computed during execution, if the receipts root is not
     /// computed yet.
-    hashed_receipts: HashedReceipts,
+    hashed_receipts: ReceiptsRootPrefix,
     receipt_roots: Option<ReceiptsRootAndBloom>,
     deposit_requests: Result<Requests, BlockExecutionError>,
 }

@@ -6,18 +6,18 @@ mod database;
 use crate::{
     evm::{
         bal_builder::BlockAccessListBuilder,
+        block_inputs::{ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS},
         code_cache::CodeCache,
         database::{DatabaseError, ParentBlock},
         error::ExecutionError,
+        execution_timeout::{TxExecutionTimer, TxTimeoutWatchdog},
         handler::{self, BlockEvm, CalldataGasPrices, EvmTxResult, TipPaymentMode},
-        input::{ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS},
         instructions::new_instrumented_evm,
         pre_post_execution::{
             PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
         },
         tx_rejection::TxRejection,
         value_transfer::{VALUE_TRANSFER_GAS, ValueTransferRules},
-        watchdog::{TxTimeoutWatchdog, TxTimer},
     },
     rules::gas::{BlockGasTracker, GasUsed},
     state::cached_state::CachedBlockState,
@@ -27,7 +27,7 @@ use alloy_eips::{eip4895::Withdrawal, eip7685::Requests, eip7928::BlockAccessLis
 use alloy_evm::{EthEvm, Evm, EvmEnv, ToTxEnv, block::BlockExecutionError};
 use alloy_primitives::{B256, Log};
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
-use blockraft_validation::HashedReceipts;
+use blockraft_validation::ReceiptsRootPrefix;
 use database::SerialRunnerDatabase;
 use revm::{
     DatabaseCommit, ExecuteEvm,
@@ -46,7 +46,7 @@ pub(crate) struct SerialBlockRunner<'a> {
     evm: BlockEvm<SerialRunnerDatabase<'a>>,
     spec: &'a ChainSpec,
     post_block_rules: PostExecutionRules,
-    fast_paths: Option<FastPathParams>,
+    fast_paths: Option<EvmFastPathParams>,
     progress: SerialBlockProgress,
 }
 
@@ -63,7 +63,7 @@ pub(crate) enum EvmHandlerKind {
 }
 
 /// Per-block parameters of the fast paths that [`EvmHandlerKind::Fast`] uses.
-struct FastPathParams {
+struct EvmFastPathParams {
     transfer_rules: ValueTransferRules,
     calldata_prices: CalldataGasPrices,
 }
@@ -113,7 +113,7 @@ struct TxResultAndState {
 pub(crate) struct BlockExecutionOutput {
     pub(crate) receipts: Vec<Receipt>,
     /// Hashes of the block's first receipts, computed while later transactions ran.
-    pub(crate) hashed_receipts: HashedReceipts,
+    pub(crate) hashed_receipts: ReceiptsRootPrefix,
     pub(crate) requests: Requests,
     /// Total gas used by the block, as in the header's `gasUsed`.
     pub(crate) gas_used: u64,
@@ -124,7 +124,7 @@ pub(crate) struct BlockExecutionOutput {
     pub(crate) access_list: Option<BlockAccessListBuilder>,
 }
 
-impl FastPathParams {
+impl EvmFastPathParams {
     fn new(env: &EvmEnv) -> Self {
         Self {
             transfer_rules: ValueTransferRules::new(&env.cfg_env, &env.block_env),
@@ -164,12 +164,12 @@ impl<'a> SerialBlockRunner<'a> {
         // A transaction touches one or two new accounts on average.
         let account_count = tx_count + tx_count / 2;
         let hardfork = env.cfg_env.spec;
-        let timer = TxTimer::new(watchdog);
+        let timer = TxExecutionTimer::new(watchdog);
         let state = CachedBlockState::new(state, parent, code_cache, account_count);
         let database = SerialRunnerDatabase::new(state, hardfork, timer, tx_count);
         let is_fast =
             handler == EvmHandlerKind::Fast && PARALLEL_EXECUTION_HARDFORKS.contains(&hardfork);
-        let fast_paths = is_fast.then(|| FastPathParams::new(&env));
+        let fast_paths = is_fast.then(|| EvmFastPathParams::new(&env));
         let receipts = Vec::with_capacity(tx_count);
         let progress =
             SerialBlockProgress { receipts, gas: BlockGasTracker::new(&env), blob_gas_used: 0 };
@@ -285,7 +285,7 @@ impl<'a> SerialBlockRunner<'a> {
         access_list.iter().try_for_each(|bal| bal.validate_size(gas_limit))?;
         Ok(BlockExecutionOutput {
             receipts,
-            hashed_receipts: HashedReceipts::default(),
+            hashed_receipts: ReceiptsRootPrefix::default(),
             requests,
             gas_used: gas.used.header_gas_used(),
             blob_gas_used,
@@ -297,7 +297,7 @@ impl<'a> SerialBlockRunner<'a> {
     /// Runs a transaction without committing it. A value transfer on the fast path is the
     /// exception: it is committed at once and returns no accounts.
     fn transact(&mut self, tx: &Transaction) -> Result<TxResultAndState, EVMError<DatabaseError>> {
-        let Some(FastPathParams { transfer_rules, calldata_prices }) = &self.fast_paths else {
+        let Some(EvmFastPathParams { transfer_rules, calldata_prices }) = &self.fast_paths else {
             let ResultAndState { result, state } = self.evm.transact(tx.as_ref().to_tx_env())?;
             let gas_used = GasUsed::from_result_gas(result.gas(), self.evm.ctx.cfg.spec);
             let success = result.is_success();
@@ -323,7 +323,7 @@ impl<'a> SerialBlockRunner<'a> {
         self.progress.blob_gas_used += tx.blob_gas_used().unwrap_or_default();
         self.progress.receipts.push(Receipt {
             status: Eip658Value::Eip658(success),
-            cumulative_gas_used: self.progress.gas.used.paid,
+            cumulative_gas_used: self.progress.gas.used.paid_gas,
             logs,
         });
         // Draining keeps the map's allocation.

@@ -10,7 +10,7 @@ mod reverse_rlp;
 use super::{
     database::{DatabaseError, from_account_info},
     error::ExecutionError,
-    pending_state::PendingBlockState,
+    in_block_state::PendingBlockState,
 };
 use crate::rwset::{StateRead, packed::PackedReadWriteSet};
 use alloy_consensus::Sealed;
@@ -90,7 +90,7 @@ impl BlockAccessListBuilder {
     }
 
     /// Sets the step (the block access index) to which subsequent changes belong.
-    pub fn start_step(&mut self, step: u64) {
+    pub fn set_block_access_index(&mut self, step: u64) {
         self.change_log.step = step;
     }
 

@@ -4,7 +4,7 @@
 //! code, or add ether. Such a balance is not recorded as a read, and its change is recorded as a
 //! delta, so that transactions do not conflict over it. A balance is read by BALANCE, SELFBALANCE
 //! and SELFDESTRUCT, and by creations. A call that sends ether only needs a balance that is large
-//! enough. The sender has [rules of its own](super::sender_requirement).
+//! enough. The sender has [rules of its own](super::sender_state_precondition).
 
 use crate::rwset::{BalanceDelta, StateRead};
 use alloy_primitives::{Address, U256};
@@ -17,12 +17,12 @@ pub(crate) struct BalanceReadTracker {
     /// address.
     attempted_creation: bool,
     exact_reads: Vec<Address>,
-    payments: Vec<CallValuePayment>,
+    payments: Vec<CallValueTransfer>,
 }
 
 /// A call that sends ether.
 #[derive(Debug)]
-struct CallValuePayment {
+struct CallValueTransfer {
     from: Address,
     wei: U256,
     /// The paying account's balance before the call.
@@ -55,7 +55,7 @@ impl BalanceReadTracker {
         if balance_before < wei {
             self.record_read(from);
         } else {
-            self.payments.push(CallValuePayment { from, wei, balance_before });
+            self.payments.push(CallValueTransfer { from, wei, balance_before });
         }
     }
 
@@ -112,7 +112,7 @@ impl BalanceReadTracker {
         let payments = self.payments.iter().filter(|payments| payments.from == address);
         // Ether received before the call reduces the required starting balance. On a stale state a
         // balance may have wrapped below zero to nearly 2^256, so the sum must saturate.
-        let needed = payments.map(|CallValuePayment { wei, balance_before, .. }| {
+        let needed = payments.map(|CallValueTransfer { wei, balance_before, .. }| {
             match balance_before.checked_sub(seen) {
                 Some(received) => wei.saturating_sub(received),
                 None => wei.saturating_add(seen - balance_before),

@@ -135,7 +135,7 @@ fn parse_ecrecover_input(input: &[u8; ECRECOVER_INPUT_LEN]) -> Option<SignedHash
 mod tests {
     use super::*;
     use crate::evm::{
-        prefetch::{PREFETCH_GROUP_LEN, TxPrefetcher},
+        keccak_ecrecover_precomputation::{PREFETCH_GROUP_LEN, TxPrefetcher},
         testing::tx_with_dummy_signature,
     };
     use alloy_consensus::TxEip1559;

@@ -11,12 +11,12 @@ use std::sync::{Arc, RwLock};
 /// A cache of analysed bytecode by code hash, valid for all blocks and states. Clones share the
 /// cache. It holds at most [`CODE_CACHE_BYTES_MAX`] and evicts entries that were not used recently.
 #[derive(Clone, Debug, Default)]
-pub struct CodeCache(Arc<RwLock<CodeCacheGenerations>>);
+pub struct CodeCache(Arc<RwLock<GenerationalBytecodeCache>>);
 
 /// The two generations of the bytecode cache. When the young one fills half of the cache, it
 /// replaces the old one, which is dropped.
 #[derive(Debug, Default)]
-struct CodeCacheGenerations {
+struct GenerationalBytecodeCache {
     young: B256Map<Bytecode>,
     old: B256Map<Bytecode>,
     young_bytes: usize,
@@ -64,8 +64,11 @@ impl CodeCache {
         if generations.young_bytes > CODE_CACHE_BYTES_MAX / 2 {
             let young = std::mem::take(&mut generations.young);
             let old_bytes = generations.young_bytes;
-            *generations =
-                CodeCacheGenerations { old: young, old_bytes, ..CodeCacheGenerations::default() };
+            *generations = GenerationalBytecodeCache {
+                old: young,
+                old_bytes,
+                ..GenerationalBytecodeCache::default()
+            };
         }
     }
 }

@@ -72,7 +72,7 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     }
     env.cfg_env.limit_contract_code_size = spec.code_size_limit(header.number);
     let rules = spec.rules();
-    env.cfg_env.disable_eip3607 = rules.allows_any_sender;
+    env.cfg_env.disable_eip3607 = rules.skips_sender_checks;
     // From Amsterdam on the cap bounds execution alone, and not the gas limit.
     if rules.ignores_tx_gas_cap && env.cfg_env.spec < SpecId::AMSTERDAM {
         env.cfg_env.tx_gas_limit_cap = Some(u64::MAX);

@@ -1,12 +1,12 @@
 //! Runs a transaction through revm's handler, computing only the receipt and the state changes.
 
 use super::{
-    call_prologue,
+    call_prologue_skipping,
     database::DatabaseError,
     env::tx_env,
+    in_block_state::PendingBlockState,
     instructions::{self, InstrumentedDatabase},
-    pending_state::PendingBlockState,
-    prefetch::learn_mapping_accesses,
+    keccak_ecrecover_precomputation::learn_mapping_accesses,
     recording_database::ReadRecordingDatabase,
 };
 use crate::rules::gas::GasUsed;
@@ -111,7 +111,7 @@ pub(crate) fn transact<DB: InstrumentedDatabase>(
 ) -> Result<EvmTxResult, EVMError<DatabaseError>> {
     evm.ctx.set_tx(tx_env(tx));
     let result =
-        FastPathHandler { calldata_prices, tip_payment, evm: PhantomData }.run_for_receipt(evm);
+        FastPathEvmHandler { calldata_prices, tip_payment, evm: PhantomData }.run_for_receipt(evm);
     learn_mapping_accesses(tx);
     evm.ctx.local_mut().clear();
     evm.frame_stack().clear();
@@ -150,13 +150,13 @@ pub(crate) fn recycle_state<DB: InstrumentedDatabase>(evm: &mut BlockEvm<DB>, mu
 type StockRevmHandler<DB> = MainnetHandler<BlockEvm<DB>, EVMError<DatabaseError>, EthFrame>;
 
 /// revm's handler with fast paths that give the same result.
-struct FastPathHandler<'p, DB> {
+struct FastPathEvmHandler<'p, DB> {
     calldata_prices: &'p CalldataGasPrices,
     tip_payment: TipPaymentMode,
     evm: PhantomData<DB>,
 }
 
-impl<DB: InstrumentedDatabase> FastPathHandler<'_, DB> {
+impl<DB: InstrumentedDatabase> FastPathEvmHandler<'_, DB> {
     /// Runs the steps of [`Handler::run`] without the last one, which collects return data and the
     /// reason of a failure. Returns whether the transaction succeeded, and the gas that it used.
     fn run_for_receipt(
@@ -182,7 +182,7 @@ impl<DB: InstrumentedDatabase> FastPathHandler<'_, DB> {
     }
 }
 
-impl<DB: InstrumentedDatabase> Handler for FastPathHandler<'_, DB> {
+impl<DB: InstrumentedDatabase> Handler for FastPathEvmHandler<'_, DB> {
     type Evm = BlockEvm<DB>;
     type Error = EVMError<DatabaseError>;
     type HaltReason = HaltReason;
@@ -290,7 +290,10 @@ fn start_frame<DB: InstrumentedDatabase>(
     if let ItemOrResult::Result(result) = evm.frame_init(call)? {
         return Ok(Some(result));
     }
-    call_prologue::skip_cached_prologue(&mut evm.frame_stack.get().interpreter, &mut evm.ctx);
+    call_prologue_skipping::skip_cached_prologue(
+        &mut evm.frame_stack.get().interpreter,
+        &mut evm.ctx,
+    );
     Ok(None)
 }
 

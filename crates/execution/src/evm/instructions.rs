@@ -5,8 +5,8 @@ pub(crate) mod keccak_cache;
 mod superinstructions;
 
 use super::{
-    balance_reads::BalanceReadTracker, batched_ecrecover, block_instructions::new_base_evm,
-    database::DatabaseError, watchdog::TxTimer,
+    balance_reads::BalanceReadTracker, batched_ecrecover, database::DatabaseError,
+    execution_timeout::TxExecutionTimer, opcode_overrides::new_base_evm,
 };
 use alloy_evm::{EthEvm, EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, U256};
@@ -29,7 +29,7 @@ use std::fmt;
 /// and a tracker of balance reads.
 pub(crate) trait InstrumentedDatabase: Database<Error = DatabaseError> + fmt::Debug {
     /// Returns the timer of the current transaction.
-    fn timer(&self) -> &TxTimer;
+    fn timer(&self) -> &TxExecutionTimer;
     /// Returns the tracker of balance reads, or `None` if they are not recorded.
     fn balance_reads(&mut self) -> Option<&mut BalanceReadTracker>;
 }

@@ -175,7 +175,7 @@ where
 
 /// Returns the system contracts that a block at `timestamp` calls for execution requests
 /// (EIP-7685). The block is invalid if one of them has no code.
-pub fn request_contract_addresses(spec: &ChainSpec, timestamp: u64) -> &'static [Address] {
+pub fn execution_request_contracts(spec: &ChainSpec, timestamp: u64) -> &'static [Address] {
     const ALL: [Address; 4] = [
         WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS,
         CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS,

@@ -5,10 +5,10 @@ use super::{
     balance_reads::BalanceReadTracker,
     create_collision::{has_no_nonce_or_code, storage_prevents_creation},
     database::{DatabaseError, to_account_info},
+    execution_timeout::TxExecutionTimer,
+    in_block_state::PendingBlockState,
     instructions::InstrumentedDatabase,
-    pending_state::PendingBlockState,
-    sender_requirement::SenderRequirement,
-    watchdog::TxTimer,
+    sender_state_precondition::RequiredNonceAndFunds,
 };
 use crate::rwset::{StateRead, TxWriteSet, requires_serial_execution};
 use alloy_primitives::{
@@ -33,12 +33,12 @@ pub(crate) struct ReadRecordingDatabase<'a, S> {
     pub(crate) sender: Option<Address>,
     /// The nonce and funds that the sender is assumed to have during speculative execution; `None`
     /// if nothing is assumed.
-    pub(crate) sender_requirement: Option<SenderRequirement>,
+    pub(crate) sender_requirement: Option<RequiredNonceAndFunds>,
     pub(crate) reads: Vec<StateRead>,
     /// Indices of the `reads` that returned a value written earlier in the block, ascending.
     pub(crate) intra_block_reads: Vec<u32>,
     pub(crate) balance_reads: BalanceReadTracker,
-    pub(crate) timer: TxTimer,
+    pub(crate) timer: TxExecutionTimer,
     /// Builds the block access list from the accesses of system calls; `None` before Amsterdam.
     pub(crate) access_list: Option<BlockAccessListBuilder>,
     /// The error of the first failed state read.
@@ -50,7 +50,7 @@ pub(crate) struct ReadRecordingDatabase<'a, S> {
 
 impl<'a, S: PendingBlockState> ReadRecordingDatabase<'a, S> {
     /// Creates the database for an EVM that runs `hardfork`.
-    pub(crate) fn new(state: &'a S, hardfork: SpecId, timer: TxTimer) -> Self {
+    pub(crate) fn new(state: &'a S, hardfork: SpecId, timer: TxExecutionTimer) -> Self {
         Self {
             state,
             sender: None,
@@ -180,7 +180,7 @@ impl<S: PendingBlockState> Database for ReadRecordingDatabase<'_, S> {
 }
 
 impl<S: PendingBlockState> InstrumentedDatabase for ReadRecordingDatabase<'_, S> {
-    fn timer(&self) -> &TxTimer {
+    fn timer(&self) -> &TxExecutionTimer {
         &self.timer
     }
 

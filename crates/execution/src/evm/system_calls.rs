@@ -2,15 +2,15 @@
 
 use super::{
     bal_builder::BlockAccessListBuilder,
+    block_inputs::BlockExecutionInput,
     error::ExecutionError,
-    input::BlockExecutionInput,
+    execution_timeout::TxExecutionTimer,
+    in_block_state::PendingBlockState,
     instructions::new_instrumented_evm,
-    pending_state::PendingBlockState,
     pre_post_execution::{
         PostExecutionRules, apply_post_execution_state_changes, apply_pre_execution_changes,
     },
     recording_database::ReadRecordingDatabase,
-    watchdog::TxTimer,
 };
 use alloy_eips::eip7685::Requests;
 use alloy_evm::{EthEvm, Evm, EvmEnv, block::BlockExecutionError, precompiles::PrecompilesMap};
@@ -54,7 +54,8 @@ fn run_system_calls<'a, S: PendingBlockState, T>(
     access_list: &mut Option<BlockAccessListBuilder>,
     calls: impl FnOnce(&mut SystemCallEvm<'a, S>) -> Result<T, BlockExecutionError>,
 ) -> Result<T, ExecutionError> {
-    let mut database = ReadRecordingDatabase::new(state, env.cfg_env.spec, TxTimer::default());
+    let mut database =
+        ReadRecordingDatabase::new(state, env.cfg_env.spec, TxExecutionTimer::default());
     database.access_list = access_list.take();
     let mut evm = new_instrumented_evm(database, env.clone());
     let result = calls(&mut evm);

@@ -2,19 +2,19 @@
 
 use super::{
     database::DatabaseError,
+    execution_timeout::{TxExecutionTimer, TxTimeoutWatchdog},
     handler::{self, BlockEvm, CalldataGasPrices, EvmTxResult, TipPaymentMode},
-    pending_state::PendingBlockState,
+    in_block_state::PendingBlockState,
     recording_database::ReadRecordingDatabase,
-    sender_requirement::SenderRequirement,
+    sender_state_precondition::RequiredNonceAndFunds,
     tx_rejection::TxRejection,
     value_transfer::{VALUE_TRANSFER_GAS, ValueTransferAmounts, ValueTransferRules},
-    watchdog::{TxTimeoutWatchdog, TxTimer},
 };
 use crate::{
     rules::gas::GasUsed,
     rwset::{
-        BalanceDelta, StateRead, TxReceiptData, TxWriteSet, outcome::UnpackedTxOutcome,
-        packed::TxGasReservation,
+        BalanceDelta, StateRead, TxReceiptData, TxWriteSet, packed::TxGasReservation,
+        tx_outcome::UnpackedTxOutcome,
     },
 };
 use alloy_consensus::{Transaction as _, TxEnvelope};
@@ -38,10 +38,10 @@ pub(crate) enum TxExecutorMode {
     /// Transactions run on the block's committed state, so an invalid transaction is rejected.
     Committed,
     /// Transactions run speculatively on a worker's private state, and the
-    /// [sender's nonce and funds](super::sender_requirement) are assumed.
+    /// [sender's nonce and funds](super::sender_state_precondition) are assumed.
     Speculative,
     /// Transactions run speculatively on a worker's private state, and outcomes match those of
-    /// release 0.3: see [`execute_legacy_block_share`](crate::execute_legacy_block_share).
+    /// release 0.3: see [`execute_tx_subset_legacy`](crate::execute_tx_subset_legacy).
     Legacy,
 }
 
@@ -89,7 +89,7 @@ impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
         output.gas_reservation = TxGasReservation::from_tx(tx);
         let is_speculative = self.mode == TxExecutorMode::Speculative;
         let database = self.database();
-        database.sender_requirement = is_speculative.then(|| SenderRequirement::from_tx(tx));
+        database.sender_requirement = is_speculative.then(|| RequiredNonceAndFunds::from_tx(tx));
         database.timer.restart();
         database.balance_reads.clear();
         database.sender = Some(tx.signer());
@@ -151,7 +151,7 @@ impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
             &self.calldata_prices,
             TipPaymentMode::AsBalanceDelta,
         )?;
-        self.collect_writes(tx, gas_used.paid, &mut state, writes);
+        self.collect_writes(tx, gas_used.paid_gas, &mut state, writes);
         handler::recycle_state(&mut self.evm, state);
         Ok(TxReceiptData { success, gas_used, logs })
     }
@@ -292,6 +292,7 @@ fn new_evm_on_state<'a, S: PendingBlockState>(
     env: &EvmEnv,
     watchdog: Option<TxTimeoutWatchdog>,
 ) -> BlockEvm<ReadRecordingDatabase<'a, S>> {
-    let database = ReadRecordingDatabase::new(state, env.cfg_env.spec, TxTimer::new(watchdog));
+    let database =
+        ReadRecordingDatabase::new(state, env.cfg_env.spec, TxExecutionTimer::new(watchdog));
     handler::new_recording_evm(database, env.clone())
 }

@@ -4,7 +4,7 @@
 //! [`ValueTransferRules`] recognises such transactions and computes the amounts. All others,
 //! rejected ones included, run in the EVM, so that no rule and no error is stated twice.
 
-use super::input::PARALLEL_EXECUTION_HARDFORKS;
+use super::block_inputs::PARALLEL_EXECUTION_HARDFORKS;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, Log, U256};
 use blockraft_primitives::Account;

@@ -50,7 +50,7 @@ impl BlockCommitProgress {
         self.blob_gas_used += blob_gas;
         self.receipts.push(Receipt {
             status: Eip658Value::Eip658(result.success),
-            cumulative_gas_used: self.gas.used.paid,
+            cumulative_gas_used: self.gas.used.paid_gas,
             logs: result.logs,
         });
         if let Some(selection) = &mut self.selection {
@@ -67,7 +67,7 @@ impl BlockCommitProgress {
         transactions: &[Transaction],
         gas_min: u64,
     ) -> Option<ReceiptChunk> {
-        let gas_used = self.gas.used.paid;
+        let gas_used = self.gas.used.paid_gas;
         if self.receipts.is_empty() || gas_used - self.chunked_gas < gas_min {
             return None;
         }

@@ -1,28 +1,29 @@
 //! The validation and commit phase of optimistic execution: commits transactions in block order.
 //!
 //! An outcome is valid if each of its reads would return the same value on the committed state.
-//! Then its writes are applied. If it is stale, the committer [looks ahead](super::stale_lookahead)
-//! for further stale outcomes, and hands independent ones to the workers. Otherwise, or if there is
-//! no outcome, it runs the transaction on the committed state and continues.
+//! Then its writes are applied. If it is stale, the committer
+//! [looks ahead](super::stale_read_prediction) for further stale outcomes, and hands independent
+//! ones to the workers. Otherwise, or if there is no outcome, it runs the transaction on the
+//! committed state and continues.
 
 use super::{
     commit_progress::BlockCommitProgress,
-    stale_lookahead::{StaleOutcomeLookahead, WorkerTxTask},
+    stale_read_prediction::{StaleReadPredictor, WorkerTxTask},
 };
 use crate::{
     evm::{
         bal_builder::BlockAccessListBuilder,
         database::DatabaseError,
         error::ExecutionError,
+        execution_timeout::TxTimeoutWatchdog,
         tx_executor::{TxExecutor, TxExecutorMode},
         tx_rejection::TxRejection,
         value_transfer::VALUE_TRANSFER_GAS,
-        watchdog::TxTimeoutWatchdog,
     },
     rules::gas::BlockGasTracker,
     rwset::{
-        outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
         packed::{PackedReadWriteSet, ReadWriteSetPacker, TxGasReservation},
+        tx_outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
     },
     state::{commit_state::CommittedBlockState, tx_selection::BlockTxSelection},
 };
@@ -38,15 +39,15 @@ use std::{iter::repeat_with, mem::take, slice};
 const OUTCOME_PREFETCH_DISTANCE: usize = 8;
 
 /// Minimum number of stale transactions (whose speculative reads failed validation) for
-/// [detecting a dependency chain](Committer::is_dependency_chain).
+/// [detecting a dependency chain](TxOutcomeCommitter::is_dependency_chain).
 const DEPENDENCY_CHAIN_STALE_TXS_MIN: usize = 4;
 
 /// Minimum number of stale calls (whose speculative reads failed validation) for
-/// [marking a contract as hot](Committer::take_hot_contracts).
+/// [marking a contract as hot](TxOutcomeCommitter::take_hot_contracts).
 const HOT_CONTRACT_STALE_CALLS_MIN: usize = 4;
 
 /// Number of uncommitted outcomes at which the committer
-/// [checks the speculation](Committer::limit_speculation).
+/// [checks the speculation](TxOutcomeCommitter::limit_speculation).
 const UNCHECKED_OUTCOMES_MAX: usize = 64;
 
 /// Maximum number of uncommitted speculative outcomes that one search for transactions with
@@ -76,7 +77,7 @@ pub(crate) struct TxOutcomeCommitter<'a> {
     /// The locations that the successful transactions wrote, each with the transaction's index;
     /// `None` unless they are recorded.
     pub(crate) written_locations: Option<Vec<(usize, Address, Option<U256>)>>,
-    round_stats: WorkerRoundStats,
+    round_stats: SpeculativeRoundStats,
     /// The transaction index before which no further search for speculative outcomes with outdated
     /// reads starts.
     next_lookahead_index: usize,
@@ -89,7 +90,7 @@ pub(crate) struct TxOutcomeCommitter<'a> {
 /// Conflict statistics of the current round of speculative execution, counted since its worker
 /// threads started.
 #[derive(Debug, Default)]
-struct WorkerRoundStats {
+struct SpeculativeRoundStats {
     /// Index of the first transaction that was uncommitted when the round started.
     first_index: usize,
     /// Number of transactions that the committing thread ran again because their speculative reads
@@ -119,7 +120,7 @@ enum TxExecutionStatus {
 
 /// The committer's policy for a transaction that has not been executed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MissingOutcomePolicy {
+pub(crate) enum UnexecutedTxPolicy {
     /// Stop committing: a worker will execute the transaction. Workers also re-execute transactions
     /// whose reads failed validation.
     WaitForWorker,
@@ -163,7 +164,7 @@ impl<'a> TxOutcomeCommitter<'a> {
             retried_by_workers: 0,
             planned_threads: &[],
             written_locations: None,
-            round_stats: WorkerRoundStats::default(),
+            round_stats: SpeculativeRoundStats::default(),
             next_lookahead_index: 0,
             lookahead_backoff: 0,
             hot_contracts: Vec::new(),
@@ -208,9 +209,9 @@ impl<'a> TxOutcomeCommitter<'a> {
 
     /// Records that a new round of workers starts from the current committed state.
     pub(super) fn start_round(&mut self) {
-        self.round_stats = WorkerRoundStats {
+        self.round_stats = SpeculativeRoundStats {
             first_index: self.progress.next_index,
-            ..WorkerRoundStats::default()
+            ..SpeculativeRoundStats::default()
         };
     }
 
@@ -236,8 +237,7 @@ impl<'a> TxOutcomeCommitter<'a> {
             return;
         }
         self.round_stats.pending_at_last_check = pending;
-        let mut lookahead =
-            StaleOutcomeLookahead::new(state, self.env.block_env.beneficiary, pending);
+        let mut lookahead = StaleReadPredictor::new(state, self.env.block_env.beneficiary, pending);
         let mut visited = 0;
         let mut stale = Vec::new();
         for (index, outcome) in self.outcomes.iter().enumerate().skip(first_index) {
@@ -258,7 +258,7 @@ impl<'a> TxOutcomeCommitter<'a> {
     fn find_retry_tasks(&mut self, state: &CommittedBlockState<'_>) -> Vec<WorkerTxTask> {
         let first_index = self.progress.next_index;
         let is_call =
-            |outcome: &SpeculativeTxOutcome| outcome.result.gas_used.paid > VALUE_TRANSFER_GAS;
+            |outcome: &SpeculativeTxOutcome| outcome.result.gas_used.paid_gas > VALUE_TRANSFER_GAS;
         if first_index < self.next_lookahead_index
             || !self.outcomes[first_index].as_ref().is_some_and(is_call)
         {
@@ -273,7 +273,7 @@ impl<'a> TxOutcomeCommitter<'a> {
                 )
             })
             .count();
-        let mut lookahead = StaleOutcomeLookahead::new(state, self.env.block_env.beneficiary, len);
+        let mut lookahead = StaleReadPredictor::new(state, self.env.block_env.beneficiary, len);
         for index in first_index..first_index + len {
             if let Some(outcome) = &self.outcomes[index] {
                 lookahead.visit(index, outcome, self.statuses[index] != TxExecutionStatus::Retried);
@@ -315,18 +315,18 @@ impl<'a> TxOutcomeCommitter<'a> {
     /// Returns whether most transactions since the workers started depend on one another, so that
     /// parallel execution is of no use.
     pub(super) fn is_dependency_chain(&self) -> bool {
-        let WorkerRoundStats { first_index, stale_count, .. } = self.round_stats;
+        let SpeculativeRoundStats { first_index, stale_count, .. } = self.round_stats;
         stale_count >= DEPENDENCY_CHAIN_STALE_TXS_MIN
             && 2 * stale_count > self.progress.next_index - first_index
     }
 
     /// Commits transactions up to the end of the block, or as far as `policy` allows. With
-    /// [`MissingOutcomePolicy::WaitForWorker`] it may stop earlier and return tasks, each of which
+    /// [`UnexecutedTxPolicy::WaitForWorker`] it may stop earlier and return tasks, each of which
     /// the caller must run or [cancel](Self::cancel_task).
     pub(crate) fn commit(
         &mut self,
         state: &CommittedBlockState<'_>,
-        policy: MissingOutcomePolicy,
+        policy: UnexecutedTxPolicy,
     ) -> Vec<WorkerTxTask> {
         let mut committed_executor = None;
         loop {
@@ -338,18 +338,18 @@ impl<'a> TxOutcomeCommitter<'a> {
             }
             let index = self.progress.next_index;
             let should_stop = match policy {
-                MissingOutcomePolicy::WaitForWorker => {
+                UnexecutedTxPolicy::WaitForWorker => {
                     matches!(
                         self.statuses[index],
                         TxExecutionStatus::NotExecuted | TxExecutionStatus::QueuedForRetry
                     )
                 }
-                MissingOutcomePolicy::ExecuteBelowIndex(end) => index >= end,
+                UnexecutedTxPolicy::ExecuteBelowIndex(end) => index >= end,
             };
             if should_stop {
                 return Vec::new();
             }
-            if policy == MissingOutcomePolicy::WaitForWorker {
+            if policy == UnexecutedTxPolicy::WaitForWorker {
                 let tasks = self.find_retry_tasks(state);
                 if !tasks.is_empty() {
                     return tasks;
@@ -478,7 +478,7 @@ fn add_to_block_access_list(
     env: &EvmEnv,
     state: &CommittedBlockState<'_>,
 ) -> Result<(), DatabaseError> {
-    bal.start_step(step as u64);
+    bal.set_block_access_index(step as u64);
     bal.add_committed_transaction(rwset, env.block_env.beneficiary, state.parent_state(), state)
 }
 

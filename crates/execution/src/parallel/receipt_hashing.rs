@@ -4,7 +4,7 @@
 
 use alloy_consensus::Typed2718;
 use blockraft_primitives::{Receipt, Transaction};
-use blockraft_validation::HashedReceipts;
+use blockraft_validation::ReceiptsRootPrefix;
 
 /// Consecutive receipts of a block, which are hashed together.
 #[derive(Debug)]
@@ -12,7 +12,7 @@ pub(crate) struct ReceiptChunk {
     first_index: usize,
     tx_types: Vec<u8>,
     receipts: Vec<Receipt>,
-    hashed_receipts: HashedReceipts,
+    hashed_receipts: ReceiptsRootPrefix,
 }
 
 impl ReceiptChunk {
@@ -20,12 +20,15 @@ impl ReceiptChunk {
     pub(crate) fn new(transactions: &[Transaction], receipts: Vec<Receipt>) -> Self {
         let first_index = transactions.len() - receipts.len();
         let tx_types = transactions[first_index..].iter().map(|tx| tx.ty()).collect();
-        Self { first_index, tx_types, receipts, hashed_receipts: HashedReceipts::default() }
+        Self { first_index, tx_types, receipts, hashed_receipts: ReceiptsRootPrefix::default() }
     }
 
     pub(crate) fn compute_hashes(&mut self) {
-        self.hashed_receipts =
-            HashedReceipts::new_single_threaded(&self.tx_types, self.first_index, &self.receipts);
+        self.hashed_receipts = ReceiptsRootPrefix::new_single_threaded(
+            &self.tx_types,
+            self.first_index,
+            &self.receipts,
+        );
     }
 
     /// Joins a block's chunks of hashed receipts, which come in any order, with the unhashed
@@ -33,14 +36,14 @@ impl ReceiptChunk {
     pub(crate) fn join(
         mut chunks: Vec<Self>,
         unhashed_receipts: Vec<Receipt>,
-    ) -> (Vec<Receipt>, HashedReceipts) {
+    ) -> (Vec<Receipt>, ReceiptsRootPrefix) {
         if chunks.is_empty() {
-            return (unhashed_receipts, HashedReceipts::default());
+            return (unhashed_receipts, ReceiptsRootPrefix::default());
         }
         chunks.sort_unstable_by_key(|chunk| chunk.first_index);
         let count = chunks.iter().map(|chunk| chunk.receipts.len()).sum::<usize>();
         let mut receipts = Vec::with_capacity(count + unhashed_receipts.len());
-        let mut hashed = HashedReceipts::default();
+        let mut hashed = ReceiptsRootPrefix::default();
         for chunk in chunks {
             receipts.extend(chunk.receipts);
             hashed = hashed.concat(chunk.hashed_receipts);

@@ -4,13 +4,13 @@ use super::*;
 use crate::{
     block::serial_runner::{SerialBlockRunner, SerialRunnerOptions},
     evm::{
+        block_inputs::{BlockExecutionInput, ExecutionOptions},
         env::evm_env,
-        input::{BlockExecutionInput, ExecutionOptions},
         system_calls::run_pre_execution_calls,
         testing::tx_with_dummy_signature,
     },
-    parallel::worker::execute_block_share,
-    rwset::outcome::SpeculativeTxOutcome,
+    parallel::worker::execute_tx_subset,
+    rwset::tx_outcome::SpeculativeTxOutcome,
 };
 use alloy_consensus::{Header, TxEip1559};
 use alloy_genesis::{ChainConfig, Genesis};
@@ -91,7 +91,7 @@ impl SerialReferenceBlock {
     /// Returns the outcomes of a member that ran these transactions.
     fn remote_outcomes(&self, indices: &[usize]) -> Vec<(usize, SpeculativeTxOutcome)> {
         let input = input(&self.spec, &self.header, &self.transactions);
-        execute_block_share(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
+        execute_tx_subset(&input, &self.state, indices, ExecutionOptions::default()).unwrap()
     }
 
     /// Runs the block on `threads` shuttle threads, and asserts that the result equals the serial
@@ -126,7 +126,7 @@ impl SerialReferenceBlock {
             round.run_worker(Some(0), &|| spawn(&round, scope, None));
         });
         round.finish();
-        committer.commit(&state, MissingOutcomePolicy::ExecuteBelowIndex(usize::MAX));
+        committer.commit(&state, UnexecutedTxPolicy::ExecuteBelowIndex(usize::MAX));
         let TxOutcomeCommitter { progress, retried_by_workers, .. } = committer;
         let receipts = ReceiptChunk::join(progress.hashed_chunks, progress.receipts).0;
         assert_eq!(
@@ -294,7 +294,7 @@ fn speculative_execution_of_a_contract_stops_after_64_results_with_stale_reads()
             [block.remote_outcomes(&[0]), block.remote_outcomes(&Vec::from_iter(70..134))].concat();
         for (index, outcome) in outcomes {
             committer.add_outcomes(vec![(index, Some(outcome))]);
-            committer.commit(&state, MissingOutcomePolicy::WaitForWorker);
+            committer.commit(&state, UnexecutedTxPolicy::WaitForWorker);
             committer.limit_speculation(&state);
             let hot = committer.take_hot_contracts();
             assert_eq!(hot.contains(&contract), is_hot && index == 133, "at {index}");

@@ -23,8 +23,8 @@ const CALLDATA_PREFETCH_DISTANCE: usize = 8;
 /// Number of leading call arguments that are scanned for addresses, enough for most calls.
 const SCANNED_ARGUMENTS_MAX: usize = 12;
 
-/// Queue length up to which a [hint](Assigner::worker_hints) may send transactions to a worker.
-/// Without a limit, a wrong hint would leave the other workers idle.
+/// Queue length up to which a [hint](TxWorkerAssigner::worker_hints) may send transactions to a
+/// worker. Without a limit, a wrong hint would leave the other workers idle.
 const HINTED_QUEUE_LEN_MAX: usize = 16;
 
 /// Average number of state locations that a transaction changes.

@@ -3,21 +3,21 @@
 
 use crate::{
     evm::{
-        database::ParentBlock,
-        env::evm_env,
-        error::ExecutionError,
-        input::{
+        block_inputs::{
             BlockExecutionInput, ExecutionOptions, PARALLEL_EXECUTION_HARDFORKS,
             estimate_account_count,
         },
-        prefetch::{PREFETCH_GROUP_LEN, TxPrefetcher},
+        database::ParentBlock,
+        env::evm_env,
+        error::ExecutionError,
+        execution_timeout::ExecutionDeadline,
+        keccak_ecrecover_precomputation::{PREFETCH_GROUP_LEN, TxPrefetcher},
         system_calls::run_pre_execution_calls,
         tx_executor::{TxExecutor, TxExecutorMode},
-        watchdog::ExecutionDeadline,
     },
     rwset::{
-        outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
         packed::ReadWriteSetPacker,
+        tx_outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
     },
     state::cached_state::CachedBlockState,
 };
@@ -30,13 +30,13 @@ use std::{
 };
 
 /// Runs the transactions at `indices` (ascending) of a block on the parent state, and returns their
-/// outcomes for the member that builds the block: see [`ExecutionOptions::remote_outcomes`]. A
+/// outcomes for the member that builds the block: see [`ExecutionOptions::remote_tx_outcomes`]. A
 /// rejected transaction has no outcome, but one with a nonce gap or too little funds may: only the
 /// committer knows the sender's account.
 ///
 /// Of `options`, the watchdog, the code cache and the deadline are used. Once the deadline
 /// has passed, the outcomes so far are returned.
-pub fn execute_block_share(
+pub fn execute_tx_subset(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     indices: &[usize],
@@ -45,10 +45,10 @@ pub fn execute_block_share(
     execute_share_in_mode(input, state, indices, options, TxExecutorMode::Speculative)
 }
 
-/// Runs one member's subset of a block's transactions like [`execute_block_share`], but returns the
+/// Runs one member's subset of a block's transactions like [`execute_tx_subset`], but returns the
 /// outcomes that a member running release 0.3 returns, byte for byte. They read the sender's
 /// account exactly, and count every touched empty account as written.
-pub fn execute_legacy_block_share(
+pub fn execute_tx_subset_legacy(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     indices: &[usize],
@@ -75,8 +75,8 @@ fn execute_share_in_mode(
 }
 
 /// Runs the first transactions of a block as `groups` yields them, so that execution can begin
-/// while later senders are recovered. Returns the [`ExecutionOptions::prefix_outcomes`]. The
-/// transactions of `input` are not used.
+/// while later senders are recovered. Returns the [`ExecutionOptions::pre_executed_tx_outcomes`].
+/// The transactions of `input` are not used.
 pub fn execute_block_prefix(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,

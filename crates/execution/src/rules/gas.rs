@@ -17,18 +17,18 @@ const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GasUsed {
     /// Gas that senders pay for, as in receipts.
-    pub paid: u64,
+    pub paid_gas: u64,
     /// Execution gas, which from Amsterdam on is counted before refunds (EIP-7778).
-    pub execution: u64,
+    pub execution_gas: u64,
     /// State gas (EIP-8037); zero before Amsterdam.
-    pub state: u64,
+    pub state_gas: u64,
 }
 
 impl GasUsed {
     /// Returns the gas used by a transaction before Amsterdam, when paid gas equals execution gas
     /// and there is no state gas.
     pub(crate) fn before_amsterdam(gas: u64) -> Self {
-        Self { paid: gas, execution: gas, state: 0 }
+        Self { paid_gas: gas, execution_gas: gas, state_gas: 0 }
     }
 
     /// Converts revm's gas result of a transaction, by the rules of `hardfork`.
@@ -37,15 +37,15 @@ impl GasUsed {
             return Self::before_amsterdam(gas.tx_gas_used());
         }
         Self {
-            paid: gas.tx_gas_used(),
-            execution: gas.block_regular_gas_used(),
-            state: gas.block_state_gas_used(),
+            paid_gas: gas.tx_gas_used(),
+            execution_gas: gas.block_regular_gas_used(),
+            state_gas: gas.block_state_gas_used(),
         }
     }
 
     /// Returns the header's `gasUsed` for these totals.
     pub fn header_gas_used(&self) -> u64 {
-        self.execution.max(self.state)
+        self.execution_gas.max(self.state_gas)
     }
 
     /// Checks that a block with this usage has room for another transaction. The error is the
@@ -57,8 +57,8 @@ impl GasUsed {
         tx_gas_limit: u64,
         tx_gas_limit_cap: Option<u64>,
     ) -> Result<(), u64> {
-        let execution = block_gas_limit - self.execution;
-        let state = block_gas_limit - self.state;
+        let execution = block_gas_limit - self.execution_gas;
+        let state = block_gas_limit - self.state_gas;
         let execution_gas_max = tx_gas_limit_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
         if execution_gas_max > execution {
             return Err(execution);
@@ -69,9 +69,9 @@ impl GasUsed {
 
 impl AddAssign for GasUsed {
     fn add_assign(&mut self, other: Self) {
-        self.paid += other.paid;
-        self.execution += other.execution;
-        self.state += other.state;
+        self.paid_gas += other.paid_gas;
+        self.execution_gas += other.execution_gas;
+        self.state_gas += other.state_gas;
     }
 }
 
@@ -107,8 +107,8 @@ impl BlockGasTracker {
     /// limit.
     pub(crate) fn is_within_limits(&self, tx_gas_limit: u64, used: &GasUsed) -> bool {
         let execution_max = self.tx_gas_limit_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
-        used.paid.max(used.state) <= tx_gas_limit
-            && used.execution <= execution_max
+        used.paid_gas.max(used.state_gas) <= tx_gas_limit
+            && used.execution_gas <= execution_max
             && self.check_transaction_fits(tx_gas_limit).is_ok()
     }
 }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn transaction_must_fit_both_execution_and_state_gas_limits() {
-        let used = GasUsed { paid: 9, execution: 40, state: 70 };
+        let used = GasUsed { paid_gas: 9, execution_gas: 40, state_gas: 70 };
         assert_eq!(used.header_gas_used(), 70);
         for (limit, cap, room) in [
             (30, None, Ok(())),

@@ -16,7 +16,7 @@ use prefetch_index::prefetch_index;
 
 pub(crate) use packer::ReadWriteSetPacker;
 pub(crate) use records::{
-    PackedAccessRecord, PackedAccountRecord, PackedRecordCursor, PackedSlotRecord,
+    PackedAccountRecord, PackedSlotRecord, PackedStateAccess, ReadWriteSetCursor,
 };
 
 /// The reads and writes of one transaction, packed into a contiguous buffer.

@@ -6,8 +6,8 @@ use crate::{
     evm::{
         code_cache::{CodeCache, load_bytecode},
         database::{DatabaseError, ParentBlock, from_account_info},
-        pending_state::PendingBlockState,
-        prefetch::PREFETCH_GROUP_LEN,
+        in_block_state::PendingBlockState,
+        keccak_ecrecover_precomputation::PREFETCH_GROUP_LEN,
     },
     rwset::{BalanceDelta, TxWriteSet},
 };

@@ -4,22 +4,22 @@
 //! It is stored in the list that becomes the state diff. Locations that are not in the list have
 //! their parent state value.
 
-mod changes;
+mod block_changes;
 mod diff;
-mod position_index;
+mod list_hash_index;
 mod read_validation;
 
 use crate::{
     evm::{
         code_cache::{CodeCache, load_bytecode},
         database::{DatabaseError, ParentBlock},
-        pending_state::PendingBlockState,
+        in_block_state::PendingBlockState,
     },
-    rwset::{BalanceDelta, TxWriteSet, outcome::DeployedBytecodes, requires_serial_execution},
+    rwset::{BalanceDelta, TxWriteSet, requires_serial_execution, tx_outcome::DeployedBytecodes},
 };
 use alloy_primitives::{Address, B256, U256};
+use block_changes::BlockStateChanges;
 use blockraft_primitives::{Account, AccountDiff, StateReader};
-use changes::BlockStateChanges;
 use revm::state::Bytecode;
 use std::cell::{Cell, RefCell};
 

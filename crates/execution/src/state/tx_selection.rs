@@ -1,7 +1,7 @@
 //! Selects the candidate transactions that go into a block being built.
 
 use crate::{
-    evm::{env::BlockAttributes, tx_rejection::TxRejection, watchdog::ExecutionDeadline},
+    evm::{env::BlockAttributes, execution_timeout::ExecutionDeadline, tx_rejection::TxRejection},
     rules::gas::tx_gas_min,
 };
 use alloy_consensus::{Header, Transaction as _};

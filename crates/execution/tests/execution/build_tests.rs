@@ -226,7 +226,7 @@ fn unexecutable_transaction_is_skipped_with_later_nonces_of_its_sender() {
     let built = chain.build(&txs);
     assert_eq!(built.included_indices, [0, 5]);
     assert_eq!(built.skipped_indices, [1, 2, 3, 4]);
-    assert_eq!(built.dropped, []);
+    assert_eq!(built.dropped_transactions, []);
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn permanently_invalid_transactions_are_dropped() {
     let built = chain.build(&txs);
     assert_eq!(built.included_indices, [5]);
     let invalid = |index| (index, TransactionDropReason::Invalid);
-    assert_eq!(built.dropped, [0, 1, 2, 3, 4, 6].map(invalid));
+    assert_eq!(built.dropped_transactions, [0, 1, 2, 3, 4, 6].map(invalid));
     assert!(built.skipped_indices.is_empty());
 }
 
@@ -329,7 +329,7 @@ fn legacy_transaction_without_chain_id_runs() {
 }
 
 /// Transfers that take the fast path during building must match `execute_block`, which runs them in
-/// the EVM. [`Chain::build_block`] compares the two.
+/// the EVM. [`SimulatedChain::build_block`] compares the two.
 #[test]
 fn transfer_fast_path_matches_evm_execution() {
     let seed = 0x7a5f;
@@ -446,7 +446,7 @@ fn panicking_transaction_is_dropped_without_side_effects() {
     let attributes = chain.attributes();
     let trap = PanickingStateReader(chain.state.clone());
     let built = build_block(&chain.spec, &trap, &chain.head, &attributes, &txs).unwrap();
-    assert_eq!(built.dropped, [(1, TransactionDropReason::Poison)]);
+    assert_eq!(built.dropped_transactions, [(1, TransactionDropReason::Poison)]);
     assert_eq!(
         (built.included_indices.as_slice(), built.skipped_indices.as_slice()),
         (&[0, 3][..], &[2][..])

@@ -126,7 +126,7 @@ impl InMemoryTestChain {
         self.build_with(&attributes, candidates)
     }
 
-    /// As [`Chain::build_block`], with chosen attributes.
+    /// As [`SimulatedChain::build_block`], with chosen attributes.
     pub(crate) fn build_with(
         &mut self,
         attributes: &BlockAttributes,

@@ -43,24 +43,24 @@ fn two_member_outcomes<S: StateReader>(
 fn check_build<S: StateReader>(
     chain: &InMemoryTestChain,
     state: &S,
-    candidates: &[Transaction],
+    candidate_transactions: &[Transaction],
     first: usize,
     kept: usize,
 ) -> (Vec<usize>, Vec<(usize, TransactionDropReason)>) {
     let spec = &chain.spec;
     let parent = &chain.head;
     let attributes = &chain.attributes();
-    let expected = build_block(spec, state, parent, attributes, candidates).unwrap();
+    let expected = build_block(spec, state, parent, attributes, candidate_transactions).unwrap();
     let header = next_block_header(spec, parent, attributes);
-    let input = block_input(chain, &header, candidates);
+    let input = block_input(chain, &header, candidate_transactions);
     for threads in [1, 2] {
         let options = options_with_outcomes(threads, two_member_outcomes(&input, state, first));
-        let to_build = BlockBuildInput { spec, parent, attributes, candidates };
+        let to_build = BlockBuildInput { spec, parent, attributes, candidate_transactions };
         let result = build_block_parallel(&to_build, state, options).unwrap();
         assert_eq!(result.block, expected, "{threads} threads");
         assert_eq!(result.valid_remote_outcome_count, kept, "{threads} threads");
     }
-    (expected.skipped_indices, expected.dropped)
+    (expected.skipped_indices, expected.dropped_transactions)
 }
 
 /// Runs a given block on outcomes and compares the error with that of running it serially.

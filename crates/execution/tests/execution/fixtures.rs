@@ -5,7 +5,7 @@ use alloy_primitives::keccak256;
 use alloy_rlp::Decodable;
 use blockraft_fixtures::{BlockchainTestFixture, FixtureBlock, fixture_chain_config};
 use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction};
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,7 +27,7 @@ pub(crate) fn read_json_files<T: DeserializeOwned + Send + 'static>(
     let (within, ending) = names.split_once('*').unwrap_or(("", names));
     let within = within.to_owned();
     let ending = ending.to_owned();
-    let files = suite_packs::stream_suite_files(pack, move |path| {
+    let files = test_suite_archives::stream_suite_files(pack, move |path| {
         path.contains(&within) && path.ends_with(&ending)
     })?;
     Some(files.map(|(_, text)| serde_json::from_slice(&text).expect("a file of the suite")))

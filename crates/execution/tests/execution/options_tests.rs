@@ -99,14 +99,14 @@ fn timed_out_transaction_is_dropped_during_block_building() {
             spec: &chain.spec,
             parent: &chain.head,
             attributes: &attributes,
-            candidates: &txs,
+            candidate_transactions: &txs,
         };
         let options = ExecutionOptions {
             watchdog: Some(watchdog.clone()),
             ..ExecutionOptions::with_threads(threads)
         };
         let built = build_block_parallel(&input, &state, options).unwrap().block;
-        assert_eq!(built.dropped, [(20, TransactionDropReason::Poison)]);
+        assert_eq!(built.dropped_transactions, [(20, TransactionDropReason::Poison)]);
         assert_eq!((built.header, built.diff), (expected.header.clone(), expected.diff.clone()));
     }
 }
@@ -159,7 +159,12 @@ fn execution_timeout_excludes_time_elapsed_before_the_block_started() {
     let spec = &chain.spec;
     let parent = &chain.head;
     let expected = build_block(spec, &chain.state, parent, &attributes, &candidates).unwrap();
-    let input = BlockBuildInput { spec, parent, attributes: &attributes, candidates: &candidates };
+    let input = BlockBuildInput {
+        spec,
+        parent,
+        attributes: &attributes,
+        candidate_transactions: &candidates,
+    };
     for threads in [1, 2] {
         let watchdog = TxTimeoutWatchdog::new(3);
         (0..100).for_each(|_| watchdog.tick());
@@ -218,13 +223,13 @@ fn parent_state_values_read_by_remote_workers_are_not_reread() {
 /// first.
 fn included_count(
     chain: &InMemoryTestChain,
-    candidates: &[Transaction],
+    candidate_transactions: &[Transaction],
     deadline: Option<&ExecutionDeadline>,
 ) -> usize {
     let attributes = chain.attributes();
     let spec = &chain.spec;
     let parent = &chain.head;
-    let input = BlockBuildInput { spec, parent, attributes: &attributes, candidates };
+    let input = BlockBuildInput { spec, parent, attributes: &attributes, candidate_transactions };
     let [serial, parallel] = [1, 4].map(|threads| {
         let deadline = deadline.cloned();
         let options = ExecutionOptions { deadline, ..ExecutionOptions::with_threads(threads) };
@@ -232,8 +237,10 @@ fn included_count(
     });
     assert_eq!(serial, parallel);
     let count = serial.included_indices.len();
-    assert_eq!(serial.skipped_indices, (count..candidates.len()).collect::<Vec<_>>());
-    let plain = build_block(spec, &chain.state, parent, &attributes, &candidates[..count]).unwrap();
+    assert_eq!(serial.skipped_indices, (count..candidate_transactions.len()).collect::<Vec<_>>());
+    let plain =
+        build_block(spec, &chain.state, parent, &attributes, &candidate_transactions[..count])
+            .unwrap();
     assert_eq!(serial.header, plain.header);
     count
 }

@@ -16,7 +16,7 @@ use blockraft_execution::{
     BlockBuildInput, BlockExecutionInput, BuiltBlock, ExecutedBlock, ExecutionOptions,
     SpeculativeTxOutcome, build_block, build_block_parallel, decode_tx_outcomes,
     encode_tx_outcomes, execute_block, execute_block_parallel, execute_block_prefix,
-    execute_block_share, execute_legacy_block_share, next_block_header,
+    execute_tx_subset, execute_tx_subset_legacy, next_block_header,
 };
 use blockraft_primitives::{MemoryState, StateReader};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -75,15 +75,15 @@ pub(crate) fn remote_outcomes_for<S: StateReader>(
     state: S,
     indices: &[usize],
 ) -> Vec<(usize, SpeculativeTxOutcome)> {
-    execute_block_share(input, &state, indices, ExecutionOptions::default()).unwrap()
+    execute_tx_subset(input, &state, indices, ExecutionOptions::default()).unwrap()
 }
 
 /// Returns execution options that include outcomes from remote members.
 pub(crate) fn options_with_outcomes(
     threads: usize,
-    remote_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+    remote_tx_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
 ) -> ExecutionOptions {
-    ExecutionOptions { remote_outcomes, ..ExecutionOptions::with_threads(threads) }
+    ExecutionOptions { remote_tx_outcomes, ..ExecutionOptions::with_threads(threads) }
 }
 
 /// Outcomes of the block as several members would return them: some missing, some twice, in any
@@ -119,7 +119,7 @@ pub(crate) fn unreliable_remote_outcomes(
             }
             // From a member of the previous release.
             3 => outcomes.extend(
-                execute_legacy_block_share(input, parent, &indices, Default::default()).unwrap(),
+                execute_tx_subset_legacy(input, parent, &indices, Default::default()).unwrap(),
             ),
             _ => outcomes.extend(remote_outcomes_for(input, parent, &indices)),
         }
@@ -157,7 +157,7 @@ pub(crate) fn check_parallel_execution(
         let result =
             execute_block_parallel(input, parent, ExecutionOptions::with_threads(threads)).unwrap();
         assert_eq!(result.block, expected, "{threads} threads");
-        again += result.executed_again;
+        again += result.reexecuted_tx_count;
     }
     for members in [1, 2, 4, 8] {
         let outcomes = unreliable_remote_outcomes(rng, input, parent, members);
@@ -182,9 +182,9 @@ fn check_planned_threads(
 ) {
     let thread = |index: usize| (index % 5).checked_sub(1);
     for threads in [1, 3] {
-        let planned_threads = (0..input.transactions.len() * 3 / 4).map(thread).collect();
+        let thread_by_tx = (0..input.transactions.len() * 3 / 4).map(thread).collect();
         let options = ExecutionOptions {
-            planned_threads,
+            thread_by_tx,
             record_writes: true,
             ..ExecutionOptions::with_threads(threads)
         };
@@ -204,15 +204,20 @@ fn check_early_outcomes(
 ) {
     let len = rng.random_range(0..=input.transactions.len());
     let groups = &mut input.transactions[..len].chunks(rng.random_range(1..12));
-    let prefix_outcomes = execute_block_prefix(input, parent, groups, Default::default()).unwrap();
+    let pre_executed_tx_outcomes =
+        execute_block_prefix(input, parent, groups, Default::default()).unwrap();
     assert!(
-        prefix_outcomes.is_empty() || prefix_outcomes.iter().map(|(index, _)| *index).eq(0..len)
+        pre_executed_tx_outcomes.is_empty()
+            || pre_executed_tx_outcomes.iter().map(|(index, _)| *index).eq(0..len)
     );
     let members = rng.random_range(0..3);
     let options = options_with_outcomes(2, round_robin_outcomes(input, parent, members));
-    let result =
-        execute_block_parallel(input, parent, ExecutionOptions { prefix_outcomes, ..options })
-            .unwrap();
+    let result = execute_block_parallel(
+        input,
+        parent,
+        ExecutionOptions { pre_executed_tx_outcomes, ..options },
+    )
+    .unwrap();
     assert_eq!(result.block, *expected, "{len} in advance, {members} members");
     assert!(result.valid_remote_indices.iter().all(|index| *index >= len));
 }
@@ -232,11 +237,14 @@ fn check_round_robin_outcomes(
             execute_block_parallel(input, parent, options_with_outcomes(threads, outcomes))
                 .unwrap();
         assert_eq!(result.block, *expected, "dealt to {members}, {threads} threads");
-        retried += result.retried_by_workers;
+        retried += result.worker_reexecution_count;
         if members == 1 {
             let kept = result.valid_remote_outcome_count;
             let all = kept == input.transactions.len() || kept == 0;
-            assert!(all && result.executed_again == 0, "one member reads what the block reads");
+            assert!(
+                all && result.reexecuted_tx_count == 0,
+                "one member reads what the block reads"
+            );
         }
     }
     // Without one outcome, and without every eighth.
@@ -344,7 +352,7 @@ fn check_next_block(
         spec: &chain.spec,
         parent: &head,
         attributes: &attributes,
-        candidates: &candidates,
+        candidate_transactions: &candidates,
     };
     let withdrawals: &[_] = if block.withdrawals.is_some() { &attributes.withdrawals } else { &[] };
     let input = BlockExecutionInput {
@@ -401,7 +409,7 @@ fn check_build(
     let block = BlockExecutionInput {
         spec: input.spec,
         header: &header,
-        transactions: input.candidates,
+        transactions: input.candidate_transactions,
         ommers: &[],
         withdrawals: &input.attributes.withdrawals,
     };
@@ -476,7 +484,7 @@ fn independent_transactions_executed_on_other_nodes_are_not_reexecuted() {
             .concat();
     let result =
         execute_block_parallel(&input, &parent, options_with_outcomes(2, outcomes)).unwrap();
-    assert_eq!((result.valid_remote_outcome_count, result.executed_again), (89, 0));
+    assert_eq!((result.valid_remote_outcome_count, result.reexecuted_tx_count), (89, 0));
     assert!(parent.account(counter).is_ok());
     check_parallel_execution(&mut rng, &input, &parent);
 }
@@ -499,7 +507,7 @@ fn only_transactions_with_stale_reads_are_reexecuted() {
         let result = execute_block_parallel(&input, &parent, options).unwrap();
         assert_eq!(result.block.receipts, block.receipts, "{threads} threads");
         assert_eq!(result.block.diff, block.diff, "{threads} threads");
-        assert_eq!((result.valid_remote_outcome_count, result.executed_again), (81, 9));
+        assert_eq!((result.valid_remote_outcome_count, result.reexecuted_tx_count), (81, 9));
     }
 }
 
@@ -518,14 +526,14 @@ fn scheduling_by_predicted_conflicts_avoids_reexecution_even_for_coinbase_transa
     let mut block = chain.build(&candidates);
     block.header.beneficiary = user(1);
     for threads in [1, 2, 4] {
-        let planned_threads = (0..90).map(|index| Some(index % 3)).collect();
+        let thread_by_tx = (0..90).map(|index| Some(index % 3)).collect();
         let options = ExecutionOptions {
-            planned_threads,
+            thread_by_tx,
             record_writes: true,
             ..ExecutionOptions::with_threads(threads)
         };
         let result = execute_block_parallel(&chain.input(&block), &parent, options).unwrap();
-        assert_eq!(result.executed_again, 0, "{threads} threads");
+        assert_eq!(result.reexecuted_tx_count, 0, "{threads} threads");
         let counter =
             result.written_locations.iter().filter(|it| (it.1, it.2) == (shared, Some(U256::ZERO)));
         assert!(counter.map(|(index, ..)| *index).eq((0..90).step_by(3)), "{threads} threads");

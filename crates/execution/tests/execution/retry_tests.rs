@@ -79,8 +79,11 @@ fn two_workers_concurrently_reexecute_transactions_with_stale_reads() {
     let result =
         two_thread_pool().install(|| execute_block_parallel(&input, &state, options)).unwrap();
     assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));
-    let counts =
-        (result.valid_remote_outcome_count, result.executed_again, result.retried_by_workers);
+    let counts = (
+        result.valid_remote_outcome_count,
+        result.reexecuted_tx_count,
+        result.worker_reexecution_count,
+    );
     assert_eq!(counts, (3, 27, 27));
 }
 
@@ -113,7 +116,7 @@ fn reexecuted_calls_see_code_deployed_earlier_in_the_block() {
     let result =
         two_thread_pool().install(|| execute_block_parallel(&input, &parent, options)).unwrap();
     assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));
-    assert_eq!((result.executed_again, result.retried_by_workers), (4, 1));
+    assert_eq!((result.reexecuted_tx_count, result.worker_reexecution_count), (4, 1));
 }
 
 #[test]
@@ -159,5 +162,5 @@ fn overspent_balance_is_not_predicted_to_wrap() {
     let result =
         two_thread_pool().install(|| execute_block_parallel(&input, &parent, options)).unwrap();
     assert_eq!((result.block.receipts, result.block.diff), (block.receipts, block.diff));
-    assert_eq!(result.retried_by_workers, 2);
+    assert_eq!(result.worker_reexecution_count, 2);
 }

@@ -18,7 +18,7 @@ use alloy_primitives::{Address, B256, TxKind, U256};
 use blockraft_execution::{
     BlockBuildInput, BlockExecutionInput, ExecutionDeadline, ExecutionOptions, build_block,
     build_block_parallel, encode_tx_outcomes, execute_block, execute_block_parallel,
-    execute_block_share, execute_legacy_block_share, next_block_header,
+    execute_tx_subset, execute_tx_subset_legacy, next_block_header,
 };
 use blockraft_primitives::{Account, Transaction};
 
@@ -60,19 +60,22 @@ fn accepted_outcomes(chain: &InMemoryTestChain, candidates: &[Transaction]) -> V
 /// are kept.
 fn accepted_outcomes_with_members(
     chain: &InMemoryTestChain,
-    candidates: &[Transaction],
+    candidate_transactions: &[Transaction],
     members: usize,
 ) -> Vec<usize> {
     let spec = &chain.spec;
     let state = &chain.state;
     let attributes = &chain.attributes();
-    let expected = build_block(spec, state, &chain.head, attributes, candidates).unwrap();
-    let input = BlockExecutionInput { transactions: candidates, ..chain.input(&expected) };
+    let expected =
+        build_block(spec, state, &chain.head, attributes, candidate_transactions).unwrap();
+    let input =
+        BlockExecutionInput { transactions: candidate_transactions, ..chain.input(&expected) };
     let options = || options_with_outcomes(1, round_robin_outcomes(&input, state, members));
     let payload = execute_block_parallel(&input, state, options()).map(|result| result.block);
-    let serial = execute_block(spec, state, input.header, candidates, &[], &[]);
+    let serial = execute_block(spec, state, input.header, candidate_transactions, &[], &[]);
     assert_eq!(payload.map_err(|it| it.to_string()), serial.map_err(|it| it.to_string()));
-    let to_build = BlockBuildInput { spec, parent: &chain.head, attributes, candidates };
+    let to_build =
+        BlockBuildInput { spec, parent: &chain.head, attributes, candidate_transactions };
     let built = build_block_parallel(&to_build, state, options()).unwrap();
     assert_eq!(built.block, expected);
     built.valid_remote_indices
@@ -326,7 +329,7 @@ fn legacy_share_assumes_nothing_and_keeps_the_previous_encoding() {
         let input = chain.input(&block);
         let indices = [0, 1, 3];
         let legacy =
-            execute_legacy_block_share(&input, &chain.state, &indices, Default::default()).unwrap();
+            execute_tx_subset_legacy(&input, &chain.state, &indices, Default::default()).unwrap();
         assert_eq!((encode_tx_outcomes(&legacy)[0], legacy.len()), (version, 2));
         assert!(legacy[0].1.written_locations().any(|write| write == (IDENTITY_PRECOMPILE, None)));
         let current = remote_outcomes_for(&input, &chain.state, &indices);
@@ -349,7 +352,7 @@ fn share_ends_at_its_deadline() {
     for has_passed in [false, true] {
         let deadline = Some(ExecutionDeadline::new(move || has_passed));
         let options = ExecutionOptions { deadline, ..ExecutionOptions::default() };
-        let outcomes = execute_block_share(&input, &chain.state, &[0], options).unwrap();
+        let outcomes = execute_tx_subset(&input, &chain.state, &[0], options).unwrap();
         assert_eq!(outcomes.is_empty(), has_passed);
     }
 }

@@ -3,19 +3,19 @@
 use crate::chain::{InMemoryTestChain, call, sent_by, user};
 use alloy_consensus::{Header, TxEip1559};
 use alloy_primitives::{Address, TxKind, U256, bytes, keccak256};
-use blockraft_execution::request_contract_addresses;
+use blockraft_execution::execution_request_contracts;
 use blockraft_primitives::{
-    ClusterGenesis, ReplicatedSettings, SettingsChange, SettingsEntry, SettingsEntryContent,
-    SettingsRecord,
+    ClusterGenesis, ReplicatedSettings, SettingsChange, SettingsEntryContent, SettingsLogEntry,
+    StoredClusterSettings,
 };
 
 /// A chain on which `change` holds from block 2 on.
 fn chain_with(change: SettingsChange) -> InMemoryTestChain {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
     let content = SettingsEntryContent::Change(SettingsChange { from_block: Some(2), ..change });
-    let settings = ReplicatedSettings::new(&genesis, SettingsRecord::default()).unwrap();
+    let settings = ReplicatedSettings::new(&genesis, StoredClusterSettings::default()).unwrap();
     let settings =
-        settings.apply_entry(&SettingsEntry { after: 0, content }, 1, &Header::default());
+        settings.apply_entry(&SettingsLogEntry { after: 0, content }, 1, &Header::default());
     InMemoryTestChain::new(settings.unwrap().spec().as_ref().clone())
 }
 
@@ -38,7 +38,7 @@ fn code_size_limit_applies_from_its_activation_block() {
 #[test]
 fn missing_system_contracts_are_installed_in_a_single_block() {
     let mut chain = chain_with(SettingsChange { install_contracts: true, ..Default::default() });
-    let [kept, missing] = request_contract_addresses(&chain.spec, 1) else {
+    let [kept, missing] = execution_request_contracts(&chain.spec, 1) else {
         panic!("two contracts")
     };
     let original = chain.account(*missing);

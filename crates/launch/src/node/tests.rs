@@ -24,10 +24,13 @@ fn config(datadir: &Path) -> NodeConfig {
         },
         rpc: RpcOptions::new(listen(), "blockraft/test".to_owned()),
         storage: Default::default(),
-        blocks: BlockProductionOptions { threads: Some(1), ..BlockProductionOptions::default() },
+        block_production: BlockProductionOptions {
+            threads: Some(1),
+            ..BlockProductionOptions::default()
+        },
         engine_api: None,
         development: None,
-        follow: Default::default(),
+        follow_chain: Default::default(),
         fork: Default::default(),
     }
 }

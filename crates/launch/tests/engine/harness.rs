@@ -15,7 +15,8 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_launch::{EngineApiConfig, LaunchedNode, NodeConfig, RpcOptions};
 use blockraft_node::{
-    BlockProductionOptions, DistributionPolicy, MemberAddresses, RaftOptions, SenderRecoveryPolicy,
+    BlockProductionOptions, ExecutionDistributionPolicy, MemberAddresses, RaftOptions,
+    SenderRecoveryPolicy,
     import::{ChainFileReader, ImportParallelism, import_chain},
 };
 use blockraft_primitives::{ClusterGenesis, fixture_network_config};
@@ -33,7 +34,7 @@ pub(crate) struct EngineCluster {
     nodes: Vec<Option<LaunchedNode>>,
     datadirs: Vec<TempDir>,
     members: Vec<(u64, MemberAddresses)>,
-    distribution: DistributionPolicy,
+    distribution: ExecutionDistributionPolicy,
 }
 
 pub(crate) fn alice() -> PrivateKeySigner {
@@ -146,17 +147,17 @@ pub(crate) fn raw_blob_transaction(nonce: u64) -> (String, B256) {
 impl EngineCluster {
     /// Starts a cluster on a new chain and waits for its leader.
     pub(crate) async fn start(genesis: &ClusterGenesis, count: u64) -> Self {
-        Self::start_with(genesis, count, DistributionPolicy::Auto, |_| ()).await
+        Self::start_with(genesis, count, ExecutionDistributionPolicy::Auto, |_| ()).await
     }
 
     /// Starts a cluster that distributes the execution of every block among its members.
     pub(crate) async fn start_with_work_sharing(genesis: &ClusterGenesis, count: u64) -> Self {
-        Self::start_with(genesis, count, DistributionPolicy::Always, |_| ()).await
+        Self::start_with(genesis, count, ExecutionDistributionPolicy::Always, |_| ()).await
     }
 
     /// Imports RLP-encoded blocks, and starts a single node on that chain.
     pub(crate) async fn start_on_imported_chain(genesis: &ClusterGenesis, blocks: &[u8]) -> Self {
-        Self::start_with(genesis, 1, DistributionPolicy::Off, |datadir| {
+        Self::start_with(genesis, 1, ExecutionDistributionPolicy::Off, |datadir| {
             let store = Store::open(datadir).unwrap();
             let workers = ImportParallelism { executors: 1, threads: 1 };
             let source = ChainFileReader::new(blocks);
@@ -171,7 +172,7 @@ impl EngineCluster {
     async fn start_with(
         genesis: &ClusterGenesis,
         count: u64,
-        distribution: DistributionPolicy,
+        distribution: ExecutionDistributionPolicy,
         prepare: impl Fn(&Path),
     ) -> Self {
         let datadirs: Vec<TempDir> = (0..count).map(|_| TempDir::new().unwrap()).collect();
@@ -211,8 +212,8 @@ impl EngineCluster {
             },
             rpc: RpcOptions::new(member.rpc_addr.parse().unwrap(), "blockraft/test".to_owned()),
             storage: Default::default(),
-            blocks: BlockProductionOptions {
-                distribution: self.distribution,
+            block_production: BlockProductionOptions {
+                execution_distribution: self.distribution,
                 sender_recovery_policy: SenderRecoveryPolicy::Auto,
                 ..BlockProductionOptions::default()
             },
@@ -220,10 +221,10 @@ impl EngineCluster {
                 listen: "127.0.0.1:0".parse().unwrap(),
                 secret: JWT_SECRET,
                 virtual_hosts: Vec::new(),
-                commit: "0x00000000".to_owned(),
+                git_commit: "0x00000000".to_owned(),
             }),
             development: None,
-            follow: Default::default(),
+            follow_chain: Default::default(),
             fork: Default::default(),
         };
         self.nodes[id as usize - 1] = Some(LaunchedNode::start(config).await.unwrap());

@@ -12,7 +12,7 @@ use alloy_genesis::Genesis;
 use alloy_primitives::{B256, Bytes, U256};
 use alloy_rlp::Decodable;
 use blockraft_primitives::{ClusterGenesis, fixture_network_config};
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use futures::StreamExt as _;
 use serde_json::{Map, Value, json};
 use std::{
@@ -50,13 +50,14 @@ fn unpack_sample(
     let target = TempDir::new().unwrap();
     // The first pass only lists the names.
     let mut names = Vec::new();
-    suite_packs::unpack_suite_files(pack, target.path(), |name| {
+    test_suite_archives::unpack_suite_files(pack, target.path(), |name| {
         names.extend(is_selected(name).then(|| name.to_owned()));
         false
     })?;
     names.sort_unstable();
     let names: BTreeSet<String> = names.into_iter().skip(step / 2).step_by(step).collect();
-    let paths = suite_packs::unpack_suite_files(pack, target.path(), |name| names.contains(name))?;
+    let paths =
+        test_suite_archives::unpack_suite_files(pack, target.path(), |name| names.contains(name))?;
     Some((target, paths))
 }
 
@@ -293,7 +294,7 @@ async fn run_blockchain_test(name: &str, test: &Value) -> (usize, usize) {
 }
 
 fn read_tests(file: PathBuf) -> BTreeMap<String, Value> {
-    let Value::Object(tests) = suite_packs::read_json(&file) else {
+    let Value::Object(tests) = test_suite_archives::read_json(&file) else {
         panic!("{} is not an object", file.display())
     };
     tests.into_iter().collect()

@@ -6,10 +6,10 @@
 //! length (8 bytes), and the part or the text of an error. It retains its history until the
 //! connection ends.
 
-use super::socket::{self, OperatorRequestError, UnixSocketPath};
+use super::socket_protocol::{self, OperatorRequestError, UnixSocketPath};
 use crate::{
-    chain::ChainMode,
-    health::faults::{ActiveFaults, ReadinessFault},
+    chain::BlockSourceMode,
+    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;
@@ -70,7 +70,9 @@ impl LiveBackupSource {
             |source| OperatorRequestError::NodeNotRunning { datadir: datadir.to_owned(), source };
         let socket_path = UnixSocketPath::new(datadir).map_err(not_running)?;
         let mut stream = UnixStream::connect(&socket_path.path).map_err(not_running)?;
-        stream.write_all(&socket::encode_json_line(&socket::OperatorRequest::Backup))?;
+        stream.write_all(&socket_protocol::encode_json_line(
+            &socket_protocol::OperatorRequest::Backup,
+        ))?;
         let mut kind = [0];
         if stream.read(&mut kind)? == 0 {
             return Err(OperatorRequestError::ConnectionClosed);
@@ -80,7 +82,7 @@ impl LiveBackupSource {
     }
 
     fn send_request(&mut self, request: &StateTransferRequest) -> io::Result<(u8, Vec<u8>)> {
-        self.stream.write_all(&socket::encode_json_line(request))?;
+        self.stream.write_all(&socket_protocol::encode_json_line(request))?;
         let mut header = [0; 9];
         self.stream.read_exact(&mut header)?;
         let [kind, length @ ..] = header;
@@ -122,8 +124,8 @@ impl BackupSource for LiveBackupSource {
 /// Serves backups on the operator's socket, unless this member lags or its data may be wrong.
 pub(crate) struct BackupService {
     pub(crate) store: Store,
-    pub(crate) mode: ChainMode,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) mode: BlockSourceMode,
+    pub(crate) faults: ActiveReadinessFaults,
     pub(crate) cluster_status: watch::Receiver<ClusterStatus>,
 }
 
@@ -137,7 +139,7 @@ impl BackupService {
         let donor =
             Arc::new(spawn_blocking(move || store.state_transfer_donor().for_backup()).await?);
         let has_consensus_client =
-            matches!(self.mode, ChainMode::ConsensusClient | ChainMode::Follower)
+            matches!(self.mode, BlockSourceMode::ConsensusClient | BlockSourceMode::Follower)
                 || self.store.settings().is_following_upstream();
         stream.write_u8(if has_consensus_client { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
         // Falling behind later does no harm: the backup's position is fixed by its first request.
@@ -212,14 +214,14 @@ fn describe_transfer_error(error: StateTransferError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_api::{StateTransferStatus, SyncRange};
+    use blockraft_api::{StateTransferStatus, SyncBlockRange};
 
     #[test]
     fn backup_is_refused_only_on_a_member_known_to_lag() {
         let status = |highest_block: Option<u64>, pulling: &[u64]| ClusterStatus {
             node_id: 1,
             syncing: highest_block
-                .map(|highest_block| SyncRange { starting_block: 0, highest_block }),
+                .map(|highest_block| SyncBlockRange { starting_block: 0, highest_block }),
             transfers: pulling
                 .iter()
                 .map(|&id| StateTransferStatus { id, ..StateTransferStatus::default() })

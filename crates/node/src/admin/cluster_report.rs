@@ -4,12 +4,12 @@
 //! callers within a fifth of a second share one.
 
 use crate::{
-    blocks::{producer::BlockProducerHandle, work_unit_executor::WorkUnitExecutorHandle},
+    blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
     peers::{
         MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
-        wire,
+        wire_messages,
     },
 };
 use alloy_primitives::B256;
@@ -19,8 +19,8 @@ use blockraft_api::{
 };
 use blockraft_primitives::{
     NodeId,
-    limits::{PEER_REPORT_TIMEOUT_MS, TIMELINE_BLOCK_COUNT_MAX},
-    node_number,
+    limits::{PEER_REPORT_TIMEOUT_MS, TX_TIMELINE_BLOCK_COUNT_MAX},
+    node_number_from_raft_id,
 };
 use blockraft_raft::{PeerHandlerError, RaftStatus};
 use bytes::Bytes;
@@ -47,7 +47,7 @@ const TRANSACTION_BLOCK_COUNT_MAX: usize = 8;
 
 /// A postcard-encoded request for another member's report or transaction timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum PeerReportRequest {
+enum MemberStatusReportRequest {
     /// Requests the member's status report, and the build reports of its blocks from `blocks_from`
     /// on.
     Node { blocks_from: u64 },
@@ -55,8 +55,8 @@ enum PeerReportRequest {
     Transaction(B256),
 }
 
-/// The response to [`PeerReportRequest::Node`]. It is JSON, so that members of other releases can
-/// read the fields that they know.
+/// The response to [`MemberStatusReportRequest::Node`]. It is JSON, so that members of other
+/// releases can read the fields that they know.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NodeReportResponse {
@@ -66,7 +66,7 @@ struct NodeReportResponse {
     partition_map: Option<PartitionMapReport>,
 }
 
-/// A request for a member's status report, sent as [`PeerReportRequest::Node`].
+/// A request for a member's status report, sent as [`MemberStatusReportRequest::Node`].
 struct NodeReportRequest {
     blocks_from: u64,
 }
@@ -80,17 +80,20 @@ impl TypedPeerRequest for NodeReportRequest {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_postcard(&PeerReportRequest::Node { blocks_from: self.blocks_from })
+        wire_messages::to_postcard(&MemberStatusReportRequest::Node {
+            blocks_from: self.blocks_from,
+        })
     }
 
     /// Decodes a member's status report. A member whose report does not decode still counts as
     /// responding.
     fn decode_response(bytes: Bytes) -> Result<NodeReportResponse, MalformedMessageError> {
-        Ok(wire::from_json(&bytes).unwrap_or_default())
+        Ok(wire_messages::from_json(&bytes).unwrap_or_default())
     }
 }
 
-/// A request for a member's timeline of a transaction, sent as [`PeerReportRequest::Transaction`].
+/// A request for a member's timeline of a transaction, sent as
+/// [`MemberStatusReportRequest::Transaction`].
 struct TxTimelineRequest(B256);
 
 impl TypedPeerRequest for TxTimelineRequest {
@@ -102,11 +105,11 @@ impl TypedPeerRequest for TxTimelineRequest {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_postcard(&PeerReportRequest::Transaction(self.0))
+        wire_messages::to_postcard(&MemberStatusReportRequest::Transaction(self.0))
     }
 
     fn decode_response(bytes: Bytes) -> Result<Option<TxTimeline>, MalformedMessageError> {
-        wire::from_json(&bytes)
+        wire_messages::from_json(&bytes)
     }
 }
 
@@ -149,7 +152,7 @@ impl ClusterReportCache {
             self.last_block_sequence = block.sequence;
             self.blocks.push_back(block);
         }
-        let surplus = self.blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX);
+        let surplus = self.blocks.len().saturating_sub(TX_TIMELINE_BLOCK_COUNT_MAX);
         self.blocks.drain(..surplus);
         // Each check reads the store, so all blocks are checked only after a sign of an unwind.
         let is_retained = |block: &BlockReport| is_canonical(block.number, block.hash);
@@ -243,12 +246,12 @@ impl ClusterReporter {
 
     /// Responds to another member's request for a report or a transaction timeline.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
-        Ok(match wire::from_postcard(request)? {
-            PeerReportRequest::Node { blocks_from } => {
-                wire::to_json(&self.local_node_report(blocks_from))
+        Ok(match wire_messages::from_postcard(request)? {
+            MemberStatusReportRequest::Node { blocks_from } => {
+                wire_messages::to_json(&self.local_node_report(blocks_from))
             }
-            PeerReportRequest::Transaction(hash) => {
-                wire::to_json(&self.local_timeline(hash).await?)
+            MemberStatusReportRequest::Transaction(hash) => {
+                wire_messages::to_json(&self.local_timeline(hash).await?)
             }
         })
     }
@@ -264,7 +267,7 @@ impl ClusterReporter {
         transaction: B256,
     ) -> Result<Option<TxTimeline>, PeerHandlerError> {
         let chain = self.chain.clone();
-        let number = node_number(chain.store.identity().node_id);
+        let number = node_number_from_raft_id(chain.store.identity().node_id);
         let task =
             tokio::task::spawn_blocking(move || chain.transaction_timeline(transaction, number));
         let timeline = task.await.map_err(|error| PeerHandlerError(error.to_string()))?;
@@ -279,7 +282,7 @@ impl ClusterReporter {
     }
 
     fn cluster_status(&self) -> ClusterStatus {
-        self.cluster.borrow().valid_at(Instant::now(), self.chain.store.head().number)
+        self.cluster.borrow().still_valid_at(Instant::now(), self.chain.store.head().number)
     }
 
     fn local_node_report(&self, blocks_from: u64) -> NodeReportResponse {
@@ -307,7 +310,7 @@ impl ClusterReporter {
                 retired_generations: self.chain.store.retired_generation_names(),
             },
             heard_ms: silences
-                .map(|(id, silence)| (node_number(id), silence.as_millis() as u64))
+                .map(|(id, silence)| (node_number_from_raft_id(id), silence.as_millis() as u64))
                 .collect(),
             queues: QueueLengthReport {
                 gateway: gateway
@@ -368,7 +371,7 @@ fn build_member_reports(
         .members
         .iter()
         .map(|member| {
-            let id = node_number(member.id);
+            let id = node_number_from_raft_id(member.id);
             let leader_entry = cluster.members.iter().find(|leader_entry| leader_entry.id == id);
             let matched = leader_entry.and_then(|leader_entry| leader_entry.matched);
             let (node, round_trip) = nodes.remove(&member.id).unzip();
@@ -479,17 +482,21 @@ mod tests {
 
     #[test]
     fn member_report_wire_format_is_stable() {
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Report,
             "node_request",
             &NodeReportRequest { blocks_from: 300 }.encode(),
         );
         let timeline = TxTimelineRequest(B256::repeat_byte(7));
-        wire::assert_golden_bytes(PeerMessageKind::Report, "timeline_request", &timeline.encode());
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
+            PeerMessageKind::Report,
+            "timeline_request",
+            &timeline.encode(),
+        );
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Report,
             "node_response",
-            &wire::to_json(&node_response(3, &[(1, 8)])),
+            &wire_messages::to_json(&node_response(3, &[(1, 8)])),
         );
     }
 }

@@ -5,21 +5,22 @@ use crate::{
     chain::{BlockBuilder, ReplicatedChain},
     clock::BlockTimestampClock,
     health::leader_fitness::LeaderFitness,
-    observe::timeline::BlockBuildTimes,
-    peers::deadline::PendingWriteGuard,
+    observe::block_timeline::BlockBuildTimes,
+    peers::request_deadline::InFlightLeaderWriteGuard,
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::RequestDeadline;
 use blockraft_primitives::{
-    LogEntry, MonotonicMillis, NodeId, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
+    LogEntry, MonotonicMillis, NodeId, Transaction, limits::TX_SUBMISSION_QUEUE_LEN_MAX,
+    node_number_from_raft_id,
 };
 use blockraft_raft::{ProposeError, RaftNode, RaftStatus, ReadBarrierError, TaskSpawner};
 use blockraft_replica::{
-    BatchAdmissionResponse, BlockBuildId, BlockBuildRequest, BlockProducer, BlockProducerAction,
-    BlockProducerInput, BlockProposal, ChainTipSnapshot, ProposalFailure, ProposedEntryId,
-    UnmergedAdmissionVerdicts,
+    BlockBuildId, BlockBuildRequest, BlockProducer, BlockProducerAction, BlockProducerInput,
+    BlockProposal, DevChainTip, PrecheckAndPoolVerdicts, ProposalFailure, ProposedEntryId,
+    TxBatchAdmissionResponse,
 };
-use blockraft_scheduler::DistributionPolicy;
+use blockraft_scheduler::ExecutionDistributionPolicy;
 use blockraft_txpool::TxBatchRefusal;
 use futures::{
     future::{BoxFuture, FutureExt},
@@ -43,14 +44,14 @@ const INLINE_PRECHECK_TX_COUNT_MAX: usize = 32;
 /// A member's gateway that waits for the admission results of the transaction batch that it
 /// submitted.
 #[derive(Debug)]
-struct BatchSubmitter {
-    response_sender: oneshot::Sender<BatchAdmissionResponse>,
+struct TxBatchSubmitter {
+    response_sender: oneshot::Sender<TxBatchAdmissionResponse>,
     /// The registration of the batch's deadline; `None` if it has none.
-    pending_write: Option<PendingWriteGuard>,
+    pending_write: Option<InFlightLeaderWriteGuard>,
 }
 
-impl BatchSubmitter {
-    fn respond(self, verdicts: BatchAdmissionResponse) {
+impl TxBatchSubmitter {
+    fn respond(self, verdicts: TxBatchAdmissionResponse) {
         // The gateway may have given up, which is harmless.
         let _ = self.response_sender.send(verdicts);
     }
@@ -63,21 +64,25 @@ impl BatchSubmitter {
 /// Sends messages to the block producer; cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockProducerHandle {
-    messages: mpsc::Sender<ProducerTaskMessage>,
+    messages: mpsc::Sender<BlockProducerMessage>,
 }
 
 #[derive(Debug)]
-enum ProducerTaskMessage {
-    SubmitBatch(Vec<Transaction>, Option<RequestDeadline>, oneshot::Sender<BatchAdmissionResponse>),
+enum BlockProducerMessage {
+    SubmitBatch(
+        Vec<Transaction>,
+        Option<RequestDeadline>,
+        oneshot::Sender<TxBatchAdmissionResponse>,
+    ),
     BuildFinished(BlockBuildId, Option<(BlockProposal, BlockBuildTimes)>),
-    Input(BlockProducerInput<BatchSubmitter>),
+    Input(BlockProducerInput<TxBatchSubmitter>),
 }
 
 impl BlockProducerHandle {
     /// Creates a handle, and the queue from which [`BlockProducerTask::run`] receives its messages.
-    pub(crate) fn channel() -> (Self, ProducerMessageQueue) {
-        let (sender, receiver) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
-        (Self { messages: sender.clone() }, ProducerMessageQueue { receiver, sender })
+    pub(crate) fn channel() -> (Self, BlockProducerMessageQueue) {
+        let (sender, receiver) = mpsc::channel(TX_SUBMISSION_QUEUE_LEN_MAX);
+        (Self { messages: sender.clone() }, BlockProducerMessageQueue { receiver, sender })
     }
 
     /// Returns the number of messages that wait for the block producer.
@@ -91,7 +96,7 @@ impl BlockProducerHandle {
     pub(crate) async fn submit(
         &self,
         transactions: Vec<Transaction>,
-    ) -> Option<oneshot::Receiver<BatchAdmissionResponse>> {
+    ) -> Option<oneshot::Receiver<TxBatchAdmissionResponse>> {
         self.submit_with_deadline(transactions, None).await
     }
 
@@ -101,10 +106,10 @@ impl BlockProducerHandle {
         &self,
         transactions: Vec<Transaction>,
         deadline: Option<RequestDeadline>,
-    ) -> Option<oneshot::Receiver<BatchAdmissionResponse>> {
+    ) -> Option<oneshot::Receiver<TxBatchAdmissionResponse>> {
         let (response_sender, verdicts) = oneshot::channel();
         self.messages
-            .send(ProducerTaskMessage::SubmitBatch(transactions, deadline, response_sender))
+            .send(BlockProducerMessage::SubmitBatch(transactions, deadline, response_sender))
             .await
             .ok()?;
         Some(verdicts)
@@ -115,7 +120,7 @@ impl BlockProducerHandle {
         // Fails only when the producer has stopped.
         let _ = self
             .messages
-            .send(ProducerTaskMessage::Input(BlockProducerInput::ServingClients))
+            .send(BlockProducerMessage::Input(BlockProducerInput::ServingClients))
             .await;
     }
 }
@@ -123,9 +128,9 @@ impl BlockProducerHandle {
 /// The receiving end of a [`BlockProducerHandle`], with a sender for the producer's own background
 /// tasks.
 #[derive(Debug)]
-pub(crate) struct ProducerMessageQueue {
-    receiver: mpsc::Receiver<ProducerTaskMessage>,
-    sender: mpsc::Sender<ProducerTaskMessage>,
+pub(crate) struct BlockProducerMessageQueue {
+    receiver: mpsc::Receiver<BlockProducerMessage>,
+    sender: mpsc::Sender<BlockProducerMessage>,
 }
 
 /// The block producer's configuration on this member.
@@ -136,19 +141,19 @@ pub(crate) struct BlockProducerOptions {
     /// Whether this member is configured with an upstream chain to follow.
     pub(crate) has_upstream: bool,
     /// The policy that decides when block execution is shared with other members.
-    pub(crate) distribution: DistributionPolicy,
+    pub(crate) distribution: ExecutionDistributionPolicy,
 }
 
 /// The async task that drives the [`BlockProducer`] and performs its actions.
 pub(crate) struct BlockProducerTask {
-    producer: BlockProducer<BatchSubmitter>,
+    producer: BlockProducer<TxBatchSubmitter>,
     chain: Arc<ReplicatedChain>,
     builder: Arc<BlockBuilder>,
     raft: RaftNode,
     fitness: Arc<LeaderFitness>,
     clock: BlockTimestampClock,
     spawner: TaskSpawner,
-    messages: mpsc::Sender<ProducerTaskMessage>,
+    messages: mpsc::Sender<BlockProducerMessage>,
     /// The term in which this node leads, according to Raft.
     term: Option<u64>,
     /// The hash and the stage times of the block that was built last.
@@ -157,7 +162,7 @@ pub(crate) struct BlockProducerTask {
     leadership_transfer: Option<JoinHandle<()>>,
     /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and
     /// a message.
-    proposal_outcomes: FuturesUnordered<BoxFuture<'static, BlockProducerInput<BatchSubmitter>>>,
+    proposal_outcomes: FuturesUnordered<BoxFuture<'static, BlockProducerInput<TxBatchSubmitter>>>,
 }
 
 impl BlockProducerTask {
@@ -169,11 +174,11 @@ impl BlockProducerTask {
         BlockProducerOptions { builds_blocks, has_upstream, distribution }: BlockProducerOptions,
         fitness: Arc<LeaderFitness>,
         spawner: TaskSpawner,
-        queue: &ProducerMessageQueue,
+        queue: &BlockProducerMessageQueue,
     ) -> Self {
         let chain = builder.chain.clone();
         let clock = fitness.block_clock();
-        let proposer = node_number(node_id);
+        let proposer = node_number_from_raft_id(node_id);
         Self {
             producer: BlockProducer::new(
                 &*chain,
@@ -183,7 +188,7 @@ impl BlockProducerTask {
                 builds_blocks,
             )
             .with_upstream(has_upstream)
-            .with_distribution(distribution),
+            .with_distributed_execution(distribution),
             chain,
             builder,
             raft,
@@ -202,7 +207,7 @@ impl BlockProducerTask {
     /// Runs the block producer until the node stops. `progress` changes with every applied entry.
     pub(crate) async fn run(
         mut self,
-        mut queue: ProducerMessageQueue,
+        mut queue: BlockProducerMessageQueue,
         mut progress: watch::Receiver<u64>,
     ) {
         let mut status = self.raft.status();
@@ -243,7 +248,7 @@ impl BlockProducerTask {
         }
     }
 
-    fn on_raft_status(&mut self, status: &RaftStatus) -> BlockProducerInput<BatchSubmitter> {
+    fn on_raft_status(&mut self, status: &RaftStatus) -> BlockProducerInput<TxBatchSubmitter> {
         let term = status.is_leader().then_some(status.term);
         if std::mem::replace(&mut self.term, term) != term {
             self.chain.proposed_entries.clear();
@@ -254,12 +259,12 @@ impl BlockProducerTask {
 
     fn on_message(
         &mut self,
-        message: ProducerTaskMessage,
-    ) -> Option<BlockProducerInput<BatchSubmitter>> {
+        message: BlockProducerMessage,
+    ) -> Option<BlockProducerInput<TxBatchSubmitter>> {
         match message {
-            ProducerTaskMessage::SubmitBatch(transactions, deadline, response_sender) => {
+            BlockProducerMessage::SubmitBatch(transactions, deadline, response_sender) => {
                 let pending_write = deadline.map(|it| self.chain.pending_writes.register(it));
-                let client = BatchSubmitter { response_sender, pending_write };
+                let client = TxBatchSubmitter { response_sender, pending_write };
                 let is_long = transactions.len() > INLINE_PRECHECK_TX_COUNT_MAX;
                 match block_in_place_if(is_long, || self.chain.precheck_batch(transactions)) {
                     Ok(_) if client.is_expired() => {
@@ -281,18 +286,18 @@ impl BlockProducerTask {
                     }
                 }
             }
-            ProducerTaskMessage::BuildFinished(build, built) => {
+            BlockProducerMessage::BuildFinished(build, built) => {
                 self.last_built_block =
                     built.as_ref().map(|(it, stages)| (it.block.header.hash(), *stages));
                 Some(BlockProducerInput::BuildFinished(build, built.map(|(proposal, _)| proposal)))
             }
-            ProducerTaskMessage::Input(input) => Some(input),
+            BlockProducerMessage::Input(input) => Some(input),
         }
     }
 
-    async fn step(&mut self, input: BlockProducerInput<BatchSubmitter>) {
+    async fn step(&mut self, input: BlockProducerInput<TxBatchSubmitter>) {
         if self.chain.pending_writes.has_overdue() {
-            for client in self.producer.withdraw_expired(BatchSubmitter::is_expired) {
+            for client in self.producer.withdraw_expired_submissions(TxBatchSubmitter::is_expired) {
                 client.respond(Err(TxBatchRefusal::NotLeader { leader: None }));
             }
         }
@@ -348,7 +353,7 @@ impl BlockProducerTask {
 
     /// Sends a batch's admission results to its submitter, after a majority has confirmed this
     /// leader if they need that.
-    fn respond(&self, client: BatchSubmitter, verdicts: UnmergedAdmissionVerdicts) {
+    fn respond(&self, client: TxBatchSubmitter, verdicts: PrecheckAndPoolVerdicts) {
         let refused = verdicts.refused_count();
         let needs_confirmation = verdicts.needs_leader_confirmation();
         let verdicts = block_in_place_if(refused > INLINE_PRECHECK_TX_COUNT_MAX, || {
@@ -374,7 +379,7 @@ impl BlockProducerTask {
         let Some(successor) = self.fitness.best_successor().filter(|_| !is_in_progress) else {
             return;
         };
-        let to = node_number(successor);
+        let to = node_number_from_raft_id(successor);
         tracing::warn!(
             term,
             to,
@@ -400,7 +405,7 @@ impl BlockProducerTask {
             let _guard = guard;
             // Fails only when the producer has stopped.
             let _ = messages
-                .send(ProducerTaskMessage::Input(await_term_barrier(&raft, &fitness, term).await))
+                .send(BlockProducerMessage::Input(await_term_barrier(&raft, &fitness, term).await))
                 .await;
         });
     }
@@ -414,7 +419,7 @@ impl BlockProducerTask {
             let built = builder.build(&request).inspect_err(|error| {
                 // After an instant build has failed, the batch is admitted. An ordinary build then
                 // reports any persistent error.
-                if request.instant_batch.is_none() && !request.is_superseded(&ChainTipSnapshot::read(&*builder.chain)) {
+                if request.instant_mining_batch.is_none() && !request.is_superseded(&DevChainTip::read(&*builder.chain)) {
                     tracing::error!(
                         %error, parent = %request.parent_hash,
                         "failed to build a block; if this recurs, check this node with `blockraft status`"
@@ -422,7 +427,7 @@ impl BlockProducerTask {
                 }
             });
             // Fails only when the producer has stopped.
-            let _ = messages.blocking_send(ProducerTaskMessage::BuildFinished(build, built.ok()));
+            let _ = messages.blocking_send(BlockProducerMessage::BuildFinished(build, built.ok()));
             builder.apply_deferred_feedback();
         });
     }
@@ -448,7 +453,7 @@ async fn await_term_barrier(
     raft: &RaftNode,
     fitness: &LeaderFitness,
     term: u64,
-) -> BlockProducerInput<BatchSubmitter> {
+) -> BlockProducerInput<TxBatchSubmitter> {
     loop {
         match raft.read_barrier().await {
             Ok(_) => match fitness.check_now().await {

@@ -4,7 +4,7 @@
 use super::BlockBuilder;
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_eips::eip7928::BlockAccessList;
-use blockraft_execution::{BalBlock, BlockExecutionInput, ExecutedBlock, ExecutionError};
+use blockraft_execution::{BalExecutableBlock, BlockExecutionInput, ExecutedBlock, ExecutionError};
 use blockraft_primitives::{StateDiff, StateReader};
 use std::{sync::Arc, thread};
 
@@ -20,9 +20,9 @@ impl BlockBuilder {
         on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
     ) -> Result<Option<(ExecutedBlock, T)>, NodeError> {
         let code_cache = Some(self.code_cache.clone());
-        let read = self
-            .workers
-            .install(|| BalBlock::load_parent_values(input, access_list, state, code_cache));
+        let read = self.workers.install(|| {
+            BalExecutableBlock::load_parent_values(input, access_list, state, code_cache)
+        });
         let Some(bal_block) = read.map_err(ExecutionError::from)? else { return Ok(None) };
         let execute = || {
             let running = Stopwatch::start();
@@ -35,7 +35,7 @@ impl BlockBuilder {
         let (executed, output) = thread::scope(|scope| {
             let thread = thread::Builder::new().name("listed-block".to_owned());
             let executing = thread.spawn_scoped(scope, execute).map_err(NodeError::ThreadSpawn)?;
-            let output = on_diff(bal_block.diff());
+            let output = on_diff(bal_block.implied_state_diff());
             Ok::<_, NodeError>((executing.join().unwrap_or(None), output))
         })?;
         match executed {

@@ -4,23 +4,23 @@
 use super::{
     ReplicatedChain,
     account_prefetch::PrefetchedStateReader,
-    block_capacity::BlockCapacityEstimator,
-    staged_block::{DeferredReplayFeedback, StagedReplayBlock},
+    block_capacity_estimate::BlockCapacityEstimator,
+    uploaded_replay_block::{DeferredReplayMeasurements, StagedReplayBlock},
 };
 use crate::{
     clock::{Stopwatch, measure_run_time},
     error::NodeError,
-    observe::{block_execution::BlockExecutionRecord, timeline::BlockBuildTimes},
-    sharing::distributor::{ExecutionCostSamples, ExecutionDistributor},
+    observe::{block_timeline::BlockBuildTimes, execution_attribution::BlockExecutionRecord},
+    sharing::execution_distributor::{ExecutionCostSamples, ExecutionDistributor},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::U256;
-use blockraft_api::{BuilderExecutionReason, ExecutionDisagreement};
+use blockraft_api::{ExecutionDisagreement, TxLocalExecutionReason};
 use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BlockExecutionInput, BuiltBlock, CodeCache, ExecutedBlock,
-    ExecutionDeadline, ExecutionError, ExecutionOptions, ParallelBlockResult,
-    RingBufferSkippingState, SpeculativeTxOutcome, TxTimeoutWatchdog, build_block_parallel,
-    execute_block_parallel, execute_block_share, next_block_header,
+    ExecutionDeadline, ExecutionError, ExecutionOptions, ParallelExecutionResult,
+    SpeculativeTxOutcome, SystemSlotSkippingReader, TxTimeoutWatchdog, build_block_parallel,
+    execute_block_parallel, execute_tx_subset, next_block_header,
 };
 use blockraft_primitives::{
     ChainSpec, StateReader, Transaction, TransactionDropReason,
@@ -28,11 +28,11 @@ use blockraft_primitives::{
 };
 use blockraft_replica::{
     BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, LocalBlockOptions,
-    TxSelectionLimit, state_after_unapplied,
+    TxSelectionLimit, state_after_unapplied_blocks,
 };
 use blockraft_scheduler::{
-    BlockToExecute, ExecutionFeedback, ExecutionTime, JobBlockSource, LocalExecutionPlan,
-    PoolBlockParams,
+    BlockExecutionFeedback, BlockToExecute, ExecutionJobBlockSource, ExecutionTime,
+    LocalExecutionPlan, PoolBlockBuildParams,
 };
 use parking_lot::Mutex;
 use rayon::ThreadPool;
@@ -69,7 +69,7 @@ pub(crate) struct BlockBuilder {
     pub(crate) watchdog: TxTimeoutWatchdog,
     /// The block of another chain that is being replayed, decoded and held in memory.
     pub(super) staged_replay_block: Mutex<Option<Arc<StagedReplayBlock>>>,
-    pub(super) replay_feedback: Mutex<Option<DeferredReplayFeedback>>,
+    pub(super) replay_feedback: Mutex<Option<DeferredReplayMeasurements>>,
     /// Distributes block execution across members. Set once the node can reach other members.
     distributor: OnceLock<ExecutionDistributor>,
 }
@@ -91,15 +91,15 @@ pub(crate) enum ParentStateAvailability {
 
 /// A callback that describes a block to the members that help to execute it. Its argument is the
 /// number of leading candidates that are distributed.
-type JobBlockSourceFn<'a> = &'a dyn Fn(usize) -> JobBlockSource;
+type DescribeDistributedBlockFn<'a> = &'a dyn Fn(usize) -> ExecutionJobBlockSource;
 
 /// Returns `source` if other members have the block's state, and otherwise the reason to run the
 /// block here.
 fn source_if_state_is_shared(
     has_state: bool,
-    source: JobBlockSourceFn<'_>,
-) -> Result<JobBlockSourceFn<'_>, BuilderExecutionReason> {
-    has_state.then_some(source).ok_or(BuilderExecutionReason::LocalState)
+    source: DescribeDistributedBlockFn<'_>,
+) -> Result<DescribeDistributedBlockFn<'_>, TxLocalExecutionReason> {
+    has_state.then_some(source).ok_or(TxLocalExecutionReason::LocalState)
 }
 
 /// Fails unless a header decodes to itself. The leader applies its own entries without decoding
@@ -264,40 +264,40 @@ impl BlockBuilder {
         }
         let input = plan.execution_input();
         let source = |count: usize| {
-            JobBlockSource::Pool(PoolBlockParams {
+            ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
                 term: order.proposer.term,
                 timestamp: input.attributes.timestamp,
                 fee_recipient: input.attributes.fee_recipient,
                 gas_limit: input.attributes.gas_limit,
-                pool_index: plan.applied_log_index,
+                pool_log_index: plan.applied_log_index,
                 admission_ids: plan.admission_ids()[..count].to_vec(),
             })
         };
         // Other members may not have a fork's base values yet.
         let mut source =
             source_if_state_is_shared(!plan.has_overrides() && base.is_none(), &source);
-        if source.is_ok() && order.instant_batch.is_some() {
+        if source.is_ok() && order.instant_mining_batch.is_some() {
             source = Err(self
                 .distributor
                 .get()
-                .map_or(BuilderExecutionReason::Off, |it| it.small_block_reason()));
+                .map_or(TxLocalExecutionReason::Off, |it| it.small_block_reason()));
         }
-        let state = state_after_unapplied(view, plan.unapplied_blocks);
+        let state = state_after_unapplied_blocks(view, plan.unapplied_blocks);
         // A read of a fork's state may be a request to its upstream.
-        let prefetched = if base.is_none() { input.candidates } else { &[] };
+        let prefetched = if base.is_none() { input.candidate_transactions } else { &[] };
         let estimate = self.capacity.lock().estimate(
             prefetched,
             input.attributes.gas_limit,
             order.execution_time_max,
         );
         let state = PrefetchedStateReader::new(state, &prefetched[..estimate.count], &self.workers);
-        let state = RingBufferSkippingState::new(state, base.as_ref().map(|_| &input));
+        let state = SystemSlotSkippingReader::new(state, base.as_ref().map(|_| &input));
         let distribute =
             |block: &BlockExecutionInput<'_>| self.distribute_execution(block, source, &state);
         let mut built =
             self.execute_candidates(&input, distribute, order.execution_time_max, &state)?;
-        built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
-        base.as_ref().map_or(Ok(()), |base| base.block_until_logged())?;
+        built.diff = plan.diff_with_dev_edits(&*self.chain, built.diff, &state)?;
+        base.as_ref().map_or(Ok(()), |base| base.block_until_replicated())?;
         Ok(built)
     }
 
@@ -306,14 +306,14 @@ impl BlockBuilder {
         &self,
         parent: &Sealed<Header>,
         attributes: &BlockAttributes,
-        candidates: &[Transaction],
+        candidate_transactions: &[Transaction],
         availability: ParentStateAvailability,
         state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
         let spec = &*self.payload_spec();
-        let input = BlockBuildInput { spec, parent, attributes, candidates };
+        let input = BlockBuildInput { spec, parent, attributes, candidate_transactions };
         let source = |_: usize| {
-            JobBlockSource::Payload(Arc::new(next_block_header(spec, parent, attributes)))
+            ExecutionJobBlockSource::Payload(Arc::new(next_block_header(spec, parent, attributes)))
         };
         let source =
             source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
@@ -326,22 +326,23 @@ impl BlockBuilder {
     }
 
     /// Executes a block from outside the cluster on its parent's state, and checks its header.
-    /// `prefix_outcomes` are those of the first transactions, if they have run already.
+    /// `pre_executed_tx_outcomes` are those of the first transactions, if they have run already.
     pub(crate) fn execute_payload(
         &self,
         input: BlockExecutionInput<'_>,
-        prefix_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
+        pre_executed_tx_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
         availability: ParentStateAvailability,
         state: &impl StateReader,
     ) -> Result<ExecutedBlock, ExecutionError> {
         let BlockExecutionInput { header, transactions, .. } = input;
-        let source = |_: usize| JobBlockSource::Payload(Arc::new(header.clone()));
+        let source = |_: usize| ExecutionJobBlockSource::Payload(Arc::new(header.clone()));
         let source =
             source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
-        let (remote_outcomes, samples, dispatch) = self.distribute_execution(&input, source, state);
-        let early_count = prefix_outcomes.len();
+        let (remote_tx_outcomes, samples, dispatch) =
+            self.distribute_execution(&input, source, state);
+        let early_count = pre_executed_tx_outcomes.len();
         let planned = self.planned_execution_options(&input, &dispatch);
-        let options = ExecutionOptions { remote_outcomes, prefix_outcomes, ..planned };
+        let options = ExecutionOptions { remote_tx_outcomes, pre_executed_tx_outcomes, ..planned };
         let (result, mut time) = self.run_timed_on_workers(transactions, || {
             execute_block_parallel(&input, state, options)
         })?;
@@ -361,12 +362,12 @@ impl BlockBuilder {
                 time,
             ),
         );
-        self.record_execution(header, dispatch, result.executed_again);
+        self.record_execution(header, dispatch, result.reexecuted_tx_count);
         Ok(result.block)
     }
 
     /// Runs candidate transactions on the parent's state until the block is full or
-    /// `execution_time_max` has passed. `distribute` receives the candidates that will probably
+    /// `time_max` has passed. `distribute` receives the candidates that will probably
     /// fit, and may have other members execute them.
     pub(super) fn execute_candidates(
         &self,
@@ -381,7 +382,8 @@ impl BlockBuilder {
         time_max: Option<Duration>,
         state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
-        let BlockBuildInput { spec, parent, attributes, candidates: transactions } = *input;
+        let BlockBuildInput { spec, parent, attributes, candidate_transactions: transactions } =
+            *input;
         let header = &next_block_header(spec, parent, attributes);
         let stopwatch = Stopwatch::start();
         let estimate = self.capacity.lock().estimate(transactions, header.gas_limit, time_max);
@@ -393,13 +395,13 @@ impl BlockBuilder {
             ommers: &[],
             withdrawals: &[],
         };
-        let (remote_outcomes, samples, dispatch) = distribute(&block);
+        let (remote_tx_outcomes, samples, dispatch) = distribute(&block);
         let is_distributed = dispatch.local_reason.is_none();
         // The remaining candidates wait for the next block: here they would run while the other
         // members are idle.
         let is_cut = is_distributed && estimate.is_limited_by_time;
-        let candidates = if is_cut { shared } else { transactions };
-        let input = &BlockBuildInput { candidates, ..*input };
+        let candidate_transactions = if is_cut { shared } else { transactions };
+        let input = &BlockBuildInput { candidate_transactions, ..*input };
         let watchdog = Some(self.watchdog.clone());
         let planned = self.planned_execution_options(&block, &dispatch);
         // The time limit starts here, so that outcomes which other members have computed are not
@@ -407,16 +409,17 @@ impl BlockBuilder {
         let running = Stopwatch::start();
         let deadline =
             time_max.map(|time| ExecutionDeadline::new(move || running.elapsed() >= time));
-        let options = ExecutionOptions { remote_outcomes, watchdog, deadline, ..planned };
-        let (result, time) =
-            self.run_timed_on_workers(candidates, || build_block_parallel(input, state, options))?;
+        let options = ExecutionOptions { remote_tx_outcomes, watchdog, deadline, ..planned };
+        let (result, time) = self.run_timed_on_workers(candidate_transactions, || {
+            build_block_parallel(input, state, options)
+        })?;
         if is_distributed {
             running.record_stage("commit");
         }
-        let ParallelBlockResult {
+        let ParallelExecutionResult {
             block,
             valid_remote_indices: used_outcomes,
-            executed_again,
+            reexecuted_tx_count,
             written_locations,
             ..
         } = result;
@@ -427,10 +430,12 @@ impl BlockBuilder {
         };
         let feedback = samples.into_feedback(&dispatch, &block.receipts, written_locations, time);
         match self.distributor.get() {
-            Some(distributor) if is_distributed => distributor.defer_feedback(candidates, feedback),
-            _ => self.update_planner(candidates, &feedback),
+            Some(distributor) if is_distributed => {
+                distributor.defer_feedback(candidate_transactions, feedback)
+            }
+            _ => self.update_planner(candidate_transactions, &feedback),
         }
-        self.record_execution(header, dispatch, executed_again);
+        self.record_execution(header, dispatch, reexecuted_tx_count);
         let gas_limits =
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
         let mut capacity = self.capacity.lock();
@@ -458,23 +463,23 @@ impl BlockBuilder {
     fn distribute_execution(
         &self,
         input: &BlockExecutionInput<'_>,
-        source: Result<JobBlockSourceFn<'_>, BuilderExecutionReason>,
+        source: Result<DescribeDistributedBlockFn<'_>, TxLocalExecutionReason>,
         state: &impl StateReader,
     ) -> (Vec<(usize, SpeculativeTxOutcome)>, ExecutionCostSamples, BlockExecutionRecord) {
         let (Some(distributor), Ok(source)) = (self.distributor.get(), source) else {
-            let reason = source.err().unwrap_or(BuilderExecutionReason::Off);
+            let reason = source.err().unwrap_or(TxLocalExecutionReason::Off);
             let dispatch = BlockExecutionRecord::local(self.chain.store.identity().node_id, reason);
             return (Vec::new(), ExecutionCostSamples::default(), dispatch);
         };
         let work = || BlockToExecute {
             height: input.header.number,
-            parent: input.header.parent_hash,
-            version: self.chain.store.settings().cluster_version(),
+            parent_hash: input.header.parent_hash,
+            cluster_version: self.chain.store.settings().cluster_version(),
             source: source(input.transactions.len()),
             transactions: input.transactions.to_vec(),
         };
         let run_local = |indices: &[usize]| {
-            execute_block_share(input, state, indices, self.base_execution_options())
+            execute_tx_subset(input, state, indices, self.base_execution_options())
         };
         let (outcomes, dispatch) = distributor.distribute_block(work, &self.workers, run_local);
         let (outcomes, samples) = self.workers.install(|| outcomes.decode());
@@ -498,7 +503,7 @@ impl BlockBuilder {
         metrics::counter!("blockraft_execution_seeds_kept_total").increment(0);
     }
 
-    fn update_planner(&self, transactions: &[Transaction], feedback: &ExecutionFeedback) {
+    fn update_planner(&self, transactions: &[Transaction], feedback: &BlockExecutionFeedback) {
         if let Some(distributor) = self.distributor.get() {
             distributor.update_planner(transactions, feedback);
         }
@@ -528,7 +533,7 @@ impl BlockBuilder {
         };
         ExecutionOptions {
             threads: if plan.is_serial { 1 } else { self.thread_count() },
-            planned_threads: plan.thread_by_tx,
+            thread_by_tx: plan.thread_by_tx,
             record_writes: plan.record_writes,
             ..self.base_execution_options()
         }
@@ -547,7 +552,7 @@ impl BlockBuilder {
 /// Counts the transactions that leave the pool unexecuted, and logs those that the executor cannot
 /// run.
 fn report_dropped_transactions(BlockProposal { block, block_entry, .. }: &BlockProposal) {
-    for (tx, dropped) in block.dropped_transactions.iter().zip(&block_entry.dropped) {
+    for (tx, dropped) in block.dropped_transactions.iter().zip(&block_entry.dropped_transactions) {
         let label = match dropped.reason {
             TransactionDropReason::Invalid => "invalid",
             TransactionDropReason::Poison => {

@@ -3,20 +3,20 @@
 
 use super::{
     BlockBuilder,
-    staged_block::{DeferredReplayFeedback, StagedReplayBlock},
+    uploaded_replay_block::{DeferredReplayMeasurements, StagedReplayBlock},
 };
 use crate::{
-    clock::Stopwatch, observe::block_execution::BlockExecutionRecord,
-    sharing::distributor::ExecutionDistributor,
+    clock::Stopwatch, observe::execution_attribution::BlockExecutionRecord,
+    sharing::execution_distributor::ExecutionDistributor,
 };
 use alloy_primitives::{B256, keccak256};
 use blockraft_api::BlockReplayResult;
 use blockraft_execution::{
     BlockExecutionInput, ExecutionError, ExecutionOptions, execute_block_parallel,
-    execute_block_share,
+    execute_tx_subset,
 };
 use blockraft_primitives::{NodeId, limits::REPLAY_BLOCK_BYTES_MAX};
-use blockraft_scheduler::{BlockToExecute, JobBlockSource};
+use blockraft_scheduler::{BlockToExecute, ExecutionJobBlockSource};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 
@@ -75,9 +75,9 @@ impl BlockBuilder {
         let input = BlockExecutionInput { spec, header, transactions, ommers: &[], withdrawals };
         let work = || BlockToExecute {
             height: REPLAY_SENTINEL_HEIGHT,
-            parent: upload_hash,
-            version: self.chain.store.settings().cluster_version(),
-            source: JobBlockSource::Payload(header.clone()),
+            parent_hash: upload_hash,
+            cluster_version: self.chain.store.settings().cluster_version(),
+            source: ExecutionJobBlockSource::Payload(header.clone()),
             transactions: transactions.clone(),
         };
         if let Some(last) =
@@ -87,17 +87,17 @@ impl BlockBuilder {
         }
         let dispatch = Stopwatch::start();
         let run_local = |indices: &[usize]| {
-            execute_block_share(&input, state, indices, self.base_execution_options())
+            execute_tx_subset(&input, state, indices, self.base_execution_options())
         };
         let (outcomes, record) = distributor.distribute_block(work, &self.workers, run_local);
-        let (remote_outcomes, samples) = self.workers.install(|| outcomes.decode());
+        let (remote_tx_outcomes, samples) = self.workers.install(|| outcomes.decode());
         let dispatch = dispatch.elapsed();
-        let outcome_count = remote_outcomes.len();
+        let outcome_count = remote_tx_outcomes.len();
 
         let commit = Stopwatch::start();
         let options = ExecutionOptions {
             threads: self.thread_count(),
-            remote_outcomes,
+            remote_tx_outcomes,
             record_writes: true,
             ..self.base_execution_options()
         };
@@ -112,7 +112,7 @@ impl BlockBuilder {
         let record = BlockExecutionRecord { used_outcomes, included_candidates, ..record };
         let feedback =
             samples.into_feedback(&record, &executed.receipts, result.written_locations, time);
-        *self.replay_feedback.lock() = Some(DeferredReplayFeedback {
+        *self.replay_feedback.lock() = Some(DeferredReplayMeasurements {
             upload_hash,
             transactions: transactions.clone(),
             feedback,
@@ -137,7 +137,7 @@ impl BlockBuilder {
             dispatch_seconds: dispatch.as_secs_f64(),
             commit_seconds: commit.as_secs_f64(),
             conflicts: outcome_count - result.valid_remote_outcome_count,
-            executed_again: result.executed_again,
+            executed_again: result.reexecuted_tx_count,
         };
         Ok((round, parts))
     }

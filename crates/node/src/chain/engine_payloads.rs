@@ -7,7 +7,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::{
     LogEntry, StateDiff, is_new_head_entry, is_submitted_payload_entry,
     limits::{
-        ENGINE_PAYLOAD_BUILD_COUNT_MAX, ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX,
+        ENGINE_PAYLOAD_BUILD_COUNT_MAX, ENGINE_PAYLOAD_STATE_KEYS_MAX, ENGINE_REORG_BLOCK_COUNT_MAX,
     },
 };
 use blockraft_raft::partial_application_payload;
@@ -57,8 +57,8 @@ impl HeadStateTrie {
         let head = self.store.head();
         // The blocks of a followed chain become the head in batches.
         let is_next = branch.payloads.is_empty() || self.store.settings().is_following_upstream();
-        if is_next && branch.ancestor.1 == head.hash() {
-            let blocks = branch.payloads.iter().map(|it| (it.header.hash(), &it.entry.diff));
+        if is_next && branch.committed_ancestor.1 == head.hash() {
+            let blocks = branch.payloads.iter().map(|it| (it.header.hash(), &it.log_entry.diff));
             self.advance_to(&mut cell, blocks)?;
             let trie = cell.trie()?;
             trie.try_update(diff)?;
@@ -67,17 +67,17 @@ impl HeadStateTrie {
             return Ok(root);
         }
         self.revert_unapplied_blocks(&mut cell)?;
-        let (number, hash) = branch.ancestor;
+        let (number, hash) = branch.committed_ancestor;
         if self.store.header(number)?.is_none_or(|header| header.hash() != hash) {
             return Err(ReplicaError::HeadMoved { got: head.hash(), expected: hash }.into());
         }
         let view = self.store.state_view_with_edits(head.number, None)?;
         let unwind_diff = if number < head.number {
-            Some(self.store.reverse_diff_since(number, ENGINE_PAYLOAD_KEY_COUNT_MAX)?)
+            Some(self.store.reverse_diff_since(number, ENGINE_PAYLOAD_STATE_KEYS_MAX)?)
         } else {
             None
         };
-        let on_branch = branch.payloads.iter().map(|payload| &payload.entry.diff);
+        let on_branch = branch.payloads.iter().map(|payload| &payload.log_entry.diff);
         let diffs: Vec<&StateDiff> = unwind_diff.iter().chain(on_branch).chain([&**diff]).collect();
         let undo = diffs
             .iter()

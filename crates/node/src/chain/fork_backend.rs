@@ -1,18 +1,20 @@
 //! Manages a fork's access to its upstream state: replaces it when the chain is replaced, and
 //! fetches a block's base values in bulk before the block is built.
 
-use super::{BlockBuilder, ReplicatedChain, apply::StoredStepOutput};
+use super::{BlockBuilder, ReplicatedChain, apply_log_entry::AppliedEntryStepOutput};
 use crate::error::NodeError;
 use alloy_primitives::Address;
 use blockraft_execution::{
-    BlockBuildInput, ExecutionError, RingBufferSkippingState, build_block_parallel,
+    BlockBuildInput, ExecutionError, SystemSlotSkippingReader, build_block_parallel,
 };
 use blockraft_primitives::limits::FORK_BUILD_FETCH_TIMEOUT_MS;
 use blockraft_replica::{
-    AppliedStepEffects, BlockBuildPlan, ReplaceChainStep, state_after_unapplied,
+    BlockBuildPlan, LogEntryStepEffects, ReplaceChainStep, state_after_unapplied_blocks,
 };
 use blockraft_storage::{StateView, state_transfer::StagedGeneration};
-use blockraft_upstream::{ForkBackend, ForkOriginBlock, TrialRunStateReader, UpstreamStateKey};
+use blockraft_upstream::{
+    ForkBackend, ForkOriginBlock, SpeculativeForkStateReader, UpstreamStateKey,
+};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 impl ReplicatedChain {
@@ -44,7 +46,7 @@ impl ReplicatedChain {
         let _change = self.store.begin_head_change();
         self.store.install_generation(staged)?;
         self.set_fork_backend(Some(base));
-        old.switch_logging_to(unlogged);
+        old.switch_replication_to(unlogged);
         Ok(())
     }
 
@@ -55,8 +57,8 @@ impl ReplicatedChain {
     pub(super) fn restart_from_genesis(
         &self,
         restart: ReplaceChainStep,
-    ) -> Result<StoredStepOutput, NodeError> {
-        let refuse = |reason| Ok(self.apply_update(restart.refusal_step(reason)));
+    ) -> Result<AppliedEntryStepOutput, NodeError> {
+        let refuse = |reason| Ok(self.apply_update(restart.step_if_fork_unreadable(reason)));
         let staged = self.next_fork_backend.lock().take();
         let origin = ForkOriginBlock::from_genesis(&restart.genesis);
         let is_staged = staged.as_ref().map(|base| base.origin().hash)
@@ -84,19 +86,20 @@ impl ReplicatedChain {
             };
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
-        let AppliedStepEffects { changes, event, result } = restart.update.apply(self, &mut pool);
+        let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
+            restart.initial_update.apply(self, &mut pool);
         self.store.reset_to_new_genesis(
             restart.genesis,
-            changes,
+            storage_changes,
             base.clone().map(|base| Arc::new(base) as _),
         )?;
         self.set_fork_backend(base);
         if let Some((old, unlogged)) = hand_over {
-            old.switch_logging_to(unlogged);
+            old.switch_replication_to(unlogged);
         }
         self.trie.reopen(&mut trie)?;
         *pool = self.load_stored_pool()?;
-        Ok((event, result))
+        Ok((chain_event, entry_result))
     }
 }
 
@@ -112,19 +115,19 @@ impl BlockBuilder {
     ) -> Result<(), NodeError> {
         let input = plan.execution_input();
         let unapplied = plan.unapplied_blocks;
-        let missing_in = |trial: &Arc<TrialRunStateReader>,
+        let missing_in = |trial: &Arc<SpeculativeForkStateReader>,
                           is_wanted: &dyn Fn(Address) -> bool|
          -> Result<Vec<UpstreamStateKey>, NodeError> {
-            let wanted = input.candidates.iter().filter(|tx| is_wanted(tx.signer()));
+            let wanted = input.candidate_transactions.iter().filter(|tx| is_wanted(tx.signer()));
             let candidates: Vec<_> = wanted.cloned().collect();
             let state =
-                state_after_unapplied(view.clone().with_fork_base(trial.clone()), unapplied);
-            let input = BlockBuildInput { candidates: &candidates, ..input };
+                state_after_unapplied_blocks(view.clone().with_fork_base(trial.clone()), unapplied);
+            let input = BlockBuildInput { candidate_transactions: &candidates, ..input };
             let options = blockraft_execution::ExecutionOptions {
                 watchdog: Some(self.watchdog.clone()),
                 ..self.base_execution_options()
             };
-            let state = RingBufferSkippingState::new(state, Some(&input));
+            let state = SystemSlotSkippingReader::new(state, Some(&input));
             let built = build_block_parallel(&input, &state, options);
             let missing = trial.take_missing_keys();
             match built {
@@ -133,10 +136,10 @@ impl BlockBuilder {
             }
         };
         let missing_for = |is_wanted: &dyn Fn(Address) -> bool| {
-            missing_in(&TrialRunStateReader::new(base), is_wanted)
+            missing_in(&SpeculativeForkStateReader::new(base), is_wanted)
         };
         let mut held: BTreeSet<Address> = base.deferred_sender_reasons().into_keys().collect();
-        let trial = TrialRunStateReader::for_block(base, input.candidates.len());
+        let trial = SpeculativeForkStateReader::for_block(base, input.candidate_transactions.len());
         loop {
             let missing = missing_in(&trial, &|sender| !held.contains(&sender))?;
             let Err(error) = base
@@ -151,7 +154,7 @@ impl BlockBuilder {
                 return Err(error.into());
             }
             let senders: BTreeSet<Address> = input
-                .candidates
+                .candidate_transactions
                 .iter()
                 .map(|tx| tx.signer())
                 .filter(|sender| !held.contains(sender))
@@ -166,7 +169,7 @@ impl BlockBuilder {
                 missing_by_sender.extend(senders.last().map(|sender| (*sender, missing)));
             }
             for (sender, keys) in missing_by_sender {
-                base.defer_sender(sender, keys, &error);
+                base.defer_sender_transactions(sender, keys, &error);
                 held.insert(sender);
             }
         }

@@ -9,7 +9,7 @@ impl ReplicatedChain {
     pub(crate) fn current_chain_point(&self) -> HeadAtLogIndex {
         loop {
             let applied = self.store.applied_position();
-            let head = self.store.shared_head();
+            let head = self.store.head_arc();
             if self.store.applied_index() == applied.position.map(|position| position.index) {
                 let position = applied.position.unwrap_or_default();
                 let exact = Some((position.term, applied.next_admission.0));

@@ -2,7 +2,7 @@
 //! shard.
 
 use crate::{clock::Stopwatch, error::NodeError};
-use blockraft_primitives::limits::{OVERLAY_BLOCK_COUNT_MAX, OVERLAY_KEY_COUNT_MAX};
+use blockraft_primitives::limits::{UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX};
 use blockraft_storage::{PersistBacklog, Store};
 use parking_lot::{Condvar, Mutex};
 use std::{
@@ -227,7 +227,8 @@ impl PersistenceService {
 /// Returns whether the backlog of unpersisted blocks is small enough to apply another entry.
 pub(crate) fn has_backlog_capacity(store: &Store) -> bool {
     let backlog = store.unpersisted_backlog();
-    backlog.block_count < OVERLAY_BLOCK_COUNT_MAX && backlog.key_count < OVERLAY_KEY_COUNT_MAX
+    backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
+        && backlog.key_count < UNPERSISTED_STATE_KEY_COUNT_MAX
 }
 
 #[cfg(test)]

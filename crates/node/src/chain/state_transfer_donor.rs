@@ -3,12 +3,12 @@
 
 use crate::peers::{
     state_download::{TransferChunkRequest, encode_transfer_chunk},
-    wire,
+    wire_messages,
 };
 use blockraft_primitives::{
     NodeId,
     limits::{LEADER_FREE_DISK_BYTES_MIN, STATE_TRANSFER_RETENTION_MS},
-    node_number,
+    node_number_from_raft_id,
 };
 use blockraft_raft::PeerHandlerError;
 use blockraft_storage::{StorageError, Store, state_transfer::StateTransferDonor};
@@ -78,8 +78,8 @@ impl StateTransferDonorService {
         if self.is_suspended.load(Ordering::Relaxed) {
             return Err(PeerHandlerError("this member waits for the state itself".to_owned()));
         }
-        let TransferChunkRequest { request, offset } = wire::from_postcard(request)?;
-        let peer = node_number(peer);
+        let TransferChunkRequest { request, offset } = wire_messages::from_postcard(request)?;
+        let peer = node_number_from_raft_id(peer);
         let part = if offset == 0 {
             let donor = self.with_session(|session| session.donor.clone());
             donor

@@ -4,7 +4,7 @@
 use crate::error::NodeError;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::Address;
-use blockraft_execution::request_contract_addresses;
+use blockraft_execution::execution_request_contracts;
 use blockraft_primitives::StateReader;
 use blockraft_storage::Store;
 
@@ -33,7 +33,7 @@ pub(crate) fn missing_system_contracts(store: &Store) -> Result<Vec<Address>, No
     };
     let view = store.state_view(store.head().number)?;
     let mut missing = Vec::new();
-    for &address in request_contract_addresses(spec, activation_time) {
+    for &address in execution_request_contracts(spec, activation_time) {
         if !view.account(address)?.is_some_and(|account| account.has_code()) {
             missing.push(address);
         }

@@ -8,8 +8,8 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use alloy_trie::{TrieAccount, root::state_root_unhashed, root::storage_root_unhashed};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AccountProof, AdmissionBatch, ClusterGenesis, LogPosition,
-    MemoryState, StateDiff, Transaction, fixture_network_config,
+    AccountChange, AccountDiff, AccountProof, ClusterGenesis, MemoryState, RaftLogPosition,
+    StateDiff, Transaction, TxAdmissionBatch, fixture_network_config,
 };
 use blockraft_replica::{
     AppliedEntryResult, BlockBuildRequest, BlockProposal, BlockProposer, LocalBlockOptions,
@@ -172,9 +172,9 @@ impl ChainTestHarness {
         }
     }
 
-    fn next_position(&mut self) -> LogPosition {
+    fn next_position(&mut self) -> RaftLogPosition {
         self.log_index += 1;
-        LogPosition { term: 1, leader: 1, index: self.log_index }
+        RaftLogPosition { term: 1, leader: 1, index: self.log_index }
     }
 
     fn sign_transaction(&mut self, to: Address, value: u64, input: Vec<u8>) -> Transaction {
@@ -238,7 +238,7 @@ impl ChainTestHarness {
     pub(crate) fn admit_random_transactions(&mut self) -> Bytes {
         let count = self.rng.random_range(0..12);
         let transactions = (0..count).map(|_| self.random_transaction()).collect();
-        let entry = AdmissionBatch { transactions }.encode_entry();
+        let entry = TxAdmissionBatch { transactions }.encode_entry();
         let position = self.next_position();
         self.append_to_raft_log(&entry);
         match self.chain.apply_log_entry(position, &entry).unwrap() {
@@ -296,11 +296,11 @@ fn build_order_on(
         now_ms: 1000 * (parent.timestamp + seconds),
         proposer: BlockProposer { term: seconds, member_number: seconds },
         local_options: chain.local_options,
-        last_command_index: 0,
+        last_dev_command_index: 0,
         unapplied_blocks: unapplied.to_vec(),
         in_flight_nonces: Arc::new(in_flight),
         execution_time_max: None,
-        instant_batch: None,
+        instant_mining_batch: None,
     }
 }
 
@@ -393,7 +393,7 @@ fn admit_storage_writes(world: &mut ChainTestHarness, count: u64) {
             Vec::new(),
         ));
     }
-    let entry = AdmissionBatch { transactions }.encode_entry();
+    let entry = TxAdmissionBatch { transactions }.encode_entry();
     let position = world.next_position();
     world.chain.apply_log_entry(position, &entry).unwrap();
 }
@@ -455,7 +455,7 @@ fn proof_matches_the_requested_block_while_blocks_are_applied() {
         });
         for entry in entries.iter().flatten() {
             world.log_index += 1;
-            let position = LogPosition { term: 1, leader: 1, index: world.log_index };
+            let position = RaftLogPosition { term: 1, leader: 1, index: world.log_index };
             chain.apply_log_entry(position, entry).unwrap();
         }
     });
@@ -465,7 +465,7 @@ fn proof_matches_the_requested_block_while_blocks_are_applied() {
 fn generate_log_entries(mut world: ChainTestHarness, blocks: usize) -> Vec<[Bytes; 2]> {
     let entries = (0..blocks).map(|_| {
         let transactions = (0..4).map(|_| world.random_transaction()).collect();
-        let admit = AdmissionBatch { transactions }.encode_entry();
+        let admit = TxAdmissionBatch { transactions }.encode_entry();
         let position = world.next_position();
         world.chain.apply_log_entry(position, &admit).unwrap();
         let block = world.build().encoded_entry;
@@ -614,7 +614,7 @@ fn block_building_runs_concurrently_with_parent_apply_and_proofs() {
         world.admit_random_transactions();
         let order = build_order_on(&world.chain, &[proposal.block.clone()], 1);
         world.log_index += 1;
-        let position = LogPosition { term: 1, leader: 1, index: world.log_index };
+        let position = RaftLogPosition { term: 1, leader: 1, index: world.log_index };
         let chain = &world.chain;
         let builder = &world.builder;
         proposal = std::thread::scope(|scope| {

@@ -1,20 +1,20 @@
 //! The state trie of this node: at the head, at earlier blocks, and on disk (decision 0010).
 
+mod database_node_source;
 mod head_trie;
 mod historical_reads;
 mod historical_trie;
+mod integrity_check;
 mod lazy_thread_pool;
 mod maintenance;
 mod open;
 mod proofs;
-mod scrub;
-mod stored_source;
+mod reverse_diff;
 #[cfg(test)]
 mod tests;
-mod undo;
 
 pub(crate) use head_trie::{HeadStateTrie, TrieBlockUpdate};
 pub(crate) use historical_trie::verify_historical_state_root;
 pub(crate) use maintenance::TrieMaintenance;
 pub(crate) use open::{build_trie_table, default_trie_memory_bytes, open_state_trie};
-pub(crate) use undo::compute_undo_diff;
+pub(crate) use reverse_diff::compute_undo_diff;

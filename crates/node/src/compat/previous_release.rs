@@ -6,7 +6,7 @@
 
 use crate::peers::{PeerClient, state_download};
 use blockraft_api::ClusterStatus;
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_scheduler::{PeerNodeStatus, PeerRequest, PeerResponse};
 use blockraft_storage::{Store, state_transfer};
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) const PREVIOUS_RELEASE_FEATURES: &str = "settings,fromBlock,gasLimit,
 /// Returns whether `leader` responds that a majority has confirmed its leadership.
 pub(crate) async fn confirms_leadership(peers: &PeerClient, leader: NodeId) -> bool {
     let response = peers.request(leader, &PeerRequest::Status).await;
-    matches!(response, Ok(PeerResponse::Status(status)) if status.leader == Some(node_number(leader)))
+    matches!(response, Ok(PeerResponse::Status(status)) if status.leader == Some(node_number_from_raft_id(leader)))
 }
 
 /// Responds to [`PeerRequest::Status`] with this member's term, leader, applied index and head.
@@ -33,7 +33,7 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> PeerR
     // The head is read first, so that the applied index covers it.
     let head = store.head();
     let applied = store.applied_position().position;
-    let cluster = cluster.valid_at(Instant::now(), head.number);
+    let cluster = cluster.still_valid_at(Instant::now(), head.number);
     PeerResponse::Status(PeerNodeStatus {
         node: store.identity().node_id,
         term: cluster.term,
@@ -48,7 +48,7 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> PeerR
 #[derive(Debug, thiserror::Error)]
 #[error(
     "node {} does not respond, or runs a release that cannot reset a fork to another block: start, upgrade or remove it first",
-    node_number(*.0)
+    node_number_from_raft_id(*.0)
 )]
 pub(crate) struct ForkResetUnsupported(NodeId);
 

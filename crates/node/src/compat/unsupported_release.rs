@@ -5,8 +5,8 @@
 //! refuses it, and 86d84a7 omits the details), or by a request that no later release sends.
 
 use crate::peers::{PeerMessageKind, state_download::StateDownloadError};
-use blockraft_primitives::{NodeId, node_number};
-use blockraft_raft::{PeerTransportError, TrafficPlane};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_raft::{PeerTrafficClass, PeerTransportError};
 use blockraft_scheduler::PeerRequest;
 
 /// Data plane message kinds that only unsupported releases send: the requests for a snapshot file
@@ -14,23 +14,25 @@ use blockraft_scheduler::PeerRequest;
 const OBSOLETE_MESSAGE_KINDS: [u8; 2] = [1, 52];
 
 /// Returns whether only an unsupported release sends this request.
-pub(crate) fn is_obsolete_request(plane: TrafficPlane, kind: u8, payload: &[u8]) -> bool {
+pub(crate) fn is_obsolete_request(plane: PeerTrafficClass, kind: u8, payload: &[u8]) -> bool {
     match plane {
         // The parts of a snapshot file.
-        TrafficPlane::Snapshot => (1..=4).contains(&kind),
-        TrafficPlane::Data => {
+        PeerTrafficClass::Snapshot => (1..=4).contains(&kind),
+        PeerTrafficClass::Data => {
             OBSOLETE_MESSAGE_KINDS.contains(&kind)
                 || (kind == PeerMessageKind::Fitness as u8 && payload.is_empty())
         }
-        TrafficPlane::Control | TrafficPlane::Replication | TrafficPlane::Execution => false,
+        PeerTrafficClass::Control | PeerTrafficClass::Replication | PeerTrafficClass::Execution => {
+            false
+        }
     }
 }
 
 /// Returns whether this is the request with which release 850412d starts from an empty directory.
 /// That release exits at the first entry that it cannot read, so it can be recognised only while it
 /// waits for the response.
-pub(crate) fn is_legacy_startup_request(plane: TrafficPlane, kind: u8, payload: &[u8]) -> bool {
-    plane == TrafficPlane::Data
+pub(crate) fn is_legacy_startup_request(plane: PeerTrafficClass, kind: u8, payload: &[u8]) -> bool {
+    plane == PeerTrafficClass::Data
         && kind == PeerMessageKind::Protocol as u8
         && *payload == *PeerRequest::Status.encode()
 }
@@ -40,7 +42,7 @@ pub(crate) fn unsupported_release_message(member: NodeId) -> String {
     format!(
         "node {} runs a release before 0.2.0, which cannot share a cluster with this one: upgrade it to 0.2.0 (aead74f) first, \
          or stop all members and upgrade them together",
-        node_number(member)
+        node_number_from_raft_id(member)
     )
 }
 
@@ -57,14 +59,14 @@ mod tests {
     #[test]
     fn no_current_peer_request_is_mistaken_for_one_from_an_unsupported_release() {
         for kind in PeerMessageKind::ALL {
-            assert!(!is_obsolete_request(TrafficPlane::Data, *kind as u8, b"{}"), "{kind:?}");
+            assert!(!is_obsolete_request(PeerTrafficClass::Data, *kind as u8, b"{}"), "{kind:?}");
         }
         for (plane, kind, is_retired) in [
-            (TrafficPlane::Data, 32, true),
-            (TrafficPlane::Data, 52, true),
-            (TrafficPlane::Snapshot, 4, true),
-            (TrafficPlane::Snapshot, 5, false),
-            (TrafficPlane::Control, 1, false),
+            (PeerTrafficClass::Data, 32, true),
+            (PeerTrafficClass::Data, 52, true),
+            (PeerTrafficClass::Snapshot, 4, true),
+            (PeerTrafficClass::Snapshot, 5, false),
+            (PeerTrafficClass::Control, 1, false),
         ] {
             assert_eq!(is_obsolete_request(plane, kind, &[]), is_retired, "{plane} {kind}");
         }

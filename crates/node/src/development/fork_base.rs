@@ -6,7 +6,8 @@ use crate::{
     chain::ReplicatedChain,
     error::NodeError,
     peers::{
-        LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire,
+        LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest,
+        wire_messages,
     },
 };
 use alloy_primitives::U64;
@@ -18,7 +19,7 @@ use blockraft_raft::{PeerHandlerError, RaftNode};
 use blockraft_replica::AppliedEntryResult;
 use blockraft_storage::Store;
 use blockraft_upstream::{
-    BaseValueLogQueue, ForkBackend, ForkOriginBlock, RelayedUpstreamCalls, UpstreamCall,
+    BaseValueLogQueue, ForkBackend, ForkOriginBlock, RelayedUpstreamRequest, UpstreamCall,
     UpstreamCallResult, UpstreamClient, UpstreamRetryPolicy, UpstreamStateKey,
 };
 use bytes::Bytes;
@@ -48,11 +49,11 @@ impl TypedPeerRequest for LogBaseValuesRequest {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_postcard(&self.0)
+        wire_messages::to_postcard(&self.0)
     }
 
     fn decode_response(bytes: Bytes) -> Result<Option<u64>, MalformedMessageError> {
-        wire::from_postcard(&bytes)
+        wire_messages::from_postcard(&bytes)
     }
 }
 
@@ -76,11 +77,11 @@ impl TypedPeerRequest for UpstreamRelayRequest {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_json(&self.0)
+        wire_messages::to_json(&self.0)
     }
 
     fn decode_response(bytes: Bytes) -> Result<Vec<UpstreamCallResult>, MalformedMessageError> {
-        wire::from_json(&bytes)
+        wire_messages::from_json(&bytes)
     }
 }
 
@@ -91,7 +92,7 @@ pub(crate) struct ForkBaseTask {
     base: ForkBackend,
     unlogged_values: BaseValueLogQueue,
     /// The calls to relay through other members, if this one has no upstream.
-    relayed_calls: Option<mpsc::Receiver<RelayedUpstreamCalls>>,
+    relayed_calls: Option<mpsc::Receiver<RelayedUpstreamRequest>>,
     /// The state keys to fetch at the start; see [`PersistentForkOptions::preload_keys`].
     preload_keys: Vec<UpstreamStateKey>,
 }
@@ -139,7 +140,8 @@ impl ForkBaseTask {
         };
         tokio::join!(
             upstream,
-            self.unlogged_values.run_logging(|values, tag| commit_base_values(values, tag, &peers))
+            self.unlogged_values
+                .replicate_values(|values, tag| commit_base_values(values, tag, &peers))
         );
     }
 }
@@ -199,8 +201,11 @@ async fn propose_base_values(raft: &RaftNode, values: Vec<ForkBaseValue>) -> Opt
 }
 
 /// Relays each batch of upstream calls to the first member that can serve it.
-async fn relay_upstream_calls(mut queue: mpsc::Receiver<RelayedUpstreamCalls>, peers: &PeerClient) {
-    let relay_batch = |(calls, responder): RelayedUpstreamCalls| async move {
+async fn relay_upstream_calls(
+    mut queue: mpsc::Receiver<RelayedUpstreamRequest>,
+    peers: &PeerClient,
+) {
+    let relay_batch = |(calls, responder): RelayedUpstreamRequest| async move {
         let request = UpstreamRelayRequest(calls);
         for member in peers.other_member_ids() {
             if let Ok(outcomes) = peers.request(member, &request).await {
@@ -221,7 +226,9 @@ pub(crate) async fn respond_to_base_values(
     raft: &RaftNode,
     request: &[u8],
 ) -> Result<Bytes, PeerHandlerError> {
-    Ok(wire::to_postcard(&propose_base_values(raft, wire::from_postcard(request)?).await))
+    Ok(wire_messages::to_postcard(
+        &propose_base_values(raft, wire_messages::from_postcard(request)?).await,
+    ))
 }
 
 /// Sends another member's calls to the upstream and responds with their outcomes. Fails if this
@@ -236,8 +243,8 @@ pub(crate) async fn respond_to_relayed_calls(
         .filter(|upstream| upstream.urls().next().is_some());
     let upstream =
         upstream.ok_or_else(|| PeerHandlerError("this member has no upstream".to_owned()))?;
-    let calls: Vec<UpstreamCall> = wire::from_json(request)?;
-    Ok(wire::to_json(&upstream.call_all(&calls, UpstreamRetryPolicy::Full).await))
+    let calls: Vec<UpstreamCall> = wire_messages::from_json(request)?;
+    Ok(wire_messages::to_json(&upstream.call_all(&calls, UpstreamRetryPolicy::Full).await))
 }
 
 #[cfg(test)]
@@ -252,13 +259,17 @@ mod tests {
             key: B256::repeat_byte(1),
             bytes: vec![2].into(),
         }]);
-        wire::assert_golden_bytes(PeerMessageKind::BaseValues, "request", &values.encode());
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
+            PeerMessageKind::BaseValues,
+            "request",
+            &values.encode(),
+        );
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::BaseValues,
             "response",
-            &wire::to_postcard(&Some(7_u64)),
+            &wire_messages::to_postcard(&Some(7_u64)),
         );
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Upstream,
             "request",
             &UpstreamRelayRequest(vec![UpstreamCall::new("eth_chainId", json!([]))]).encode(),
@@ -269,8 +280,8 @@ mod tests {
             status: 403,
             reason: String::new(),
         };
-        let response = wire::to_json(&[Ok(result), Err(refused)]);
-        wire::assert_golden_bytes(PeerMessageKind::Upstream, "response", &response);
+        let response = wire_messages::to_json(&[Ok(result), Err(refused)]);
+        wire_messages::assert_golden_bytes(PeerMessageKind::Upstream, "response", &response);
         assert_eq!(
             UpstreamRelayRequest::decode_response(response).unwrap()[0].as_ref().unwrap().get(),
             r#""0x1""#

@@ -2,7 +2,7 @@
 //! be built on.
 
 use crate::{
-    health::{history_range::StateHistoryRange, majority_history},
+    health::{majority_unwind_depth, retained_state_range::StateHistoryRange},
     peers::PeerClient,
 };
 use blockraft_primitives::{DevelopmentCommand, limits::DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX};
@@ -20,7 +20,7 @@ pub(super) async fn with_unwind_limit(
     }
     let mut local = StateHistoryRange::from_store(store);
     local.oldest = local.oldest.max(oldest_valid_parent(store));
-    let majority = majority_history::query_majority_history(
+    let majority = majority_unwind_depth::query_majority_history(
         store,
         peers,
         local.oldest_guaranteed_block(store.head_number()),
@@ -40,7 +40,7 @@ pub(super) async fn with_unwind_limit(
 /// that height.
 fn oldest_valid_parent(store: &Store) -> u64 {
     let settings = store.settings();
-    let head = store.shared_head();
+    let head = store.head_arc();
     let config = settings.spec().config();
     let time = head.timestamp.max(settings.earliest_upgrade_timestamp(head.number + 1));
     let has_shanghai = config.shanghai_time.is_some_and(|start| start <= time);

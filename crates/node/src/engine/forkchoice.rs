@@ -1,15 +1,15 @@
 //! Applies a consensus client's forkchoice update, moving the head in one log entry.
 
 use super::{
-    EngineApiTask, branch_state::branch_tip_header, head_moving_error, internal_engine_error,
-    invalid_status, not_terminal_block_status, valid_status,
+    EngineApiTask, head_moving_error, internal_engine_error, invalid_status,
+    not_terminal_block_status, side_chain_state::branch_tip_header, valid_status,
 };
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
-use blockraft_api::{EngineError, ForkchoiceState, ForkchoiceUpdated, PayloadStatusEnum};
+use blockraft_api::{EngineApiError, ForkchoiceState, ForkchoiceUpdated, PayloadStatusEnum};
 use blockraft_primitives::{
-    FinalityHashes, LogEntry, NewHeadEntry, PayloadBuildAttributes, PayloadBuildRequest,
+    FinalityHashes, LogEntry, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest,
     limits::{BLOCK_ENTRY_BYTES_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_replica::{
@@ -33,7 +33,7 @@ impl EngineApiTask {
         state: ForkchoiceState,
         attributes: Option<Box<PayloadBuildAttributes>>,
         deadline: Instant,
-    ) -> Result<ForkchoiceUpdated, EngineError> {
+    ) -> Result<ForkchoiceUpdated, EngineApiError> {
         let head = state.head_block_hash;
         if head.is_zero() {
             let reason = "no block has the hash zero".to_owned();
@@ -66,19 +66,19 @@ impl EngineApiTask {
                     let problem = format!(
                         "{depth} blocks would be taken back, at most {ENGINE_REORG_BLOCK_COUNT_MAX} are"
                     );
-                    return Err(EngineError::TooDeepReorg(problem));
+                    return Err(EngineApiError::TooDeepReorg(problem));
                 }
                 ForkchoicePlan::InconsistentFinality { tag, hash } => {
                     let problem = format!("{tag} block {hash} is not on the head's branch");
-                    return Err(EngineError::InvalidForkchoice(problem));
+                    return Err(EngineApiError::InvalidForkchoice(problem));
                 }
                 ForkchoicePlan::MoveHead(branch) => branch,
             };
-            let to = branch.ancestor.0;
+            let to = branch.committed_ancestor.0;
             let oldest = self.chain.store.oldest_state_block();
             if to < oldest {
                 let problem = format!("block {to} is below the history, which begins at {oldest}");
-                return Err(EngineError::TooDeepReorg(problem));
+                return Err(EngineApiError::TooDeepReorg(problem));
             }
             let parent = match branch_tip_header(&self.chain, &branch) {
                 Ok(header) => header,
@@ -123,8 +123,9 @@ impl EngineApiTask {
         branch: PayloadBranch,
         finality: FinalityHashes,
         deadline: Instant,
-    ) -> Result<(), EngineError> {
-        let target = branch.payloads.last().map_or(branch.ancestor.1, |tip| tip.header.hash());
+    ) -> Result<(), EngineApiError> {
+        let target =
+            branch.payloads.last().map_or(branch.committed_ancestor.1, |tip| tip.header.hash());
         let head = self.chain.store.head();
         if branch.payloads.is_empty() && target != head.hash() {
             return Err(head_moving_error());
@@ -151,7 +152,7 @@ impl EngineApiTask {
         );
     }
 
-    fn plan_forkchoice(&self, state: &ForkchoiceState) -> Result<ForkchoicePlan, EngineError> {
+    fn plan_forkchoice(&self, state: &ForkchoiceState) -> Result<ForkchoicePlan, EngineApiError> {
         let finality = *self.chain.finality.borrow();
         let target = ForkchoiceTarget {
             head: state.head_block_hash,
@@ -174,14 +175,14 @@ impl EngineApiTask {
         tip: &Header,
         build: Option<&PayloadBuildRequest>,
         head: &Header,
-    ) -> Result<bool, EngineError> {
+    ) -> Result<bool, EngineApiError> {
         let time = build.map_or(tip.timestamp, |build| build.attributes.timestamp);
         if tip.number >= head.number || time > head.timestamp || self.proposer.is_single_member() {
             return Ok(false);
         }
         Ok(self
             .canonical_block_number(&self.last_requested_head)?
-            .is_none_or(|requested| requested <= branch.ancestor.0))
+            .is_none_or(|requested| requested <= branch.committed_ancestor.0))
     }
 
     /// Returns the safe and finalized blocks after a call from a lagging consensus client. Neither
@@ -189,9 +190,9 @@ impl EngineApiTask {
     fn finality_for_lagging_client(
         &self,
         state: &ForkchoiceState,
-    ) -> Result<FinalityHashes, EngineError> {
+    ) -> Result<FinalityHashes, EngineApiError> {
         let known = *self.chain.finality.borrow();
-        let later = |requested: B256, known: B256| -> Result<B256, EngineError> {
+        let later = |requested: B256, known: B256| -> Result<B256, EngineApiError> {
             Ok(if self.canonical_block_number(&requested)? > self.canonical_block_number(&known)? {
                 requested
             } else {
@@ -210,7 +211,7 @@ impl EngineApiTask {
         &self,
         branch: &PayloadBranch,
         state: &ForkchoiceState,
-    ) -> Result<FinalityHashes, EngineError> {
+    ) -> Result<FinalityHashes, EngineApiError> {
         let known = *self.chain.finality.borrow();
         let height = |hash: &B256| match branch.payloads.iter().find(|p| p.header.hash() == *hash) {
             Some(payload) => Ok(Some(payload.header.number)),
@@ -236,7 +237,7 @@ impl EngineApiTask {
         change: PlannedHeadChange,
         head: &Sealed<Header>,
         deadline: Instant,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), EngineApiError> {
         let PlannedHeadChange { target_head: target, branch, finality, build_request } = change;
         let is_new = |build_request: &PayloadBuildRequest| {
             self.chain
@@ -253,7 +254,7 @@ impl EngineApiTask {
         let moves_head = target != head.hash();
         let current_head = (head.number, head.hash());
         let (mut ancestor, mut rest) = if moves_head {
-            (branch.ancestor, &branch.payloads[..])
+            (branch.committed_ancestor, &branch.payloads[..])
         } else {
             (current_head, &[][..])
         };
@@ -266,11 +267,14 @@ impl EngineApiTask {
             let mut count = rest.len();
             let entry = loop {
                 let is_last = count == rest.len();
-                let entry = LogEntry::NewHead(Box::new(NewHeadEntry {
+                let entry = LogEntry::NewHead(Box::new(NewHeadLogEntry {
                     expected_head,
                     ancestor_number: ancestor.0,
                     ancestor_hash: ancestor.1,
-                    payloads: rest[..count].iter().map(|payload| payload.entry.clone()).collect(),
+                    payloads: rest[..count]
+                        .iter()
+                        .map(|payload| payload.log_entry.clone())
+                        .collect(),
                     finality: if is_last { finality } else { known_finality },
                     build_request: build_request.clone().filter(|_| is_last),
                 }));
@@ -294,8 +298,8 @@ impl EngineApiTask {
     }
 }
 
-fn invalid_timestamp_error(request: &PayloadBuildAttributes, parent: &Header) -> EngineError {
-    EngineError::InvalidAttributes(format!(
+fn invalid_timestamp_error(request: &PayloadBuildAttributes, parent: &Header) -> EngineApiError {
+    EngineApiError::InvalidAttributes(format!(
         "timestamp {} is not above the head's {}",
         request.timestamp, parent.timestamp
     ))

@@ -1,8 +1,8 @@
 //! Builds payloads for a consensus client, from the replicated pool.
 
 use super::{
-    branch_state::{PayloadBranchState, branch_tip_header},
-    validate::{PayloadValidationRules, parent_state_availability},
+    payload_validation::{PayloadValidationRules, parent_state_availability},
+    side_chain_state::{PayloadBranchState, branch_tip_header},
 };
 use crate::{chain::BlockBuilder, error::NodeError};
 use alloy_consensus::{Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope};
@@ -13,7 +13,8 @@ use alloy_rlp::Encodable;
 use blockraft_api::{BuiltPayload, PayloadId};
 use blockraft_execution::{BlockAttributes, BuiltBlock, next_block_header};
 use blockraft_primitives::{
-    PayloadBuildAttributes, PayloadBuildRequest, PayloadEntry, StateDiffIndex, Transaction,
+    ExecutedPayloadLogEntry, PayloadBuildAttributes, PayloadBuildRequest, StateDiffIndex,
+    Transaction,
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_PAYLOAD_BUILD_COUNT_MAX},
     without_blob_sidecar,
 };
@@ -147,7 +148,7 @@ pub(super) fn build_payload_on_branch(
         access_list: access_list.clone(),
     };
     let diff_index = Arc::new(StateDiffIndex::new(&diff));
-    let entry = PayloadEntry {
+    let entry = ExecutedPayloadLogEntry {
         header: header.clone(),
         transactions,
         withdrawals: request.withdrawals.clone(),
@@ -157,7 +158,7 @@ pub(super) fn build_payload_on_branch(
         ommers: Vec::new(),
     };
     let header = Sealed::new_unchecked(header, hash);
-    Ok((ValidatedPayload { header, entry: Arc::new(entry), diff_index }, payload))
+    Ok((ValidatedPayload { header, log_entry: Arc::new(entry), diff_index }, payload))
 }
 
 /// Returns the attributes of the block that `request` asks for on `parent`.

@@ -3,12 +3,14 @@
 
 use super::{
     block_decoding::{self, BlockDecodeError},
-    upstream_source::UpstreamSource,
+    upstream_head_watcher::UpstreamSource,
 };
-use crate::{engine::FollowedBlock, sharing::sender_recovery::recover_senders_in_parallel};
+use crate::{engine::FetchedUpstreamBlock, sharing::sender_recovery::recover_senders_in_parallel};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::{B256, Bytes, U64, keccak256};
-use blockraft_primitives::{ChainSpec, PoaClientVariant, limits::FOLLOW_BATCH_BYTES};
+use blockraft_primitives::{
+    ChainSpec, PoaClientDeviationSet, limits::UPSTREAM_SYNC_BATCH_TARGET_BYTES,
+};
 use blockraft_replica::{BlockProposer, UpstreamFinalityTags};
 use blockraft_upstream::{UpstreamCall, UpstreamError, UpstreamRetryPolicy};
 use serde::Deserialize;
@@ -26,17 +28,17 @@ const OMMER_COUNT_MAX: usize = 3;
 
 /// The reason why a batch of upstream blocks ends before the last requested block.
 #[derive(Debug)]
-pub(super) enum BatchStopReason {
+pub(super) enum BlockFetchStopReason {
     /// The upstream node did not deliver the next block.
     Unavailable(UpstreamError),
     /// The next block is invalid, for the given reason.
     Invalid(BlockNumHash, String),
     /// The next block, which has this height, is valid only under another client's variant of the
     /// rules.
-    VariantRequired(u64, PoaClientVariant),
+    VariantRequired(u64, PoaClientDeviationSet),
 }
 
-impl From<UpstreamError> for BatchStopReason {
+impl From<UpstreamError> for BlockFetchStopReason {
     fn from(error: UpstreamError) -> Self {
         Self::Unavailable(error)
     }
@@ -45,8 +47,8 @@ impl From<UpstreamError> for BatchStopReason {
 /// Consecutive blocks fetched from the upstream, each of which builds on the one before.
 #[derive(Debug, Default)]
 pub(super) struct FetchedBlockBatch {
-    pub(super) blocks: Vec<FollowedBlock>,
-    pub(super) stop_reason: Option<BatchStopReason>,
+    pub(super) blocks: Vec<FetchedUpstreamBlock>,
+    pub(super) stop_reason: Option<BlockFetchStopReason>,
     /// The upstream node's safe and finalized blocks, as they were before the first block was
     /// requested.
     pub(super) finality_tags: UpstreamFinalityTags,
@@ -69,7 +71,7 @@ struct FetchedBlockRlp {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockFetchRange {
     pub(super) first: u64,
-    /// Blocks after this one are omitted once the batch has [`FOLLOW_BATCH_BYTES`].
+    /// Blocks after this one are omitted once the batch has [`UPSTREAM_SYNC_BATCH_TARGET_BYTES`].
     pub(super) last_required: u64,
     pub(super) last: u64,
     /// The expected size of a block in bytes, which decides how many are requested at once.
@@ -113,13 +115,15 @@ impl UpstreamSource {
         spec: &ChainSpec,
         range: BlockFetchRange,
         batch: &mut FetchedBlockBatch,
-    ) -> Result<(), BatchStopReason> {
+    ) -> Result<(), BlockFetchStopReason> {
         let mut next = range.first;
         let mut bytes = 0;
-        while next <= range.last && (bytes < FOLLOW_BATCH_BYTES || next <= range.last_required) {
+        while next <= range.last
+            && (bytes < UPSTREAM_SYNC_BATCH_TARGET_BYTES || next <= range.last_required)
+        {
             let expected =
                 if bytes == 0 { range.expected_block_bytes } else { batch.block_bytes_max };
-            let count = (FOLLOW_BATCH_BYTES / expected.max(1)).max(1) as u64;
+            let count = (UPSTREAM_SYNC_BATCH_TARGET_BYTES / expected.max(1)).max(1) as u64;
             let numbers = next..=range.last.min(next + count - 1);
             for raw in self.fetch_raw_blocks(numbers).await {
                 let raw = raw?;
@@ -144,7 +148,7 @@ impl UpstreamSource {
         spec: &ChainSpec,
         number: u64,
         raw: FetchedBlockRlp,
-    ) -> Result<FollowedBlock, BatchStopReason> {
+    ) -> Result<FetchedUpstreamBlock, BlockFetchStopReason> {
         let block = block_decoding::decode_rlp_block(&raw.rlp)
             .map_err(|error| undecodable_block(number, error))?;
         if block.header.number != number {
@@ -152,11 +156,11 @@ impl UpstreamSource {
         }
         let hash = spec.hash_header(&block.header);
         match raw.claimed_hash.filter(|claimed| *claimed != hash) {
-            None => Ok(FollowedBlock { hash, block, access_list: None, transactions: None }),
+            None => Ok(FetchedUpstreamBlock { hash, block, access_list: None, transactions: None }),
             Some(claimed) => {
                 self.bad_blocks.insert(block);
                 let rule = format!("its header has the hash {hash}");
-                Err(BatchStopReason::Invalid(BlockNumHash { number, hash: claimed }, rule))
+                Err(BlockFetchStopReason::Invalid(BlockNumHash { number, hash: claimed }, rule))
             }
         }
     }
@@ -166,7 +170,7 @@ impl UpstreamSource {
     async fn fetch_raw_blocks(
         &self,
         numbers: RangeInclusive<u64>,
-    ) -> Vec<Result<FetchedBlockRlp, BatchStopReason>> {
+    ) -> Vec<Result<FetchedBlockRlp, BlockFetchStopReason>> {
         if !self.lacks_raw_blocks.load(Ordering::Relaxed) {
             let call = |number| UpstreamCall::new("debug_getRawBlock", json!([U64::from(number)]));
             let calls: Vec<_> = numbers.clone().map(call).collect();
@@ -178,12 +182,13 @@ impl UpstreamSource {
                     self.lacks_raw_blocks.store(is_permanent, Ordering::Relaxed);
                 }
                 _ => {
-                    let read = |(number, outcome)| -> Result<FetchedBlockRlp, BatchStopReason> {
-                        let raw = self.upstream.decode_result::<Option<Bytes>>(outcome)?;
-                        let raw = raw.filter(|raw| !raw.is_empty());
-                        let rlp = raw.ok_or_else(|| self.missing_block(number))?;
-                        Ok(FetchedBlockRlp { rlp, claimed_hash: None })
-                    };
+                    let read =
+                        |(number, outcome)| -> Result<FetchedBlockRlp, BlockFetchStopReason> {
+                            let raw = self.upstream.decode_result::<Option<Bytes>>(outcome)?;
+                            let raw = raw.filter(|raw| !raw.is_empty());
+                            let rlp = raw.ok_or_else(|| self.missing_block(number))?;
+                            Ok(FetchedBlockRlp { rlp, claimed_hash: None })
+                        };
                     return numbers.zip(outcomes).map(read).collect();
                 }
             }
@@ -208,7 +213,7 @@ impl UpstreamSource {
         &self,
         number: u64,
         json: Value,
-    ) -> Result<FetchedBlockRlp, BatchStopReason> {
+    ) -> Result<FetchedBlockRlp, BlockFetchStopReason> {
         let hash = B256::deserialize(&json["hash"]).map_err(|_| self.missing_block(number))?;
         let mut ommers = Vec::new();
         for index in 0..json["uncles"].as_array().map_or(0, Vec::len).min(OMMER_COUNT_MAX) {
@@ -224,11 +229,11 @@ impl UpstreamSource {
 
     /// Fetches the block access lists, and attaches those that match their headers. For a block
     /// without one, execution computes the BAL and checks its hash.
-    async fn add_access_lists(&self, blocks: &mut [FollowedBlock]) {
+    async fn add_access_lists(&self, blocks: &mut [FetchedUpstreamBlock]) {
         let has_bal =
-            |fetched: &FollowedBlock| fetched.block.header.block_access_list_hash.is_some();
+            |fetched: &FetchedUpstreamBlock| fetched.block.header.block_access_list_hash.is_some();
         let first = blocks.iter().position(has_bal).unwrap_or(blocks.len());
-        let call = |fetched: &FollowedBlock| {
+        let call = |fetched: &FetchedUpstreamBlock| {
             let number = U64::from(fetched.block.header.number);
             UpstreamCall::new("debug_getRawBlockAccessList", json!([number]))
         };
@@ -242,14 +247,14 @@ impl UpstreamSource {
         }
     }
 
-    fn missing_block(&self, number: u64) -> BatchStopReason {
+    fn missing_block(&self, number: u64) -> BlockFetchStopReason {
         UpstreamError::Missing { host: self.host(), what: format!("block {number}") }.into()
     }
 }
 
 /// Recovers a block's senders while an earlier batch is executed. Validation reports a signature
 /// that is invalid.
-fn recover_senders(spec: &ChainSpec, fetched: &mut FollowedBlock) {
+fn recover_senders(spec: &ChainSpec, fetched: &mut FetchedUpstreamBlock) {
     let indexed: Vec<_> = fetched.block.body.transactions.iter().enumerate().collect();
     let recovered = recover_senders_in_parallel(spec, fetched.block.header.number, &indexed);
     fetched.transactions = recovered.into_iter().map(Result::ok).collect();
@@ -258,6 +263,6 @@ fn recover_senders(spec: &ChainSpec, fetched: &mut FollowedBlock) {
 fn undecodable_block(
     number: u64,
     BlockDecodeError { hash, reason }: BlockDecodeError,
-) -> BatchStopReason {
-    BatchStopReason::Invalid(BlockNumHash { number, hash }, reason)
+) -> BlockFetchStopReason {
+    BlockFetchStopReason::Invalid(BlockNumHash { number, hash }, reason)
 }

@@ -6,7 +6,7 @@ use alloy_primitives::B256;
 
 /// The reason why a running cluster did not take over the chain that it follows.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum OnlineTakeOverError {
+pub(crate) enum OnlineChainTakeOverError {
     #[error("no leader is known: start a majority of the members")]
     NoLeader,
     #[error("{0}: run the command again to see whether it took effect")]

@@ -2,21 +2,23 @@
 //! validates them, and moves the head.
 
 use super::{
-    block_fetch::{BatchStopReason, BlockFetchRange, FetchedBlockBatch},
-    service::FollowService,
-    upstream_source::{RETRY_AFTER_MAX, UpstreamSource},
+    block_fetch::{BlockFetchRange, BlockFetchStopReason, FetchedBlockBatch},
+    leader_request_handler::FollowService,
+    upstream_head_watcher::{RETRY_AFTER_MAX, UpstreamSource},
 };
 use crate::{
-    engine::{EngineApiTask, FollowedBlock, FollowedBlockRejection},
+    engine::{EngineApiTask, FetchedUpstreamBlock, UpstreamBlockRejection},
     error::NodeError,
     settings::SettingsWriteError,
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
-use blockraft_api::EngineError;
+use blockraft_api::EngineApiError;
 use blockraft_primitives::{
-    BlockSourceChange, SettingsRecord,
-    limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, NO_LEADER_TIMEOUT_MS},
+    BlockSourceChange, StoredClusterSettings,
+    limits::{
+        NO_LEADER_TIMEOUT_MS, UPSTREAM_SYNC_BATCH_BLOCKS_MAX, UPSTREAM_SYNC_BATCH_TARGET_BYTES,
+    },
 };
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{
@@ -31,7 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The reason why an import of upstream blocks has failed, other than an invalid block.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FollowImportError {
+pub(super) enum UpstreamImportError {
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
     #[error(
@@ -46,7 +48,7 @@ pub(super) enum FollowImportError {
     ReorgTooDeep(String),
 }
 
-impl FollowImportError {
+impl UpstreamImportError {
     /// Returns this failure as an outcome for the upstream sync state machine.
     pub(super) fn outcome(&self) -> UpstreamSyncOutcome {
         let delay = match self {
@@ -81,7 +83,7 @@ impl<'a> UpstreamBlockImporter<'a> {
             engine,
             spawner,
             prefetched_batch: None,
-            expected_block_bytes: FOLLOW_BATCH_BYTES,
+            expected_block_bytes: UPSTREAM_SYNC_BATCH_TARGET_BYTES,
         }
     }
 
@@ -90,9 +92,9 @@ impl<'a> UpstreamBlockImporter<'a> {
     pub(super) async fn import(
         &mut self,
         order: BlockImportRequest,
-    ) -> Result<UpstreamSyncOutcome, FollowImportError> {
+    ) -> Result<UpstreamSyncOutcome, UpstreamImportError> {
         let service = self.service;
-        let source = &service.sources.block_sources[order.source];
+        let source = &service.sources.block_sources[order.upstream_index];
         let FetchedBlockBatch { mut blocks, spec, stop_reason, finality_tags, settings, .. } =
             self.take_batch(source, order).await?;
         if blocks.first().is_some_and(|first| first.block.header.parent_hash != order.parent.hash) {
@@ -102,7 +104,7 @@ impl<'a> UpstreamBlockImporter<'a> {
             service
                 .adopt_upstream_settings(settings)
                 .await
-                .map_err(FollowImportError::SettingsNotAdopted)?;
+                .map_err(UpstreamImportError::SettingsNotAdopted)?;
         }
         // Senders that were recovered under other rules are recovered again.
         if !spec.is_some_and(|spec| Arc::ptr_eq(&spec, service.chain.store.settings().spec())) {
@@ -110,7 +112,7 @@ impl<'a> UpstreamBlockImporter<'a> {
         }
         let validated = block_in_place(|| self.validate_blocks(order.parent, &blocks));
         let (branch, invalid) =
-            validated.map_err(|error| FollowImportError::HeadNotMoved(error.to_string()))?;
+            validated.map_err(|error| UpstreamImportError::HeadNotMoved(error.to_string()))?;
         let tip = branch.payloads.last().map(|tip| (tip.header.number, tip.header.hash()));
         let is_new =
             |hash: &B256| matches!(service.chain.store.block_number_by_hash(hash), Ok(None));
@@ -119,7 +121,7 @@ impl<'a> UpstreamBlockImporter<'a> {
         if moves_head {
             let block = BlockNumHash { number: order.parent.number + 1, hash: blocks[0].hash };
             match self.move_head(branch, finality_tags).await {
-                Err(failure @ FollowImportError::ReorgTooDeep(_)) => {
+                Err(failure @ UpstreamImportError::ReorgTooDeep(_)) => {
                     return Ok(UpstreamSyncOutcome::InvalidBlock {
                         block,
                         rule: failure.to_string(),
@@ -129,28 +131,30 @@ impl<'a> UpstreamBlockImporter<'a> {
             }
         }
         match invalid.or(stop_reason) {
-            Some(BatchStopReason::Invalid(block, rule)) => Ok(UpstreamSyncOutcome::InvalidBlock {
-                block,
-                rule: with_likely_cause(source, rule).await,
-            }),
-            Some(BatchStopReason::VariantRequired(number, variant)) => {
+            Some(BlockFetchStopReason::Invalid(block, rule)) => {
+                Ok(UpstreamSyncOutcome::InvalidBlock {
+                    block,
+                    rule: with_likely_cause(source, rule).await,
+                })
+            }
+            Some(BlockFetchStopReason::VariantRequired(number, variant)) => {
                 let recorded =
                     service.record_source_change(BlockSourceChange::Variant(number, variant)).await;
-                recorded.map_err(|error| FollowImportError::HeadNotMoved(error.to_string()))?;
+                recorded.map_err(|error| UpstreamImportError::HeadNotMoved(error.to_string()))?;
                 // The next order imports the block.
                 Ok(UpstreamSyncOutcome::Failed { retry_after_ms: 0 })
             }
             _ if moves_head => Ok(UpstreamSyncOutcome::Imported),
-            Some(BatchStopReason::Unavailable(error)) => Err(match error {
-                UpstreamError::Missing { .. } => FollowImportError::BlockUnavailable(error),
+            Some(BlockFetchStopReason::Unavailable(error)) => Err(match error {
+                UpstreamError::Missing { .. } => UpstreamImportError::BlockUnavailable(error),
                 _ if error.rpc_error().is_some() && !error.is_rate_limit() => {
-                    FollowImportError::BlockUnavailable(error)
+                    UpstreamImportError::BlockUnavailable(error)
                 }
                 _ => error.into(),
             }),
-            None => {
-                Err(FollowImportError::HeadNotMoved("the upstream served no new block".to_owned()))
-            }
+            None => Err(UpstreamImportError::HeadNotMoved(
+                "the upstream served no new block".to_owned(),
+            )),
         }
     }
 
@@ -158,9 +162,10 @@ impl<'a> UpstreamBlockImporter<'a> {
     pub(super) async fn update_finality(
         &self,
         finality_tags: UpstreamFinalityTags,
-    ) -> Result<(), FollowImportError> {
+    ) -> Result<(), UpstreamImportError> {
         let head = self.service.chain.store.head();
-        let branch = PayloadBranch { ancestor: (head.number, head.hash()), payloads: Vec::new() };
+        let branch =
+            PayloadBranch { committed_ancestor: (head.number, head.hash()), payloads: Vec::new() };
         self.move_head(branch, finality_tags).await
     }
 
@@ -169,18 +174,23 @@ impl<'a> UpstreamBlockImporter<'a> {
     async fn take_batch(
         &mut self,
         source: &Arc<UpstreamSource>,
-        BlockImportRequest { source: index, parent, required_height: last_required, last_height }: BlockImportRequest,
-    ) -> Result<FetchedBlockBatch, FollowImportError> {
+        BlockImportRequest {
+            upstream_index: index,
+            parent,
+            required_height: last_required,
+            last_height,
+        }: BlockImportRequest,
+    ) -> Result<FetchedBlockBatch, UpstreamImportError> {
         let fetching = match self.prefetched_batch.take().filter(|(key, _)| *key == (index, parent))
         {
             Some((_, fetching)) => fetching,
             None => self.spawn_fetch(source, parent.number + 1, last_required, last_height),
         };
         let batch =
-            fetching.await.map_err(|error| FollowImportError::HeadNotMoved(error.to_string()))?;
+            fetching.await.map_err(|error| UpstreamImportError::HeadNotMoved(error.to_string()))?;
         let Some(tip) = batch.blocks.last() else {
             // The response may have been too large, so the next request is for one block.
-            self.expected_block_bytes = FOLLOW_BATCH_BYTES;
+            self.expected_block_bytes = UPSTREAM_SYNC_BATCH_TARGET_BYTES;
             return Ok(batch);
         };
         self.expected_block_bytes = batch.block_bytes_max;
@@ -188,7 +198,7 @@ impl<'a> UpstreamBlockImporter<'a> {
         let highest = source.last_head().map_or(0, |head| head.num_hash().number);
         if batch.stop_reason.is_none() && highest > tip.number {
             let first = tip.number + 1;
-            let last_height = tip.number + FOLLOW_BATCH_BLOCK_COUNT_MAX;
+            let last_height = tip.number + UPSTREAM_SYNC_BATCH_BLOCKS_MAX;
             self.prefetched_batch = Some((
                 (index, tip),
                 self.spawn_fetch(source, first, first, last_height.min(highest)),
@@ -222,20 +232,22 @@ impl<'a> UpstreamBlockImporter<'a> {
     fn validate_blocks(
         &self,
         parent: BlockNumHash,
-        blocks: &[FollowedBlock],
-    ) -> Result<(PayloadBranch, Option<BatchStopReason>), NodeError> {
-        let mut branch =
-            PayloadBranch { ancestor: (parent.number, parent.hash), payloads: Vec::new() };
+        blocks: &[FetchedUpstreamBlock],
+    ) -> Result<(PayloadBranch, Option<BlockFetchStopReason>), NodeError> {
+        let mut branch = PayloadBranch {
+            committed_ancestor: (parent.number, parent.hash),
+            payloads: Vec::new(),
+        };
         for fetched in blocks.iter().take_while(|_| !self.spawner.shutdown.is_cancelled()) {
             if let Some(obstacle) = self.engine.extend_branch(&mut branch, fetched)? {
                 let block =
                     BlockNumHash { number: fetched.block.header.number, hash: fetched.hash };
                 let stop_reason = match obstacle {
-                    FollowedBlockRejection::Invalid(rule) => {
-                        BatchStopReason::Invalid(block, rule.to_string())
+                    UpstreamBlockRejection::Invalid(rule) => {
+                        BlockFetchStopReason::Invalid(block, rule.to_string())
                     }
-                    FollowedBlockRejection::NeedsOtherVariant(variant) => {
-                        BatchStopReason::VariantRequired(block.number, variant)
+                    UpstreamBlockRejection::NeedsOtherVariant(variant) => {
+                        BlockFetchStopReason::VariantRequired(block.number, variant)
                     }
                 };
                 return Ok((branch, Some(stop_reason)));
@@ -248,20 +260,20 @@ impl<'a> UpstreamBlockImporter<'a> {
         &self,
         branch: PayloadBranch,
         finality_tags: UpstreamFinalityTags,
-    ) -> Result<(), FollowImportError> {
+    ) -> Result<(), UpstreamImportError> {
         let store = &self.service.chain.store;
-        let hash_at = |number: u64| match number.checked_sub(branch.ancestor.0 + 1) {
+        let hash_at = |number: u64| match number.checked_sub(branch.committed_ancestor.0 + 1) {
             Some(index) => Some(branch.payloads.get(index as usize)?.header.hash()),
             None => Some(store.header(number).ok()??.hash()),
         };
         let known = *self.service.chain.finality.borrow();
         let locate =
             |hash| Some(BlockNumHash { number: store.block_number_by_hash(&hash).ok()??, hash });
-        let tip = branch.ancestor.0 + branch.payloads.len() as u64;
+        let tip = branch.committed_ancestor.0 + branch.payloads.len() as u64;
         let is_tip_newer = !branch.payloads.is_empty();
         let finalized_number = self.service.chain.finalized_height();
-        if branch.ancestor.0 < finalized_number {
-            return Err(FollowImportError::HeadNotMoved(format!(
+        if branch.committed_ancestor.0 < finalized_number {
+            return Err(UpstreamImportError::HeadNotMoved(format!(
                 "cannot unwind block {finalized_number} because it is final"
             )));
         }
@@ -275,13 +287,15 @@ impl<'a> UpstreamBlockImporter<'a> {
             hash_at,
         );
         if !self.service.is_leader() {
-            return Err(FollowImportError::HeadNotMoved("this member no longer leads".to_owned()));
+            return Err(UpstreamImportError::HeadNotMoved(
+                "this member no longer leads".to_owned(),
+            ));
         }
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let moved = self.engine.move_head(branch, finality, deadline).await;
         moved.map_err(|error| match error {
-            EngineError::TooDeepReorg(reason) => FollowImportError::ReorgTooDeep(reason),
-            error => FollowImportError::HeadNotMoved(format!("{error:?}")),
+            EngineApiError::TooDeepReorg(reason) => UpstreamImportError::ReorgTooDeep(reason),
+            error => UpstreamImportError::HeadNotMoved(format!("{error:?}")),
         })
     }
 }
@@ -293,11 +307,11 @@ impl FollowService {
         &self,
         json: Value,
     ) -> Result<(), SettingsWriteError> {
-        let remote: SettingsRecord =
+        let remote: StoredClusterSettings =
             serde_json::from_value(json).map_err(SettingsWriteError::UnknownSettings)?;
         let taken_over_at = remote.first_take_over_height();
         // There is no `..`, so that a new part of the settings must be classified here.
-        let SettingsRecord {
+        let StoredClusterSettings {
             genesis,
             changes,
             index: _,
@@ -309,7 +323,7 @@ impl FollowService {
             leaderships: _,
         } = remote;
         let settings = self.chain.store.settings();
-        let record = settings.record();
+        let record = settings.stored_form();
         let genesis = genesis
             .zip(record.genesis.clone())
             .map(|(remote, local)| local.with_upstream_values(&remote));
@@ -332,7 +346,7 @@ impl FollowService {
         let mut added = self.sources.added_transitions.clone();
         added.retain(|it| {
             it.starts_after_head(settings.spec(), &head)
-                && !settings.record().foreign.transitions.contains(it)
+                && !settings.stored_form().foreign.transitions.contains(it)
         });
         if added.is_empty() {
             Ok(())

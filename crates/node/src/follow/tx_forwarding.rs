@@ -5,19 +5,19 @@
 
 use super::{
     block_fetch::METHOD_NOT_FOUND,
-    forwarding_targets::ForwardingTargetState,
-    messages::{
-        FORWARD_TIMEOUT, FollowLeaderRequest, FollowLeaderResponse, TxForwardOutcome,
+    leader_request_handler::FollowService,
+    leader_requests::{
+        FORWARD_TIMEOUT, FollowModeLeaderRequest, FollowModeLeaderResponse, TxForwardOutcome,
         UPSTREAM_READ_TIMEOUT,
     },
-    service::FollowService,
-    upstream_source::UpstreamSource,
+    tx_forwarding_targets::ForwardingTargetState,
+    upstream_head_watcher::UpstreamSource,
 };
 use crate::peers::{LeaderRequestError, PeerRequestError};
 use alloy_primitives::Bytes;
 use blockraft_api::{ChainFollowBackend, TxSubmitError, TxSubmitResult, async_trait};
 use blockraft_primitives::{FinalityHashes, limits::NO_LEADER_TIMEOUT_MS};
-use blockraft_replica::current_admission_rules;
+use blockraft_replica::current_tx_admission_rules;
 use blockraft_txpool::{PoolError, check_raw_tx_allowlists, raw_transaction_hash};
 use blockraft_upstream::{UpstreamCall, UpstreamRetryPolicy, UpstreamRpcError};
 use serde_json::{Value, json};
@@ -43,16 +43,16 @@ impl ChainFollowBackend for FollowService {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let mut is_repeat = false;
         loop {
-            let request = FollowLeaderRequest::Send { raw: raw.to_vec(), is_repeat };
+            let request = FollowModeLeaderRequest::Send { raw: raw.to_vec(), is_repeat };
             match self.send_to_leader(&request, deadline).await {
-                Ok(FollowLeaderResponse::NotFollowing) => return None,
+                Ok(FollowModeLeaderResponse::NotFollowing) => return None,
                 // A leader of an earlier release builds its own blocks.
                 Err(LeaderRequestError::Peer(PeerRequestError::Refused(_)))
                     if !self.chain.store.settings().is_following_upstream() =>
                 {
                     return None;
                 }
-                Ok(FollowLeaderResponse::Sent(outcomes)) => {
+                Ok(FollowModeLeaderResponse::Sent(outcomes)) => {
                     metrics::counter!("blockraft_follow_forwarded_total")
                         .increment(raw.len() as u64);
                     return Some(outcomes.into_iter().map(to_submit_result).collect());
@@ -78,10 +78,10 @@ impl ChainFollowBackend for FollowService {
     }
 
     async fn query_upstream(&self, call: UpstreamCall) -> Option<Value> {
-        let request = FollowLeaderRequest::Ask(call);
+        let request = FollowModeLeaderRequest::Ask(call);
         let deadline = Instant::now() + UPSTREAM_READ_TIMEOUT;
         match timeout(UPSTREAM_READ_TIMEOUT, self.send_to_leader(&request, deadline)).await {
-            Ok(Ok(FollowLeaderResponse::Answer(result))) => {
+            Ok(Ok(FollowModeLeaderResponse::Answer(result))) => {
                 Some(result).filter(|result| !result.is_null())
             }
             _ => None,
@@ -96,10 +96,10 @@ impl FollowService {
         &self,
         raw: &[Bytes],
         is_repeat: bool,
-    ) -> FollowLeaderResponse {
+    ) -> FollowModeLeaderResponse {
         let _forwarding = self.forwarding_lock.read().await;
         if !self.is_following() {
-            return FollowLeaderResponse::NotFollowing;
+            return FollowModeLeaderResponse::NotFollowing;
         }
         let mut outcomes = self.check_allowlists(raw);
         // After the timeout, the remaining transactions stay `Unanswered`.
@@ -107,9 +107,9 @@ impl FollowService {
         // Another leader may have read the upstream's pool for a take-over before these
         // transactions arrived there.
         match timeout(UPSTREAM_READ_TIMEOUT, self.peers.raft.read_barrier()).await {
-            Ok(Ok(_)) if self.is_following() => FollowLeaderResponse::Sent(outcomes),
-            Ok(Ok(_)) => FollowLeaderResponse::NotFollowing,
-            Ok(Err(_)) | Err(_) => FollowLeaderResponse::Unconfirmed,
+            Ok(Ok(_)) if self.is_following() => FollowModeLeaderResponse::Sent(outcomes),
+            Ok(Ok(_)) => FollowModeLeaderResponse::NotFollowing,
+            Ok(Err(_)) | Err(_) => FollowModeLeaderResponse::Unconfirmed,
         }
     }
 
@@ -119,7 +119,7 @@ impl FollowService {
         if allowlists.allows_all_accounts() {
             return vec![TxForwardOutcome::Unanswered; raw.len()];
         }
-        let mut rules = current_admission_rules(&*self.chain);
+        let mut rules = current_tx_admission_rules(&*self.chain);
         rules.allowlists = allowlists;
         let check = |raw: &Bytes| match check_raw_tx_allowlists(raw, &rules) {
             Ok(()) => TxForwardOutcome::Unanswered,

@@ -1,13 +1,13 @@
-//! Supplies the [`blockraft_membership::Comparison`] with this member's chain and the peers'
-//! responses, and runs its inquiries.
+//! Supplies the [`blockraft_membership::ChainDivergenceDetector`] with this member's chain and the
+//! peers' responses, and runs its inquiries.
 
 use super::{
     peer_monitor::PeerMonitor, peer_table::PeerTable, probe::HealthProbe,
-    sync_state::LeaderPositionResponse,
+    sync_state::LeaderProgressResponse,
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
-    ChainDivergenceInquiry, ChainProbeContext, HeadAtLogIndex, LeadershipHistoryDigest,
+    ChainDivergenceInquiry, DivergenceProbeContext, HeadAtLogIndex, LeadershipHistoryDigest,
     LocalChainStatus, PeerChainReport,
 };
 use blockraft_primitives::NodeId;
@@ -23,7 +23,7 @@ impl PeerMonitor {
     pub(super) fn local_chain_point(&self) -> HeadAtLogIndex {
         let stored = self.chain.current_chain_point();
         let can_unwind = self.can_unwind();
-        self.chain.head_journal.lock().current_point(stored, can_unwind)
+        self.chain.head_journal.lock().current_head_at_index(stored, can_unwind)
     }
 
     /// Returns the hash of this member's block at a height.
@@ -33,12 +33,12 @@ impl PeerMonitor {
 
     /// Returns a hash of the random ids of the leader terms that this member has applied.
     pub(super) fn leadership_digest(&self) -> Option<LeadershipHistoryDigest> {
-        LeadershipHistoryDigest::from_table(&self.chain.store.settings().record().leaderships)
+        LeadershipHistoryDigest::from_table(&self.chain.store.settings().stored_form().leaderships)
     }
 
     /// Starts a chain comparison by capturing the local head and applied log index to query a peer
     /// for.
-    pub(super) fn start_chain_query(&self) -> ChainProbeContext {
+    pub(super) fn start_chain_query(&self) -> DivergenceProbeContext {
         let point = self.local_chain_point();
         self.lock_table().comparison.start_probe(point)
     }
@@ -49,36 +49,37 @@ impl PeerMonitor {
         &self,
         table: &mut PeerTable,
         peer: NodeId,
-        query: ChainProbeContext,
+        query: DivergenceProbeContext,
         report: PeerChainReport,
         confirmed_at: Option<Instant>,
     ) {
         // The table's lock orders the readings of this member's chain, and readiness uses the same
         // reading as the comparison.
-        let stored_point = self.chain.current_chain_point();
+        let stored_head_at_index = self.chain.current_chain_point();
         let can_unwind = self.can_unwind();
         if let Some(requested_at) = confirmed_at {
-            let response = LeaderPositionResponse {
+            let response = LeaderProgressResponse {
                 leader: peer,
                 requested_at,
-                position: report.point.into(),
+                position: report.head_at_index.into(),
             };
             // An inexact point cannot be compared, so it does not count as having caught up.
-            let local = match query.point.exact {
-                Some(_) => stored_point,
-                None => {
-                    HeadAtLogIndex { index: query.point.index.saturating_sub(1), ..query.point }
-                }
+            let local = match query.local_head_at_index.exact {
+                Some(_) => stored_head_at_index,
+                None => HeadAtLogIndex {
+                    index: query.local_head_at_index.index.saturating_sub(1),
+                    ..query.local_head_at_index
+                },
             };
             table.sync.record_response(response, local.into());
         }
         let leadership_digest = self.leadership_digest();
-        let hash_at_peer_head = self.local_block_hash(report.point.number);
+        let hash_at_peer_head = self.local_block_hash(report.head_at_index.number);
         let raft = self.raft.borrow();
         let head_history = &mut *self.chain.head_journal.lock();
         let local = LocalChainStatus {
             head_history,
-            stored_point,
+            stored_head_at_index,
             hash_at_peer_head,
             can_unwind,
             leadership_digest,
@@ -89,10 +90,11 @@ impl PeerMonitor {
     /// Probes the members whose chains contradict this member's. Returns their leader if the
     /// responses show that a majority holds another chain than this member.
     pub(super) async fn run_inquiry(&self, inquiry: ChainDivergenceInquiry) -> Option<NodeId> {
-        let probe = HealthProbe::for_chain_point(&inquiry.leader_point);
-        let witnesses: Vec<_> = inquiry.witnesses.iter().map(|id| self.probe(*id, probe)).collect();
+        let probe = HealthProbe::for_chain_point(&inquiry.leader_head_at_index);
+        let witnesses: Vec<_> =
+            inquiry.members_to_query.iter().map(|id| self.probe(*id, probe)).collect();
         let responses = join_all(witnesses).await;
-        let reports = inquiry.witnesses.iter().zip(responses);
+        let reports = inquiry.members_to_query.iter().zip(responses);
         let reports =
             reports.filter_map(|(id, response)| Some((*id, response.ok()?.1.chain_report())));
         inquiry

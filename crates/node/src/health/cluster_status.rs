@@ -8,28 +8,30 @@
 //! member must reach to be in sync again.
 
 use super::{
-    faults::ActiveFaults,
     peer_monitor::PeerMonitor,
     peer_table::PeerTable,
-    sync_state::{LEADER_RESPONSE_TTL, LeaderPositionResponse, LeaderSyncState, SyncPosition},
+    readiness_faults::ActiveReadinessFaults,
+    sync_state::{
+        LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress, SyncWithLeaderTracker,
+    },
 };
 use crate::chain::ReplicatedChain;
-use blockraft_api::{ChainFollowStatus, ClusterStatus, MemberStatus, NodeRole, SyncRange};
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_api::{ChainFollowStatus, ClusterStatus, MemberStatus, NodeRole, SyncBlockRange};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use blockraft_replica::BlockProposer;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 
-impl LeaderSyncState {
-    fn status(&self, raft: &RaftStatus, now: Instant, local: SyncPosition) -> ClusterStatus {
+impl SyncWithLeaderTracker {
+    fn status(&self, raft: &RaftStatus, now: Instant, local: MemberSyncProgress) -> ClusterStatus {
         let valid = self.valid_response(now);
         let mut status = cluster_status_from_raft(raft);
         // A leader may still respond to the probes of a removed member. Other checks refuse that
         // member.
         let has_responded = |id: &NodeId| valid.is_some_and(|response| response.leader == *id);
         let leader = raft.leader.filter(|id| !raft.is_isolated && has_responded(id));
-        status.leader = leader.map(node_number);
+        status.leader = leader.map(node_number_from_raft_id);
         if status.leader.is_none() && status.role == NodeRole::Leader {
             // No majority has confirmed it.
             status.role = NodeRole::Candidate;
@@ -43,7 +45,12 @@ impl LeaderSyncState {
 impl PeerTable {
     /// Returns this member's status, without the faults that other tasks report. While no leader is
     /// known, a refused peer is named as the fault, because it is the likely cause.
-    fn readiness(&self, raft: &RaftStatus, now: Instant, local: SyncPosition) -> ClusterStatus {
+    fn readiness(
+        &self,
+        raft: &RaftStatus,
+        now: Instant,
+        local: MemberSyncProgress,
+    ) -> ClusterStatus {
         let mut status = self.sync.status(raft, now, local);
         status.fault = status.leader.is_none().then(|| self.unsupported_peer_message()).flatten();
         status
@@ -53,7 +60,7 @@ impl PeerTable {
 /// The task that publishes this member's readiness and its view of the cluster.
 pub(crate) struct ClusterStatusTask {
     pub(crate) chain: Arc<ReplicatedChain>,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) faults: ActiveReadinessFaults,
     pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) status_sender: watch::Sender<ClusterStatus>,
     /// The maximum lag behind a followed chain at which this member is still ready.
@@ -67,7 +74,7 @@ impl ClusterStatusTask {
     /// Creates the status channel. In its initial value no leader is known, and blocks may be
     /// missing.
     pub(crate) fn channel() -> (watch::Sender<ClusterStatus>, watch::Receiver<ClusterStatus>) {
-        let syncing = Some(SyncRange::default());
+        let syncing = Some(SyncBlockRange::default());
         watch::channel(ClusterStatus { syncing, ..ClusterStatus::default() })
     }
 
@@ -90,7 +97,7 @@ impl ClusterStatusTask {
                 Ok(()) = faults.changed() => {}
                 Ok(()) = polls.changed() => {
                     let last = self.monitor.lock_table().sync.last_response;
-                    record_lag_metrics(&status, last, SyncPosition::from_store(&self.chain.store), &mut followers);
+                    record_lag_metrics(&status, last, MemberSyncProgress::from_store(&self.chain.store), &mut followers);
                 }
             }
         }
@@ -99,9 +106,9 @@ impl ClusterStatusTask {
     fn publish(&self, raft: &RaftStatus) {
         // The table is read before the faults, so that this member is never in sync with a head
         // whose difference is unreported.
-        let local = SyncPosition::from_store(&self.chain.store);
+        let local = MemberSyncProgress::from_store(&self.chain.store);
         let mut status = self.monitor.lock_table().readiness(raft, Instant::now(), local);
-        let stall = || raft.stall.map(|stall| stall.to_string());
+        let stall = || raft.stalled_worker.map(|stall| stall.to_string());
         let fault = self.faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
@@ -118,7 +125,7 @@ impl ClusterStatusTask {
         if self.chain.store.is_backfill_pending() {
             // It would not find old transactions that the other members find.
             let highest_block = self.chain.store.head_number();
-            status.syncing.get_or_insert(SyncRange { starting_block: 0, highest_block });
+            status.syncing.get_or_insert(SyncBlockRange { starting_block: 0, highest_block });
         }
         let previous_reasons = self.status_sender.borrow().unready_reasons();
         let current_reasons = status.unready_reasons();
@@ -179,7 +186,10 @@ fn bootstrap_warning(status: &ClusterStatus) -> Option<String> {
 fn missing_vote_fault(raft: &RaftStatus) -> Option<String> {
     let mut voters = raft.members.iter().filter(|member| member.is_voter);
     voters
-        .any(|voter| voter.id != raft.id && node_number(voter.id) == node_number(raft.id))
+        .any(|voter| {
+            voter.id != raft.id
+                && node_number_from_raft_id(voter.id) == node_number_from_raft_id(raft.id)
+        })
         .then(|| "this member has a new log, and does not vote again yet".to_owned())
 }
 
@@ -187,17 +197,17 @@ fn missing_vote_fault(raft: &RaftStatus) -> Option<String> {
 /// series cannot be removed, so that of a former follower in `peers` goes to zero.
 fn record_lag_metrics(
     raft: &RaftStatus,
-    last: Option<LeaderPositionResponse>,
-    local: SyncPosition,
+    last: Option<LeaderProgressResponse>,
+    local: MemberSyncProgress,
     peers: &mut BTreeSet<u64>,
 ) {
     let highest = last.map_or(0, |response| response.position.head_number);
     metrics::gauge!("blockraft_sync_lag_blocks")
         .set(highest.saturating_sub(local.head_number) as f64);
     let members = if raft.is_leader() { &raft.members[..] } else { &[] };
-    peers.extend(members.iter().map(|member| node_number(member.id)));
+    peers.extend(members.iter().map(|member| node_number_from_raft_id(member.id)));
     for peer in peers.iter() {
-        let peer_ids = members.iter().filter(|member| node_number(member.id) == *peer);
+        let peer_ids = members.iter().filter(|member| node_number_from_raft_id(member.id) == *peer);
         let matched = peer_ids.map(|member| member.matched_index.unwrap_or(0)).max();
         let last = raft.last_log_index.unwrap_or(0);
         let lag = matched.map_or(0, |matched| last.saturating_sub(matched));
@@ -210,10 +220,10 @@ fn record_lag_metrics(
 /// know stay empty.
 pub(crate) fn cluster_status_from_raft(raft: &RaftStatus) -> ClusterStatus {
     let mut status = ClusterStatus {
-        node_id: node_number(raft.id),
+        node_id: node_number_from_raft_id(raft.id),
         role: api_role(raft.role),
         term: raft.term,
-        leader: raft.leader.filter(|_| !raft.is_isolated).map(node_number),
+        leader: raft.leader.filter(|_| !raft.is_isolated).map(node_number_from_raft_id),
         last_log_index: raft.last_log_index.unwrap_or(0),
         committed_index: raft.committed_index.unwrap_or(0),
         applied_index: raft.applied_index.unwrap_or(0),
@@ -221,7 +231,7 @@ pub(crate) fn cluster_status_from_raft(raft: &RaftStatus) -> ClusterStatus {
             .members
             .iter()
             .map(|m| MemberStatus {
-                id: node_number(m.id),
+                id: node_number_from_raft_id(m.id),
                 raft_addr: m.addresses.raft_addr.clone(),
                 rpc_addr: m.addresses.rpc_addr.clone(),
                 voter: m.is_voter,
@@ -248,7 +258,10 @@ fn state_transfer_report(
     id: NodeId,
     status: blockraft_raft::RaftStateTransferStatus,
 ) -> blockraft_api::StateTransferStatus {
-    let base = blockraft_api::StateTransferStatus { id: node_number(id), ..Default::default() };
+    let base = blockraft_api::StateTransferStatus {
+        id: node_number_from_raft_id(id),
+        ..Default::default()
+    };
     match status {
         blockraft_raft::RaftStateTransferStatus::Running { percent, seconds_left } => {
             blockraft_api::StateTransferStatus { percent, seconds_left, ..base }
@@ -286,22 +299,22 @@ mod tests {
         }
     }
 
-    fn following(leader: NodeId) -> LeaderSyncState {
-        let mut sync = LeaderSyncState::default();
-        sync.set_leader(Some(leader), SyncPosition::default());
+    fn following(leader: NodeId) -> SyncWithLeaderTracker {
+        let mut sync = SyncWithLeaderTracker::default();
+        sync.set_leader(Some(leader), MemberSyncProgress::default());
         sync
     }
 
-    fn sync_position(applied_index: u64, head_number: u64) -> SyncPosition {
-        SyncPosition { applied_index, head_number }
+    fn sync_position(applied_index: u64, head_number: u64) -> MemberSyncProgress {
+        MemberSyncProgress { applied_index, head_number }
     }
 
     /// Returns the published status of a member at `own`: its leader and, if it is syncing, its
     /// starting and highest blocks.
     fn published_status(
-        sync: &LeaderSyncState,
+        sync: &SyncWithLeaderTracker,
         now: Instant,
-        local: SyncPosition,
+        local: MemberSyncProgress,
     ) -> (Option<NodeId>, Option<(u64, u64)>) {
         let status = sync.status(&raft_status(Some(2)), now, local);
         let syncing = status.syncing.map(|s| (s.starting_block, s.highest_block));
@@ -318,7 +331,7 @@ mod tests {
         let start = Instant::now();
         assert_eq!(published_status(&sync, start, sync_position(10, 5)), (None, Some((5, 5))));
 
-        let response = |ms, index, block| LeaderPositionResponse {
+        let response = |ms, index, block| LeaderProgressResponse {
             leader: 2,
             requested_at: start + Duration::from_millis(ms),
             position: sync_position(index, block),
@@ -340,7 +353,7 @@ mod tests {
         let mut sync = following(2);
         let start = Instant::now();
         // Always two seconds behind a chain with a block a second, then slower than that.
-        let response = |second, block| LeaderPositionResponse {
+        let response = |second, block| LeaderProgressResponse {
             leader: 2,
             requested_at: start + Duration::from_secs(second),
             position: sync_position(block, block),
@@ -366,7 +379,7 @@ mod tests {
     fn follower_reports_syncing_once_its_last_response_from_the_leader_is_too_old() {
         let mut sync = following(2);
         let start = Instant::now();
-        let response = |seconds, index, block| LeaderPositionResponse {
+        let response = |seconds, index, block| LeaderProgressResponse {
             leader: 2,
             requested_at: start + Duration::from_secs(seconds),
             position: sync_position(index, block),
@@ -379,7 +392,7 @@ mod tests {
         let woken = start + Duration::from_secs(60);
         assert_eq!(published_status(&sync, woken, sync_position(10, 5)), (None, Some((5, 5))));
         let published = sync.status(&raft_status(Some(2)), start, sync_position(10, 5));
-        let stale = published.valid_at(woken, 5);
+        let stale = published.still_valid_at(woken, 5);
         assert_eq!((stale.leader, stale.syncing.is_some()), (None, true));
 
         sync.record_response(response(60, 900, 244), sync_position(10, 5));
@@ -391,7 +404,7 @@ mod tests {
     #[test]
     fn sync_check_requires_a_recent_response_from_an_up_to_date_leader() {
         let start = Instant::now();
-        let response = |leader, ms, index| LeaderPositionResponse {
+        let response = |leader, ms, index| LeaderProgressResponse {
             leader,
             requested_at: start + Duration::from_millis(ms),
             position: sync_position(index, 5),
@@ -402,7 +415,7 @@ mod tests {
             ("a leader that lacks applied entries", response(2, 20, 9), false),
             ("a response that was overtaken", response(2, 5, 10), false),
         ] {
-            let mut sync = LeaderSyncState::default();
+            let mut sync = SyncWithLeaderTracker::default();
             sync.set_leader(Some(2), sync_position(10, 5));
             sync.record_response(response(2, 10, 10), sync_position(10, 5));
             sync.record_response(next, sync_position(10, 5));
@@ -413,7 +426,8 @@ mod tests {
     #[test]
     fn readiness_check_blames_an_incompatible_peer_only_while_no_leader_responds() {
         let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
-        table.row_mut(3).release = Some(crate::health::peer_table::PeerRelease::Unsupported);
+        table.row_mut(3).release =
+            Some(crate::health::peer_table::PeerVersionCompatibility::Unsupported);
         let requested_at = Instant::now();
         let position = sync_position(10, 5);
         let fault = |table: &PeerTable| {
@@ -421,7 +435,7 @@ mod tests {
         };
         assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.2.0"));
         table.sync.record_response(
-            LeaderPositionResponse { leader: 2, requested_at, position },
+            LeaderProgressResponse { leader: 2, requested_at, position },
             position,
         );
         assert_eq!(fault(&table), None);
@@ -454,7 +468,7 @@ mod tests {
         let mut sync = following(3);
         let requested_at = Instant::now();
         sync.record_response(
-            LeaderPositionResponse { leader: 3, requested_at, position: sync_position(10, 5) },
+            LeaderProgressResponse { leader: 3, requested_at, position: sync_position(10, 5) },
             sync_position(10, 5),
         );
         assert_eq!(published_status(&sync, requested_at, sync_position(10, 5)), (None, None));

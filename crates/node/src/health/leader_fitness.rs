@@ -6,21 +6,21 @@
 //! fit member. While there is none, nothing is written.
 
 use super::{
-    capabilities::ReleaseCapabilities,
-    faults::{ActiveFaults, ReadinessFault},
-    history_range::StateHistoryRange,
     peer_monitor::PeerMonitor,
-    probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndFitness},
+    probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
+    readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    retained_state_range::StateHistoryRange,
+    supported_features::ReleaseCapabilities,
 };
 use crate::{
     chain::{ReplicatedChain, persister::PersistenceService},
     clock::{BlockTimestampClock, WallClockSample},
-    peers::wire,
+    peers::wire_messages,
 };
 use blockraft_api::ClusterStatus;
 use blockraft_membership::{ClockSkewVerdict, LocalClockCheck, PeerClockSamples};
 use blockraft_primitives::{
-    LOG_ENTRY_VERSION_MAX, NodeId, RecordedBlockSource, limits::LEADER_FREE_DISK_BYTES_MIN,
+    LOG_ENTRY_VERSION_MAX, NodeId, ReplicatedBlockSource, limits::LEADER_FREE_DISK_BYTES_MIN,
 };
 use blockraft_raft::RaftStatus;
 use blockraft_replica::BlockProposer;
@@ -70,7 +70,7 @@ pub(crate) struct LeaderFitness {
     persistence: Arc<PersistenceService>,
     monitor: Arc<PeerMonitor>,
     clock: BlockTimestampClock,
-    faults: ActiveFaults,
+    faults: ActiveReadinessFaults,
     /// The reason why this member is unfit, if any. Subscribers are notified every second while it
     /// is set.
     unfit_reason: watch::Sender<Option<UnfitToLeadReason>>,
@@ -81,7 +81,7 @@ impl LeaderFitness {
         chain: Arc<ReplicatedChain>,
         persistence: Arc<PersistenceService>,
         monitor: Arc<PeerMonitor>,
-        faults: ActiveFaults,
+        faults: ActiveReadinessFaults,
     ) -> Self {
         let clock = BlockTimestampClock::start();
         let unfit_reason = watch::Sender::new(None);
@@ -147,7 +147,7 @@ impl LeaderFitness {
             voters.map(|voter| self.monitor.poll_peer(voter.id)).collect();
         // Before a new cluster's first block, any voter may be the one with a URL to follow.
         let is_new = self.chain.store.head_number() == self.chain.store.genesis().header.number
-            && self.chain.store.settings().record().source.is_unrecorded();
+            && self.chain.store.settings().stored_form().source.is_unrecorded();
         while (is_new
             || !self.compare_clocks(
                 &raft,
@@ -194,7 +194,7 @@ impl LeaderFitness {
     /// Responds to another member's probe. It never refuses one, because a refusal identifies an
     /// unsupported release.
     pub(crate) fn respond_to_probe(&self, request: &[u8], cluster: &ClusterStatus) -> Bytes {
-        let probe: HealthProbe = wire::from_json(request).unwrap_or_default();
+        let probe: HealthProbe = wire_messages::from_json(request).unwrap_or_default();
         let store = &self.chain.store;
         let point = self.monitor.local_chain_point();
         let raft = self.monitor.raft.borrow().clone();
@@ -209,7 +209,8 @@ impl LeaderFitness {
             last_log_index,
             is_confirmed,
             leads: Some(
-                cluster.valid_at(Instant::now(), point.number).leader == Some(cluster.node_id),
+                cluster.still_valid_at(Instant::now(), point.number).leader
+                    == Some(cluster.node_id),
             ),
             history: Some(StateHistoryRange::from_store(store)),
             leaderships: self.monitor.leadership_digest(),
@@ -218,13 +219,13 @@ impl LeaderFitness {
             block_hash: probe.block.and_then(|number| self.monitor.local_block_hash(number)),
             point_at: probe
                 .index
-                .and_then(|index| self.chain.head_journal.lock().point_at_index(index)),
+                .and_then(|index| self.chain.head_journal.lock().head_at_index(index)),
             can_unwind: Some(self.monitor.can_unwind()),
         };
         let is_fit = self.unfit_reason.borrow().is_none();
         let unix_ms = BlockTimestampClock::wall_clock_ms();
         let condition =
-            PeerClockAndFitness { unix_ms, is_fit, entry_version: LOG_ENTRY_VERSION_MAX };
+            PeerClockAndLeaderFitness { unix_ms, is_fit, entry_version: LOG_ENTRY_VERSION_MAX };
         MemberHealthResponse { condition, details: Some(details) }.encode()
     }
 
@@ -274,16 +275,16 @@ impl LeaderFitness {
         let raft = self.monitor.raft.borrow().clone();
         let others = self.monitor.lock_table().voter_upstream_flags(&raft);
         let missing = "other members follow another chain, and this one has no --follow";
-        let reason = match (store.settings().record().source, self.monitor.has_upstream) {
-            (RecordedBlockSource::Following, false) => {
+        let reason = match (store.settings().stored_form().source, self.monitor.has_upstream) {
+            (ReplicatedBlockSource::Following, false) => {
                 others.contains(&(true, true)).then_some(missing)
             }
-            (RecordedBlockSource::Unrecorded, false)
+            (ReplicatedBlockSource::Unrecorded, false)
                 if !BlockProposer::is_cluster_block(&store.head()) =>
             {
                 others.iter().any(|(has_upstream, _)| *has_upstream).then_some(missing)
             }
-            (RecordedBlockSource::Unrecorded, true)
+            (ReplicatedBlockSource::Unrecorded, true)
                 if BlockProposer::is_cluster_block(&store.head()) =>
             {
                 let unexpected_follow = "it has --follow, and other members build their own chain: give it to all or to none";

@@ -5,20 +5,20 @@
 //! because readiness needs it.
 
 use super::{
-    capabilities::ReleaseCapabilities,
-    faults::{ActiveFaults, ReadinessFault},
-    peer_table::{PeerRelease, PeerTable},
-    probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndFitness},
-    sync_state::{LEADER_RESPONSE_TTL, LeaderPositionResponse, SyncPosition},
+    peer_table::{PeerTable, PeerVersionCompatibility},
+    probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
+    readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    supported_features::ReleaseCapabilities,
+    sync_state::{LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress},
 };
 use crate::{
-    chain::{ChainMode, ReplicatedChain},
+    chain::{BlockSourceMode, ReplicatedChain},
     compat::previous_release,
     peers::{PeerClient, PeerRequestError},
 };
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSample};
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
@@ -39,13 +39,13 @@ const SYNCING_LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct PeerMonitor {
     pub(crate) chain: Arc<ReplicatedChain>,
-    pub(crate) mode: ChainMode,
+    pub(crate) mode: BlockSourceMode,
     /// Whether this member has a URL to follow.
     pub(crate) has_upstream: bool,
     pub(crate) peers: PeerClient,
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    faults: ActiveFaults,
+    faults: ActiveReadinessFaults,
     table: Mutex<PeerTable>,
     /// The start time of the last completed round of probes.
     pub(crate) last_round_started_at: watch::Sender<Instant>,
@@ -68,10 +68,10 @@ pub(crate) enum HealthProbeError {
 impl PeerMonitor {
     pub(crate) fn new(
         chain: Arc<ReplicatedChain>,
-        mode: ChainMode,
+        mode: BlockSourceMode,
         has_upstream: bool,
         peers: PeerClient,
-        faults: ActiveFaults,
+        faults: ActiveReadinessFaults,
     ) -> Self {
         let raft = peers.raft.status();
         let last_round_started_at = watch::Sender::new(Instant::now());
@@ -116,13 +116,14 @@ impl PeerMonitor {
         &self,
         peer: NodeId,
         probe: HealthProbe,
-    ) -> Result<(PeerClockAndFitness, HealthProbeDetails), HealthProbeError> {
+    ) -> Result<(PeerClockAndLeaderFitness, HealthProbeDetails), HealthProbeError> {
         let sent_at = Instant::now();
         match self.peers.request(peer, &probe).await {
             Ok(MemberHealthResponse { condition, details: Some(details) }) => {
                 self.update_table(|table| {
                     let row = table.row_mut(peer);
-                    row.release = Some(PeerRelease::Supported(details.capabilities.clone()));
+                    row.release =
+                        Some(PeerVersionCompatibility::Supported(details.capabilities.clone()));
                     row.has_upstream = details.has_upstream;
                     row.probed_at = row.probed_at.max(Some(sent_at));
                 });
@@ -141,7 +142,7 @@ impl PeerMonitor {
     pub(crate) fn mark_unsupported(&self, peer: NodeId, at: Instant) {
         self.update_table(|table| {
             let row = table.row_mut(peer);
-            row.release = Some(PeerRelease::Unsupported);
+            row.release = Some(PeerVersionCompatibility::Unsupported);
             row.probed_at = Some(at);
         });
     }
@@ -153,16 +154,20 @@ impl PeerMonitor {
         let requested_at = Instant::now();
         let query = self.start_chain_query();
         let Ok((condition, details)) =
-            self.probe(peer, HealthProbe::for_chain_point(&query.point)).await
+            self.probe(peer, HealthProbe::for_chain_point(&query.local_head_at_index)).await
         else {
             return self.update_table(|table| {
                 table.comparison.remove_peer(peer);
                 table.clocks.remove_peer(peer);
             });
         };
-        let PeerClockAndFitness { unix_ms, is_fit, .. } = condition;
-        let sample =
-            PeerClockSample { unix_ms, is_fit, sent_at: requested_at, received_at: Instant::now() };
+        let PeerClockAndLeaderFitness { unix_ms, is_fit: is_fit_to_lead, .. } = condition;
+        let sample = PeerClockSample {
+            unix_ms,
+            is_fit_to_lead,
+            sent_at: requested_at,
+            received_at: Instant::now(),
+        };
         self.update_table(|table| {
             let confirmed_at = (details.leads == Some(true)).then_some(requested_at);
             self.compare_peer_chain(table, peer, query, details.chain_report(), confirmed_at);
@@ -181,9 +186,9 @@ impl PeerMonitor {
             let inquiry = self.update_table(|table| {
                 let raft = self.raft.borrow().clone();
                 table.prune(&raft, Instant::now());
-                table.comparison.end_round(
+                table.comparison.end_probe_round(
                     &raft.membership_view(),
-                    &raft.contradicted_by,
+                    &raft.conflicting_voters,
                     self.local_chain_point(),
                 )
             });
@@ -214,7 +219,9 @@ impl PeerMonitor {
         let mut raft = self.raft.clone();
         loop {
             let leader = raft.borrow().leader;
-            self.lock_table().sync.set_leader(leader, SyncPosition::from_store(&self.chain.store));
+            self.lock_table()
+                .sync
+                .set_leader(leader, MemberSyncProgress::from_store(&self.chain.store));
             let replaced = async { raft.wait_for(|now| now.leader != leader).await.is_ok() };
             tokio::select! {
                 () = self.poll_leader_forever(leader) => {}
@@ -245,16 +252,18 @@ impl PeerMonitor {
                 timeout(LEADER_RESPONSE_TTL, self.peers.raft.read_barrier()).await.ok()?.ok()?;
             let last_index = self.raft.borrow().last_log_index.unwrap_or(0).max(committed);
             self.chain.head_journal.lock().record_if_at_log_end(stored, last_index);
-            let position = SyncPosition::from_store(&self.chain.store);
+            let position = MemberSyncProgress::from_store(&self.chain.store);
             self.lock_table().sync.record_response(
-                LeaderPositionResponse { leader, requested_at, position },
+                LeaderProgressResponse { leader, requested_at, position },
                 position,
             );
             return Some(());
         }
         let query = self.start_chain_query();
-        let probe =
-            HealthProbe { is_for_readiness: true, ..HealthProbe::for_chain_point(&query.point) };
+        let probe = HealthProbe {
+            is_for_readiness: true,
+            ..HealthProbe::for_chain_point(&query.local_head_at_index)
+        };
         let (_, details) = self.probe(leader, probe).await.ok()?;
         let leads = match details.leads {
             Some(leads) => leads,
@@ -280,7 +289,7 @@ impl PeerMonitor {
         let mut table = self.lock_table();
         let result = change(&mut table);
         self.publish_exclusions(&mut table);
-        self.peers.raft.set_state_relations(table.comparison.state_relations());
+        self.peers.raft.set_peer_state_comparisons(table.comparison.peer_state_comparisons());
         let faults = chain_comparison_faults(&table.comparison, &self.raft.borrow());
         for (fault, message) in faults {
             if self.faults.set(fault, message.clone())
@@ -297,10 +306,12 @@ impl PeerMonitor {
         let settings = self.chain.store.settings();
         // Before the first settings entry, the allowlists of this member's genesis file are
         // required as well.
-        if table.required_features.0 != settings.record().index || settings.record().index == 0 {
-            let needed = ReleaseCapabilities::required_by_settings(settings.record());
+        if table.required_features.0 != settings.stored_form().index
+            || settings.stored_form().index == 0
+        {
+            let needed = ReleaseCapabilities::required_by_settings(settings.stored_form());
             table.set_required_features(
-                settings.record().index,
+                settings.stored_form().index,
                 needed.with_allowlist_features(&settings.effective_allowlists()),
             );
             let fault = ReleaseCapabilities::local()
@@ -336,7 +347,7 @@ fn chain_comparison_faults(
     let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
                       has decided: start the members that are down";
     let differs = |found: Option<(NodeId, u64)>, consequence: &str| {
-        let (node, number) = found.map(|(id, number)| (node_number(id), number))?;
+        let (node, number) = found.map(|(id, number)| (node_number_from_raft_id(id), number))?;
         Some(format!(
             "this node's chain is not node {node}'s, at block {number} or before, and {consequence}"
         ))

@@ -2,13 +2,13 @@
 //!
 //! The table is plain data, which [`super::peer_monitor`] fills. This file derives the excluded
 //! members and the inputs of fitness from it; [`super::chain_comparison`] compares chains, and
-//! [`super::query_node_status`] derives readiness.
+//! [`super::cluster_status`] derives readiness.
 
-use super::{capabilities::ReleaseCapabilities, sync_state::LeaderSyncState};
+use super::{supported_features::ReleaseCapabilities, sync_state::SyncWithLeaderTracker};
 use crate::compat::unsupported_release;
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSamples};
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ pub(crate) struct PeerTable {
     /// it.
     pub(crate) excluded: BTreeMap<NodeId, String>,
     pub(crate) comparison: ChainDivergenceDetector,
-    pub(super) sync: LeaderSyncState,
+    pub(super) sync: SyncWithLeaderTracker,
     /// The status of following an upstream chain: this member's own if it leads, or else the
     /// leader's last report.
     pub(crate) follow_status: Option<ChainFollowStatus>,
@@ -40,7 +40,7 @@ pub(crate) struct PeerTable {
 #[derive(Debug, Default)]
 pub(crate) struct PeerTableRow {
     /// The release that the peer last reported. It is retained when the peer stops responding.
-    pub(crate) release: Option<PeerRelease>,
+    pub(crate) release: Option<PeerVersionCompatibility>,
     /// The send time of the last probe that checked the peer's release.
     pub(crate) probed_at: Option<Instant>,
     /// Whether the peer had a `--follow` URL at its last probe.
@@ -49,7 +49,7 @@ pub(crate) struct PeerTableRow {
 
 /// The release that a peer runs, as far as compatibility is concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PeerRelease {
+pub(crate) enum PeerVersionCompatibility {
     /// A release recent enough to share a cluster with this one, with its features.
     Supported(ReleaseCapabilities),
     /// A release that is too old to share a cluster with this one.
@@ -80,7 +80,7 @@ impl PeerTable {
     /// again.
     pub(crate) fn set_required_features(&mut self, index: u64, needed: ReleaseCapabilities) {
         for row in self.rows.values_mut() {
-            if let Some(PeerRelease::Supported(features)) = &row.release
+            if let Some(PeerVersionCompatibility::Supported(features)) = &row.release
                 && features.missing_features(&self.required_features.1).is_none()
                 && features.missing_features(&needed).is_some()
             {
@@ -95,12 +95,12 @@ impl PeerTable {
     pub(crate) fn compute_exclusions(&self) -> BTreeMap<NodeId, String> {
         let reason = |id: NodeId, row: &PeerTableRow| {
             match row.release.as_ref()? {
-            PeerRelease::Unsupported => Some(unsupported_release::unsupported_release_message(id)),
-            PeerRelease::Supported(features) => features.missing_features(&self.required_features.1).map(|missing| {
+            PeerVersionCompatibility::Unsupported => Some(unsupported_release::unsupported_release_message(id)),
+            PeerVersionCompatibility::Supported(features) => features.missing_features(&self.required_features.1).map(|missing| {
                 format!(
                     "node {} runs a program without {missing}, which this chain needs: it gets no vote and no entries until a \
                      newer release is installed there",
-                    node_number(id)
+                    node_number_from_raft_id(id)
                 )
             }),
         }
@@ -110,7 +110,9 @@ impl PeerTable {
 
     /// Returns whether a peer runs a release too old to share a cluster with this one.
     pub(crate) fn is_unsupported(&self, peer: NodeId) -> bool {
-        self.rows.get(&peer).is_some_and(|row| row.release == Some(PeerRelease::Unsupported))
+        self.rows
+            .get(&peer)
+            .is_some_and(|row| row.release == Some(PeerVersionCompatibility::Unsupported))
     }
 
     /// Returns the operator's message about the first peer that runs a release too old to share a
@@ -125,7 +127,7 @@ impl PeerTable {
 
     /// Returns the voter with the longest replicated log among those fit to lead.
     pub(crate) fn best_successor(&self, raft: &RaftStatus) -> Option<NodeId> {
-        let is_fit = |id| self.clocks.is_peer_fit(id) && !self.excluded.contains_key(&id);
+        let is_fit = |id| self.clocks.is_peer_fit_to_lead(id) && !self.excluded.contains_key(&id);
         let fit = raft.members.iter().filter(|member| member.is_voter && is_fit(member.id));
         fit.max_by_key(|member| member.matched_index).map(|member| member.id)
     }
@@ -136,7 +138,7 @@ impl PeerTable {
         let voters = raft.members.iter().filter(|member| member.is_voter && member.id != raft.id);
         let rows = voters.filter_map(|voter| self.rows.get_key_value(&voter.id));
         rows.filter(|(_, row)| row.release.is_some())
-            .map(|(id, row)| (row.has_upstream, self.clocks.is_peer_fit(*id)))
+            .map(|(id, row)| (row.has_upstream, self.clocks.is_peer_fit_to_lead(*id)))
             .collect()
     }
 }
@@ -159,15 +161,15 @@ mod tests {
         RaftStatus { id: 1, members: [1, 2, 3, 4].map(member).into(), ..RaftStatus::default() }
     }
 
-    fn supported_release(features: &str) -> Option<PeerRelease> {
-        Some(PeerRelease::Supported(serde_json::from_str(features).unwrap()))
+    fn supported_release(features: &str) -> Option<PeerVersionCompatibility> {
+        Some(PeerVersionCompatibility::Supported(serde_json::from_str(features).unwrap()))
     }
 
     #[test]
     fn incompatible_peer_is_excluded_and_never_chosen_as_next_leader() {
         let current = supported_release(r#"["settings","later"]"#);
-        let old = Some(PeerRelease::Unsupported);
-        for (claim, program, is_fit, reason, successor) in [
+        let old = Some(PeerVersionCompatibility::Unsupported);
+        for (claim, program, is_fit_to_lead, reason, successor) in [
             ("fit", current.clone(), Some(true), None, 3),
             ("unfit", current.clone(), Some(false), None, 2),
             ("silent", current.clone(), None, None, 2),
@@ -184,16 +186,19 @@ mod tests {
         ] {
             let required_features = (1, serde_json::from_str(r#"["settings","later"]"#).unwrap());
             let mut table = PeerTable { required_features, ..PeerTable::default() };
-            for (id, program, is_fit) in
-                [(2, &current, Some(true)), (3, &program, is_fit), (4, &current, Some(true))]
-            {
+            for (id, program, is_fit_to_lead) in [
+                (2, &current, Some(true)),
+                (3, &program, is_fit_to_lead),
+                (4, &current, Some(true)),
+            ] {
                 table.row_mut(id).release.clone_from(program);
-                if let Some(is_fit) = is_fit {
+                if let Some(is_fit_to_lead) = is_fit_to_lead {
                     let sent_at = Instant::now();
                     let received_at = Instant::now();
-                    table
-                        .clocks
-                        .record(id, PeerClockSample { unix_ms: 0, is_fit, sent_at, received_at });
+                    table.clocks.record(
+                        id,
+                        PeerClockSample { unix_ms: 0, is_fit_to_lead, sent_at, received_at },
+                    );
                 }
             }
             table.excluded = table.compute_exclusions();

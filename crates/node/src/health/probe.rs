@@ -1,10 +1,10 @@
 //! The health probe that members send each other every second.
 //!
-//! The response is a [`PeerClockAndFitness`] in postcard, followed by [`HealthProbeDetails`] in
-//! JSON. Only releases before the upgrade window omit the details.
+//! The response is a [`PeerClockAndLeaderFitness`] in postcard, followed by [`HealthProbeDetails`]
+//! in JSON. Only releases before the upgrade window omit the details.
 
-use super::{capabilities::ReleaseCapabilities, history_range::StateHistoryRange};
-use crate::peers::{MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire};
+use super::{retained_state_range::StateHistoryRange, supported_features::ReleaseCapabilities};
+use crate::peers::{MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages};
 use alloy_primitives::B256;
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{HeadAtLogIndex, LeadershipHistoryDigest, PeerChainReport};
@@ -36,7 +36,7 @@ impl HealthProbe {
 
 /// The first part of a probe's response, in postcard: the member's clock and fitness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PeerClockAndFitness {
+pub(crate) struct PeerClockAndLeaderFitness {
     /// The member's wall clock, in Unix milliseconds.
     pub(crate) unix_ms: u64,
     /// Whether the member is fit to lead.
@@ -91,8 +91,8 @@ impl HealthProbeDetails {
     /// Returns the fields that the comparison of chains evaluates.
     pub(super) fn chain_report(&self) -> PeerChainReport {
         PeerChainReport {
-            point: self.point,
-            point_at_requested_index: self.point_at,
+            head_at_index: self.point,
+            head_at_requested_index: self.point_at,
             requested_block_hash: self.block_hash,
             last_log_index: self.last_log_index,
             // Any member of release 0.2.0 may be the leader.
@@ -108,15 +108,15 @@ impl HealthProbeDetails {
 /// The response to a [`HealthProbe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberHealthResponse {
-    pub(crate) condition: PeerClockAndFitness,
+    pub(crate) condition: PeerClockAndLeaderFitness,
     pub(crate) details: Option<HealthProbeDetails>,
 }
 
 impl MemberHealthResponse {
     /// Encodes the response for the wire.
     pub(crate) fn encode(&self) -> Bytes {
-        let details = self.details.as_ref().map(wire::to_json).unwrap_or_default();
-        [wire::to_postcard(&self.condition), details].concat().into()
+        let details = self.details.as_ref().map(wire_messages::to_json).unwrap_or_default();
+        [wire_messages::to_postcard(&self.condition), details].concat().into()
     }
 }
 
@@ -129,13 +129,13 @@ impl TypedPeerRequest for HealthProbe {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_json(self)
+        wire_messages::to_json(self)
     }
 
     fn decode_response(bytes: Bytes) -> Result<MemberHealthResponse, MalformedMessageError> {
         let (condition, rest) =
             postcard::take_from_bytes(&bytes).map_err(MalformedMessageError::new)?;
-        let details = (!rest.is_empty()).then(|| wire::from_json(rest)).transpose()?;
+        let details = (!rest.is_empty()).then(|| wire_messages::from_json(rest)).transpose()?;
         Ok(MemberHealthResponse { condition, details })
     }
 }
@@ -146,15 +146,22 @@ mod tests {
 
     #[test]
     fn peer_probe_wire_format_is_stable() {
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Fitness,
             "request",
             &HealthProbe { block: Some(7), index: None, is_for_readiness: true }.encode(),
         );
-        let condition =
-            PeerClockAndFitness { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
+        let condition = PeerClockAndLeaderFitness {
+            unix_ms: 1_800_000_000_000,
+            is_fit: true,
+            entry_version: 4,
+        };
         let unsupported = MemberHealthResponse { condition, details: None };
-        wire::assert_golden_bytes(PeerMessageKind::Fitness, "response", &unsupported.encode());
+        wire_messages::assert_golden_bytes(
+            PeerMessageKind::Fitness,
+            "response",
+            &unsupported.encode(),
+        );
         let details = Some(HealthProbeDetails {
             capabilities: serde_json::from_str(r#"["settings"]"#).unwrap(),
             point: HeadAtLogIndex { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
@@ -170,7 +177,7 @@ mod tests {
             follow: None,
         });
         let previous = MemberHealthResponse { condition, details };
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Fitness,
             "response_with_details",
             &previous.encode(),

@@ -1,7 +1,7 @@
 //! Tracks whether this member has caught up with its leader, from the positions that the leader
 //! reports.
 
-use blockraft_api::SyncRange;
+use blockraft_api::SyncBlockRange;
 use blockraft_membership::HeadAtLogIndex;
 use blockraft_primitives::NodeId;
 use blockraft_storage::Store;
@@ -16,14 +16,14 @@ const SYNCED_LAG_BLOCK_COUNT_MAX: u64 = 8;
 
 /// A member's progress in the log and the chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct SyncPosition {
+pub(super) struct MemberSyncProgress {
     /// The index of the last log entry that the member has applied.
     pub(super) applied_index: u64,
     /// The number of the member's last block.
     pub(super) head_number: u64,
 }
 
-impl SyncPosition {
+impl MemberSyncProgress {
     /// Returns the current position of a store.
     pub(super) fn from_store(store: &Store) -> Self {
         let applied_index = store.applied_position().position.map_or(0, |position| position.index);
@@ -31,7 +31,7 @@ impl SyncPosition {
     }
 }
 
-impl From<HeadAtLogIndex> for SyncPosition {
+impl From<HeadAtLogIndex> for MemberSyncProgress {
     fn from(point: HeadAtLogIndex) -> Self {
         Self { applied_index: point.index, head_number: point.number }
     }
@@ -39,30 +39,30 @@ impl From<HeadAtLogIndex> for SyncPosition {
 
 /// The position reported by a leader whose leadership a majority has confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LeaderPositionResponse {
+pub(super) struct LeaderProgressResponse {
     pub(super) leader: NodeId,
     pub(super) requested_at: Instant,
-    pub(super) position: SyncPosition,
+    pub(super) position: MemberSyncProgress,
 }
 
 /// Tracks whether this member is in sync with its leader, from the leader's responses so far.
 #[derive(Debug, Default)]
-pub(super) struct LeaderSyncState {
+pub(super) struct SyncWithLeaderTracker {
     leader: Option<NodeId>,
     /// The index that was applied here when the leader changed. A leader below it lacks entries
     /// that this member has applied.
     leader_index_min: u64,
-    pub(super) last_response: Option<LeaderPositionResponse>,
+    pub(super) last_response: Option<LeaderProgressResponse>,
     /// The earliest leader response whose position this member has not reached yet.
-    first_unreached: Option<LeaderPositionResponse>,
+    first_unreached: Option<LeaderProgressResponse>,
     /// This member's position when it fell behind, and the position that it must reach; `None`
     /// while it is in sync.
-    catch_up_range: Option<(SyncPosition, SyncPosition)>,
+    catch_up_range: Option<(MemberSyncProgress, MemberSyncProgress)>,
 }
 
-impl LeaderSyncState {
+impl SyncWithLeaderTracker {
     /// Records a change of leader while this member is at position `local`.
-    pub(super) fn set_leader(&mut self, leader: Option<NodeId>, local: SyncPosition) {
+    pub(super) fn set_leader(&mut self, leader: Option<NodeId>, local: MemberSyncProgress) {
         self.leader = leader;
         self.leader_index_min = local.applied_index;
     }
@@ -78,8 +78,8 @@ impl LeaderSyncState {
     /// that was applied here when the leader changed, or is older than the last one.
     pub(super) fn record_response(
         &mut self,
-        response: LeaderPositionResponse,
-        local: SyncPosition,
+        response: LeaderProgressResponse,
+        local: MemberSyncProgress,
     ) {
         if self.leader != Some(response.leader)
             || response.position.applied_index < self.leader_index_min
@@ -87,7 +87,7 @@ impl LeaderSyncState {
         {
             return;
         }
-        let is_late = |before: LeaderPositionResponse| {
+        let is_late = |before: LeaderProgressResponse| {
             response.requested_at - before.requested_at > LEADER_RESPONSE_TTL
         };
         self.first_unreached =
@@ -111,18 +111,22 @@ impl LeaderSyncState {
     }
 
     /// Returns the leader's last response, unless it has expired.
-    pub(super) fn valid_response(&self, now: Instant) -> Option<LeaderPositionResponse> {
+    pub(super) fn valid_response(&self, now: Instant) -> Option<LeaderProgressResponse> {
         self.last_response.filter(|response| now - response.requested_at <= LEADER_RESPONSE_TTL)
     }
 
-    pub(super) fn sync_range(&self, now: Instant, local: SyncPosition) -> Option<SyncRange> {
+    pub(super) fn sync_range(
+        &self,
+        now: Instant,
+        local: MemberSyncProgress,
+    ) -> Option<SyncBlockRange> {
         let started = match (self.catch_up_range, self.valid_response(now)) {
             (Some((started, _)), _) => started,
             (None, None) => local,
             (None, Some(_)) => return None,
         };
         let highest = self.last_response.map_or(0, |response| response.position.head_number);
-        Some(SyncRange {
+        Some(SyncBlockRange {
             starting_block: started.head_number,
             highest_block: highest.max(local.head_number),
         })

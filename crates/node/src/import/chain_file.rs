@@ -1,11 +1,13 @@
 //! Chain files as a stream of blocks: concatenated block RLP, or era1.
 
 use super::{
+    chain_file_records::{
+        ChainFileBlock, ChainFileError, OffsetTrackingReader, check_record_length,
+    },
+    chain_file_settings,
     era1::Era1Reader,
-    record_reader::{ChainFileBlock, ChainFileError, OffsetTrackingReader, check_record_length},
-    settings_record,
 };
-use blockraft_primitives::SettingsRecord;
+use blockraft_primitives::StoredClusterSettings;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 
 /// Streams the blocks of a chain file without retaining them.
@@ -36,12 +38,14 @@ impl<R: Read> ChainFileReader<R> {
 
     /// Reads the settings at the start of the file, if it has any. Call it before the first block
     /// is read.
-    pub(super) fn read_settings(&mut self) -> Result<Option<SettingsRecord>, ChainFileError> {
+    pub(super) fn read_settings(
+        &mut self,
+    ) -> Result<Option<StoredClusterSettings>, ChainFileError> {
         let first = self.next_block();
         let record = first
             .iter()
             .flatten()
-            .find_map(|first| settings_record::decode_settings_record(&first.bytes));
+            .find_map(|first| chain_file_settings::decode_settings_record(&first.bytes));
         self.peeked_block = first.filter(|_| record.is_none());
         record.transpose()
     }
@@ -79,7 +83,8 @@ pub fn count_chain_file_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u
     let mut counted = OffsetTrackingReader { inner: bytes, offset: 0 };
     let mut count = 0;
     while let Ok(Some((_, length))) = read_list_header(&mut counted) {
-        count += u64::from(count > 0 || !settings_record::has_settings_tag(counted.inner.buffer()));
+        count +=
+            u64::from(count > 0 || !chain_file_settings::has_settings_tag(counted.inner.buffer()));
         counted.inner.seek_relative(length as i64)?;
         counted.offset += length;
     }

@@ -47,7 +47,7 @@ impl BlockImportRules {
         settings: Option<Arc<ReplicatedSettings>>,
     ) -> Result<Self, BlockImportError> {
         let settings = settings.filter(|settings| {
-            let record = settings.record();
+            let record = settings.stored_form();
             !record.changes.is_empty()
                 || !record.foreign.is_empty()
                 || record.first_take_over_height().is_some()
@@ -60,7 +60,7 @@ impl BlockImportRules {
         };
         let is_taken_over = settings
             .as_ref()
-            .is_some_and(|settings| settings.record().first_take_over_height().is_some());
+            .is_some_and(|settings| settings.stored_form().first_take_over_height().is_some());
         let has_cluster_config = genesis.genesis.config.extra_fields.contains_key("blockraft");
         Ok(Self {
             spec: Arc::new(spec),
@@ -82,7 +82,7 @@ impl BlockImportRules {
     pub(super) fn header_rules_at(&self, number: u64) -> HeaderValidationRules {
         let Some(settings) = &self.settings else { return self.header_rules };
         let is_after_take_over =
-            settings.record().first_take_over_height().is_some_and(|last| number > last);
+            settings.stored_form().first_take_over_height().is_some_and(|last| number > last);
         HeaderValidationRules {
             allows_equal_timestamps: self.header_rules.allows_equal_timestamps
                 || is_after_take_over,

@@ -4,7 +4,7 @@
 //! four records per block, the accumulator over all its blocks, and an index; other records may lie
 //! between.
 
-use super::record_reader::{
+use super::chain_file_records::{
     ChainFileBlock, ChainFileError, OffsetTrackingReader, check_record_length,
 };
 use alloy_primitives::{B256, U256, keccak256};

@@ -4,8 +4,8 @@
 use super::{
     BlockImportError, ChainFileBlock, ChainFileError, ChainFileReader, ChainImportFailure,
     ImportFailureLocation, ImportParallelism, ImportStageTimes,
-    prepared_block::{PreparedImportBlock, undecodable_block_number},
-    stored_chain::{BlockImportOutcome, DataDirChainImporter},
+    block_preprocessing::{PreparedImportBlock, undecodable_block_number},
+    datadir_import::{BlockImportOutcome, DataDirChainImporter},
     write_behind::WriteBehindQueue,
 };
 use crate::clock::Stopwatch;
@@ -31,7 +31,7 @@ pub struct ChainImportProgress {
     /// The number of blocks that this import found valid, on the best branch or a side branch.
     pub imported_blocks: u64,
     /// The number of the file's blocks that the chain already had.
-    pub known_blocks: u64,
+    pub already_known_blocks: u64,
     /// The total gas used by the imported blocks.
     pub gas_used: u64,
     /// The number of transactions in the imported blocks.
@@ -41,7 +41,7 @@ pub struct ChainImportProgress {
 impl ChainImportProgress {
     /// Returns the number of the file's blocks that have been processed.
     pub fn processed_blocks(&self) -> u64 {
-        self.imported_blocks + self.known_blocks
+        self.imported_blocks + self.already_known_blocks
     }
 }
 
@@ -156,7 +156,7 @@ fn import_batches(
         }
         let next = blocks.peek_mut().and_then(|next| next.as_mut().ok());
         match chain.import_prepared(block, next) {
-            Ok(BlockImportOutcome::AlreadyKnown) => progress.known_blocks += 1,
+            Ok(BlockImportOutcome::AlreadyKnown) => progress.already_known_blocks += 1,
             Ok(BlockImportOutcome::Imported { gas_used, transactions }) => {
                 progress.imported_blocks += 1;
                 progress.gas_used += gas_used;

@@ -5,7 +5,7 @@ use super::{BlockImportError, chain_rules::ImportBranchTip};
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
     BlockDiffLayer, CommittedBlock, LayeredState, StateDiffIndex,
-    limits::{IMPORT_SIDE_BLOCK_COUNT_MAX, IMPORT_SIDE_KEY_COUNT_MAX},
+    limits::{IMPORT_SIDE_CHAIN_BLOCKS_MAX, IMPORT_SIDE_CHAIN_STATE_KEYS_MAX},
 };
 use blockraft_storage::{StateView, Store};
 use std::{collections::VecDeque, sync::Arc};
@@ -47,8 +47,8 @@ impl SideChainBlockCache {
         self.diff_key_count += block.committed.diff.key_count();
         self.blocks.insert(hash, Arc::new(block));
         self.insertion_order.push_back(hash);
-        while self.blocks.len() > IMPORT_SIDE_BLOCK_COUNT_MAX
-            || self.diff_key_count > IMPORT_SIDE_KEY_COUNT_MAX
+        while self.blocks.len() > IMPORT_SIDE_CHAIN_BLOCKS_MAX
+            || self.diff_key_count > IMPORT_SIDE_CHAIN_STATE_KEYS_MAX
         {
             let Some(oldest) = self.insertion_order.front().copied() else { return };
             self.remove(&oldest);

@@ -2,16 +2,16 @@
 
 use super::{
     BlockImportError,
+    block_preprocessing::{ExecutedImportBlock, PreparedImportBlock},
     chain_rules::{BlockImportRules, ImportBranchTip},
-    multi_executor::{self, ImportParallelism},
-    prepared_block::{ExecutedImportBlock, PreparedImportBlock},
+    in_process_cluster::{self, ImportParallelism},
 };
 use crate::clock::Stopwatch;
 use alloy_consensus::Header;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::Address;
 use blockraft_execution::{
-    BlockExecutionInput, execute_block_with_intermediate_roots, request_contract_addresses,
+    BlockExecutionInput, execute_block_with_intermediate_roots, execution_request_contracts,
 };
 use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader};
 use blockraft_trie::{StateTrie, TrieError};
@@ -59,7 +59,7 @@ pub(super) fn validate_and_execute(
             pushed.map_err(trie_error)?;
             executed?
         }
-        None => multi_executor::execute_on_executors(
+        None => in_process_cluster::execute_on_executors(
             &input,
             state,
             workers,
@@ -92,7 +92,7 @@ pub(super) fn verify_post_state(
     let hashing = Stopwatch::start();
     if rules.requires_system_contracts {
         verify_system_contracts(
-            request_contract_addresses(rules.spec(), header.timestamp),
+            execution_request_contracts(rules.spec(), header.timestamp),
             diff,
             trie,
         )?;

@@ -2,7 +2,7 @@
 
 use crate::clock::Stopwatch;
 use blockraft_primitives::limits::{
-    IMPORT_WRITE_BLOCK_COUNT, IMPORT_WRITE_KEY_COUNT, IMPORT_WRITE_QUEUE_LEN_MAX,
+    IMPORT_FLUSH_THRESHOLD_BLOCKS, IMPORT_FLUSH_THRESHOLD_STATE_KEYS, IMPORT_WRITE_QUEUE_LEN_MAX,
 };
 use blockraft_storage::{PersistBacklog, SegmentSealPolicy, StorageError, Store};
 use parking_lot::{Condvar, Mutex};
@@ -97,5 +97,6 @@ impl WriteBehindQueue {
 }
 
 fn full_batch_count(backlog: PersistBacklog) -> usize {
-    (backlog.block_count / IMPORT_WRITE_BLOCK_COUNT).max(backlog.key_count / IMPORT_WRITE_KEY_COUNT)
+    (backlog.block_count / IMPORT_FLUSH_THRESHOLD_BLOCKS)
+        .max(backlog.key_count / IMPORT_FLUSH_THRESHOLD_STATE_KEYS)
 }

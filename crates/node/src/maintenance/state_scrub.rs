@@ -11,7 +11,7 @@ use crate::{
     chain::ReplicatedChain,
     clock::Stopwatch,
     error::NodeError,
-    health::faults::{ActiveFaults, ReadinessFault},
+    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
 };
 use alloy_primitives::B256;
 use blockraft_primitives::StateReadError;
@@ -61,7 +61,7 @@ pub(crate) struct StateScrubTask {
     pub(crate) spawner: TaskSpawner,
     pub(crate) throttle: StateScrubThrottle,
     /// The member's faults, to which any damage is reported.
-    pub(crate) faults: ActiveFaults,
+    pub(crate) faults: ActiveReadinessFaults,
     /// Sends the fatal error that stops the node.
     pub(crate) fatal_error_sender: oneshot::Sender<NodeError>,
 }
@@ -316,7 +316,7 @@ mod tests {
     use crate::chain::tests::ChainTestHarness;
     use alloy_primitives::keccak256;
     use blockraft_primitives::{CommittedBlock, LogEntry};
-    use blockraft_storage::StateMachineStep;
+    use blockraft_storage::StateMachineUpdate;
     use std::{
         fs,
         io::{Seek, SeekFrom, Write},
@@ -339,10 +339,12 @@ mod tests {
         let diff = content.diff;
         let reapplied =
             Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
-        store.unwind(0, StateMachineStep::position_only(store.applied_position())).unwrap();
-        store.apply(StateMachineStep {
+        store
+            .unwind(0, StateMachineUpdate::applied_position_only(store.applied_position()))
+            .unwrap();
+        store.apply(StateMachineUpdate {
             block: reapplied,
-            ..StateMachineStep::position_only(store.applied_position())
+            ..StateMachineUpdate::applied_position_only(store.applied_position())
         });
         for (prefix, root) in (0..=u8::MAX).zip(&subtrie_roots) {
             let checked = verify_partition(chain, prefix, block, root);

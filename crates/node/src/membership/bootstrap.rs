@@ -4,17 +4,17 @@
 
 use crate::{
     error::NodeError,
-    health::faults::{ActiveFaults, ReadinessFault},
-    membership::introduction::NodeIntroducer,
+    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    membership::discovery_handshake::PeerAddressAnnouncer,
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
-    ClusterBootstrapPolicy, ClusterBootstrapStep, NodeIntroduction, PeerIntroductionResults,
+    ClusterBootstrapPolicy, ClusterBootstrapStep, NodeDiscoveryInfo, PeerDiscoveryResponses,
 };
-use blockraft_primitives::{NodeId, generate_raft_id, node_number};
+use blockraft_primitives::{NodeId, generate_raft_id, node_number_from_raft_id};
 use blockraft_raft::{
     MemberAddresses, MembershipChangeError, PeerTransport, RaftNode, all_members_in_log,
-    applied_members, log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries,
+    applied_cluster_members, log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries,
     summarize_member_log,
 };
 use blockraft_storage::{StorageError, Store};
@@ -37,7 +37,7 @@ const FORMER_CLUSTER_LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// Assigns a fresh random Raft id to a member whose log is new.
 pub(crate) fn assign_new_raft_id(store: &mut Store) -> Result<(), NodeError> {
-    let number = node_number(store.identity().node_id);
+    let number = node_number_from_raft_id(store.identity().node_id);
     let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
     Ok(store
         .set_node_id(generate_raft_id(number, random).ok_or(NodeError::NodeIdTooLarge(number))?)?)
@@ -55,7 +55,7 @@ pub(crate) fn renew_raft_id_if_needed(store: &mut Store, datadir: &Path) -> Resu
     let id = store.identity().node_id;
     if log_has_lost_entries(&log, &applied)? {
         let index = applied.position.unwrap_or_default().index;
-        let path = match log.ensure_reaches_applied(index) {
+        let path = match log.ensure_covers_applied_index(index) {
             Err(StorageError::LogBehindDatabase { path, .. }) => path,
             _ => datadir.join("log"),
         };
@@ -88,19 +88,25 @@ pub(crate) fn check_configured_members(
     let log = store.raft_log();
     let applied = store.applied_position();
     let is_known = |ids: &BTreeSet<NodeId>| {
-        configured.keys().all(|number| ids.iter().any(|id| node_number(*id) == *number))
+        configured
+            .keys()
+            .all(|number| ids.iter().any(|id| node_number_from_raft_id(*id) == *number))
     };
-    if log.bounds()?.last.is_none() || is_known(&applied_members(&applied)?.into_keys().collect()) {
+    if log.bounds()?.last.is_none()
+        || is_known(&applied_cluster_members(&applied)?.into_keys().collect())
+    {
         return Ok(());
     }
     let (all_members, is_complete) = all_members_in_log(&log)?;
     if is_known(&all_members) {
         return Ok(());
     }
-    let members = summarize_member_log(&log, &applied)?.members;
+    let members = summarize_member_log(&log, &applied)?.cluster_members;
     let error = NodeError::MembersMismatch {
         configured: format_members(configured.iter().map(|(number, member)| (*number, member))),
-        logged: format_members(members.iter().map(|(id, member)| (node_number(*id), member))),
+        logged: format_members(
+            members.iter().map(|(id, member)| (node_number_from_raft_id(*id), member)),
+        ),
     };
     if is_complete {
         return Err(error);
@@ -111,10 +117,10 @@ pub(crate) fn check_configured_members(
 }
 
 /// Returns whether a directory has no log yet, or a log with only one member.
-pub fn has_no_peers(store: &Store) -> Result<bool, NodeError> {
+pub fn is_new_or_single_member(store: &Store) -> Result<bool, NodeError> {
     let log = store.raft_log();
     Ok(log.bounds()?.last.is_none()
-        || summarize_member_log(&log, &store.applied_position())?.members.len() <= 1)
+        || summarize_member_log(&log, &store.applied_position())?.cluster_members.len() <= 1)
 }
 
 fn format_members<'a>(members: impl Iterator<Item = (u64, &'a MemberAddresses)>) -> String {
@@ -126,11 +132,11 @@ fn format_members<'a>(members: impl Iterator<Item = (u64, &'a MemberAddresses)>)
 }
 
 /// The task that bootstraps or joins a cluster while this node has no Raft log.
-pub(crate) struct BootstrapTask {
+pub(crate) struct ClusterBootstrapTask {
     pub(crate) raft: RaftNode,
     pub(crate) transport: PeerTransport,
-    pub(crate) introducer: Arc<NodeIntroducer>,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) introducer: Arc<PeerAddressAnnouncer>,
+    pub(crate) faults: ActiveReadinessFaults,
     /// The nodes of `--peers`, by their numbers.
     pub(crate) peers: BTreeMap<u64, MemberAddresses>,
     /// Whether this node may bootstrap a cluster.
@@ -139,7 +145,7 @@ pub(crate) struct BootstrapTask {
     pub(crate) is_standalone: bool,
 }
 
-impl BootstrapTask {
+impl ClusterBootstrapTask {
     /// Runs until the node has bootstrapped or joined a cluster, and so has a Raft log.
     pub(crate) async fn run(self) {
         // The fault ends with the first entry, even while a request to another initial member
@@ -169,7 +175,8 @@ impl BootstrapTask {
             // An initial member that is also a peer is queried at its address in `--members`, which
             // comes last.
             let others = self.peers.iter().chain(self.introducer.configured_members());
-            let others = others.filter(|(number, _)| **number != node_number(local.id));
+            let others =
+                others.filter(|(number, _)| **number != node_number_from_raft_id(local.id));
             let responses = others.map(async |(number, member)| {
                 (
                     *number,
@@ -224,12 +231,13 @@ impl BootstrapTask {
 
     async fn bootstrap_cluster(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
         let configured = self.introducer.configured_members();
-        let members = ids.iter().map(|id| (*id, configured[&node_number(*id)].clone()));
+        let members =
+            ids.iter().map(|id| (*id, configured[&node_number_from_raft_id(*id)].clone()));
         self.raft.initialize(members.collect()).await
     }
 
     /// Returns whether a node with a log has recently dialled this one.
-    fn was_dialled_by_cluster(&self, responses: &PeerIntroductionResults) -> bool {
+    fn was_dialled_by_cluster(&self, responses: &PeerDiscoveryResponses) -> bool {
         let founders: BTreeSet<NodeId> =
             responses.values().flatten().map(|other| other.id).collect();
         let has_log = |id| !founders.contains(&id) && !self.introducer.is_newcomer(id);
@@ -240,7 +248,7 @@ impl BootstrapTask {
 
     /// Returns whether this node has listened long enough for a former cluster. That is necessary
     /// only with a single initial member; with several, the peers report such a cluster.
-    fn has_listened_long_enough(&self, local: &NodeIntroduction, started_at: Instant) -> bool {
+    fn has_listened_long_enough(&self, local: &NodeDiscoveryInfo, started_at: Instant) -> bool {
         self.is_standalone
             || local.founders.len() > 1
             || started_at.elapsed() >= FORMER_CLUSTER_LISTEN_PERIOD
@@ -249,9 +257,9 @@ impl BootstrapTask {
 
 /// Returns a message with the command that adds this node, if the leader's membership does not
 /// include it.
-fn add_member_hint(local: &NodeIntroduction, leader: &NodeIntroduction) -> Option<String> {
-    let number = node_number(local.id);
-    let is_missing = !leader.members.keys().any(|id| node_number(*id) == number);
+fn add_member_hint(local: &NodeDiscoveryInfo, leader: &NodeDiscoveryInfo) -> Option<String> {
+    let number = node_number_from_raft_id(local.id);
+    let is_missing = !leader.members.keys().any(|id| node_number_from_raft_id(*id) == number);
     let addresses = local.address.as_ref().map_or_else(
         || "RAFT-ADDRESS/RPC-ADDRESS".to_owned(),
         |address| format!("{}/{}", address.raft_addr, address.rpc_addr),
@@ -259,7 +267,7 @@ fn add_member_hint(local: &NodeIntroduction, leader: &NodeIntroduction) -> Optio
     is_missing.then(|| {
         format!(
             "node {number} is not a member of the cluster that node {} runs: there, run `blockraft member add {number}={addresses}`",
-            node_number(leader.id)
+            node_number_from_raft_id(leader.id)
         )
     })
 }

@@ -1,20 +1,20 @@
 //! Changes of a running cluster's membership. An operator sends a command to any member; the leader
 //! checks that the cluster keeps its majority, and makes the change. Members are named by their
-//! numbers ([`node_number`]); while a machine that lost its log catches up, two Raft ids have its
-//! number.
+//! numbers ([`node_number_from_raft_id`]); while a machine that lost its log catches up, two Raft
+//! ids have its number.
 
 use crate::{
     health::cluster_status::cluster_status_from_raft,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        TypedPeerRequest, wire,
+        TypedPeerRequest, wire_messages,
     },
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{
     NodeId,
-    limits::{NO_LEADER_TIMEOUT_MS, PROMOTION_LAG_ENTRY_COUNT_MAX},
-    node_number,
+    limits::{LEARNER_PROMOTION_LAG_ENTRIES_MAX, NO_LEADER_TIMEOUT_MS},
+    node_number_from_raft_id,
 };
 use blockraft_raft::{
     LeadershipTransferError, MemberAddresses, MembershipChangeError, PeerHandlerError,
@@ -82,11 +82,11 @@ impl TypedPeerRequest for MembershipCommand {
     }
 
     fn encode(&self) -> Bytes {
-        wire::to_json(self)
+        wire_messages::to_json(self)
     }
 
     fn decode_response(bytes: Bytes) -> Result<MembershipCommandResponse, MalformedMessageError> {
-        wire::from_json(&bytes)
+        wire_messages::from_json(&bytes)
     }
 }
 
@@ -123,7 +123,9 @@ pub(crate) async fn respond_to_membership_command(
     store: &Store,
     request: &[u8],
 ) -> Result<Bytes, PeerHandlerError> {
-    Ok(wire::to_json(&execute_as_leader(raft, store, &wire::from_json(request)?).await))
+    Ok(wire_messages::to_json(
+        &execute_as_leader(raft, store, &wire_messages::from_json(request)?).await,
+    ))
 }
 
 /// Executes a membership command, if this node leads.
@@ -170,7 +172,9 @@ fn is_in_effect(command: &MembershipCommand, status: &RaftStatus) -> bool {
                 && is_reflected_in_status(command, status)
         }
         MembershipCommand::Remove { .. } => is_reflected_in_status(command, status),
-        MembershipCommand::MoveLeader { to: Some(id) } => *id == node_number(status.id),
+        MembershipCommand::MoveLeader { to: Some(id) } => {
+            *id == node_number_from_raft_id(status.id)
+        }
     }
 }
 
@@ -182,7 +186,8 @@ async fn removes_unknown_node(command: &MembershipCommand, store: &Store) -> boo
     let search = move || {
         log.bounds().is_ok_and(|bounds| bounds.first == Some(0))
             && all_members_in_log(&log).is_ok_and(|(members, is_complete)| {
-                is_complete && members.into_iter().all(|member| node_number(member) != id)
+                is_complete
+                    && members.into_iter().all(|member| node_number_from_raft_id(member) != id)
             })
     };
     tokio::task::spawn_blocking(search).await.unwrap_or(false)
@@ -244,7 +249,7 @@ async fn apply_membership_change(
         }
         // Let the next leader remove this node: removing itself would leave the cluster without a
         // leader until an election.
-        MembershipCommand::Remove { id } if *id == node_number(status.id) => {
+        MembershipCommand::Remove { id } if *id == node_number_from_raft_id(status.id) => {
             raft.transfer_leadership(None).await?;
             return Err(MembershipCommandResponse::NotLeader);
         }
@@ -278,7 +283,7 @@ fn members_with_number(
     status: &RaftStatus,
     number: u64,
 ) -> impl Iterator<Item = &RaftMemberStatus> {
-    status.members.iter().filter(move |member| node_number(member.id) == number)
+    status.members.iter().filter(move |member| node_number_from_raft_id(member.id) == number)
 }
 
 /// Returns the current one of a machine's Raft ids, preferring one that responds and then the
@@ -338,7 +343,7 @@ fn validate_command(
             if let Some(other) = members.iter().find(|m| m.addresses.raft_addr == *raft_addr) {
                 return Err(MembershipCommandRefusal::AddressInUse {
                     address: raft_addr.clone(),
-                    owner: node_number(other.id),
+                    owner: node_number_from_raft_id(other.id),
                 });
             }
         }
@@ -351,14 +356,15 @@ fn validate_command(
             let matched = matched.ok_or(MembershipCommandRefusal::Unresponsive(*id))?;
             let lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
             refuse_if(
-                lag > PROMOTION_LAG_ENTRY_COUNT_MAX,
+                lag > LEARNER_PROMOTION_LAG_ENTRIES_MAX,
                 MembershipCommandRefusal::Lagging { id: *id, lag },
             )?;
         }
         MembershipCommand::Remove { id } => {
             member(id)?;
             if members_with_number(status, *id).any(|member| member.is_voter) {
-                let is_remaining = |m: &&RaftMemberStatus| m.is_voter && node_number(m.id) != *id;
+                let is_remaining =
+                    |m: &&RaftMemberStatus| m.is_voter && node_number_from_raft_id(m.id) != *id;
                 let remaining: Vec<_> = members.iter().filter(is_remaining).collect();
                 let answering = remaining.iter().filter(|m| m.is_responsive == Some(true)).count();
                 refuse_if(remaining.is_empty(), MembershipCommandRefusal::LastVoter(*id))?;
@@ -369,7 +375,10 @@ fn validate_command(
             }
         }
         MembershipCommand::MoveLeader { to: Some(id) } => {
-            refuse_if(*id == node_number(status.id), MembershipCommandRefusal::AlreadyLeader(*id))?;
+            refuse_if(
+                *id == node_number_from_raft_id(status.id),
+                MembershipCommandRefusal::AlreadyLeader(*id),
+            )?;
             let voter = members_with_number(status, *id).find(|member| member.is_voter);
             let member = voter.map_or_else(|| member(id), Ok)?;
             refuse_if(!member.is_voter, MembershipCommandRefusal::NotVoter(*id))?;
@@ -523,17 +532,17 @@ mod tests {
 
     #[test]
     fn membership_wire_format_is_stable() {
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Membership,
             "request",
             &add_command(5, "new:1").encode(),
         );
         let response =
             MembershipCommandResponse::Done(Box::new(cluster_status_from_raft(&leader_status())));
-        wire::assert_golden_bytes(
+        wire_messages::assert_golden_bytes(
             PeerMessageKind::Membership,
             "response",
-            &wire::to_json(&response),
+            &wire_messages::to_json(&response),
         );
     }
 }

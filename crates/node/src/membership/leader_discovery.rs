@@ -1,10 +1,10 @@
 //! Leader discovery for a member that no leader contacts. It introduces itself to the others, so
 //! that the leader learns its address if it has moved, and so that it learns if it was removed.
 
-use super::introduction::NodeIntroducer;
-use crate::health::faults::{ActiveFaults, ReadinessFault};
-use blockraft_membership::NodeIntroduction;
-use blockraft_primitives::node_number;
+use super::discovery_handshake::PeerAddressAnnouncer;
+use crate::health::readiness_faults::{ActiveReadinessFaults, ReadinessFault};
+use blockraft_membership::NodeDiscoveryInfo;
+use blockraft_primitives::node_number_from_raft_id;
 use blockraft_raft::RaftNode;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::sleep;
@@ -17,8 +17,8 @@ const DISCOVERY_ROUND_DELAY: Duration = Duration::from_millis(750);
 /// The task that searches for the leader while this member has no contact with it.
 pub(crate) struct LeaderDiscoveryTask {
     pub(crate) raft: RaftNode,
-    pub(crate) introducer: Arc<NodeIntroducer>,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) introducer: Arc<PeerAddressAnnouncer>,
+    pub(crate) faults: ActiveReadinessFaults,
     /// How long the leader may be silent before this member searches for it. A leader does not
     /// notify a member that it removes.
     pub(crate) leader_silence_max: Duration,
@@ -55,7 +55,7 @@ impl LeaderDiscoveryTask {
 
     /// Introduces this node at all addresses that it knows, and then to the leader that those nodes
     /// name. Returns the leader's response.
-    async fn find_leader(&self) -> Option<NodeIntroduction> {
+    async fn find_leader(&self) -> Option<NodeDiscoveryInfo> {
         let local = self.introducer.local_introduction();
         let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
         let others =
@@ -72,13 +72,13 @@ impl LeaderDiscoveryTask {
 }
 
 /// Returns a message for the operator if this machine is not in the leader's membership.
-fn removal_message(local: &NodeIntroduction, leader: &NodeIntroduction) -> Option<String> {
-    let number = node_number(local.id);
-    (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {
+fn removal_message(local: &NodeDiscoveryInfo, leader: &NodeDiscoveryInfo) -> Option<String> {
+    let number = node_number_from_raft_id(local.id);
+    (!leader.members.keys().any(|id| node_number_from_raft_id(*id) == number)).then(|| {
         format!(
             "node {number} was removed from its cluster, which node {} leads: stop it. To bring it back, save and then remove its data \
              directory and run `blockraft member add`",
-            node_number(leader.id)
+            node_number_from_raft_id(leader.id)
         )
     })
 }

@@ -2,12 +2,14 @@
 //! machines that have lost their log, promotes them in place of their former ids, and records
 //! changed addresses.
 
-use crate::membership::{changes::CHANGE_COMMIT_TIMEOUT, introduction::NodeIntroducer};
+use crate::membership::{
+    changes::CHANGE_COMMIT_TIMEOUT, discovery_handshake::PeerAddressAnnouncer,
+};
 use blockraft_membership::{
     AutomaticMembershipChange, RejoinDecision, decide_rejoin, is_member_unresponsive,
     next_membership_change,
 };
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{
     MembershipChangeError, PeerTransport, RaftMemberStatus, RaftNode, RaftStatus,
 };
@@ -25,7 +27,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct MembershipReconciler {
     raft: RaftNode,
     transport: PeerTransport,
-    introducer: Arc<NodeIntroducer>,
+    introducer: Arc<PeerAddressAnnouncer>,
     /// Members that were found at their address in the membership, although `--members` names
     /// another one.
     verified_addresses: BTreeSet<NodeId>,
@@ -37,7 +39,7 @@ impl MembershipReconciler {
     pub(crate) fn new(
         raft: RaftNode,
         transport: PeerTransport,
-        introducer: Arc<NodeIntroducer>,
+        introducer: Arc<PeerAddressAnnouncer>,
     ) -> Self {
         Self {
             raft,
@@ -74,7 +76,7 @@ impl MembershipReconciler {
             Some(AutomaticMembershipChange::ReplaceVoter { id, replaces }) => {
                 wait_for_commit(self.raft.promote_learner(id, replaces)).await?;
                 tracing::info!(
-                    node = node_number(id),
+                    node = node_number_from_raft_id(id),
                     "member has caught up and is promoted to voter"
                 );
                 return Ok(());
@@ -93,7 +95,8 @@ impl MembershipReconciler {
         &mut self,
         member: &RaftMemberStatus,
     ) -> Result<(), MembershipChangeError> {
-        let configured = self.introducer.configured_members().get(&node_number(member.id));
+        let configured =
+            self.introducer.configured_members().get(&node_number_from_raft_id(member.id));
         let configured =
             configured.filter(|_| !self.verified_addresses.contains(&member.id)).cloned();
         let expected = self.introducer.take_moved_address(member.id).or(configured);
@@ -110,7 +113,7 @@ impl MembershipReconciler {
             wait_for_commit(self.raft.update_member_addresses(member.id, expected.clone())).await?;
             let address = &expected.raft_addr;
             tracing::info!(
-                node = node_number(member.id),
+                node = node_number_from_raft_id(member.id),
                 address,
                 "updating the address of a member that has moved"
             );
@@ -127,7 +130,7 @@ impl MembershipReconciler {
         for missing in
             status.members.iter().filter(|m| m.id != status.id && is_member_unresponsive(m))
         {
-            let number = node_number(missing.id);
+            let number = node_number_from_raft_id(missing.id);
             candidates.push((number, missing.addresses.clone()));
             // A member that may only be slow is not replaced by another machine.
             if missing.is_responsive == Some(false) {

@@ -6,13 +6,13 @@
 //! querying while it is the only member. If it finds a cluster that takes precedence, it abandons
 //! its own chain and joins, unless a client has used that chain.
 
-use super::introduction::NodeIntroducer;
+use super::discovery_handshake::PeerAddressAnnouncer;
 use crate::{
     error::NodeError,
-    health::faults::{ActiveFaults, ReadinessFault},
+    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
 };
 use blockraft_membership::{
-    ClientActivityCounters, ClientUsageStatus, NodeIntroduction, SplitBrainResolver,
+    ClientActivityCounters, ClusterUsageByClients, NodeDiscoveryInfo, SplitBrainResolver,
     SplitBrainSearchOutcome,
 };
 use blockraft_raft::RaftStatus;
@@ -29,7 +29,7 @@ const SPLIT_BRAIN_SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// The task that detects a split brain by searching for a second cluster of the same name.
 pub(crate) struct SplitBrainDetector {
     pub(crate) store: Store,
-    pub(crate) introducer: Arc<NodeIntroducer>,
+    pub(crate) introducer: Arc<PeerAddressAnnouncer>,
     /// The addresses of the other members in `--members`, and of those that a restored backup
     /// names.
     pub(crate) addresses: BTreeSet<String>,
@@ -38,8 +38,8 @@ pub(crate) struct SplitBrainDetector {
     /// never be abandoned.
     pub(crate) unused_at: Option<ClientActivityCounters>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
-    pub(crate) rival_introduction: watch::Receiver<Option<NodeIntroduction>>,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) rival_introduction: watch::Receiver<Option<NodeDiscoveryInfo>>,
+    pub(crate) faults: ActiveReadinessFaults,
 }
 
 impl SplitBrainDetector {
@@ -90,7 +90,7 @@ impl SplitBrainDetector {
 
     /// Returns the nodes that respond at the known addresses or have introduced themselves, while
     /// this node is its cluster's only member.
-    async fn find_other_nodes(&self) -> Vec<NodeIntroduction> {
+    async fn find_other_nodes(&self) -> Vec<NodeDiscoveryInfo> {
         if !self.introducer.local_introduction().is_single_member() {
             return Vec::new();
         }
@@ -116,7 +116,7 @@ impl SplitBrainDetector {
         self.publish_usage();
         match self.unused_at {
             Some(unused_at) => {
-                crate::health::chain_retirement::wait_until_chain_can_retire(
+                crate::health::diverged_chain_removal::wait_until_chain_can_retire(
                     &self.store,
                     &self.faults,
                     &diagnosis,
@@ -141,7 +141,7 @@ impl SplitBrainDetector {
         let is_held = self.faults.contains(ReadinessFault::SplitBrainCheckPending)
             || self.faults.contains(ReadinessFault::SplitBrain);
         self.introducer
-            .set_usage(ClientUsageStatus { is_held, is_unused: self.unused_at.is_some() });
+            .set_usage(ClusterUsageByClients { is_held, is_unused: self.unused_at.is_some() });
     }
 }
 
@@ -150,7 +150,7 @@ pub(crate) fn current_usage_mark(store: &Store) -> ClientActivityCounters {
     ClientActivityCounters {
         height: store.head_number(),
         next_admission: store.applied_position().next_admission,
-        command_index: store.development_state().log_index,
+        command_index: store.development_state().last_change_log_index,
     }
 }
 
@@ -160,7 +160,7 @@ pub(crate) fn advance_mark_if_unused(
     store: &Store,
 ) -> Option<ClientActivityCounters> {
     let is_empty = |number| matches!(store.header(number), Ok(Some(header)) if header.transaction_root_is_empty());
-    mark.advance_if_unused(current_usage_mark(store), is_empty)
+    mark.advance_if_no_clients(current_usage_mark(store), is_empty)
 }
 
 fn leaderless_rival_message(rival: u64) -> String {

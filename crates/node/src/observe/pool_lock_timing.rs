@@ -2,17 +2,17 @@
 //! throughput of a cluster.
 
 use crate::clock::Stopwatch;
-use blockraft_replica::PoolLockStage;
+use blockraft_replica::TxPoolLockStage;
 use std::{
     ops::{Deref, DerefMut},
     sync::atomic::{AtomicU64, Ordering},
 };
 
-const POOL_LOCK_STAGES: [(PoolLockStage, &str); 4] = [
-    (PoolLockStage::Precheck, "precheck"),
-    (PoolLockStage::Admit, "admit"),
-    (PoolLockStage::SelectCandidates, "cut"),
-    (PoolLockStage::IncludeBlock, "include"),
+const POOL_LOCK_STAGES: [(TxPoolLockStage, &str); 4] = [
+    (TxPoolLockStage::Precheck, "precheck"),
+    (TxPoolLockStage::Admit, "admit"),
+    (TxPoolLockStage::SelectCandidates, "cut"),
+    (TxPoolLockStage::IncludeBlock, "include"),
 ];
 
 /// Total time for which each processing stage has held the transaction pool's lock, in nanoseconds.
@@ -24,12 +24,12 @@ static POOL_LOCK_TOTALS_NS: [AtomicU64; POOL_LOCK_STAGES.len()] =
 /// not counted.
 pub(crate) struct TimedLockGuard<G> {
     guard: G,
-    stage: PoolLockStage,
+    stage: TxPoolLockStage,
     acquired: Stopwatch,
 }
 
 impl<G> TimedLockGuard<G> {
-    pub(crate) fn new(guard: G, stage: PoolLockStage) -> Self {
+    pub(crate) fn new(guard: G, stage: TxPoolLockStage) -> Self {
         Self { guard, stage, acquired: Stopwatch::start() }
     }
 }

@@ -3,11 +3,11 @@
 
 use super::{
     MaintenanceStore, RepairSourcePeer, StateRepairReport, StoreOptions, locate_state_damage,
-    read_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
+    read_raft_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
     scrub_state,
 };
 use crate::{NodeServicesConfig, blocking_task::run_blocking_task, error::NodeError};
-use blockraft_primitives::node_number;
+use blockraft_primitives::node_number_from_raft_id;
 use blockraft_storage::{StorageError, state_transfer};
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 use tokio::runtime::Handle;
@@ -40,10 +40,10 @@ fn auto_repair_blocking(
         Ok(repaired) => return Ok(repaired),
         Err(error) => vec![error.to_string()],
     };
-    let local_id = node_number(maintenance.identity().node_id);
+    let local_id = node_number_from_raft_id(maintenance.identity().node_id);
     // Try the members' addresses from the log as well as those from the configuration.
-    let members = read_log_summary(&maintenance)?.members.into_iter();
-    let members = members.map(|(id, member)| (node_number(id), member.raft_addr));
+    let members = read_raft_log_summary(&maintenance)?.cluster_members.into_iter();
+    let members = members.map(|(id, member)| (node_number_from_raft_id(id), member.raft_addr));
     let configured = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
     let peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
     for (id, address) in peers.into_iter().filter(|(id, _)| *id != local_id) {

@@ -4,7 +4,7 @@ use super::{MaintenanceStore, RepairSourcePeer};
 use crate::{
     blocking_task::run_blocking_task,
     error::NodeError,
-    maintenance::blocks::{FetchBlocksRequest, block_fetch_channel, serve_block_requests},
+    maintenance::block_storage::{FetchBlocksRequest, block_fetch_channel, serve_block_requests},
     peers,
 };
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};

@@ -3,7 +3,7 @@
 use super::MaintenanceStore;
 use crate::NodeError;
 use alloy_primitives::B256;
-use blockraft_primitives::{LogPosition, NodeId, node_number};
+use blockraft_primitives::{NodeId, RaftLogPosition, node_number_from_raft_id};
 use blockraft_raft::{
     MemberAddresses, MembershipChangeError, force_single_member_cluster, log_has_lost_entries,
 };
@@ -11,10 +11,12 @@ use blockraft_storage::MarkerFile;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-pub use blockraft_raft::MemberLogSummary;
+pub use blockraft_raft::MemberRaftLogSummary;
 
 /// Reads the last entry and the membership from the log of a stopped member.
-pub fn read_log_summary(maintenance: &MaintenanceStore) -> Result<MemberLogSummary, NodeError> {
+pub fn read_raft_log_summary(
+    maintenance: &MaintenanceStore,
+) -> Result<MemberRaftLogSummary, NodeError> {
     Ok(blockraft_raft::summarize_member_log(
         maintenance.raft_log(),
         maintenance.applied_position(),
@@ -39,7 +41,7 @@ struct ClusterRecoveryIntent {
     recovery: ClusterRecovery,
     node_id: NodeId,
     /// The last log entry before the cluster recovery appended its own.
-    last: LogPosition,
+    last: RaftLogPosition,
 }
 
 /// The marker file of a cluster recovery that has finished. It replaces the
@@ -50,7 +52,7 @@ struct CompletedClusterRecovery {
     completed: ClusterRecovery,
     node_id: NodeId,
     /// The log entry that the cluster recovery has appended.
-    appended: LogPosition,
+    appended: RaftLogPosition,
 }
 
 /// The last step that an interrupted cluster recovery has completed.
@@ -67,7 +69,7 @@ impl ClusterRecovery {
         self,
         datadir: &Path,
         maintenance: &MaintenanceStore,
-        survivor: &MemberLogSummary,
+        survivor: &MemberRaftLogSummary,
     ) -> bool {
         self.interrupted_stage(datadir, maintenance, survivor).is_some()
     }
@@ -77,7 +79,7 @@ impl ClusterRecovery {
         self,
         datadir: &Path,
         maintenance: &MaintenanceStore,
-        survivor: &MemberLogSummary,
+        survivor: &MemberRaftLogSummary,
     ) -> bool {
         MarkerFile::CommandIntent.read(datadir)
             == Some(self.completion_record(maintenance, survivor))
@@ -89,14 +91,14 @@ impl ClusterRecovery {
         datadir: &Path,
         maintenance: &MaintenanceStore,
     ) -> Result<(), NodeError> {
-        let completion = self.completion_record(maintenance, &read_log_summary(maintenance)?);
+        let completion = self.completion_record(maintenance, &read_raft_log_summary(maintenance)?);
         Ok(MarkerFile::CommandIntent.write(datadir, &completion)?)
     }
 
     fn completion_record(
         self,
         maintenance: &MaintenanceStore,
-        survivor: &MemberLogSummary,
+        survivor: &MemberRaftLogSummary,
     ) -> CompletedClusterRecovery {
         let node_id = maintenance.identity().node_id;
         CompletedClusterRecovery { completed: self, node_id, appended: survivor.last_position }
@@ -109,13 +111,13 @@ impl ClusterRecovery {
         self,
         datadir: &Path,
         maintenance: &mut MaintenanceStore,
-        survivor: &MemberLogSummary,
+        survivor: &MemberRaftLogSummary,
     ) -> Result<(), NodeError> {
         if self.interrupted_stage(datadir, maintenance, survivor)
             == Some(ClusterRecoveryStage::MembershipAppended)
-            && !has_lost_log(maintenance, survivor)?
+            && !member_has_lost_raft_log(maintenance, survivor)?
         {
-            // This is the last step of `go_alone`.
+            // This is the last step of `force_single_member_cluster`.
             return Ok(maintenance.raft_log().save_catch_up_index(0)?);
         }
         let node_id = maintenance.identity().node_id;
@@ -138,7 +140,7 @@ impl ClusterRecovery {
         self,
         datadir: &Path,
         maintenance: &MaintenanceStore,
-        survivor: &MemberLogSummary,
+        survivor: &MemberRaftLogSummary,
     ) -> Option<ClusterRecoveryStage> {
         let intent: ClusterRecoveryIntent = MarkerFile::CommandIntent.read(datadir)?;
         let identity = maintenance.identity();
@@ -150,7 +152,7 @@ impl ClusterRecovery {
             return Some(ClusterRecoveryStage::IntentRecorded);
         }
         let is_appended = survivor.last_position.index <= intent.last.index + 1
-            && survivor.members.keys().eq([&identity.node_id])
+            && survivor.cluster_members.keys().eq([&identity.node_id])
             && (self == Self::AcceptLogLoss || self == Self::NewCluster(identity.cluster_id));
         is_appended.then_some(ClusterRecoveryStage::MembershipAppended)
     }
@@ -158,12 +160,14 @@ impl ClusterRecovery {
 
 /// Returns whether the member's log has lost entries, or the member has taken a new id for that
 /// reason and does not vote yet.
-pub fn has_lost_log(
+pub fn member_has_lost_raft_log(
     maintenance: &MaintenanceStore,
-    survivor: &MemberLogSummary,
+    survivor: &MemberRaftLogSummary,
 ) -> Result<bool, NodeError> {
     let id = maintenance.identity().node_id;
-    let is_former_id = |voter: &u64| *voter != id && node_number(*voter) == node_number(id);
+    let is_former_id = |voter: &u64| {
+        *voter != id && node_number_from_raft_id(*voter) == node_number_from_raft_id(id)
+    };
     Ok(survivor.voters.iter().any(is_former_id)
         || log_has_lost_entries(maintenance.raft_log(), maintenance.applied_position())?)
 }
@@ -171,11 +175,13 @@ pub fn has_lost_log(
 /// Returns this machine's addresses in the membership, which may list it under an earlier id.
 fn local_member(
     maintenance: &MaintenanceStore,
-    survivor: &MemberLogSummary,
+    survivor: &MemberRaftLogSummary,
 ) -> Result<MemberAddresses, NodeError> {
     let id = maintenance.identity().node_id;
-    let earlier =
-        survivor.members.iter().find(|(other, _)| node_number(**other) == node_number(id));
-    let member = survivor.members.get(&id).or_else(|| earlier.map(|(_, member)| member));
+    let earlier = survivor
+        .cluster_members
+        .iter()
+        .find(|(other, _)| node_number_from_raft_id(**other) == node_number_from_raft_id(id));
+    let member = survivor.cluster_members.get(&id).or_else(|| earlier.map(|(_, member)| member));
     Ok(member.cloned().ok_or(MembershipChangeError::UnknownMember(id))?)
 }

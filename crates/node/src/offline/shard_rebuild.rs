@@ -1,6 +1,8 @@
 //! Rebuilds shards, to locate damage in the existing ones and to replace them.
 
-use super::{DamageReport, MaintenanceStore, StateScrubProgress, StateScrubReport, scrub_state};
+use super::{
+    DataCorruptionReport, MaintenanceStore, StateScrubProgress, StateScrubReport, scrub_state,
+};
 use crate::error::NodeError;
 use alloy_consensus::Header;
 use blockraft_execution::execute_block;
@@ -63,19 +65,19 @@ pub fn locate_state_damage(
         }
         Err(error) => {
             let problem = format!("the state root is wrong; the place cannot be told: {error}");
-            report.damage.push(DamageReport::in_chain(problem));
+            report.damage.push(DataCorruptionReport::in_chain(problem));
         }
     }
     if report.damage.is_empty() {
         let problem = "the state root is wrong, and so is what the log gives";
-        report.damage.push(DamageReport::in_chain(problem));
+        report.damage.push(DataCorruptionReport::in_chain(problem));
     }
     maintenance.discard_rebuilt_shards()?;
     Ok(())
 }
 
-fn damage_location(damage: &DamageReport) -> String {
-    DamageReport { problem: String::new(), ..damage.clone() }.to_string()
+fn damage_location(damage: &DataCorruptionReport) -> String {
+    DataCorruptionReport { problem: String::new(), ..damage.clone() }.to_string()
 }
 
 /// Replaces the shards that `report` names, or all if it names none and the root is wrong. The

@@ -1,11 +1,11 @@
 //! Scrubs the state of a stopped data directory: rehashes every subtree from the flat state and
 //! compares the root with the header's.
 
-use super::{DamageReport, MaintenanceStore};
+use super::{DataCorruptionReport, MaintenanceStore};
 use crate::error::NodeError;
 use alloy_primitives::B256;
 use blockraft_storage::{PagePrefetcher, StateRecordCounts};
-use blockraft_trie::{StreamingRootBuilder, SubtrieRoot, assemble_state_root};
+use blockraft_trie::{StreamingSubtrieHasher, SubtrieRoot, assemble_state_root};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;
@@ -39,7 +39,7 @@ pub struct StateScrubReport {
     /// The number of storage slots that were hashed.
     pub slots: usize,
     /// All damage that was found; empty if the state is intact.
-    pub damage: Vec<DamageReport>,
+    pub damage: Vec<DataCorruptionReport>,
 }
 
 impl StateScrubReport {
@@ -76,7 +76,7 @@ pub fn scrub_state(
     };
     let shards = (0..maintenance.shard_count()).into_par_iter();
     // One large contract occupies one thread in each of the two scans, so they run side by side.
-    let (partitions, rest): (Vec<PartitionScanResult>, Vec<_>) = rayon::join(
+    let (partitions, rest): (Vec<StatePartitionScanResult>, Vec<_>) = rayon::join(
         || (0..=u8::MAX).into_par_iter().map(scan).collect(),
         || shards.map(|shard| maintenance.scan_codes_and_history(shard)).collect(),
     );
@@ -106,19 +106,19 @@ pub fn scrub_state(
     Ok(report)
 }
 
-struct PartitionScanResult {
+struct StatePartitionScanResult {
     root: SubtrieRoot,
     counts: StateRecordCounts,
-    damage: Vec<DamageReport>,
+    damage: Vec<DataCorruptionReport>,
 }
 
 fn scan_partition(
     maintenance: &MaintenanceStore,
     prefix: u8,
     prefetcher: &PagePrefetcher,
-) -> PartitionScanResult {
+) -> StatePartitionScanResult {
     let mut damage = Vec::new();
-    let mut stream = StreamingRootBuilder::new(prefix);
+    let mut stream = StreamingSubtrieHasher::new(prefix);
     // An account's slots may come in several calls: it is added when the next account begins.
     let mut current_account = None;
     let mut added = Ok(());
@@ -142,10 +142,10 @@ fn scan_partition(
         |()| current_account.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
     if let Err(error) = added.and_then(add_last) {
         let shard = maintenance.shard_of_partition(prefix);
-        damage.push(DamageReport {
+        damage.push(DataCorruptionReport {
             partition: Some(prefix),
-            ..DamageReport::in_shard(shard, error.to_string())
+            ..DataCorruptionReport::in_shard(shard, error.to_string())
         });
     }
-    PartitionScanResult { root: stream.finish(), counts, damage }
+    StatePartitionScanResult { root: stream.finish(), counts, damage }
 }

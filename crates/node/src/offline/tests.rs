@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{
-    DamageReport, MaintenanceStore, RepairSourcePeer, ShardRebuildSource, StoreOptions,
+    DataCorruptionReport, MaintenanceStore, RepairSourcePeer, ShardRebuildSource, StoreOptions,
     locate_state_damage, repair_state, repair_state_by_reexecution, repair_state_from_peer,
     restore_from_backup, scrub_state,
 };
@@ -14,8 +14,8 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{MemoryState, NodeId, StateReader};
 use blockraft_raft::{
-    MemberAddresses, PeerHandlerError, PeerRequestHandler, PeerTransport, PeerTransportConfig,
-    TaskSpawner, TrafficPlane, TransportSecurity,
+    MemberAddresses, PeerHandlerError, PeerRequestHandler, PeerTrafficClass, PeerTransport,
+    PeerTransportConfig, TaskSpawner, TransportSecurity,
 };
 use blockraft_storage::{NodeIdentity, Store, state_transfer::backup};
 use bytes::Bytes;
@@ -103,7 +103,7 @@ impl ClosedDataDir {
     }
 
     /// Scrubs the directory and returns the located damage.
-    fn locate_damage(&self) -> Vec<DamageReport> {
+    fn locate_damage(&self) -> Vec<DataCorruptionReport> {
         let mut maintenance = self.open();
         let mut report = scrub_state(&maintenance, |_| {}).unwrap();
         locate_state_damage(&mut maintenance, &mut report).unwrap();
@@ -150,7 +150,7 @@ fn shard_of(address: Address) -> usize {
 
 /// Returns the shard, partition, table and key of a damaged record.
 fn damage_location(
-    damage: &DamageReport,
+    damage: &DataCorruptionReport,
 ) -> (Option<usize>, Option<u8>, Option<&'static str>, Option<B256>) {
     (damage.shard, damage.partition, damage.table, damage.key)
 }
@@ -285,11 +285,11 @@ impl PeerRequestHandler for DonorPeerHandler {
     fn handle(
         &self,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         _kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
-        assert_eq!(plane, TrafficPlane::Snapshot);
+        assert_eq!(plane, PeerTrafficClass::Snapshot);
         std::future::ready(self.0.serve(peer, &payload)).boxed()
     }
 }

@@ -1,7 +1,7 @@
 //! The client for requests to one member.
 
 use super::{MalformedMessageError, TypedPeerRequest};
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTransport, PeerTransportError, RaftNode};
 use tokio::sync::watch;
 
@@ -27,7 +27,7 @@ pub(crate) enum PeerRequestError {
     #[error(transparent)]
     NoResponse(PeerTransportError),
     /// The response does not decode.
-    #[error("malformed response of node {}: {source}", node_number(*peer))]
+    #[error("malformed response of node {}: {source}", node_number_from_raft_id(*peer))]
     Malformed { peer: NodeId, source: MalformedMessageError },
 }
 

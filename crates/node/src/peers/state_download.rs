@@ -4,8 +4,10 @@
 //! A response is the length of the whole part (8 bytes), then its bytes from the requested offset
 //! on, as many as a chunk holds.
 
-use super::wire;
-use blockraft_primitives::{NodeId, limits::STATE_TRANSFER_CHUNK_BYTES_MAX, node_number};
+use super::wire_messages;
+use blockraft_primitives::{
+    NodeId, limits::STATE_TRANSFER_CHUNK_BYTES_MAX, node_number_from_raft_id,
+};
 use blockraft_raft::{PeerTransport, PeerTransportError, pull_state_from};
 use blockraft_storage::state_transfer::{
     StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
@@ -53,7 +55,7 @@ pub(crate) async fn fetch_transfer_part(
     donor: NodeId,
     request: StateTransferRequest,
 ) -> Result<StateTransferPart, StateDownloadError> {
-    let origin = format!("a response of node {}", node_number(donor));
+    let origin = format!("a response of node {}", node_number_from_raft_id(donor));
     let timeout = if request == StateTransferRequest::Summary {
         DONOR_SUMMARY_TIMEOUT
     } else {
@@ -61,8 +63,10 @@ pub(crate) async fn fetch_transfer_part(
     };
     let mut bytes = Vec::new();
     loop {
-        let payload =
-            wire::to_postcard(&TransferChunkRequest { request, offset: bytes.len() as u64 });
+        let payload = wire_messages::to_postcard(&TransferChunkRequest {
+            request,
+            offset: bytes.len() as u64,
+        });
         let mut response = pull_state_from(transport, donor, payload, timeout).await?;
         let total = response.try_get_u64().ok().filter(|_| !response.is_empty());
         let total = total.ok_or_else(|| {
@@ -154,7 +158,10 @@ mod tests {
         ] {
             let expected = expected.replace('H', &format!("20{}", "ab".repeat(32)));
             assert_eq!(
-                hex::encode(wire::to_postcard(&TransferChunkRequest { request, offset: 9 })),
+                hex::encode(wire_messages::to_postcard(&TransferChunkRequest {
+                    request,
+                    offset: 9
+                })),
                 expected
             );
         }

@@ -9,13 +9,13 @@ use alloy_primitives::{Address, B256};
 use blockraft_api::RequestDeadline;
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
-    AdmissionBatch, NodeId, SubmittedPayload,
+    NodeId, SubmittedPayload, TxAdmissionBatch,
     limits::{
         NO_LEADER_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, SENDER_RECOVERY_TIMEOUT_MS, WORK_UNIT_TIMEOUT_MS,
     },
-    node_number,
+    node_number_from_raft_id,
 };
-use blockraft_raft::{ProposeError, RaftNode, TrafficPlane};
+use blockraft_raft::{PeerTrafficClass, ProposeError, RaftNode};
 use blockraft_replica::AppliedEntryResult;
 use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::{PoolError, TxBatchRefusal};
@@ -28,7 +28,7 @@ const PEER_LOOKUP_TIMEOUT_MS: u64 = 1000;
 
 /// A future of the leader's admission result for each transaction of a batch, or of its reason for
 /// refusing the batch.
-pub(crate) type AdmissionResultsFuture =
+pub(crate) type TxAdmissionResultsFuture =
     BoxFuture<'static, Result<Vec<Result<(), PoolError>>, TxBatchRefusal>>;
 
 impl TypedPeerRequest for PeerRequest {
@@ -44,11 +44,11 @@ impl TypedPeerRequest for PeerRequest {
         })
     }
 
-    fn plane(&self) -> TrafficPlane {
+    fn plane(&self) -> PeerTrafficClass {
         if matches!(self, Self::ExecuteWorkUnit(_)) {
-            TrafficPlane::Execution
+            PeerTrafficClass::Execution
         } else {
-            TrafficPlane::Data
+            PeerTrafficClass::Data
         }
     }
 
@@ -99,9 +99,9 @@ impl PeerClient {
     pub(crate) fn submit_transactions(
         &self,
         leader: NodeId,
-        batch: AdmissionBatch,
+        batch: TxAdmissionBatch,
         deadline: Option<RequestDeadline>,
-    ) -> AdmissionResultsFuture {
+    ) -> TxAdmissionResultsFuture {
         let peers = self.clone();
         async move {
             match peers
@@ -150,7 +150,11 @@ impl PeerClient {
         let member = {
             let status = self.raft.status();
             let status = status.borrow();
-            status.members.iter().map(|member| member.id).find(|id| node_number(*id) == number)?
+            status
+                .members
+                .iter()
+                .map(|member| member.id)
+                .find(|id| node_number_from_raft_id(*id) == number)?
         };
         let response = self.request(member, &ForwardedRpcCall(request)).await;
         response
@@ -179,7 +183,7 @@ pub(crate) async fn serve_proposal(raft: &RaftNode, entry: Bytes) -> PeerRespons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::wire::assert_golden_bytes;
+    use crate::peers::wire_messages::assert_golden_bytes;
 
     #[test]
     fn peer_protocol_wire_format_is_stable() {

@@ -2,26 +2,26 @@
 
 use crate::{
     admin::cluster_report::ClusterReporter,
-    blocks::{producer::BlockProducerHandle, work_unit_executor::WorkUnitExecutorHandle},
+    blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
     chain::{BlockBuilder, ReplicatedChain},
     compat::previous_release,
-    development::{DevelopmentService, fork_base, replay},
+    development::{DevCommandService, block_replay, fork_base},
     follow::FollowService,
     health::leader_fitness::LeaderFitness,
-    maintenance::blocks,
-    membership::{changes, introduction::NodeIntroducer},
-    observe::shared_work::SharedWorkTotals,
+    maintenance::block_storage,
+    membership::{changes, discovery_handshake::PeerAddressAnnouncer},
+    observe::remote_work_totals::WorkForPeersTotals,
     peers::{
         MalformedMessageError, PeerMessageKind,
-        deadline::{DeadlineMessage, encode_clock_response},
+        request_deadline::{PeerDeadlineMessage, encode_clock_response},
         serve_proposal, serve_read_barrier,
     },
     settings::SettingsService,
     sharing::sender_recovery::recover_senders,
 };
 use blockraft_api::{ClusterStatus, RequestDeadline};
-use blockraft_primitives::{AdmissionBatch, NodeId, node_number};
-use blockraft_raft::{PeerHandlerError, PeerRequestHandler, RaftNode, TrafficPlane};
+use blockraft_primitives::{NodeId, TxAdmissionBatch, node_number_from_raft_id};
+use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass, RaftNode};
 use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 use bytes::Bytes;
@@ -55,9 +55,9 @@ pub(super) struct PeerServices {
     pub(super) producer: BlockProducerHandle,
     pub(super) executor: WorkUnitExecutorHandle,
     pub(super) settings: SettingsService,
-    pub(super) development: DevelopmentService,
+    pub(super) development: DevCommandService,
     pub(super) follow: Arc<FollowService>,
-    pub(super) introducer: Arc<NodeIntroducer>,
+    pub(super) introducer: Arc<PeerAddressAnnouncer>,
     pub(super) fitness: Arc<LeaderFitness>,
     pub(super) reporter: Arc<ClusterReporter>,
     /// The handler of forwarded JSON-RPC calls; set once the RPC server runs.
@@ -68,7 +68,7 @@ impl PeerRequestHandler for PeerRequestRouter {
     fn handle(
         &self,
         peer: NodeId,
-        _plane: TrafficPlane,
+        _plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
@@ -93,7 +93,8 @@ impl PeerServices {
                 async move { self.serve_protocol_request(peer, payload).await }.boxed()
             }
             PeerMessageKind::Blocks => async move {
-                let read = move || blocks::respond_to_block_fetch(&self.chain.store, &payload);
+                let read =
+                    move || block_storage::respond_to_block_fetch(&self.chain.store, &payload);
                 spawn_blocking(read).await.map_err(handler_error)?
             }
             .boxed(),
@@ -127,17 +128,17 @@ impl PeerServices {
                     .boxed()
             }
             PeerMessageKind::Follow => async move { self.follow.respond(&payload).await }.boxed(),
-            PeerMessageKind::Deadline => match DeadlineMessage::decode(payload) {
-                Ok(DeadlineMessage::ReadClock) => async { Ok(encode_clock_response()) }.boxed(),
-                Ok(DeadlineMessage::Request { deadline, kind, payload }) => {
+            PeerMessageKind::Deadline => match PeerDeadlineMessage::decode(payload) {
+                Ok(PeerDeadlineMessage::ReadClock) => async { Ok(encode_clock_response()) }.boxed(),
+                Ok(PeerDeadlineMessage::Request { deadline, kind, payload }) => {
                     deadline.scope(self.dispatch(peer, kind, payload)).boxed()
                 }
                 Err(malformed) => futures::future::ready(Err(malformed.into())).boxed(),
             },
-            PeerMessageKind::Replay => {
-                async move { replay::respond_to_stage_request(self.builder.clone(), payload).await }
-                    .boxed()
+            PeerMessageKind::Replay => async move {
+                block_replay::respond_to_stage_request(self.builder.clone(), payload).await
             }
+            .boxed(),
         }
     }
 
@@ -148,7 +149,7 @@ impl PeerServices {
     ) -> Result<Bytes, PeerHandlerError> {
         let request = PeerRequest::decode(&payload).map_err(|error| {
             tracing::warn!(
-                peer = node_number(peer), %error,
+                peer = node_number_from_raft_id(peer), %error,
                 "rejected a malformed request from a peer; check that the members run compatible releases"
             );
             handler_error(error)
@@ -163,7 +164,7 @@ impl PeerServices {
             PeerRequest::ProposeEntry(entry) => serve_proposal(&self.raft, entry.into()).await,
             PeerRequest::ExecuteWorkUnit(unit) => self.executor.execute(unit).await,
             PeerRequest::RecoverSenders(signed) => {
-                SharedWorkTotals::add(&self.chain.shared_work.recovered_senders, signed.len());
+                WorkForPeersTotals::add(&self.chain.shared_work.recovered_senders, signed.len());
                 let senders = spawn_blocking(move || recover_senders(&signed)).await;
                 PeerResponse::RecoveredSenders(senders.map_err(handler_error)?)
             }
@@ -193,7 +194,7 @@ impl PeerServices {
         }
     }
 
-    async fn serve_submission(&self, batch: AdmissionBatch) -> PeerResponse {
+    async fn serve_submission(&self, batch: TxAdmissionBatch) -> PeerResponse {
         // The sender has not applied the entry that began following, and no block would include its
         // transactions.
         if self.follow.is_following() {

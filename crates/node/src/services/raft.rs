@@ -3,12 +3,13 @@
 use crate::{
     NodeServicesConfig,
     chain::{
-        ReplicatedChain, persister::PersistenceService, raft_application::ChainRaftApplication,
-        skipped_entries::SkippedEntryTracker, state_transfer_donor::StateTransferDonorService,
+        ReplicatedChain, persister::PersistenceService, raft_state_machine::ChainRaftApplication,
+        skipped_log_entries::SkippedLogEntryTracker,
+        state_transfer_donor::StateTransferDonorService,
     },
     error::NodeError,
     health::peer_monitor::PeerMonitor,
-    membership::release_gate::PeerReleaseGate,
+    membership::peer_version_check::PeerVersionFilter,
     peers::PeerClient,
 };
 use blockraft_primitives::limits::RAFT_LOG_BYTES_MAX;
@@ -51,7 +52,7 @@ impl RaftService {
             chain: chain.clone(),
             persistence: persistence.clone(),
             donor: StateTransferDonorService::new(chain.store.clone()),
-            skipped_entries: SkippedEntryTracker::new(&chain.store)?,
+            skipped_entries: SkippedLogEntryTracker::new(&chain.store)?,
             applied_index_sender: applied,
         });
         let transport = PeerTransport::new(identity, transport_config(config), spawner.clone());
@@ -89,7 +90,7 @@ impl RaftService {
         data_handler: Arc<dyn PeerRequestHandler>,
     ) -> Result<(), NodeError> {
         let Self { peers, listener, listen_addr, .. } = self;
-        let gate = PeerReleaseGate { monitor, inner: peers.raft.request_handler(data_handler) };
+        let gate = PeerVersionFilter { monitor, inner: peers.raft.request_handler(data_handler) };
         let served = peers.transport.serve(listener, Arc::new(gate));
         served
             .map(drop)
@@ -110,7 +111,7 @@ fn raft_config(config: &NodeServicesConfig, disk_bytes: u64) -> RaftConfig {
         log_entries_retained: config.raft.retained_log_entries,
         log_bytes_max: RAFT_LOG_BYTES_MAX.min(disk_bytes / 20),
         forced_purge_log_bytes: disk_bytes / 10,
-        flushes_inline: config.raft.flushes_in_place,
+        flushes_log_inline: config.raft.flushes_log_inline,
         ..RaftConfig::default()
     }
 }

@@ -1,23 +1,23 @@
 //! The node's side of the interface to its RPC server.
 
-use super::tasks::NodeTaskHandles;
+use super::background_tasks::NodeTaskHandles;
 use crate::{
     admin::cluster_report::ClusterReporter,
     chain::{BlockBuilder, ReplicatedChain},
-    development::DevelopmentService,
+    development::DevCommandService,
     error::NodeError,
     follow::FollowService,
     peers::{LeaderRequestError, PeerClient},
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
-    BackendError, BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend,
-    DevelopmentError, ExecutionDisagreement, ExecutionWitness, ForkOpener, HeadHistory, ProofError,
-    RpcBackend, RpcContext, TxTimeline, async_trait,
+    BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
+    ExecutionDisagreement, ExecutionWitness, ForkOpener, HeadHistory, ProofError, RpcBackend,
+    RpcBackendError, RpcContext, TxTimeline, async_trait,
 };
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
-    NodeId, SealedBlock, StateDiff, StateReadError, node_number,
+    NodeId, SealedBlock, StateDiff, StateReadError, node_number_from_raft_id,
 };
 use blockraft_storage::StorageError;
 use blockraft_upstream::ForkBackend;
@@ -51,7 +51,7 @@ pub(super) fn build_rpc_context(
     RpcContext {
         store: chain.store.clone(),
         pool: chain.pool.clone(),
-        submissions: tasks.submissions.clone(),
+        tx_submissions: tasks.submissions.clone(),
         head_changes: chain.head_changes.clone(),
         pending_transactions: chain.pending_transactions.clone(),
         cluster_status: tasks.cluster.clone(),
@@ -62,7 +62,7 @@ pub(super) fn build_rpc_context(
             peers: tasks.peers.clone(),
             follow: tasks.follow.clone(),
         }),
-        development: tasks.development.clone().map(development),
+        dev_chain_backend: tasks.development.clone().map(development),
     }
 }
 
@@ -78,7 +78,7 @@ struct NodeRpcBackend {
 #[async_trait]
 impl RpcBackend for NodeRpcBackend {
     fn next_block_options(&self) -> ClusterOptions {
-        self.chain.next_block_context().options
+        self.chain.next_block_context().cluster_options
     }
 
     fn unix_seconds(&self) -> u64 {
@@ -113,8 +113,10 @@ impl RpcBackend for NodeRpcBackend {
     }
 
     fn tx_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError> {
-        self.chain
-            .transaction_timeline(transaction, node_number(self.chain.store.identity().node_id))
+        self.chain.transaction_timeline(
+            transaction,
+            node_number_from_raft_id(self.chain.store.identity().node_id),
+        )
     }
 
     fn bad_blocks(&self) -> &BadBlockCache {
@@ -147,7 +149,7 @@ impl RpcBackend for NodeRpcBackend {
         self.reporter.collect_timelines(transaction).await
     }
 
-    async fn read_barrier(&self) -> Result<(), BackendError> {
+    async fn read_barrier(&self) -> Result<(), RpcBackendError> {
         let deadline = Instant::now() + READ_BARRIER_TIMEOUT;
         self.peers.read_barrier(deadline).await?;
         let settled = timeout_at(deadline, self.chain.pending_writes.wait_for_overdue()).await;
@@ -170,8 +172,8 @@ impl RpcBackend for NodeRpcBackend {
 /// The node's implementation of [`DevelopmentBackend`], which serves the test methods.
 struct DevelopmentRpcBackend {
     chain: Arc<ReplicatedChain>,
-    service: DevelopmentService,
-    replayer: Arc<crate::development::replay::BlockReplayService>,
+    service: DevCommandService,
+    replayer: Arc<crate::development::block_replay::BlockReplayService>,
     fork_opener: Option<Arc<dyn ForkOpener>>,
 }
 
@@ -193,7 +195,8 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
         let status = self.service.peers.raft.status();
         let status = status.borrow();
         let ids = status.members.iter().map(|member| member.id);
-        ids.min_by_key(|id| (blockraft_primitives::node_number(*id), *id)).unwrap_or(status.id)
+        ids.min_by_key(|id| (blockraft_primitives::node_number_from_raft_id(*id), *id))
+            .unwrap_or(status.id)
     }
 
     fn fork_backend(&self) -> Option<ForkBackend> {
@@ -208,14 +211,14 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
         *self.chain.next_fork_backend.lock() = base;
     }
 
-    fn upload_replay_chunk(&self, offset: usize, piece: &[u8]) -> Result<(), BackendError> {
+    fn upload_replay_chunk(&self, offset: usize, piece: &[u8]) -> Result<(), RpcBackendError> {
         Ok(self.replayer.upload_chunk(offset, piece)?)
     }
 
     async fn replay_uploaded_block(
         &self,
         hash: B256,
-    ) -> Result<blockraft_api::BlockReplayResult, BackendError> {
+    ) -> Result<blockraft_api::BlockReplayResult, RpcBackendError> {
         Ok(self.replayer.clone().replay(hash).await?)
     }
 

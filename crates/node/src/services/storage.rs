@@ -4,13 +4,14 @@ use super::chain_mode;
 use crate::{
     NodeServicesConfig,
     chain::{
-        self, BlockBuilder, BlockBuilderOptions, ChainMode, persister::PersistenceService, trie,
+        self, BlockBuilder, BlockBuilderOptions, BlockSourceMode, persister::PersistenceService,
+        trie,
     },
     development::fork_base::ForkBaseTask,
     error::NodeError,
     membership::bootstrap::{check_configured_members, renew_raft_id_if_needed},
 };
-use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
+use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number_from_raft_id};
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{BlockProposer, LocalBlockOptions};
 use blockraft_storage::{StorageError, Store, StoreOptions};
@@ -32,7 +33,8 @@ pub(super) async fn open_storage(
 ) -> Result<(Store, Arc<BlockBuilder>, Option<ForkBaseTask>), NodeError> {
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
-    options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
+    options.state_history_blocks =
+        config.storage.state_history_blocks.unwrap_or(options.state_history_blocks);
     options.retained_blocks = config.storage.retained_blocks.unwrap_or(options.retained_blocks);
     let mut store = open_store(&config.datadir, options, DATADIR_LOCK_TIMEOUT, spawner).await?;
     let config = config.clone();
@@ -40,21 +42,21 @@ pub(super) async fn open_storage(
         if store.is_retired_generation() {
             return Err(NodeError::RetiredDirectory);
         }
-        let got = node_number(store.identity().node_id);
+        let got = node_number_from_raft_id(store.identity().node_id);
         if let Some(expected) = config.node_id.filter(|expected| *expected != got) {
             return Err(NodeError::WrongNodeId { got, expected });
         }
         renew_raft_id_if_needed(&mut store, &config.datadir)?;
         check_configured_members(&config.raft.members.iter().cloned().collect(), &store)?;
-        let is_driven = chain_mode(&config, &store) == ChainMode::ConsensusClient;
-        if is_driven && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
-            let got = options.history_blocks;
+        let is_driven = chain_mode(&config, &store) == BlockSourceMode::ConsensusClient;
+        if is_driven && options.state_history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
+            let got = options.state_history_blocks;
             let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
             return Err(NodeError::HistoryTooShort { got, expected });
         }
         check_block_source(&config, &store)?;
         crate::follow::resolve_inherited_take_over(&config, &store)?;
-        if config.blocks.root_sharing {
+        if config.block_production.root_sharing_flag_given {
             tracing::warn!(
                 "--root-sharing has no effect: the leader always computes the state root; remove the flag"
             );
@@ -66,12 +68,12 @@ pub(super) async fn open_storage(
         }
         let block_options = BlockBuilderOptions {
             local: LocalBlockOptions {
-                block_time_ms: config.blocks.block_time_ms,
-                fee_recipient: config.blocks.fee_recipient,
+                block_time_ms: config.block_production.block_time_ms,
+                fee_recipient: config.block_production.fee_recipient,
             },
-            threads: config.blocks.threads,
+            threads: config.block_production.threads,
         };
-        if config.rpc.has_test_key && chain_mode(&config, &store) != ChainMode::Development {
+        if config.rpc.has_test_method_key && chain_mode(&config, &store) != BlockSourceMode::Development {
             return Err(NodeError::TestKeyWithoutTestMethods);
         }
         let (base, maintenance) =
@@ -99,15 +101,16 @@ fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), 
     let mode = chain_mode(config, store);
     let head = store.head();
     let genesis = store.genesis();
-    let has_upstream =
-        !config.follow.upstreams.is_empty() || !store.settings().record().source.is_unrecorded();
-    if has_upstream && (mode == ChainMode::ConsensusClient || genesis.options.fork.is_some()) {
+    let has_upstream = !config.follow_chain.upstreams.is_empty()
+        || !store.settings().stored_form().source.is_unrecorded();
+    if has_upstream && (mode == BlockSourceMode::ConsensusClient || genesis.options.fork.is_some())
+    {
         return Err(NodeError::ConflictingBlockSources);
     }
     // A development chain may also have such blocks from a saved state.
     let was_driven = head.number > genesis.header.number
         && !BlockProposer::is_cluster_block(&head)
-        && store.development_state().log_index == 0;
+        && store.development_state().last_change_log_index == 0;
     if was_driven && !has_upstream && mode.builds_blocks() {
         tracing::warn!(
             head = head.number,
@@ -146,13 +149,13 @@ async fn open_store(
 
 /// The handle of the thread that writes applied blocks to disk.
 #[derive(Debug)]
-pub(super) struct PersisterHandle {
+pub(super) struct BlockPersistenceHandle {
     pub(super) persistence: Arc<PersistenceService>,
     thread: std::thread::JoinHandle<()>,
     failure_receiver: oneshot::Receiver<NodeError>,
 }
 
-impl PersisterHandle {
+impl BlockPersistenceHandle {
     pub(super) fn start(config: &NodeServicesConfig, store: &Store) -> Result<Self, NodeError> {
         let trie_memory_bytes = trie_memory_bytes(config);
         let persistence = Arc::new(PersistenceService::default());

@@ -3,7 +3,7 @@
 use blockraft_api::HeadChange;
 use blockraft_primitives::NodeId;
 use blockraft_raft::RaftStatus;
-use blockraft_scheduler::JobEvent;
+use blockraft_scheduler::ExecutionJobEvent;
 use blockraft_storage::Store;
 use tokio::sync::{
     broadcast::{self, error::RecvError},
@@ -12,15 +12,15 @@ use tokio::sync::{
 
 /// Turns changes of leadership, membership and the head into events for the tracker of distributed
 /// block execution.
-pub(crate) struct ClusterWatcher {
+pub(crate) struct SchedulerEventSource {
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
     pub(crate) head_changes: broadcast::Receiver<HeadChange>,
     pub(crate) store: Store,
 }
 
-impl ClusterWatcher {
+impl SchedulerEventSource {
     /// Passes the current role and height to `notify`, and then every change, until the node stops.
-    pub(crate) async fn run(mut self, node_id: NodeId, notify: impl Fn(JobEvent)) {
+    pub(crate) async fn run(mut self, node_id: NodeId, notify: impl Fn(ExecutionJobEvent)) {
         let mut role = None;
         let mut height = None;
         let mut predecessor = None;
@@ -35,17 +35,17 @@ impl ClusterWatcher {
             // This precedes the role, which lets the first block be planned.
             if predecessor != unresponsive {
                 predecessor = unresponsive;
-                notify(JobEvent::UnresponsivePreviousLeader(predecessor));
+                notify(ExecutionJobEvent::UnresponsivePreviousLeader(predecessor));
             }
             if role != latest {
                 role = latest;
                 let (leader_term, peers) = role.clone().unwrap_or_default();
-                notify(JobEvent::RoleChanged { leader_term, peers });
+                notify(ExecutionJobEvent::RoleChanged { leader_term, peers });
             }
             let latest = Some(self.store.head().number);
             if height != latest {
                 height = latest;
-                notify(JobEvent::BlockApplied { height: height.unwrap_or_default() });
+                notify(ExecutionJobEvent::BlockApplied { height: height.unwrap_or_default() });
             }
             let has_ended = tokio::select! {
                 changed = self.raft_status.changed() => changed.is_err(),

@@ -12,7 +12,7 @@ use blockraft_primitives::{ChainSpec, NodeId, Transaction};
 use blockraft_raft::RaftStatus;
 use blockraft_scheduler::{SenderRecoveryBalancer, SenderRecoveryPolicy, sender_recovery_input};
 use blockraft_txpool::{
-    AdmissionRules, PoolError, allowed_impersonated_sender, finish_sender_recovery,
+    PoolError, TxAdmissionRules, allowed_impersonated_sender, finish_sender_recovery,
     parse_raw_transaction,
 };
 use blockraft_validation::{ConsensusError, recover_block_senders};
@@ -104,7 +104,7 @@ impl SenderRecoveryService {
     pub(crate) async fn decode_and_recover(
         &self,
         raw: Vec<Bytes>,
-        rules: AdmissionRules,
+        rules: TxAdmissionRules,
         permit: CpuCorePermit,
     ) -> (TransactionDecodeResults, NodeId) {
         let Some(peer) = self.choose_recovery_peer(raw.len()) else {
@@ -162,7 +162,7 @@ impl SenderRecoveryService {
     }
 }
 
-fn decode_and_recover_locally(raw: &[Bytes], rules: &AdmissionRules) -> TransactionDecodeResults {
+fn decode_and_recover_locally(raw: &[Bytes], rules: &TxAdmissionRules) -> TransactionDecodeResults {
     let stopwatch = Stopwatch::start();
     let results = map_chunks_in_parallel(raw, |raw| {
         let parsed = parse_transactions(raw, rules);
@@ -173,7 +173,7 @@ fn decode_and_recover_locally(raw: &[Bytes], rules: &AdmissionRules) -> Transact
     results
 }
 
-fn parse_transactions(raw: &[Bytes], rules: &AdmissionRules) -> Vec<ParsedTransactionResult> {
+fn parse_transactions(raw: &[Bytes], rules: &TxAdmissionRules) -> Vec<ParsedTransactionResult> {
     let parse = |raw: &Bytes| {
         let tx = parse_raw_transaction(raw, rules)?;
         let signed = sender_recovery_input(&tx, rules)?;
@@ -191,7 +191,7 @@ fn signed_hashes(parsed: &[ParsedTransactionResult]) -> impl Iterator<Item = Sig
 fn attach_senders(
     parsed: Vec<ParsedTransactionResult>,
     senders: Vec<Option<Address>>,
-    rules: &AdmissionRules,
+    rules: &TxAdmissionRules,
 ) -> TransactionDecodeResults {
     let mut senders = senders.into_iter();
     let join = |result: ParsedTransactionResult| {

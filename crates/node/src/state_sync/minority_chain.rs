@@ -6,15 +6,15 @@ use crate::{
     error::NodeError,
     health::{
         chain_comparison::oldest_compared_block,
-        chain_retirement,
-        faults::{ActiveFaults, ReadinessFault},
+        diverged_chain_removal,
         peer_monitor::PeerMonitor,
+        readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     },
     membership::split_brain::is_cluster_built_chain,
 };
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
-use blockraft_primitives::{NodeId, Transaction, node_number};
+use blockraft_primitives::{NodeId, Transaction, node_number_from_raft_id};
 use blockraft_storage::StorageError;
 use std::sync::Arc;
 
@@ -23,13 +23,13 @@ use std::sync::Arc;
 const TX_EVIDENCE_BYTES_MAX: usize = 64 << 20;
 
 /// The task that stops the node once a majority of the voters is found to hold another chain.
-pub(crate) struct MinorityChainTask {
+pub(crate) struct MinorityChainShutdownTask {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) monitor: Arc<PeerMonitor>,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) faults: ActiveReadinessFaults,
 }
 
-impl MinorityChainTask {
+impl MinorityChainShutdownTask {
     /// Completes with the error that stops the node. An imported chain is never abandoned, because
     /// it may be the only copy.
     pub(crate) async fn run(self) -> NodeError {
@@ -44,7 +44,7 @@ impl MinorityChainTask {
             Ok(Err(error)) => format!("not saved: {error}"),
             Err(error) => format!("not saved: {error}"),
         };
-        let error = NodeError::MinorityChain { leader: node_number(leader), from };
+        let error = NodeError::MinorityChain { leader: node_number_from_raft_id(leader), from };
         tracing::error!(
             evidence,
             "the local chain has diverged from that of a majority of the members: {error}"
@@ -71,7 +71,7 @@ impl MinorityChainTask {
             };
             let cause = "a majority has another chain";
             if !is_cluster_built_chain(store)
-                || chain_retirement::can_retire_chain(store, &self.faults, cause).await
+                || diverged_chain_removal::can_retire_chain(store, &self.faults, cause).await
             {
                 return rival;
             }

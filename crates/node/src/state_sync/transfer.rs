@@ -2,36 +2,36 @@
 //! does not reach back to it, or an entry unwinds the chain below its history. See
 //! `docs/internals/transfer.md`.
 
-mod attempts;
+mod failed_attempts;
 mod progress_meter;
 
 use crate::{
     chain::{
-        raft_application::{ChainRaftApplication, StateReplacement},
+        raft_state_machine::{ChainRaftApplication, VerifiedReplacementState},
         trie,
     },
     error::NodeError,
     health::{
-        chain_retirement::retirement_blocked_message,
-        faults::{ActiveFaults, ReadinessFault},
+        diverged_chain_removal::retirement_blocked_message,
         peer_monitor::PeerMonitor,
+        readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     },
     peers::state_download::{PeerStateSource, fetch_transfer_part},
 };
-use attempts::TransferAttemptHistory;
 use blockraft_api::ClusterStatus;
-use blockraft_primitives::{LogPosition, NodeId, node_number};
+use blockraft_primitives::{NodeId, RaftLogPosition, node_number_from_raft_id};
 use blockraft_raft::{
-    PeerTransport, PulledState, RaftStateTransferStatus, RaftStatus, StateTransferHandle,
-    TaskSpawner,
+    DownloadedStateSnapshot, PeerTransport, RaftStateTransferStatus, RaftStatus,
+    StateTransferHandle, TaskSpawner,
 };
 use blockraft_storage::{
     StorageError, Store,
     state_transfer::{
-        LocalDataReuse, SourceChainSummary, StagedGeneration, StateDownload, StateDownloadPlan,
-        StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
+        DonorChainSummary, StagedGeneration, StateDownload, StateDownloadPlan, StateTransferError,
+        StateTransferPart, StateTransferRequest, StateTransferReuseLevel, StateTransferSource,
     },
 };
+use failed_attempts::StateTransferAttemptHistory;
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use progress_meter::StateTransferProgressMeter;
@@ -61,7 +61,7 @@ pub(crate) struct StateTransferTask {
     pub(crate) application: Arc<ChainRaftApplication>,
     pub(crate) transfer: StateTransferHandle,
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    pub(crate) faults: ActiveFaults,
+    pub(crate) faults: ActiveReadinessFaults,
     pub(crate) transport: PeerTransport,
     pub(crate) spawner: TaskSpawner,
     pub(crate) monitor: Arc<PeerMonitor>,
@@ -71,11 +71,11 @@ pub(crate) struct StateTransferTask {
 #[derive(Default)]
 struct StateTransferSession {
     /// The log position of the state that is being pulled, once it is known.
-    position: watch::Sender<Option<LogPosition>>,
+    position: watch::Sender<Option<RaftLogPosition>>,
     /// Whether the pulled state waits until an operator removes a retired generation (a replaced
     /// database that was set aside).
     awaits_operator: AtomicBool,
-    attempts: Mutex<TransferAttemptHistory>,
+    attempts: Mutex<StateTransferAttemptHistory>,
     meter: Mutex<StateTransferProgressMeter>,
 }
 
@@ -135,7 +135,7 @@ impl StateTransferTask {
     }
 
     /// Returns whether this member can continue from the state at a log position.
-    fn can_resume_from(&self, position: LogPosition) -> bool {
+    fn can_resume_from(&self, position: RaftLogPosition) -> bool {
         match self.application.skipped_entries.skipped_range() {
             Some(skipped) if position.index < skipped.first => false,
             Some(_) if !self.transfer.is_needed() => true,
@@ -150,7 +150,7 @@ impl StateTransferTask {
         }
         let raft = self.raft.borrow();
         let mut donors: Vec<NodeId> = raft.members.iter().map(|member| member.id).collect();
-        donors.retain(|id| node_number(*id) != node_number(raft.id));
+        donors.retain(|id| node_number_from_raft_id(*id) != node_number_from_raft_id(raft.id));
         donors.sort_by_key(|id| Some(*id) == raft.leader);
         donors
     }
@@ -194,7 +194,7 @@ impl StateTransferTask {
             let held = *position.borrow_and_update();
             let log = async {
                 if let Some(held) = held {
-                    self.transfer.renew_log_hold(held).await;
+                    self.transfer.renew_log_retention_lease(held).await;
                 }
             };
             let round =
@@ -208,7 +208,7 @@ impl StateTransferTask {
 
     /// Returns the chain summary of each member that could serve the state and responds, with the
     /// leader last. The request also suspends the pruning of their history.
-    async fn fetch_donor_summaries(&self) -> Vec<(NodeId, SourceChainSummary)> {
+    async fn fetch_donor_summaries(&self) -> Vec<(NodeId, DonorChainSummary)> {
         let fetch_summary = |donor| async move {
             match fetch_transfer_part(&self.transport, donor, StateTransferRequest::Summary).await {
                 Ok(StateTransferPart::Summary(summary)) => Some((donor, summary)),
@@ -255,13 +255,14 @@ impl StateTransferTask {
 
     /// Installs pulled state with the leader's next snapshot offer, or in place of skipped entries.
     /// Returns `false` if it was dropped.
-    async fn install(&self, state: StateReplacement) -> Result<bool, NodeError> {
-        let applied = state.staged.store().applied_position();
+    async fn install(&self, state: VerifiedReplacementState) -> Result<bool, NodeError> {
+        let applied_position = state.staged.store().applied_position();
         while !self.transfer.is_needed() {
             let Some(skipped) = self.application.skipped_entries.skipped_range() else {
                 return Ok(false);
             };
-            let Some(position) = applied.position.filter(|at| at.index >= skipped.first) else {
+            let Some(position) = applied_position.position.filter(|at| at.index >= skipped.first)
+            else {
                 return Ok(false);
             };
             // The state must not get ahead of this member's log.
@@ -275,7 +276,10 @@ impl StateTransferTask {
         }
         let application = self.application.clone();
         let install = Box::new(move || application.install_snapshot(state));
-        Ok(self.transfer.deliver_pulled_state(PulledState { applied, install }).await)
+        Ok(self
+            .transfer
+            .deliver_pulled_state(DownloadedStateSnapshot { applied_position, install })
+            .await)
     }
 
     async fn run_blocking<T: Send + 'static>(
@@ -295,9 +299,9 @@ impl StateTransferTask {
     /// Pulls and verifies the state, and waits until it may replace this member's. Blocking.
     fn attempt_transfer(
         &self,
-        donors: &[(NodeId, SourceChainSummary)],
+        donors: &[(NodeId, DonorChainSummary)],
         session: &StateTransferSession,
-    ) -> Result<StateReplacement, NodeError> {
+    ) -> Result<VerifiedReplacementState, NodeError> {
         let (donor, staged) = match self.download(donors, session) {
             Ok(pulled) => pulled,
             Err(error @ NodeError::StateTransfer(StateTransferError::Unavailable(_))) => {
@@ -317,8 +321,11 @@ impl StateTransferTask {
             Some(_) => Some(self.store().head().hash()),
             None => self.block_on(self.monitor.confirmed_head(donor))?,
         };
-        let state =
-            StateReplacement { staged, confirmed_head, can_unwind: self.monitor.can_unwind() };
+        let state = VerifiedReplacementState {
+            staged,
+            confirmed_head,
+            can_unwind: self.monitor.can_unwind(),
+        };
         let waited = self.wait_for_retirement(&state, session);
         session.awaits_operator.store(false, Ordering::Relaxed);
         waited.map(|()| state)
@@ -328,7 +335,7 @@ impl StateTransferTask {
     /// databases exist already. Blocking.
     fn wait_for_retirement(
         &self,
-        state: &StateReplacement,
+        state: &VerifiedReplacementState,
         session: &StateTransferSession,
     ) -> Result<(), NodeError> {
         while self.is_needed()
@@ -352,20 +359,24 @@ impl StateTransferTask {
     /// roots. Returns the donor with its state.
     fn download(
         &self,
-        donors: &[(NodeId, SourceChainSummary)],
+        donors: &[(NodeId, DonorChainSummary)],
         session: &StateTransferSession,
     ) -> Result<(NodeId, StagedGeneration), NodeError> {
         let (donor, mut download) = self.open_download(donors, session)?;
         // Removed on success.
         *session.attempts.lock().failures.entry(donor).or_default() += 1;
         tracing::info!(
-            donor = node_number(donor),
+            donor = node_number_from_raft_id(donor),
             base = download.plan().base.0,
             percent = download.progress().percent(),
             "pulling the state from another member"
         );
-        let mut source =
-            PositionCheckingSource { source: self.donor_source(donor), donor, task: self, session };
+        let mut source = PositionCheckedStateSource {
+            source: self.donor_source(donor),
+            donor,
+            task: self,
+            session,
+        };
         let mut report_progress =
             |progress| self.report_status(Some(session.meter.lock().measure(progress)));
         // A member that is waiting for disk space keeps reporting that until it has written a part.
@@ -402,8 +413,10 @@ impl StateTransferTask {
                 self.monitor.distrust_donor(donor, number);
                 session.attempts.lock().record_wrong_root(donor);
                 self.store().discard_download()?;
-                let problem =
-                    format!("block {number} of node {} has a wrong state root", node_number(donor));
+                let problem = format!(
+                    "block {number} of node {} has a wrong state root",
+                    node_number_from_raft_id(donor)
+                );
                 return Err(StateTransferError::Unavailable(problem).into());
             }
             checked?;
@@ -422,7 +435,7 @@ impl StateTransferTask {
     /// new one.
     fn open_download(
         &self,
-        donors: &[(NodeId, SourceChainSummary)],
+        donors: &[(NodeId, DonorChainSummary)],
         session: &StateTransferSession,
     ) -> Result<(NodeId, StateDownload), StateTransferError> {
         // The last donor is the leader. A member that has not applied the reset of a fork has
@@ -449,7 +462,7 @@ impl StateTransferTask {
         if self.transfer.is_needed() && last != self.transfer.donors().last() {
             return Err(unavailable("the leader does not respond"));
         }
-        let summaries: Vec<SourceChainSummary> =
+        let summaries: Vec<DonorChainSummary> =
             ranked.iter().map(|(_, summary)| *summary).collect();
         let no_donor = || unavailable("no member serves the state");
         let base = choose_base_block(&summaries, self.store().state_retention_blocks())
@@ -470,18 +483,20 @@ impl StateTransferTask {
         }
         let limit = session.attempts.lock().reuse_limit();
         // The best donor lets this member reuse the most, and then has the longest history.
-        let mut best: Option<((LocalDataReuse, bool, bool), NodeId, StateDownloadPlan)> = None;
+        let mut best: Option<((StateTransferReuseLevel, bool, bool), NodeId, StateDownloadPlan)> =
+            None;
         for (donor, summary) in ranked.iter().filter(|(_, summary)| summary.head >= base) {
             let plan = self.store().plan_download(&mut self.donor_source(*donor), base, limit);
             let plan = plan.inspect_err(|_| refused(*donor))?;
-            let has_history = plan.reuse == LocalDataReuse::State || summary.oldest_state <= base;
-            let merit = (plan.reuse, !plan.loses_oldest_blocks, has_history);
+            let has_history = plan.local_data_reuse == StateTransferReuseLevel::State
+                || summary.oldest_state <= base;
+            let merit = (plan.local_data_reuse, !plan.loses_oldest_blocks, has_history);
             if best.is_none_or(|(best_merit, ..)| merit > best_merit) {
                 best = Some((merit, *donor, plan));
             }
         }
         let (_, donor, plan) = best.ok_or_else(no_donor)?;
-        tracing::info!(keeps = ?plan.reuse, "preparing a new database to receive the state from another member");
+        tracing::info!(keeps = ?plan.local_data_reuse, "preparing a new database to receive the state from another member");
         *session.meter.lock() = StateTransferProgressMeter::default();
         Ok((donor, self.store().start_planned_download(plan, &|| self.check_not_stopping())?))
     }
@@ -490,7 +505,7 @@ impl StateTransferTask {
     fn can_continue_download(
         &self,
         donor: NodeId,
-        summary: &SourceChainSummary,
+        summary: &DonorChainSummary,
         download: &StateDownload,
     ) -> Result<bool, StateTransferError> {
         let base = download.plan().base;
@@ -568,7 +583,7 @@ fn node_stopping_error() -> StateTransferError {
 
 /// Chooses the block whose state is pulled: the start of this member's history, or of the longest
 /// one among up-to-date donors.
-fn choose_base_block(donors: &[SourceChainSummary], history_blocks: u64) -> Option<u64> {
+fn choose_base_block(donors: &[DonorChainSummary], history_blocks: u64) -> Option<u64> {
     let head = donors.iter().map(|donor| donor.head).max()?;
     let near = donors.iter().filter(|donor| donor.head + DONOR_LAG_BLOCK_COUNT_MAX >= head);
     Some(near.map(|donor| donor.oldest_state).min()?.max(head.saturating_sub(history_blocks)))
@@ -577,14 +592,14 @@ fn choose_base_block(donors: &[SourceChainSummary], history_blocks: u64) -> Opti
 /// A state source that checks the donor's log position when it arrives. A position that this
 /// member's log can continue from is published, so that the members retain their logs; any other is
 /// refused.
-struct PositionCheckingSource<'a> {
+struct PositionCheckedStateSource<'a> {
     source: PeerStateSource,
     donor: NodeId,
     task: &'a StateTransferTask,
     session: &'a StateTransferSession,
 }
 
-impl StateTransferSource for PositionCheckingSource<'_> {
+impl StateTransferSource for PositionCheckedStateSource<'_> {
     fn fetch(
         &mut self,
         request: &StateTransferRequest,
@@ -613,7 +628,7 @@ mod tests {
     #[test]
     fn state_sync_starts_at_the_oldest_block_that_the_node_wants_and_the_peer_has() {
         let base = |donors: &[(u64, u64)], history| {
-            let summary = |&(oldest_state, head): &(u64, u64)| SourceChainSummary {
+            let summary = |&(oldest_state, head): &(u64, u64)| DonorChainSummary {
                 genesis: Default::default(),
                 head,
                 oldest_state,

@@ -16,7 +16,7 @@ const CODE_BYTES_PER_KEY: usize = 64;
 /// edit therefore costs its own size times the logarithm of the total, amortised. Reads do not
 /// depend on how the changes are divided into layers.
 #[derive(Clone, Debug)]
-pub struct DevelopmentStateEdits {
+pub struct DevChainStateEdits {
     /// A lookup index over the changes of all layers.
     pub diff_index: Arc<StateDiffIndex>,
     top_layer: Arc<StateDiff>,
@@ -25,7 +25,7 @@ pub struct DevelopmentStateEdits {
     below: Option<Arc<Self>>,
 }
 
-impl DevelopmentStateEdits {
+impl DevChainStateEdits {
     pub(super) fn new(diff: StateDiff) -> Self {
         Self::stacked_on(None, diff)
     }
@@ -35,7 +35,7 @@ impl DevelopmentStateEdits {
         let mut merged = self.top_layer.clone();
         let mut layer = self;
         while let Some(below) = &layer.below {
-            merged = Arc::new(below.top_layer.followed_by(&merged));
+            merged = Arc::new(below.top_layer.merged_with_later(&merged));
             layer = below;
         }
         merged
@@ -44,7 +44,7 @@ impl DevelopmentStateEdits {
     fn stacked_on(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
         let mut merge_cost = diff_merge_cost(&diff);
         while let Some(lower_layer) = below.take_if(|below| below.merge_cost <= 2 * merge_cost) {
-            diff = lower_layer.top_layer.followed_by(&diff);
+            diff = lower_layer.top_layer.merged_with_later(&diff);
             merge_cost = diff_merge_cost(&diff);
             below = lower_layer.below.clone();
         }
@@ -54,7 +54,7 @@ impl DevelopmentStateEdits {
     }
 }
 
-impl PartialEq for DevelopmentStateEdits {
+impl PartialEq for DevChainStateEdits {
     fn eq(&self, other: &Self) -> bool {
         self.merged_diff() == other.merged_diff()
     }
@@ -70,12 +70,12 @@ fn diff_merge_cost(diff: &StateDiff) -> usize {
 pub(super) struct StateEditsByBlock {
     /// The edits of all blocks but the highest. They are shared, so that a further edit of the
     /// highest block does not copy them.
-    earlier_blocks: Arc<BTreeMap<u64, DevelopmentStateEdits>>,
-    latest_block: Option<(u64, DevelopmentStateEdits)>,
+    earlier_blocks: Arc<BTreeMap<u64, DevChainStateEdits>>,
+    latest_block: Option<(u64, DevChainStateEdits)>,
 }
 
 impl StateEditsByBlock {
-    pub(super) fn get(&self, block: u64) -> Option<&DevelopmentStateEdits> {
+    pub(super) fn get(&self, block: u64) -> Option<&DevChainStateEdits> {
         match &self.latest_block {
             Some((number, edits)) if *number == block => Some(edits),
             _ => self.earlier_blocks.get(&block),
@@ -83,7 +83,7 @@ impl StateEditsByBlock {
     }
 
     /// Returns each block's account edits, in ascending block order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, DevelopmentStateEdits)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, DevChainStateEdits)> {
         let lower = self.earlier_blocks.iter().map(|(number, edits)| (*number, edits.clone()));
         lower.chain(self.latest_block.clone())
     }
@@ -91,7 +91,7 @@ impl StateEditsByBlock {
     /// Returns a copy of the account edits, with `diff` added on top of `block`.
     pub(super) fn with_diff(&self, block: u64, diff: &StateDiff) -> Self {
         let edits =
-            DevelopmentStateEdits::stacked_on(self.get(block).cloned().map(Arc::new), diff.clone());
+            DevChainStateEdits::stacked_on(self.get(block).cloned().map(Arc::new), diff.clone());
         match self.latest_block {
             Some((number, _)) if number == block => Self {
                 earlier_blocks: self.earlier_blocks.clone(),
@@ -102,10 +102,10 @@ impl StateEditsByBlock {
     }
 }
 
-impl FromIterator<(u64, DevelopmentStateEdits)> for StateEditsByBlock {
+impl FromIterator<(u64, DevChainStateEdits)> for StateEditsByBlock {
     /// Collects account edits by block, and retains those of the highest blocks up to the limit. A
     /// later item replaces an earlier one of its block.
-    fn from_iter<I: IntoIterator<Item = (u64, DevelopmentStateEdits)>>(edits: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (u64, DevChainStateEdits)>>(edits: I) -> Self {
         let mut lower = BTreeMap::from_iter(edits);
         while lower.len() > DEVELOPMENT_EDITED_BLOCK_COUNT_MAX {
             lower.pop_first();
@@ -175,7 +175,7 @@ mod tests {
             for step in 0..40 {
                 let diff = random_diff(seed, step);
                 blocks = blocks.with_diff(7, &diff);
-                merged = merged.followed_by(&diff);
+                merged = merged.merged_with_later(&diff);
                 let edits = blocks.get(7).unwrap();
                 assert_eq!(*edits.merged_diff(), merged, "seed {seed}");
                 let read = |index: &StateDiffIndex| {

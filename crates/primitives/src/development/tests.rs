@@ -17,7 +17,7 @@ fn apply_edits(
     edits: &[AccountEdit],
 ) -> DevelopmentChainState {
     let diff = account_edits_to_diff(&MemoryState::default(), edits).unwrap();
-    development.with_edits(log_index, head, &diff)
+    development.with_account_edits(log_index, head, &diff)
 }
 
 #[test]
@@ -28,11 +28,11 @@ fn leader_with_a_lagging_clock_does_not_advance_chain_time() {
     let started = DevelopmentChainState::default().with_initial_controls_recorded(1, recorded_ms);
     let (before, id) = started.take_snapshot(2, recorded_ms, (0, B256::ZERO), Vec::new());
     for (now_ms, offset_ms) in [(behind_ms, 0), (recorded_ms + 5, -5)] {
-        let revert = before.entry_for_command(DevelopmentCommand::Revert(id), now_ms).now_ms;
+        let revert = before.log_entry_for_command(DevelopmentCommand::Revert(id), now_ms).now_ms;
         let reverted = before.after_revert(3, revert, id, before.snapshot(id).unwrap(), rules);
         assert_eq!(reverted.controls.time_offset_ms, offset_ms);
         let reset = before
-            .after_reset(3, before.entry_for_command(DevelopmentCommand::Reset, now_ms).now_ms);
+            .after_reset(3, before.log_entry_for_command(DevelopmentCommand::Reset, now_ms).now_ms);
         assert_eq!(reset.controls.time_offset_ms, offset_ms);
     }
 }
@@ -79,8 +79,8 @@ fn revert_consumes_its_snapshot_and_all_later_snapshots() {
         apply_edits(&apply_edits(&second, 4, 4, &[balance_edit(6)]), 5, 7, &[balance_edit(7)]);
     let snapshot = advanced.snapshot(id).unwrap().clone();
     let reverted = advanced.after_revert(6, 60_000, id, &snapshot, ChainRules::default());
-    assert_eq!(reverted.edits_on_block(4), edited.edits_on_block(4));
-    assert_eq!(reverted.edits_on_block(7), None);
+    assert_eq!(reverted.account_edits_at_block(4), edited.account_edits_at_block(4));
+    assert_eq!(reverted.account_edits_at_block(7), None);
     assert_eq!((reverted.snapshot(0), reverted.snapshot(1)), (None, None));
     // The chain's clock resumes from the snapshot's time.
     assert_eq!(reverted.controls.chain_time_ms(60_500), 10_500);
@@ -107,7 +107,7 @@ fn reset_restores_the_initial_dev_state() {
     let time_offset_ms = 1_000 - 60_000;
     let twice = marked.after_reset(4, 20_000).after_reset(5, 60_000);
     assert_eq!(twice.controls, DevelopmentControls { time_offset_ms, ..at_start });
-    let preserved = marked.after_chain_reset(4, 60_000);
+    let preserved = marked.after_reset_keeping_controls(4, 60_000);
     assert_eq!(preserved.controls, DevelopmentControls { time_offset_ms, ..later });
     assert_eq!(
         (marked.reset_log_index, preserved.reset_log_index, twice.reset_log_index),
@@ -122,8 +122,9 @@ fn reset_restores_the_initial_dev_state() {
 fn dev_state_encoding_is_stable() {
     let edited = apply_edits(&DevelopmentChainState::default(), 1, 4, &[balance_edit(5)]);
     let (stored, _) = edited.take_snapshot(2, 10_000, (4, B256::ZERO), Vec::new());
-    let edits =
-        hex::encode_prefixed(encode_state_diff(&edited.edits_on_block(4).unwrap().merged_diff()));
+    let edits = hex::encode_prefixed(encode_state_diff(
+        &edited.account_edits_at_block(4).unwrap().merged_diff(),
+    ));
     let transactions = hex::encode_prefixed(encode_stored_transactions(&[]));
     let hash = B256::ZERO;
     let controls = r#"{"automine":true,"blockTimeMs":null,"timeOffsetMs":0,"timestampInterval":null,"feeRecipient":null,"gasLimit":null,"impersonated":[],"impersonatesAll":false,"next":{"timestamp":null,"baseFee":null,"prevRandao":null,"beaconRoot":null},"owed":null}"#;

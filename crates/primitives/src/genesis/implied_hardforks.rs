@@ -66,7 +66,7 @@ pub(super) fn add_implied_hardforks(genesis: &mut Genesis) -> Vec<String> {
 /// of the first.
 fn add_implied_by_timestamp(config: &mut ChainConfig, implied: &mut Vec<String>) -> Option<u64> {
     let hardforks =
-        Hardfork::all_required().rev().filter(|hardfork| hardfork.activates_by_timestamp());
+        Hardfork::all_non_optional().rev().filter(|hardfork| hardfork.activates_by_timestamp());
     hardforks.fold(None, |next, hardfork| activate_if_missing(config, hardfork, next, implied))
 }
 

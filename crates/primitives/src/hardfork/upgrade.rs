@@ -20,7 +20,7 @@ pub struct HardforkUpgrade {
 
 impl HardforkUpgrade {
     /// Returns the genesis keys of the hardforks that a chain can be upgraded to, oldest first.
-    pub fn target_keys() -> impl Iterator<Item = &'static str> {
+    pub fn target_hardfork_keys() -> impl Iterator<Item = &'static str> {
         upgradable_hardforks().map(|(key, _)| key)
     }
 
@@ -52,7 +52,9 @@ impl HardforkUpgrade {
     /// Returns the hardforks up to the requested one, or none if its key is unknown.
     fn included_hardforks(&self) -> impl Iterator<Item = (&'static str, Hardfork)> {
         upgradable_hardforks().take(
-            Self::target_keys().position(|key| key == self.key).map_or(0, |position| position + 1),
+            Self::target_hardfork_keys()
+                .position(|key| key == self.key)
+                .map_or(0, |position| position + 1),
         )
     }
 }
@@ -60,7 +62,7 @@ impl HardforkUpgrade {
 /// Returns each genesis key of the hardforks that later ones require and that a running chain can
 /// schedule.
 fn upgradable_hardforks() -> impl Iterator<Item = (&'static str, Hardfork)> {
-    let hardforks = Hardfork::all_required().filter(|hardfork| hardfork.is_schedulable());
+    let hardforks = Hardfork::all_non_optional().filter(|hardfork| hardfork.is_schedulable());
     hardforks
         .flat_map(|hardfork| hardfork.activation_keys().iter().map(move |key| (key.name, hardfork)))
 }

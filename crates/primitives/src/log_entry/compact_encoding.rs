@@ -5,13 +5,13 @@
 //! back-references.
 
 use super::{
-    AdmissionBatch, BlockEntry, DroppedTransaction, LogEntryDecodeError, TransactionDropReason,
-    decode_envelope,
+    BlockLogEntry, DroppedTransaction, LogEntryDecodeError, TransactionDropReason,
+    TxAdmissionBatch, decode_envelope,
 };
 use crate::{
-    Account, AccountChange, AccountDiff, AdmissionId, Receipt, SlotChange, StateDiff,
-    compact_codec::{CompactReader, CompactWriter},
-    limits::{BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX},
+    Account, AccountChange, AccountDiff, PoolAdmissionId, Receipt, SlotChange, StateDiff,
+    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
+    limits::{BLOCK_EVENT_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX},
     with_cached_tx_hash,
 };
 use alloy_consensus::{Eip658Value, Header, transaction::Recovered};
@@ -51,7 +51,7 @@ const HAS_NONCE_FLAG: u8 = 1 << 4;
 const ACCOUNT_KNOWN_BITS: u8 = 0b1_1111;
 
 /// Encodes a batch of transactions, with each sender's address only once.
-pub(super) fn write_batch(batch: &AdmissionBatch, out: &mut CompactWriter) {
+pub(super) fn write_batch(batch: &TxAdmissionBatch, out: &mut CompactLogEntryEncoder) {
     let mut sender_indexes = AddressMap::<u64>::default();
     out.write_count(batch.transactions.len());
     for tx in &batch.transactions {
@@ -68,8 +68,8 @@ pub(super) fn write_batch(batch: &AdmissionBatch, out: &mut CompactWriter) {
 
 /// Decodes a batch of transactions from the output of [`write_batch`].
 pub(super) fn read_batch(
-    input: &mut CompactReader<'_>,
-) -> Result<AdmissionBatch, LogEntryDecodeError> {
+    input: &mut CompactLogEntryDecoder<'_>,
+) -> Result<TxAdmissionBatch, LogEntryDecodeError> {
     let count = input.read_count()?;
     let mut senders = Vec::new();
     let mut encoded = Vec::with_capacity(count);
@@ -92,17 +92,17 @@ pub(super) fn read_batch(
             transactions.push(Arc::new(Recovered::new_unchecked(tx, *sender)));
         }
     }
-    Ok(AdmissionBatch { transactions })
+    Ok(TxAdmissionBatch { transactions })
 }
 
 /// Encodes a block entry, except for its block access list.
-pub(super) fn write_block(block: &BlockEntry, out: &mut CompactWriter) {
+pub(super) fn write_block(block: &BlockLogEntry, out: &mut CompactLogEntryEncoder) {
     block.header.encode(out.buffer_mut());
-    out.write_varint(block.pool_index);
+    out.write_varint(block.pool_log_index);
     write_admission_ids(&block.transactions, out);
-    out.write_count(block.dropped.len());
-    for dropped in &block.dropped {
-        out.write_varint(dropped.id.0);
+    out.write_count(block.dropped_transactions.len());
+    for dropped in &block.dropped_transactions {
+        out.write_varint(dropped.admission_id.0);
         out.write_byte(dropped.reason as u8);
     }
     write_state_diff(&block.diff, out);
@@ -112,25 +112,27 @@ pub(super) fn write_block(block: &BlockEntry, out: &mut CompactWriter) {
 
 /// Decodes a block entry from the output of [`write_block`]. Neither function handles the block
 /// access list.
-pub(super) fn read_block(input: &mut CompactReader<'_>) -> Result<BlockEntry, LogEntryDecodeError> {
+pub(super) fn read_block(
+    input: &mut CompactLogEntryDecoder<'_>,
+) -> Result<BlockLogEntry, LogEntryDecodeError> {
     let header = Header::decode(input.remaining_mut())?;
-    let pool_index = input.read_varint()?;
+    let pool_log_index = input.read_varint()?;
     let transactions = read_admission_ids(input)?;
-    let dropped = (0..input.read_count()?).map(|_| {
-        let id = AdmissionId(input.read_varint()?);
-        Ok(DroppedTransaction { id, reason: decode_drop_reason(input.read_byte()?)? })
+    let dropped_transactions = (0..input.read_count()?).map(|_| {
+        let admission_id = PoolAdmissionId(input.read_varint()?);
+        Ok(DroppedTransaction { admission_id, reason: decode_drop_reason(input.read_byte()?)? })
     });
-    let dropped = dropped.collect::<Result<_, LogEntryDecodeError>>()?;
+    let dropped_transactions = dropped_transactions.collect::<Result<_, LogEntryDecodeError>>()?;
     let diff = Arc::new(read_state_diff(input)?);
     let receipts = read_receipts(input)?;
     let legacy_subtrie_roots = Bytes::copy_from_slice(input.read_length_prefixed()?);
-    Ok(BlockEntry {
+    Ok(BlockLogEntry {
         header,
         transactions,
-        dropped,
+        dropped_transactions,
         receipts,
         diff,
-        pool_index,
+        pool_log_index,
         legacy_subtrie_roots,
         access_list: None,
     })
@@ -146,7 +148,7 @@ fn decode_drop_reason(code: u8) -> Result<TransactionDropReason, LogEntryDecodeE
 
 /// Encodes the pool sequence numbers of a block's transactions: their count, then each run of
 /// consecutive ids as its offset from the previous run's end and its length.
-fn write_admission_ids(ids: &[AdmissionId], out: &mut CompactWriter) {
+fn write_admission_ids(ids: &[PoolAdmissionId], out: &mut CompactLogEntryEncoder) {
     out.write_count(ids.len());
     let mut end = 0;
     for run in ids.chunk_by(|a, b| a.0.checked_add(1) == Some(b.0)) {
@@ -157,8 +159,8 @@ fn write_admission_ids(ids: &[AdmissionId], out: &mut CompactWriter) {
 }
 
 fn read_admission_ids(
-    input: &mut CompactReader<'_>,
-) -> Result<Vec<AdmissionId>, LogEntryDecodeError> {
+    input: &mut CompactLogEntryDecoder<'_>,
+) -> Result<Vec<PoolAdmissionId>, LogEntryDecodeError> {
     let count = read_transaction_count(input)?;
     let mut ids = Vec::with_capacity(count);
     let mut end: u64 = 0;
@@ -170,13 +172,15 @@ fn read_admission_ids(
         let Some(last) = last.filter(|_| (1..=remaining).contains(&length)) else {
             return Err(LogEntryDecodeError::Malformed("transaction run"));
         };
-        ids.extend((start..=last).map(AdmissionId));
+        ids.extend((start..=last).map(PoolAdmissionId));
         end = last.wrapping_add(1);
     }
     Ok(ids)
 }
 
-fn read_transaction_count(input: &mut CompactReader<'_>) -> Result<usize, LogEntryDecodeError> {
+fn read_transaction_count(
+    input: &mut CompactLogEntryDecoder<'_>,
+) -> Result<usize, LogEntryDecodeError> {
     let count = input.read_varint()?;
     if count > BLOCK_TX_COUNT_MAX as u64 {
         return Err(LogEntryDecodeError::Malformed("transaction count"));
@@ -184,7 +188,7 @@ fn read_transaction_count(input: &mut CompactReader<'_>) -> Result<usize, LogEnt
     Ok(count as usize)
 }
 
-pub(super) fn write_state_diff(diff: &StateDiff, out: &mut CompactWriter) {
+pub(super) fn write_state_diff(diff: &StateDiff, out: &mut CompactLogEntryEncoder) {
     out.write_count(diff.accounts.len());
     for account in &diff.accounts {
         out.write_address(&account.address);
@@ -196,7 +200,7 @@ pub(super) fn write_state_diff(diff: &StateDiff, out: &mut CompactWriter) {
     }
 }
 
-fn write_account_diff(diff: &AccountDiff, out: &mut CompactWriter) {
+fn write_account_diff(diff: &AccountDiff, out: &mut CompactLogEntryEncoder) {
     let (kind, account) = match &diff.change {
         AccountChange::Unchanged => (ACCOUNT_UNCHANGED, None),
         AccountChange::Deleted => (ACCOUNT_DELETED, None),
@@ -233,7 +237,7 @@ fn write_account_diff(diff: &AccountDiff, out: &mut CompactWriter) {
 }
 
 pub(super) fn read_state_diff(
-    input: &mut CompactReader<'_>,
+    input: &mut CompactLogEntryDecoder<'_>,
 ) -> Result<StateDiff, LogEntryDecodeError> {
     let accounts = (0..input.read_count()?).map(|_| read_account_diff(input));
     let accounts = accounts.collect::<Result<_, _>>()?;
@@ -242,7 +246,9 @@ pub(super) fn read_state_diff(
     Ok(StateDiff { accounts, codes: codes.collect::<Result<_, LogEntryDecodeError>>()? })
 }
 
-fn read_account_diff(input: &mut CompactReader<'_>) -> Result<AccountDiff, LogEntryDecodeError> {
+fn read_account_diff(
+    input: &mut CompactLogEntryDecoder<'_>,
+) -> Result<AccountDiff, LogEntryDecodeError> {
     let address = input.read_address()?;
     let flags = input.read_byte()?;
     if flags & !ACCOUNT_KNOWN_BITS != 0 {
@@ -268,7 +274,7 @@ fn read_account_diff(input: &mut CompactReader<'_>) -> Result<AccountDiff, LogEn
     Ok(AccountDiff { address, change, storage_wiped: flags & STORAGE_WIPED_FLAG != 0, storage })
 }
 
-fn write_receipts(receipts: &[Receipt], out: &mut CompactWriter) {
+fn write_receipts(receipts: &[Receipt], out: &mut CompactLogEntryEncoder) {
     out.write_count(receipts.len());
     let mut cumulative = 0u64;
     let mut previous_gas = 0u64;
@@ -304,7 +310,7 @@ fn write_receipts(receipts: &[Receipt], out: &mut CompactWriter) {
 
 /// Encodes an EVM event log. Data that consists of whole words is written word by word, since most
 /// are small numbers and addresses.
-fn write_log(log: &Log, out: &mut CompactWriter) {
+fn write_log(log: &Log, out: &mut CompactLogEntryEncoder) {
     out.write_address(&log.address);
     out.write_count(log.data.topics().len());
     for topic in log.data.topics() {
@@ -321,12 +327,14 @@ fn write_log(log: &Log, out: &mut CompactWriter) {
     }
 }
 
-fn read_receipts(input: &mut CompactReader<'_>) -> Result<Vec<Receipt>, LogEntryDecodeError> {
+fn read_receipts(
+    input: &mut CompactLogEntryDecoder<'_>,
+) -> Result<Vec<Receipt>, LogEntryDecodeError> {
     let count = read_transaction_count(input)?;
     let mut receipts = Vec::with_capacity(count);
     let mut cumulative = 0u64;
     let mut gas = 0u64;
-    let mut remaining_log_bytes = BLOCK_LOG_BYTES_MAX;
+    let mut remaining_log_bytes = BLOCK_EVENT_LOG_BYTES_MAX;
     for _ in 0..count {
         let flags = input.read_byte()?;
         let status = match flags & STATUS_MASK {
@@ -353,7 +361,7 @@ fn read_receipts(input: &mut CompactReader<'_>) -> Result<Vec<Receipt>, LogEntry
 }
 
 fn read_log(
-    input: &mut CompactReader<'_>,
+    input: &mut CompactLogEntryDecoder<'_>,
     remaining_log_bytes: &mut usize,
 ) -> Result<Log, LogEntryDecodeError> {
     let address = input.read_address()?;

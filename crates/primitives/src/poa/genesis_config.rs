@@ -3,7 +3,7 @@
 
 use super::{
     PoaBlockRules, PoaEngine, PoaGenesisTransition, PoaSchedule,
-    transitions::{TRANSITIONS_KEY, is_activation_timestamp},
+    genesis_transitions::{TRANSITIONS_KEY, is_activation_timestamp},
 };
 use crate::genesis::lenient_json::{
     extra_config_field, is_true_value, lenient_u64, lenient_u256, object_field,
@@ -63,11 +63,11 @@ impl PoaSchedule {
             return None;
         }
         // GoQuorum does not require `isQuorum`, and no other client has the other two forms.
-        let is_quorum = extra_config_field(config, "isQuorum").is_some_and(is_true_value)
+        let is_goquorum = extra_config_field(config, "isQuorum").is_some_and(is_true_value)
             || extra_config_field(config, "istanbul").is_some()
             || transitions.iter().any(|transition| transition.engine.is_empty());
         let mut schedule =
-            Self { stages: Vec::from_iter(clique), is_quorum, refused_keys: Vec::new() };
+            Self { stages: Vec::from_iter(clique), is_goquorum, refused_keys: Vec::new() };
         let last_engine_start = changes.last().map_or(0, |change| change.first_block);
         changes.extend(schedule.transition_changes(config, &transitions, last_engine_start));
         changes.sort_by_key(|change| change.first_block);

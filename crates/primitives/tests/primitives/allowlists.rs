@@ -4,8 +4,9 @@ use alloy_consensus::Header;
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{
     Allowlist, AllowlistChange, AllowlistError, Allowlists, ClusterGenesis,
-    GenesisDiagnosticSeverity, GenesisError, ReplicatedSettings, SettingsChange, SettingsEntry,
-    SettingsEntryContent, SettingsRecord, limits::ALLOWLIST_ADDRESS_COUNT_MAX,
+    GenesisDiagnosticSeverity, GenesisError, ReplicatedSettings, SettingsChange,
+    SettingsEntryContent, SettingsLogEntry, StoredClusterSettings,
+    limits::ALLOWLIST_ADDRESS_COUNT_MAX,
 };
 use serde_json::{Value, json};
 
@@ -25,8 +26,10 @@ fn list(accounts: &[Address]) -> Allowlist {
 }
 
 fn apply(settings: &ReplicatedSettings, content: SettingsEntryContent) -> ReplicatedSettings {
-    let after = settings.record().index;
-    settings.apply_entry(&SettingsEntry { after, content }, after + 1, &Header::default()).unwrap()
+    let after = settings.stored_form().index;
+    settings
+        .apply_entry(&SettingsLogEntry { after, content }, after + 1, &Header::default())
+        .unwrap()
 }
 
 #[test]
@@ -46,8 +49,11 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
         (json!({ "contractDeployerAllowListConfig": {} }), None, refused),
     ] {
         let read = genesis(keys.clone()).unwrap();
-        let found: Vec<_> =
-            read.diagnose_keys(0).iter().map(|diagnostic| diagnostic.severity).collect();
+        let found: Vec<_> = read
+            .diagnose_unsupported_keys(0)
+            .iter()
+            .map(|diagnostic| diagnostic.severity)
+            .collect();
         assert_eq!((&read.options.deployers, found), (&deployers, severities), "{keys}");
         let mut stored = Vec::new();
         read.write_json(&mut stored).unwrap();
@@ -61,8 +67,8 @@ fn genesis_allowlist_keys_are_applied_or_reported() {
 #[test]
 fn allowlists_are_replicated_as_deltas_and_stored_once() {
     let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
-    let local = ReplicatedSettings::new(&genesis, SettingsRecord::default()).unwrap();
-    assert!(local.record().allowlists.allows_all_accounts());
+    let local = ReplicatedSettings::new(&genesis, StoredClusterSettings::default()).unwrap();
+    assert!(local.stored_form().allowlists.allows_all_accounts());
     // The config is serialized to look hardforks up, and `debug_chainConfig` serves it.
     assert_eq!(json!(local.spec().config())["blockraft"], json!({}));
     assert_eq!(local.effective_allowlists().senders, Some(list(&[A, B])));
@@ -76,7 +82,7 @@ fn allowlists_are_replicated_as_deltas_and_stored_once() {
     let changed = apply(&agreed, SettingsEntryContent::Change(change));
     // A development node logs its genesis options a second time.
     let changed = apply(&changed, SettingsEntryContent::Genesis(genesis.replicated_options()));
-    let stored = json!(changed.record());
+    let stored = json!(changed.stored_form());
     assert_eq!(stored["allowlists"], json!({ "senders": [B, C] }));
     assert_eq!((&stored["changes"], &stored["genesis"]["senders"]), (&json!([]), &Value::Null));
     let reopened =

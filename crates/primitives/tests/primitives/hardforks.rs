@@ -68,7 +68,7 @@ fn schedulable_keys_are_those_of_earlier_releases() {
         bpo2Time bpo3Time bpo4Time bpo5Time amsterdamTime";
     assert!(schedulable_hardfork_keys().eq(released.split(' ')));
     let is_required = |key: &&str| !key.contains("Glacier") && !key.starts_with("bpo");
-    assert!(HardforkUpgrade::target_keys().eq(released.split(' ').filter(is_required)));
+    assert!(HardforkUpgrade::target_hardfork_keys().eq(released.split(' ').filter(is_required)));
 }
 
 #[test]

@@ -5,9 +5,9 @@ use alloy_consensus::{Eip658Value, Header, Signed, TxEip1559, TxEnvelope, transa
 use alloy_eips::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Log, LogData, Signature, TxKind, U256, keccak256};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionBatch, AdmissionId, BlockEntry,
-    DroppedTransaction, LogEntry, Receipt, SettingsRecord, SlotChange, StateDiff, Transaction,
-    TransactionDropReason,
+    Account, AccountChange, AccountDiff, BlockLogEntry, DroppedTransaction, LogEntry,
+    PoolAdmissionId, Receipt, SlotChange, StateDiff, StoredClusterSettings, Transaction,
+    TransactionDropReason, TxAdmissionBatch,
 };
 use std::sync::Arc;
 
@@ -112,17 +112,17 @@ impl SampleBlockWorkload {
             let status = Eip658Value::Eip658(true);
             Receipt { status, cumulative_gas_used, logs: logs.clone() }
         });
-        let block = BlockEntry {
+        let block = BlockLogEntry {
             header: Header { number: 7, ..Header::default() },
-            transactions: (0..TX_COUNT).map(|i| AdmissionId(10_000 + i)).collect(),
-            dropped: Vec::new(),
+            transactions: (0..TX_COUNT).map(|i| PoolAdmissionId(10_000 + i)).collect(),
+            dropped_transactions: Vec::new(),
             receipts: receipts.collect(),
             diff: StateDiff { accounts: self.accounts.clone(), codes: Vec::new() }.into(),
-            pool_index: 88,
+            pool_log_index: 88,
             legacy_subtrie_roots: Bytes::new(),
             access_list: None,
         };
-        let batch = AdmissionBatch { transactions: self.transactions.clone() };
+        let batch = TxAdmissionBatch { transactions: self.transactions.clone() };
         [LogEntry::Admit(batch), LogEntry::Block(Box::new(block))]
     }
 }
@@ -237,11 +237,11 @@ fn unusual_blocks_round_trip_through_the_log_encoding() {
         storage_wiped: true,
         storage: Vec::new(),
     };
-    let block = BlockEntry {
+    let block = BlockLogEntry {
         header: Header::default(),
-        transactions: [9, 3, 4, 5, u64::MAX, 0].map(AdmissionId).to_vec(),
-        dropped: vec![DroppedTransaction {
-            id: AdmissionId(8),
+        transactions: [9, 3, 4, 5, u64::MAX, 0].map(PoolAdmissionId).to_vec(),
+        dropped_transactions: vec![DroppedTransaction {
+            admission_id: PoolAdmissionId(8),
             reason: TransactionDropReason::Invalid,
         }],
         receipts: vec![
@@ -253,7 +253,7 @@ fn unusual_blocks_round_trip_through_the_log_encoding() {
         ],
         diff: StateDiff { accounts: vec![deleted], codes: vec![Bytes::new(), vec![0; 3].into()] }
             .into(),
-        pool_index: u64::MAX,
+        pool_log_index: u64::MAX,
         legacy_subtrie_roots: Bytes::from_static(&[1, 2, 3]),
         access_list: None,
     };
@@ -293,6 +293,6 @@ fn encoding_of_upstream_sync_and_poa_settings_is_stable() {
 fn encoding_of_client_specific_consensus_rules_is_stable() {
     let foreign = r#"{"variants":{"3":["noSystemCalls"]},"transitions":[{"engine":"","values":{"block":9}}]}"#;
     let json = format!(r#"{{"index":7,"changes":[],"foreign":{foreign}}}"#);
-    let record: SettingsRecord = serde_json::from_str(&json).unwrap();
+    let record: StoredClusterSettings = serde_json::from_str(&json).unwrap();
     assert_eq!(serde_json::to_string(&record).unwrap(), json);
 }

@@ -4,7 +4,8 @@
 use alloy_consensus::Header;
 use alloy_primitives::U256;
 use blockraft_primitives::{
-    ClusterGenesis, GenesisDiagnosticSeverity, ReplicatedSettings, SettingsChange, SettingsRecord,
+    ClusterGenesis, GenesisDiagnosticSeverity, ReplicatedSettings, SettingsChange,
+    StoredClusterSettings,
 };
 use serde_json::{Value, json};
 
@@ -84,7 +85,7 @@ fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     let sizes = |block: u64| json!([{ "block": block, "contractSizeLimit": 64 }]);
     let supported = read(json!({ "qbft": {}, "transitions": sizes(0) }));
     assert_eq!(
-        (supported.spec.code_size_limit(1), supported.diagnose_keys(0)),
+        (supported.spec.code_size_limit(1), supported.diagnose_unsupported_keys(0)),
         (Some(65_536), vec![])
     );
     for (key, value) in [
@@ -97,7 +98,7 @@ fn consensus_critical_genesis_keys_are_applied_or_rejected() {
     ] {
         let mut config = json!({ "qbft": {} });
         config[key] = value;
-        let diagnostics = read(config.clone()).diagnose_keys(0);
+        let diagnostics = read(config.clone()).diagnose_unsupported_keys(0);
         let diagnostics: Vec<_> =
             diagnostics.iter().map(|diagnostic| (&*diagnostic.key, diagnostic.severity)).collect();
         assert_eq!(diagnostics, [(key, GenesisDiagnosticSeverity::Refused)], "{config}");
@@ -115,7 +116,8 @@ fn block_building_rules_come_from_replicated_state_not_local_config() {
     for first_leader in &directories {
         let agreed = first_leader.replicated_options();
         for member in &directories {
-            let record = SettingsRecord { genesis: Some(agreed.clone()), ..Default::default() };
+            let record =
+                StoredClusterSettings { genesis: Some(agreed.clone()), ..Default::default() };
             let settings = ReplicatedSettings::new(member, record).unwrap();
             let spec = settings.spec();
             assert_eq!(spec.is_next_block_post_merge(&member.header), first_leader.has_poa_rules);

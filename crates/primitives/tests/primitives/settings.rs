@@ -5,7 +5,7 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::Address;
 use blockraft_primitives::{
     BlobLimits, ClusterGenesis, ClusterOptions, LogEntry, ReplicatedSettings, SettingsChange,
-    SettingsEntry, SettingsEntryContent, SettingsRecord,
+    SettingsEntryContent, SettingsLogEntry, StoredClusterSettings,
 };
 
 const HEAD: u64 = 100;
@@ -15,8 +15,11 @@ fn settings() -> ReplicatedSettings {
     let text = include_str!("../../../../genesis/devnet-3.json");
     // Leave Osaka unscheduled.
     let text = text.replace("\"osakaTime\": 0,", "");
-    ReplicatedSettings::new(&ClusterGenesis::from_json(&text).unwrap(), SettingsRecord::default())
-        .unwrap()
+    ReplicatedSettings::new(
+        &ClusterGenesis::from_json(&text).unwrap(),
+        StoredClusterSettings::default(),
+    )
+    .unwrap()
 }
 
 fn head() -> Header {
@@ -36,8 +39,8 @@ fn change(
     change: SettingsChange,
 ) -> Result<ReplicatedSettings, String> {
     settings.validate_change(&change, &head()).map_err(|error| error.to_string())?;
-    let after = settings.record().index;
-    let entry = SettingsEntry { after, content: SettingsEntryContent::Change(change) };
+    let after = settings.stored_form().index;
+    let entry = SettingsLogEntry { after, content: SettingsEntryContent::Change(change) };
     settings.apply_entry(&entry, after + 10, &head()).map_err(|error| error.to_string())
 }
 
@@ -71,7 +74,7 @@ fn replicated_genesis_settings_override_the_local_genesis() {
         ..ClusterOptions::default()
     };
     let entry =
-        SettingsEntry { after: 0, content: SettingsEntryContent::Genesis(replicated.clone()) };
+        SettingsLogEntry { after: 0, content: SettingsEntryContent::Genesis(replicated.clone()) };
     let after = before.apply_entry(&entry, 3, &head()).unwrap();
     assert_eq!(after.options_at(HEAD + 1), ClusterOptions { shards: 4, ..replicated });
     assert_eq!(after.merged_changes_at(HEAD + 1), SettingsChange::default());
@@ -153,7 +156,7 @@ fn invalid_or_retroactive_settings_changes_are_rejected() {
     assert!(unknown.starts_with(
         "unknown fork activation key `atlantisTime`; valid keys are homesteadBlock, "
     ));
-    let entry = SettingsEntry {
+    let entry = SettingsLogEntry {
         after: 1,
         content: SettingsEntryContent::Change(gas_limit_change(None, 50_000_000)),
     };
@@ -165,7 +168,7 @@ fn member_detects_a_scheduled_hardfork_it_does_not_support() {
     let before = settings();
     let key = "atlantisTime";
     let content = SettingsEntryContent::Change(hardfork_change(key, Some(TIME + 60)));
-    let after = before.apply_entry(&SettingsEntry { after: 0, content }, 7, &head()).unwrap();
+    let after = before.apply_entry(&SettingsLogEntry { after: 0, content }, 7, &head()).unwrap();
     assert_eq!(after.pending_hardforks(&head()), [key]);
     assert_eq!(after.unsupported_active_hardfork(HEAD + 9, TIME + 59), None);
     assert_eq!(after.unsupported_active_hardfork(HEAD + 9, TIME + 60), Some(key));
@@ -177,7 +180,7 @@ fn old_settings_changes_are_compacted() {
     for gas_limit in 0..300 {
         settings = change(&settings, gas_limit_change(None, 50_000_000 + gas_limit)).unwrap();
     }
-    assert_eq!(settings.record().changes.len(), 128);
+    assert_eq!(settings.stored_form().changes.len(), 128);
     assert_eq!(settings.options_at(HEAD + 1).gas_limit, Some(50_000_299));
     assert_eq!(settings.options_at(HEAD).gas_limit, Some(100_000_000));
 }
@@ -193,7 +196,7 @@ fn execution_settings_keep_their_activation_block_after_compaction() {
     for later in 1..300 {
         let head = Header { number: HEAD + later, ..head() };
         let content = SettingsEntryContent::Change(gas_limit_change(None, 50_000_000 + later));
-        let entry = SettingsEntry { after: settings.record().index, content };
+        let entry = SettingsLogEntry { after: settings.stored_form().index, content };
         settings = settings.apply_entry(&entry, entry.after + 1, &head).unwrap();
     }
     let at = |block| {
@@ -216,7 +219,7 @@ fn settings_entry_encoding_is_stable() {
         ..hardfork_change("osakaTime", Some(9))
     };
     let content = SettingsEntryContent::Change(change);
-    let entry = LogEntry::Settings(Box::new(SettingsEntry { after: 3, content }));
+    let entry = LogEntry::Settings(Box::new(SettingsLogEntry { after: 3, content }));
     let json = r#"{"after":3,"content":{"change":{"fromBlock":7,"blockTimeMs":2000,"forks":{"osakaTime":9}}}}"#;
     let bytes = [&[4, 5], json.as_bytes()].concat();
     assert_eq!(entry.encode(), bytes);

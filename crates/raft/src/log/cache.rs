@@ -11,7 +11,7 @@ use std::{collections::VecDeque, ops::Range};
 /// The in-memory log state, shared by the store (which appends), its writer (which marks entries
 /// durable) and the readers.
 #[derive(Debug, Default)]
-pub(crate) struct LogCache {
+pub(crate) struct RaftLogCache {
     /// The cached entries, contiguous and ending at `last_log_id`.
     entries: VecDeque<RaftEntry>,
     /// Total size of `entries`, in bytes.
@@ -32,7 +32,7 @@ pub(crate) struct LogCache {
     pub(super) term_starts: Vec<LogId>,
 }
 
-impl LogCache {
+impl RaftLogCache {
     /// Creates the cache of a log that was just opened. It holds no entries yet.
     pub(super) fn new(
         first_index: Option<u64>,
@@ -177,7 +177,7 @@ impl LogCache {
 
     /// Returns the cached entries of `range`, up to `bytes_max` but at least one, and the preceding
     /// part of the range that must be read from disk.
-    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> LogCacheLookup {
+    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> RaftLogCacheLookup {
         let start = range.start.max(self.first_index);
         let end = range.end.min(next_log_index(&self.last_log_id));
         let first_cached = self.first_cached_index();
@@ -194,14 +194,14 @@ impl LogCache {
                 entries.push(entry.clone());
             }
         }
-        LogCacheLookup { on_disk, cached: entries }
+        RaftLogCacheLookup { on_disk, cached: entries }
     }
 }
 
 /// The result of a cache lookup: the index range to read from disk, and the cached entries after
 /// it.
 #[derive(Debug, PartialEq)]
-pub(crate) struct LogCacheLookup {
+pub(crate) struct RaftLogCacheLookup {
     /// The indexes that must be read from disk. The range may be empty.
     pub(super) on_disk: Range<u64>,
     /// The cached entries that follow `on_disk`.
@@ -227,8 +227,8 @@ mod tests {
         RaftEntry { log_id: id(index), payload }
     }
 
-    fn cache(range: Range<u64>) -> LogCache {
-        let mut cache = LogCache::new(None, None, None, None, None);
+    fn cache(range: Range<u64>) -> RaftLogCache {
+        let mut cache = RaftLogCache::new(None, None, None, None, None);
         for index in range {
             cache.push(entry(index, 10));
         }
@@ -237,7 +237,7 @@ mod tests {
 
     #[track_caller]
     fn check(
-        cache: &LogCache,
+        cache: &RaftLogCache,
         range: Range<u64>,
         bytes_max: usize,
         disk: Range<u64>,
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn entries_from_before_startup_are_read_from_disk() {
-        let mut cache = LogCache::new(Some(2), Some(id(5)), Some(id(1)), None, None);
+        let mut cache = RaftLogCache::new(Some(2), Some(id(5)), Some(id(1)), None, None);
         check(&cache, 0..100, usize::MAX, 2..6, 0..0);
         cache.push(entry(6, 10));
         check(&cache, 0..100, usize::MAX, 2..6, 6..7);
@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn only_durable_entries_are_evicted_from_the_cache() {
         let third = LOG_CACHE_BYTES_MAX / 3;
-        let mut cache = LogCache::new(None, None, None, None, None);
+        let mut cache = RaftLogCache::new(None, None, None, None, None);
         for index in 0..6 {
             cache.push(entry(index, third));
         }

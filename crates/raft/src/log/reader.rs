@@ -1,11 +1,11 @@
 //! The log reader used by replication and by the state machine.
 
-use super::{cache::LogCache, device::LogDevice};
+use super::{cache::RaftLogCache, storage_trait::RaftLogDevice};
 use crate::{
     TaskSpawner,
     codec::{corruption_error, decode_entry},
     config::{APPEND_BYTES_MAX, APPLY_BYTES_MAX},
-    runtime,
+    runtime_abstraction,
     types::{RaftEntry, TypeConfig, Vote},
 };
 use blockraft_storage::{RaftLogRecord, StorageError};
@@ -23,8 +23,8 @@ use std::{
 /// Reads log entries from the cache or from disk; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogReader {
-    device: Arc<dyn LogDevice>,
-    cache: Arc<Mutex<LogCache>>,
+    device: Arc<dyn RaftLogDevice>,
+    cache: Arc<Mutex<RaftLogCache>>,
     spawner: TaskSpawner,
 }
 
@@ -36,8 +36,8 @@ impl fmt::Debug for LogReader {
 
 impl LogReader {
     pub(super) fn new(
-        device: Arc<dyn LogDevice>,
-        cache: Arc<Mutex<LogCache>>,
+        device: Arc<dyn RaftLogDevice>,
+        cache: Arc<Mutex<RaftLogCache>>,
         spawner: TaskSpawner,
     ) -> Self {
         Self { device, cache, spawner }
@@ -63,7 +63,7 @@ impl LogReader {
 
     async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
         let device = Arc::clone(&self.device);
-        let read = runtime::run_blocking(&self.spawner.tasks, move || {
+        let read = runtime_abstraction::run_blocking(&self.spawner.tasks, move || {
             let records = device.read(range, bytes_max)?;
             let decode = |record: &RaftLogRecord| {
                 decode_entry(record.index, &record.bytes).map_err(|error| {

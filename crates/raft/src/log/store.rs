@@ -1,9 +1,9 @@
 //! The log store that openraft's core writes to.
 
 use super::{
-    cache::{LogCache, next_log_index},
-    device::LogDevice,
+    cache::{RaftLogCache, next_log_index},
     reader::LogReader,
+    storage_trait::RaftLogDevice,
     writer::{LogWriterAction, LogWriterThread, report_write_failure},
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     codec::{corruption_error, decode_entry, decode_postcard, encode_entry, encode_postcard},
     config::LOG_WRITE_QUEUE_LEN_MAX,
     node::FatalErrorSlot,
-    runtime::{self, Instant, WorkerActivity},
+    runtime_abstraction::{self, Instant, WorkerThreadActivity},
     telemetry,
     types::{EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},
 };
@@ -32,16 +32,16 @@ const INLINE_WRITE_BYTES_MAX: usize = 64 * 1024;
 /// One member's log, as openraft's log storage. Dropping it stops the writer thread.
 pub(crate) struct LogStore {
     reader: LogReader,
-    pub(crate) cache: Arc<Mutex<LogCache>>,
+    pub(crate) cache: Arc<Mutex<RaftLogCache>>,
     writer_queue: mpsc::Sender<LogWriterAction>,
-    device: Arc<dyn LogDevice>,
+    device: Arc<dyn RaftLogDevice>,
     spawner: TaskSpawner,
     fatal_error: FatalErrorSlot,
     /// Whether Raft's core flushes short appends itself. See
-    /// [`crate::RaftConfig::flushes_inline`].
+    /// [`crate::RaftConfig::flushes_log_inline`].
     flushes_inline: bool,
     /// The writer thread's activity, for stall detection.
-    pub(crate) writer_activity: WorkerActivity,
+    pub(crate) writer_activity: WorkerThreadActivity,
     /// The last committed log id, if it still has to be written with the next append.
     unsaved_committed: Option<LogId>,
     /// This member's id, and the source of its first entries as a leader.
@@ -57,7 +57,7 @@ impl fmt::Debug for LogStore {
 impl LogStore {
     /// Loads the log's bounds and vote, and starts the writer thread. Blocks on disk I/O.
     pub(crate) fn open(
-        device: Arc<dyn LogDevice>,
+        device: Arc<dyn RaftLogDevice>,
         spawner: TaskSpawner,
         fatal_error: FatalErrorSlot,
         flushes_inline: bool,
@@ -76,9 +76,10 @@ impl LogStore {
             fatal_error: fatal_error.clone(),
             shutdown,
         };
-        let writer_activity = runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
-            writer.step(first, jobs)
-        });
+        let writer_activity =
+            runtime_abstraction::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
+                writer.step(first, jobs)
+            });
         let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
         Ok(Self {
             reader,
@@ -166,7 +167,7 @@ fn log_stopped_error() -> io::Error {
 }
 
 /// Creates an empty cache from the stored bounds, vote, purge mark and commit mark.
-pub(crate) fn load_log_cache(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
+pub(crate) fn load_log_cache(device: &dyn RaftLogDevice) -> Result<RaftLogCache, StorageError> {
     let purged: Option<LogId> = decode_log_metadata("purge mark", device.last_purged_id())?;
     let vote: Option<Vote> = decode_log_metadata("vote", device.read_vote())?;
     let committed: Option<LogId> = decode_log_metadata("commit mark", device.read_committed())?;
@@ -179,11 +180,13 @@ pub(crate) fn load_log_cache(device: &dyn LogDevice) -> Result<LogCache, Storage
     // entries were lost.
     let end = last.or(purged);
     let committed = committed.filter(|committed| Some(committed.index) <= end.map(|id| id.index));
-    Ok(LogCache::new(bounds.first, last, purged, vote, committed))
+    Ok(RaftLogCache::new(bounds.first, last, purged, vote, committed))
 }
 
 /// Loads the cache as [`load_log_cache`] does, and finds the first entry of each term by bisection.
-pub(crate) fn load_log_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
+pub(crate) fn load_log_cache_with_terms(
+    device: &dyn RaftLogDevice,
+) -> Result<RaftLogCache, StorageError> {
     let mut cache = load_log_cache(device)?;
     let Some((first, last)) = device.bounds()?.first.zip(cache.last_log_id()) else {
         return Ok(cache);
@@ -218,7 +221,7 @@ fn decode_log_metadata<T: serde::de::DeserializeOwned>(
 }
 
 /// Reads the id of an entry that the log must hold.
-pub(crate) fn read_log_id(device: &dyn LogDevice, index: u64) -> Result<LogId, StorageError> {
+pub(crate) fn read_log_id(device: &dyn RaftLogDevice, index: u64) -> Result<LogId, StorageError> {
     let location = format!("log entry {index}");
     let records = device.read(index..index + 1, usize::MAX)?;
     let Some(record) = records.first() else {
@@ -332,10 +335,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Deleting files may take long, so neither the core nor the writer does it.
         let device = Arc::clone(&self.device);
         let tasks = self.spawner.tasks.clone();
-        runtime::spawn(&self.spawner.tasks, async move {
+        runtime_abstraction::spawn(&self.spawner.tasks, async move {
             if let Ok(Ok(())) = purged.await
                 && let Ok(Err(error)) =
-                    runtime::run_blocking(&tasks, move || device.remove_purged_files()).await
+                    runtime_abstraction::run_blocking(&tasks, move || device.remove_purged_files())
+                        .await
             {
                 tracing::warn!(
                     %error,

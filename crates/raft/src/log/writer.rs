@@ -1,13 +1,13 @@
 //! The log writer thread. It performs writes in order, and merges queued appends into one flush
 //! (group commit).
 
-use super::{cache::LogCache, device::LogDevice};
+use super::{cache::RaftLogCache, storage_trait::RaftLogDevice};
 use crate::{
     codec::encode_postcard,
     config::LOG_WRITE_BYTES_MAX,
     error::RaftError,
     node::FatalErrorSlot,
-    runtime::Instant,
+    runtime_abstraction::Instant,
     telemetry,
     types::{LogId, TypeConfig},
 };
@@ -40,8 +40,8 @@ pub(super) enum LogWriterAction {
 
 /// The state of the log writer thread, which runs until the log store is dropped.
 pub(super) struct LogWriterThread {
-    pub(super) device: Arc<dyn LogDevice>,
-    pub(super) cache: Arc<Mutex<LogCache>>,
+    pub(super) device: Arc<dyn RaftLogDevice>,
+    pub(super) cache: Arc<Mutex<RaftLogCache>>,
     pub(super) fatal_error: FatalErrorSlot,
     /// Cancelled when the node stops.
     pub(super) shutdown: CancellationToken,
@@ -142,7 +142,7 @@ impl LogWriterThread {
     /// acknowledges nothing.
     fn write_retrying_while_full(
         &self,
-        write: impl Fn(&dyn LogDevice) -> Result<(), StorageError>,
+        write: impl Fn(&dyn RaftLogDevice) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut has_logged_disk_full = false;
         loop {

@@ -1,17 +1,17 @@
 //! The sending side of Raft's network, called by openraft's core and replication tasks.
 
 use super::{
-    commit_deferral::{CommitAnnouncer, CommitDeferralFilter},
+    commit_index_delay::{CommitAnnouncer, CommitNotificationDeferrer},
     message::{
         APPEND_REQUEST_KIND, LEADERSHIP_TRANSFER_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
         encode_append_request,
     },
-    wire::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
+    wire_format::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
 };
 use crate::{
-    MemberAddresses, PeerTransport, PeerTransportError, TrafficPlane,
+    MemberAddresses, PeerTrafficClass, PeerTransport, PeerTransportError,
     config::APPEND_PIPELINE_LEN_MAX,
-    quarantine::{SharedQuarantine, quarantine_error},
+    diverged_log_quarantine::{SharedMemberQuarantine, quarantine_error},
     state_machine::SnapshotData,
     state_transfer::{
         StateTransferRegistry,
@@ -56,7 +56,7 @@ pub(crate) struct RaftClientFactory {
     pub(crate) heartbeat_timeout: Duration,
     pub(crate) log_holds: Arc<LogRetentionHolds>,
     pub(crate) state_transfers: Arc<StateTransferRegistry>,
-    pub(crate) quarantine: Arc<SharedQuarantine>,
+    pub(crate) quarantine: Arc<SharedMemberQuarantine>,
     /// Tracks the read barriers in progress. While there is one, no commit notification is
     /// deferred.
     pub(crate) read_barriers: TaskTracker,
@@ -68,7 +68,7 @@ impl RaftClientFactory {
         &self,
         target: NodeId,
         member: &MemberAddresses,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
     ) -> RaftPeerClient {
         self.transport.set_address(target, &member.raft_addr);
         RaftPeerClient { factory: self.clone(), target, plane }
@@ -79,7 +79,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
     type Network = RaftPeerClient;
 
     async fn new_client(&mut self, target: NodeId, node: &MemberAddresses) -> RaftPeerClient {
-        self.create_client(target, node, TrafficPlane::Replication)
+        self.create_client(target, node, PeerTrafficClass::Replication)
     }
 
     async fn new_heartbeat_client(
@@ -87,7 +87,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
         target: NodeId,
         node: &MemberAddresses,
     ) -> RaftPeerClient {
-        self.create_client(target, node, TrafficPlane::Control)
+        self.create_client(target, node, PeerTrafficClass::Control)
     }
 
     async fn new_snapshot_client(
@@ -95,7 +95,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
         target: NodeId,
         node: &MemberAddresses,
     ) -> RaftPeerClient {
-        self.create_client(target, node, TrafficPlane::Snapshot)
+        self.create_client(target, node, PeerTrafficClass::Snapshot)
     }
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct RaftPeerClient {
     target: NodeId,
     /// The connection class (plane) for append requests. Votes and leadership transfers always use
     /// the control plane.
-    plane: TrafficPlane,
+    plane: PeerTrafficClass,
 }
 
 impl RaftPeerClient {
@@ -117,7 +117,7 @@ impl RaftPeerClient {
     async fn request<T: RaftWireMessage>(
         &self,
         action: RPCTypes,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
         request_timeout: Duration,
@@ -144,13 +144,14 @@ impl RaftPeerClient {
             return Err(RPCError::Unreachable(Unreachable::new(&quarantine_error())));
         }
         let payload = WireVoteRequest::new(&request).into_bytes();
-        self.request(RPCTypes::Vote, TrafficPlane::Control, kind, payload, option.hard_ttl()).await
+        self.request(RPCTypes::Vote, PeerTrafficClass::Control, kind, payload, option.hard_ttl())
+            .await
     }
 
     async fn send_append(
         transport: PeerTransport,
         target: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         request: AppendEntriesRequest<TypeConfig>,
         request_timeout: Duration,
     ) -> Result<AppendResult<TypeConfig>, RaftRpcError> {
@@ -177,7 +178,7 @@ impl RaftPeerClient {
     /// Returns the timeout of an append or a heartbeat. openraft suggests one heartbeat interval,
     /// which neither a flush nor a distant member can meet, and accepts later responses.
     fn append_timeout(&self) -> Duration {
-        if self.plane == TrafficPlane::Replication {
+        if self.plane == PeerTrafficClass::Replication {
             self.factory.append_timeout
         } else {
             self.factory.heartbeat_timeout
@@ -189,7 +190,7 @@ async fn send_raft_request<T: RaftWireMessage>(
     transport: &PeerTransport,
     target: NodeId,
     action: RPCTypes,
-    plane: TrafficPlane,
+    plane: PeerTrafficClass,
     kind: u8,
     payload: Bytes,
     request_timeout: Duration,
@@ -254,7 +255,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         // Heartbeats use this method too, on the control plane.
-        let mut commits = (self.plane == TrafficPlane::Replication)
+        let mut commits = (self.plane == PeerTrafficClass::Replication)
             .then(|| self.factory.commit_announcer.register_stream(self.target));
         let responses = input
             .map(Some)
@@ -262,7 +263,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
             .filter_map(move |request| {
                 let Some(request) = request else {
                     // A deferred request would keep the stream from ending.
-                    commits.iter_mut().for_each(CommitDeferralFilter::cancel_deferred);
+                    commits.iter_mut().for_each(CommitNotificationDeferrer::cancel_deferred);
                     return ready(None);
                 };
                 let may_defer = self.factory.read_barriers.is_empty();
@@ -338,7 +339,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         let payload = req.into_bytes();
         self.request(
             RPCTypes::TransferLeader,
-            TrafficPlane::Control,
+            PeerTrafficClass::Control,
             LEADERSHIP_TRANSFER_KIND,
             payload,
             option.hard_ttl(),

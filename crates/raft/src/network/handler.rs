@@ -1,25 +1,25 @@
 //! The receiving side of Raft's network: handles other members' messages.
 
 use super::{
-    HealthProber, LeaderContact,
+    HealthProber, LastLeaderContact,
     message::{
         APPEND_REQUEST_KIND, HEALTH_PROBE_KIND, LEADERSHIP_TRANSFER_KIND, LOG_COMPARISON_KIND,
         LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
         VOTE_REQUEST_KIND, decode_append_request,
     },
-    wire::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
+    wire_format::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
 };
 use crate::{
-    PeerHandlerError, PeerRequestHandler, RaftApplication, StateTransferHandle, TaskSpawner,
-    TrafficPlane,
+    PeerHandlerError, PeerRequestHandler, PeerTrafficClass, RaftApplication, StateTransferHandle,
+    TaskSpawner,
     codec::{decode_postcard, encode_postcard},
-    quarantine::{SharedQuarantine, quarantine_error},
-    runtime,
+    diverged_log_quarantine::{SharedMemberQuarantine, quarantine_error},
+    runtime_abstraction,
     state_machine::StateMachineAdapter,
     state_transfer::{log_retention::LogRetentionHolds, snapshot_offer::SnapshotOffer},
     types::{SnapshotMeta, TypeConfig, Vote},
 };
-use blockraft_membership::{LeaderMessageHandling, RaftEntryId};
+use blockraft_membership::{LeaderMessageVerdict, RaftEntryId};
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -31,9 +31,9 @@ use std::{fmt::Display, future::ready, sync::Arc};
 pub(crate) struct RaftRequestHandler {
     pub(crate) raft: Raft<TypeConfig, StateMachineAdapter>,
     pub(crate) snapshot_handler: Arc<SnapshotRequestHandler>,
-    pub(crate) leader_contact: Arc<LeaderContact>,
+    pub(crate) leader_contact: Arc<LastLeaderContact>,
     pub(crate) prober: Arc<HealthProber>,
-    pub(crate) quarantine: Arc<SharedQuarantine>,
+    pub(crate) quarantine: Arc<SharedMemberQuarantine>,
     pub(crate) application_handler: Arc<dyn PeerRequestHandler>,
 }
 
@@ -41,25 +41,25 @@ impl PeerRequestHandler for RaftRequestHandler {
     fn handle(
         &self,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
         match plane {
-            TrafficPlane::Data | TrafficPlane::Execution => {
+            PeerTrafficClass::Data | PeerTrafficClass::Execution => {
                 self.application_handler.handle(peer, plane, kind, payload)
             }
-            TrafficPlane::Control if kind == HEALTH_PROBE_KIND => {
+            PeerTrafficClass::Control if kind == HEALTH_PROBE_KIND => {
                 ready(Ok(self.prober.respond(self.quarantine.is_active()))).boxed()
             }
-            TrafficPlane::Control if kind == LOG_COMPARISON_KIND => {
+            PeerTrafficClass::Control if kind == LOG_COMPARISON_KIND => {
                 let ids = decode_postcard::<Vec<RaftEntryId>>(&payload);
                 ready(encode_postcard_response(
                     ids.map(|ids| self.quarantine.compare_fingerprint(&ids)),
                 ))
                 .boxed()
             }
-            TrafficPlane::Control | TrafficPlane::Replication => {
+            PeerTrafficClass::Control | PeerTrafficClass::Replication => {
                 let raft = self.raft.clone();
                 let contact = Arc::clone(&self.leader_contact);
                 let quarantine = Arc::clone(&self.quarantine);
@@ -73,7 +73,7 @@ impl PeerRequestHandler for RaftRequestHandler {
                 }
                 .boxed()
             }
-            TrafficPlane::Snapshot => {
+            PeerTrafficClass::Snapshot => {
                 let raft = self.raft.clone();
                 let handler = Arc::clone(&self.snapshot_handler);
                 async move { handler.respond(&raft, peer, kind, payload).await }.boxed()
@@ -84,8 +84,8 @@ impl PeerRequestHandler for RaftRequestHandler {
 
 async fn handle_append_request(
     raft: &Raft<TypeConfig, StateMachineAdapter>,
-    contact: &LeaderContact,
-    quarantine: &SharedQuarantine,
+    contact: &LastLeaderContact,
+    quarantine: &SharedMemberQuarantine,
     payload: Bytes,
 ) -> Result<Bytes, PeerHandlerError> {
     let mut request = decode_append_request(payload).map_err(to_handler_error)?;
@@ -93,19 +93,19 @@ async fn handle_append_request(
     let ids = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
     let admission = quarantine.admit_leader_message(&request.vote, ids);
     match admission {
-        LeaderMessageHandling::Accept => {}
-        LeaderMessageHandling::ObserveVoteOnly => {
+        LeaderMessageVerdict::Accept => {}
+        LeaderMessageVerdict::ObserveVoteOnly => {
             request.prev_log_id = None;
             request.leader_commit = None;
             request.entries.clear();
         }
-        LeaderMessageHandling::Ignore => return Err(quarantine_error()),
+        LeaderMessageVerdict::Ignore => return Err(quarantine_error()),
     }
     let leader = request.vote.leader_id().voted_for;
     let response = raft.append_entries(request).await.map(WireAppendResponse::new);
     if !matches!(response, Err(_) | Ok(WireAppendResponse::HigherVote(_))) {
         contact.record_message_from(leader);
-        if admission == LeaderMessageHandling::ObserveVoteOnly {
+        if admission == LeaderMessageVerdict::ObserveVoteOnly {
             return Err(quarantine_error());
         }
     }
@@ -114,7 +114,7 @@ async fn handle_append_request(
 
 async fn handle_election_request(
     raft: &Raft<TypeConfig, StateMachineAdapter>,
-    quarantine: &SharedQuarantine,
+    quarantine: &SharedMemberQuarantine,
     peer: NodeId,
     kind: u8,
     payload: Bytes,
@@ -151,7 +151,7 @@ pub(crate) struct SnapshotRequestHandler {
     pub(crate) application: Arc<dyn RaftApplication>,
     pub(crate) state_transfer: StateTransferHandle,
     pub(crate) log_holds: Arc<LogRetentionHolds>,
-    pub(crate) quarantine: Arc<SharedQuarantine>,
+    pub(crate) quarantine: Arc<SharedMemberQuarantine>,
     pub(crate) spawner: TaskSpawner,
 }
 
@@ -179,7 +179,9 @@ impl SnapshotRequestHandler {
             STATE_PULL_KIND => {
                 let application = Arc::clone(&self.application);
                 let serve = move || application.serve_state_transfer(peer, &payload);
-                runtime::run_blocking(&self.spawner.tasks, serve).await.map_err(to_handler_error)?
+                runtime_abstraction::run_blocking(&self.spawner.tasks, serve)
+                    .await
+                    .map_err(to_handler_error)?
             }
             unknown => Err(PeerHandlerError(format!("unknown snapshot message {unknown}"))),
         }
@@ -193,8 +195,8 @@ impl SnapshotRequestHandler {
         meta: &SnapshotMeta,
     ) -> Result<(), PeerHandlerError> {
         match self.quarantine.admit_leader_message(vote, meta.last_log_id.into_iter()) {
-            LeaderMessageHandling::Accept => Ok(()),
-            LeaderMessageHandling::ObserveVoteOnly | LeaderMessageHandling::Ignore => {
+            LeaderMessageVerdict::Accept => Ok(()),
+            LeaderMessageVerdict::ObserveVoteOnly | LeaderMessageVerdict::Ignore => {
                 Err(quarantine_error())
             }
         }

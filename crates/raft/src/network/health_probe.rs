@@ -3,9 +3,9 @@
 
 use super::message::HEALTH_PROBE_KIND;
 use crate::{
-    PeerTransport, TrafficPlane, WorkerStall,
+    PeerTrafficClass, PeerTransport, StalledRaftWorker,
     codec::{decode_postcard, encode_postcard},
-    runtime::Instant,
+    runtime_abstraction::Instant,
 };
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
@@ -39,7 +39,7 @@ pub(crate) struct HealthProber {
 
 #[derive(Debug, Default)]
 struct HealthProberState {
-    stall: Option<WorkerStall>,
+    stall: Option<StalledRaftWorker>,
     applied_index: Option<u64>,
     peers: BTreeMap<NodeId, PeerProbeResults>,
 }
@@ -65,7 +65,7 @@ impl HealthProber {
         let started_at = Instant::now();
         let response = self.transport.request(
             peer,
-            TrafficPlane::Control,
+            PeerTrafficClass::Control,
             HEALTH_PROBE_KIND,
             Bytes::new(),
             probe_timeout,
@@ -95,14 +95,18 @@ impl HealthProber {
     }
 
     /// Sets the stalled worker, if any, and the applied index that this member reports to probes.
-    pub(crate) fn set_local_health(&self, stall: Option<WorkerStall>, applied_index: Option<u64>) {
+    pub(crate) fn set_local_health(
+        &self,
+        stall: Option<StalledRaftWorker>,
+        applied_index: Option<u64>,
+    ) {
         let mut state = self.state.lock();
         state.stall = stall;
         state.applied_index = applied_index;
     }
 
     /// Returns which of this member's workers is stalled, if any.
-    pub(crate) fn local_stall(&self) -> Option<WorkerStall> {
+    pub(crate) fn local_stall(&self) -> Option<StalledRaftWorker> {
         self.state.lock().stall
     }
 

@@ -1,14 +1,14 @@
 //! Tracks when this node last received a message from its leader. openraft reports such times only
 //! on a leader, for its followers.
 
-use crate::runtime::Instant;
+use crate::runtime_abstraction::Instant;
 use blockraft_primitives::NodeId;
 use parking_lot::Mutex;
 use std::time::Duration;
 
 /// Tracks when this node last received a message from a leader, and whether that leader is down.
 #[derive(Debug)]
-pub(crate) struct LeaderContact(Mutex<LeaderContactState>);
+pub(crate) struct LastLeaderContact(Mutex<LeaderContactState>);
 
 #[derive(Debug)]
 struct LeaderContactState {
@@ -20,7 +20,7 @@ struct LeaderContactState {
     failed_leader_term: Option<u64>,
 }
 
-impl LeaderContact {
+impl LastLeaderContact {
     /// Creates the tracker as if a leader's message had just arrived.
     pub(crate) fn new() -> Self {
         let silence_before_leader = Duration::ZERO;

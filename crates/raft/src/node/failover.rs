@@ -7,8 +7,8 @@
 
 use crate::{
     PeerTransport, RaftConfig,
-    network::{HealthProber, LeaderContact},
-    runtime::{sleep, timeout},
+    network::{HealthProber, LastLeaderContact},
+    runtime_abstraction::{sleep, timeout},
     state_machine::StateMachineAdapter,
     types::{TypeConfig, Vote},
 };
@@ -23,7 +23,7 @@ use std::{sync::Arc, time::Duration};
 pub(super) struct FastFailoverTask {
     pub(super) raft: Raft<TypeConfig, StateMachineAdapter>,
     pub(super) transport: PeerTransport,
-    pub(super) leader_contact: Arc<LeaderContact>,
+    pub(super) leader_contact: Arc<LastLeaderContact>,
     pub(super) prober: Arc<HealthProber>,
     pub(super) config: RaftConfig,
 }

@@ -6,12 +6,12 @@
 
 use super::RaftNode;
 use crate::{
-    RaftStatus, WorkerStall,
+    RaftStatus, StalledRaftWorker,
     network::HealthProbeResponse,
-    runtime::{WorkerActivity, sleep, timeout},
+    runtime_abstraction::{WorkerThreadActivity, sleep, timeout},
     telemetry,
 };
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use futures::future::{join, join_all};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -35,14 +35,14 @@ const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The task that sends health probes, and watches the log writer and the state machine for stalls.
 pub(super) struct RaftHealthTask {
     pub(super) node: RaftNode,
-    pub(super) log_writer: WorkerActivity,
-    pub(super) state_machine: WorkerActivity,
+    pub(super) log_writer: WorkerThreadActivity,
+    pub(super) state_machine: WorkerThreadActivity,
 }
 
 /// A fault that makes a leader transfer its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderHealthFault {
-    Stall(WorkerStall),
+    Stall(StalledRaftWorker),
     Unreachable,
 }
 
@@ -77,7 +77,7 @@ impl RaftHealthTask {
                     && !warned_rounds.contains_key(&voter)
                 {
                     warned_rounds.insert(voter, round);
-                    let node = node_number(voter);
+                    let node = node_number_from_raft_id(voter);
                     let round_trip_ms = round_trip.as_millis();
                     tracing::warn!(
                         "the round trip to node {node} takes {round_trip_ms} ms, too long for an election timeout of {} ms: \
@@ -107,8 +107,8 @@ impl RaftHealthTask {
                 log_stall_detector.observe(&self.log_writer),
                 apply_stall_detector.observe(&self.state_machine),
             ) {
-                (LOG_STALL_CHECK_COUNT.., _) => Some(WorkerStall::LogWriter),
-                (_, APPLY_STALL_CHECK_COUNT..) => Some(WorkerStall::StateMachine),
+                (LOG_STALL_CHECK_COUNT.., _) => Some(StalledRaftWorker::LogWriter),
+                (_, APPLY_STALL_CHECK_COUNT..) => Some(StalledRaftWorker::StateMachine),
                 _ => None,
             };
             self.node.prober.set_local_health(stall, status.applied_index);
@@ -133,7 +133,10 @@ impl RaftHealthTask {
                 && let Some(target) = self.find_better_leader(&status, fault).await
             {
                 transferred_term = Some(status.term);
-                tracing::warn!("transferring leadership to node {}: {fault}", node_number(target));
+                tracing::warn!(
+                    "transferring leadership to node {}: {fault}",
+                    node_number_from_raft_id(target)
+                );
                 // Heartbeats end either way, so if the target does not take over, the others elect
                 // by their timers.
                 let _ = timeout(
@@ -167,13 +170,13 @@ impl RaftHealthTask {
         let is_better = |target: NodeId, report: &HealthProbeResponse| {
             let others = voters.iter().chain([&status.id]).filter(|id| **id != target);
             let can_vote = |id: &&NodeId| {
-                **id != status.id || fault != LeaderHealthFault::Stall(WorkerStall::LogWriter)
+                **id != status.id || fault != LeaderHealthFault::Stall(StalledRaftWorker::LogWriter)
             };
             let reached = others.filter(can_vote).filter(|id| !report.unreached.contains(id));
             // Entries that take long on every member are no reason to change the leader.
             let is_ahead = report.applied_index > status.applied_index;
             forms_majority_with(reached.count(), status)
-                && (fault != LeaderHealthFault::Stall(WorkerStall::StateMachine) || is_ahead)
+                && (fault != LeaderHealthFault::Stall(StalledRaftWorker::StateMachine) || is_ahead)
         };
         self.node.choose_successor(status, is_better).await
     }
@@ -181,7 +184,7 @@ impl RaftHealthTask {
 
 impl WorkerStallDetector {
     /// Returns the number of earlier checks that found the worker at its current job.
-    fn observe(&mut self, worker: &WorkerActivity) -> u32 {
+    fn observe(&mut self, worker: &WorkerThreadActivity) -> u32 {
         let job = worker.current_job();
         self.check_count = if job.is_some() && job == self.last_job {
             self.check_count.saturating_add(1)

@@ -1,7 +1,9 @@
 //! Leadership transfer.
 
 use super::RaftNode;
-use crate::{LeadershipTransferError, RaftStatus, network::HealthProbeResponse, runtime::timeout};
+use crate::{
+    LeadershipTransferError, RaftStatus, network::HealthProbeResponse, runtime_abstraction::timeout,
+};
 use blockraft_primitives::NodeId;
 use futures::{StreamExt, stream::FuturesUnordered};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::RaftNode;
 use crate::{
     MemberAddresses, MembershipChangeError,
-    runtime::{Instant, sleep},
+    runtime_abstraction::{Instant, sleep},
     types::TypeConfig,
 };
 use blockraft_primitives::NodeId;
@@ -25,7 +25,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl RaftNode {
-    /// Adds a learner and removes the learners in `replaces`. Does not wait until it has caught
+    /// Adds a learner and removes the learners in `instead_of`. Does not wait until it has caught
     /// up: see [`crate::RaftMemberStatus::matched_index`].
     pub async fn add_learner(
         &self,
@@ -56,7 +56,7 @@ impl RaftNode {
         }
     }
 
-    /// Promotes a learner to a voter, and removes the voters in `replaces`. Call it when the
+    /// Promotes a learner to a voter, and removes the voters in `instead_of`. Call it when the
     /// learner has caught up, or commits wait for it.
     pub async fn promote_learner(
         &self,

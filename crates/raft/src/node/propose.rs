@@ -2,7 +2,7 @@
 
 use super::RaftNode;
 use crate::{
-    ApplyResponse, ProposeError, ReadBarrierError, telemetry,
+    ProposeError, ReadBarrierError, StateMachineResponse, telemetry,
     types::{EntryData, TypeConfig},
 };
 use blockraft_primitives::NodeId;
@@ -24,7 +24,7 @@ use std::{
 /// A proposal that Raft has accepted; resolves when the entry is applied here or abandoned.
 #[must_use = "a proposal's outcome tells whether it was committed"]
 pub struct PendingProposal {
-    outcome: BoxFuture<'static, Result<ApplyResponse, ProposeError>>,
+    outcome: BoxFuture<'static, Result<StateMachineResponse, ProposeError>>,
 }
 
 impl fmt::Debug for PendingProposal {
@@ -34,7 +34,7 @@ impl fmt::Debug for PendingProposal {
 }
 
 impl Future for PendingProposal {
-    type Output = Result<ApplyResponse, ProposeError>;
+    type Output = Result<StateMachineResponse, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.outcome.poll_unpin(cx)
@@ -45,7 +45,7 @@ impl RaftNode {
     /// Proposes an entry and waits until it was committed and applied here. There is no timeout: a
     /// leader that has lost its quorum holds an accepted proposal until the quorum returns or
     /// another member leads. A caller that gives up must count the outcome as unknown.
-    pub async fn propose(&self, entry: Bytes) -> Result<ApplyResponse, ProposeError> {
+    pub async fn propose(&self, entry: Bytes) -> Result<StateMachineResponse, ProposeError> {
         self.submit_proposal(entry).await?.await
     }
 

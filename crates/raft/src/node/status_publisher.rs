@@ -4,15 +4,15 @@
 use super::FatalErrorSlot;
 use crate::{
     LeaderChange, PeerTransport, RaftError, RaftStateTransferStatus, RaftStatus, TaskSpawner,
-    network::{HealthProber, LeaderContact},
-    quarantine::SharedQuarantine,
-    runtime::{self, Instant, timeout},
+    diverged_log_quarantine::SharedMemberQuarantine,
+    network::{HealthProber, LastLeaderContact},
+    runtime_abstraction::{self, Instant, timeout},
     state_machine::StateMachineAdapter,
     state_transfer::StateTransferRegistry,
     telemetry,
     types::TypeConfig,
 };
-use blockraft_primitives::node_number;
+use blockraft_primitives::node_number_from_raft_id;
 use futures::FutureExt;
 use openraft::{Raft, ServerState, async_runtime::watch::WatchReceiver, errors::Fatal};
 use std::{sync::Arc, time::Duration};
@@ -31,10 +31,10 @@ const STATUS_BURST_WINDOW: Duration = Duration::from_millis(25);
 
 /// The sources of those status fields that openraft's metrics lack.
 pub(super) struct RaftStatusSources {
-    pub(super) leader_contact: Arc<LeaderContact>,
+    pub(super) leader_contact: Arc<LastLeaderContact>,
     pub(super) prober: Arc<HealthProber>,
     pub(super) state_transfers: Arc<StateTransferRegistry>,
-    pub(super) quarantine: Arc<SharedQuarantine>,
+    pub(super) quarantine: Arc<SharedMemberQuarantine>,
 }
 
 /// Starts the task that publishes the Raft status. It exits when Raft stops.
@@ -60,7 +60,7 @@ pub(super) fn spawn_status_publisher(
     // The last time at which a majority acknowledged this node as leader.
     let mut quorum_acked_at: Option<Instant> = None;
     let guard = spawner.panic_guard("raft status task");
-    runtime::spawn(&spawner.tasks, async move {
+    runtime_abstraction::spawn(&spawner.tasks, async move {
         let _guard = guard;
         let mut burst_started_at = Instant::now();
         let mut burst_len = 0;
@@ -94,13 +94,13 @@ pub(super) fn spawn_status_publisher(
             telemetry::record_raft_status(&sender.borrow(), &now);
             leader_changes.observe(&now, &leader_contact, quorum_acked_at);
             now.last_leader_change = leader_changes.last_change;
-            now.stall = prober.local_stall();
+            now.stalled_worker = prober.local_stall();
             now.state_transfers = state_transfers.statuses();
             let excluded = transport.excluded_members().into_iter();
             now.state_transfers
                 .extend(excluded.map(|id| (id, RaftStateTransferStatus::NeedsUpgrade)));
             now.is_quarantined = quarantine.is_active();
-            now.contradicted_by = quarantine.contradicted_by();
+            now.conflicting_voters = quarantine.contradicted_by();
             update_peer_addresses(&transport, &now);
             sender.send_if_modified(|before| {
                 let changed = *before != now;
@@ -132,7 +132,7 @@ impl LeaderChangeTracker {
     fn observe(
         &mut self,
         now: &RaftStatus,
-        contact: &LeaderContact,
+        contact: &LastLeaderContact,
         quorum_acked_at: Option<Instant>,
     ) {
         let known = self.last_change.map(|last| (last.new_leader, last.term));
@@ -155,7 +155,7 @@ impl LeaderChangeTracker {
             new_leader: leader,
             leaderless_duration,
         });
-        let reason = match before.map(node_number) {
+        let reason = match before.map(node_number_from_raft_id) {
             None => "first leader seen since this node started".to_owned(),
             Some(before) if known.is_some_and(|(_, term)| contact.is_leader_down(term)) => {
                 format!("node {before} is down")
@@ -169,7 +169,7 @@ impl LeaderChangeTracker {
         };
         tracing::info!(
             "node {} is the leader for term {}: {reason}",
-            node_number(leader),
+            node_number_from_raft_id(leader),
             now.term
         );
     }

@@ -5,12 +5,12 @@
 //! always reaches back to the database.
 
 use crate::{
-    LogDevice, RaftApplication, RaftConfig,
-    runtime::{Instant, sleep},
+    RaftApplication, RaftConfig, RaftLogDevice,
+    runtime_abstraction::{Instant, sleep},
     state_machine::StateMachineAdapter,
     types::TypeConfig,
 };
-use blockraft_primitives::{LogPosition, NodeId};
+use blockraft_primitives::{NodeId, RaftLogPosition};
 use openraft::{Raft, async_runtime::watch::WatchReceiver, errors::Fatal};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -30,7 +30,7 @@ pub(crate) struct LogRetentionHolds {
 
 #[derive(Debug, Default)]
 struct LogRetentionState {
-    holds: BTreeMap<NodeId, (LogPosition, Instant)>,
+    holds: BTreeMap<NodeId, (RaftLogPosition, Instant)>,
     /// The index of the last entry that is purged, or about to be.
     purge_index: Option<u64>,
 }
@@ -41,7 +41,7 @@ impl LogRetentionHolds {
     }
 
     /// Sets or renews a member's request to retain the log after `position`.
-    pub(crate) fn renew(&self, member: NodeId, position: LogPosition) {
+    pub(crate) fn renew(&self, member: NodeId, position: RaftLogPosition) {
         self.state.lock().holds.insert(member, (position, Instant::now()));
     }
 
@@ -52,13 +52,13 @@ impl LogRetentionHolds {
 
     /// Returns the lowest position after which a member needs the log retained, and whose following
     /// entries are still in the log.
-    pub(crate) fn lowest_held_position(&self) -> Option<LogPosition> {
+    pub(crate) fn lowest_held_position(&self) -> Option<RaftLogPosition> {
         self.state.lock().lowest_held_position(self.lifetime)
     }
 }
 
 impl LogRetentionState {
-    fn lowest_held_position(&mut self, lifetime: Duration) -> Option<LogPosition> {
+    fn lowest_held_position(&mut self, lifetime: Duration) -> Option<RaftLogPosition> {
         self.holds.retain(|_, (_, renewed_at)| renewed_at.elapsed() < lifetime);
         let positions = self.holds.values().map(|(position, _)| *position);
         positions.filter(|position| Some(position.index) >= self.purge_index).min()
@@ -102,7 +102,7 @@ fn next_purge_index(config: &RaftConfig, inputs: LogCompactionInputs) -> Option<
 pub(crate) struct LogCompactionTask {
     pub(crate) raft: Raft<TypeConfig, StateMachineAdapter>,
     pub(crate) application: Arc<dyn RaftApplication>,
-    pub(crate) log: Arc<dyn LogDevice>,
+    pub(crate) log: Arc<dyn RaftLogDevice>,
     pub(crate) log_holds: Arc<LogRetentionHolds>,
     pub(crate) config: RaftConfig,
 }

@@ -6,15 +6,15 @@ use super::{
     snapshot_offer::{SnapshotOffer, SnapshotOfferResponse},
 };
 use crate::{
-    PeerHandlerError, PeerTransport, PeerTransportError, RaftApplication, StateMachineError,
-    TrafficPlane,
+    PeerHandlerError, PeerTrafficClass, PeerTransport, PeerTransportError, RaftApplication,
+    StateMachineError,
     codec::encode_postcard,
     network::{LOG_HOLD_KIND, STATE_PULL_KIND},
-    runtime::{Instant, timeout},
+    runtime_abstraction::{Instant, timeout},
     state_machine::{SnapshotData, StateMachineAdapter, to_snapshot_meta},
     types::{Snapshot, TypeConfig},
 };
-use blockraft_primitives::{AppliedPosition, LogPosition, NodeId, node_number};
+use blockraft_primitives::{AppliedLogPosition, NodeId, RaftLogPosition, node_number_from_raft_id};
 use bytes::Bytes;
 use futures::future::join_all;
 use openraft::{Raft, async_runtime::watch::WatchReceiver};
@@ -36,38 +36,40 @@ pub async fn pull_state_from(
     request_timeout: Duration,
 ) -> Result<Bytes, PeerTransportError> {
     transport
-        .request(donor, TrafficPlane::Snapshot, STATE_PULL_KIND, request, request_timeout)
+        .request(donor, PeerTrafficClass::Snapshot, STATE_PULL_KIND, request, request_timeout)
         .await
 }
 
 /// Another member's state, verified and on disk but not yet installed.
-pub struct PulledState {
+pub struct DownloadedStateSnapshot {
     /// The applied position of the pulled state.
-    pub applied: AppliedPosition,
+    pub applied_position: AppliedLogPosition,
     /// Durably replaces the application's state with the pulled state. It runs on the thread that
     /// applies entries.
     pub install: Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>,
 }
 
-impl fmt::Debug for PulledState {
+impl fmt::Debug for DownloadedStateSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PulledState").field("applied", &self.applied).finish_non_exhaustive()
+        f.debug_struct("DownloadedStateSnapshot")
+            .field("applied", &self.applied_position)
+            .finish_non_exhaustive()
     }
 }
 
 /// The application's handle for pulling state; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct StateTransferHandle(Arc<StateTransferShared>);
+pub struct StateTransferHandle(Arc<StateTransferReceiverInner>);
 
 #[derive(Debug)]
-struct StateTransferShared {
+struct StateTransferReceiverInner {
     transport: PeerTransport,
     state_transfers: Arc<StateTransferRegistry>,
     /// The time after which a leader's snapshot offer expires unless it is repeated.
     offer_lifetime: Duration,
     /// The leader's last snapshot offer, until this member has responded to it with success.
     pending_offer: watch::Sender<Option<PendingSnapshotOffer>>,
-    staged_state: Mutex<Option<PulledState>>,
+    staged_state: Mutex<Option<DownloadedStateSnapshot>>,
 }
 
 #[derive(Debug)]
@@ -85,7 +87,7 @@ impl StateTransferHandle {
     ) -> Self {
         let pending_offer = watch::Sender::new(None);
         let staged_state = Mutex::default();
-        Self(Arc::new(StateTransferShared {
+        Self(Arc::new(StateTransferReceiverInner {
             transport,
             state_transfers,
             offer_lifetime,
@@ -112,7 +114,7 @@ impl StateTransferHandle {
 
     /// Returns whether state at this position is needed, and the leader's log still has the entries
     /// after it.
-    pub fn is_position_usable(&self, position: LogPosition) -> bool {
+    pub fn is_position_usable(&self, position: RaftLogPosition) -> bool {
         let cut = self
             .0
             .pending_offer
@@ -134,13 +136,13 @@ impl StateTransferHandle {
 
     /// Requests that all members retain the log after `position`, since any of them may lead next.
     /// The hold expires after
-    /// [`crate::RaftConfig::log_hold_lifetime_ms`]: call this about once a second.
-    pub async fn renew_log_hold(&self, position: LogPosition) {
+    /// [`crate::RaftConfig::log_retention_lease_ms`]: call this about once a second.
+    pub async fn renew_log_retention_lease(&self, position: RaftLogPosition) {
         let payload = Bytes::from(encode_postcard(&position));
         let send = |member| {
             self.0.transport.request(
                 member,
-                TrafficPlane::Snapshot,
+                PeerTrafficClass::Snapshot,
                 LOG_HOLD_KIND,
                 payload.clone(),
                 LOG_HOLD_REQUEST_TIMEOUT,
@@ -158,8 +160,8 @@ impl StateTransferHandle {
     /// Stages the downloaded state for installation with the next snapshot offer that it satisfies,
     /// and waits for that. Returns `false` if it was dropped instead: the leader's log does not
     /// continue it any more, or it is not needed.
-    pub async fn deliver_pulled_state(&self, state: PulledState) -> bool {
-        let Some(position) = state.applied.position else { return false };
+    pub async fn deliver_pulled_state(&self, state: DownloadedStateSnapshot) -> bool {
+        let Some(position) = state.applied_position.position else { return false };
         let (done, mut installed) = oneshot::channel();
         let install = Box::new(move || {
             (state.install)()?;
@@ -167,7 +169,8 @@ impl StateTransferHandle {
             let _ = done.send(());
             Ok(())
         });
-        *self.0.staged_state.lock() = Some(PulledState { applied: state.applied, install });
+        *self.0.staged_state.lock() =
+            Some(DownloadedStateSnapshot { applied_position: state.applied_position, install });
         loop {
             match timeout(PULLED_STATE_CHECK_INTERVAL, &mut installed).await {
                 Ok(Ok(())) => {
@@ -196,10 +199,11 @@ impl StateTransferHandle {
             return Err(PeerHandlerError(format!("term {term} has ended")));
         }
         let offered = offer.meta.last_log_id.map(|id| id.index);
-        let reaches = |applied: &AppliedPosition| applied.position.map(|at| at.index) >= offered;
+        let reaches = |applied: &AppliedLogPosition| applied.position.map(|at| at.index) >= offered;
         // openraft accepts no snapshot from a term after the sender's.
-        let is_installable = |state: &mut PulledState| {
-            reaches(&state.applied) && state.applied.position.is_some_and(|at| at.term <= term)
+        let is_installable = |state: &mut DownloadedStateSnapshot| {
+            reaches(&state.applied_position)
+                && state.applied_position.position.is_some_and(|at| at.term <= term)
         };
         let snapshot = if reaches(&application.applied_position()) {
             // openraft does not install a snapshot that is already committed here; it only
@@ -211,8 +215,8 @@ impl StateTransferHandle {
             let Some(state) = ready else {
                 return Ok(SnapshotOfferResponse::Busy(self.local_status()).into_wire_form());
             };
-            let meta =
-                to_snapshot_meta(&state.applied).map_err(|e| PeerHandlerError(e.to_string()))?;
+            let meta = to_snapshot_meta(&state.applied_position)
+                .map_err(|e| PeerHandlerError(e.to_string()))?;
             Snapshot { meta, snapshot: SnapshotData::Pulled(state) }
         };
         let response = raft.install_full_snapshot(offer.vote, snapshot).await;
@@ -224,9 +228,10 @@ impl StateTransferHandle {
     }
 
     fn record_offer(&self, offer: &SnapshotOffer) {
-        let local_number = node_number(self.0.transport.identity().node_id);
+        let local_number = node_number_from_raft_id(self.0.transport.identity().node_id);
         let mut donors = Vec::new();
-        for (id, address) in offer.members.iter().filter(|(id, _)| node_number(*id) != local_number)
+        for (id, address) in
+            offer.members.iter().filter(|(id, _)| node_number_from_raft_id(*id) != local_number)
         {
             self.0.transport.set_address(*id, address);
             donors.push(*id);

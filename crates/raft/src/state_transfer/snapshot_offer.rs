@@ -3,10 +3,10 @@
 
 use super::{RaftStateTransferStatus, StateTransferRegistry, log_retention::LogRetentionHolds};
 use crate::{
-    PeerTransport, PeerTransportError, TrafficPlane,
+    PeerTrafficClass, PeerTransport, PeerTransportError,
     codec::{RaftCodecError, encode_postcard},
     network::SNAPSHOT_OFFER_KIND,
-    runtime::sleep,
+    runtime_abstraction::sleep,
     types::{SnapshotMeta, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
@@ -95,7 +95,7 @@ pub(crate) async fn offer_snapshot_until_installed(
         let payload = encode_postcard(&offer).into();
         let response = transport.request(
             target,
-            TrafficPlane::Snapshot,
+            PeerTrafficClass::Snapshot,
             SNAPSHOT_OFFER_KIND,
             payload,
             SNAPSHOT_OFFER_TIMEOUT,
@@ -130,11 +130,11 @@ mod tests {
     use super::*;
     use crate::types::{StoredMembership, to_log_id};
     use alloy_primitives::hex;
-    use blockraft_primitives::LogPosition;
+    use blockraft_primitives::RaftLogPosition;
 
     #[test]
     fn snapshot_offer_encoding_is_stable() {
-        let last_log_id = Some(to_log_id(&LogPosition { term: 2, leader: 0, index: 9 }));
+        let last_log_id = Some(to_log_id(&RaftLogPosition { term: 2, leader: 0, index: 9 }));
         let meta = SnapshotMeta { last_log_id, last_membership: StoredMembership::default() };
         let members = vec![(1, "a".to_owned())];
         let offer = SnapshotOffer { vote: Vote::new_committed(3, 1), meta, cut: Some(7), members };

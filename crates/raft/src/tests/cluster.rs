@@ -6,7 +6,7 @@ use super::harness::{
     wait_for_leader, wait_until_applied,
 };
 use crate::{
-    ProposeError, RaftConfig, RaftRole, RaftStatus, TrafficPlane,
+    PeerTrafficClass, ProposeError, RaftConfig, RaftRole, RaftStatus,
     network::{APPEND_REQUEST_KIND, encode_append_request},
     types::{CommittedLeaderId, EntryPayload, LogId, RaftEntry, Vote},
 };
@@ -103,7 +103,7 @@ async fn survivor_of_quorum_loss_recovers_alone_and_adds_new_members() {
         lost.crash().await;
     }
     let survivor = left.force_single_member();
-    assert_eq!(survivor.members, members);
+    assert_eq!(survivor.cluster_members, members);
     assert!(survivor.last_position.index >= last, "{survivor:?}");
 
     nodes.insert(first, left.restart().await);
@@ -405,12 +405,12 @@ async fn leader_with_a_diverged_log_cannot_truncate_committed_entries() {
         let response = handler
             .handle(
                 2,
-                TrafficPlane::Replication,
+                PeerTrafficClass::Replication,
                 APPEND_REQUEST_KIND,
                 encode_append_request(&request),
             )
             .await;
-        assert_eq!(response, Err(crate::quarantine::quarantine_error()));
+        assert_eq!(response, Err(crate::diverged_log_quarantine::quarantine_error()));
         // The only voter is its own majority, so it leaves the quarantine and continues its log.
         node.wait_for_status(|status| status.term > 100 && status.is_leader()).await;
         assert_eq!(node.raft.read_barrier().await, Ok(12));
@@ -449,7 +449,7 @@ async fn restarted_member_commits_under_a_different_leader_of_the_same_term() {
         handler
             .handle(
                 9,
-                TrafficPlane::Replication,
+                PeerTrafficClass::Replication,
                 APPEND_REQUEST_KIND,
                 encode_append_request(&request),
             )

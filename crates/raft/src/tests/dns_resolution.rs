@@ -2,8 +2,8 @@
 
 use super::harness::{EchoHandler, TEST_CLUSTER_ID, TEST_TIMEOUT};
 use crate::{
-    CachingDnsResolver, PeerTransport, PeerTransportConfig, PeerTransportError, TaskSpawner,
-    TrafficPlane,
+    CachingDnsResolver, PeerTrafficClass, PeerTransport, PeerTransportConfig, PeerTransportError,
+    TaskSpawner,
 };
 use blockraft_primitives::NodeId;
 use blockraft_storage::NodeIdentity;
@@ -73,7 +73,7 @@ async fn start_listening_node() -> (SocketAddr, TaskSpawner) {
 
 async fn request_node_2(
     transport: &PeerTransport,
-    plane: TrafficPlane,
+    plane: PeerTrafficClass,
 ) -> Result<Bytes, PeerTransportError> {
     transport.request(2, plane, 1, Bytes::new(), TEST_TIMEOUT).await
 }
@@ -82,7 +82,7 @@ async fn request_node_2(
 async fn retry_until(transport: &PeerTransport, expected: impl Fn(Result<Bytes, String>) -> bool) {
     let repeat = async {
         while !expected(
-            request_node_2(transport, TrafficPlane::Control)
+            request_node_2(transport, PeerTrafficClass::Control)
                 .await
                 .map_err(|error| error.to_string()),
         ) {
@@ -96,12 +96,12 @@ async fn retry_until(transport: &PeerTransport, expected: impl Fn(Result<Bytes, 
 async fn peer_is_dialled_during_a_dns_outage_and_reresolved_afterwards() {
     let (address, first) = start_listening_node().await;
     let (transport, names) = dialling_node(FakeDnsRecord::Address(address), TEST_TIMEOUT);
-    request_node_2(&transport, TrafficPlane::Control).await.unwrap();
+    request_node_2(&transport, PeerTrafficClass::Control).await.unwrap();
 
     // A new leader opens its replication connections, and a follower checks whether its leader is
     // gone.
     names.set(FakeDnsRecord::Hanging);
-    request_node_2(&transport, TrafficPlane::Replication).await.unwrap();
+    request_node_2(&transport, PeerTrafficClass::Replication).await.unwrap();
     assert_eq!(transport.identify_node_at(PEER_HOST_NAME).await.unwrap(), 2);
 
     let (moved, _second) = start_listening_node().await;
@@ -112,17 +112,19 @@ async fn peer_is_dialled_during_a_dns_outage_and_reresolved_afterwards() {
     retry_until(&transport, |result| result.is_ok()).await;
 
     names.set(FakeDnsRecord::Missing);
-    request_node_2(&transport, TrafficPlane::Snapshot).await.unwrap();
+    request_node_2(&transport, PeerTrafficClass::Snapshot).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_or_slow_first_dns_lookup_is_reported_and_its_late_result_is_used() {
     let (transport, _) = dialling_node(FakeDnsRecord::Missing, TEST_TIMEOUT);
-    let error = request_node_2(&transport, TrafficPlane::Control).await.unwrap_err().to_string();
+    let error =
+        request_node_2(&transport, PeerTrafficClass::Control).await.unwrap_err().to_string();
     assert!(error.ends_with("the DNS lookup of node2.test:8645 failed: no such name"), "{error}");
 
     let (transport, names) = dialling_node(FakeDnsRecord::Hanging, Duration::from_millis(500));
-    let error = request_node_2(&transport, TrafficPlane::Control).await.unwrap_err().to_string();
+    let error =
+        request_node_2(&transport, PeerTrafficClass::Control).await.unwrap_err().to_string();
     assert!(error.ends_with("the DNS lookup of node2.test:8645 has not finished"), "{error}");
     let (address, _spawner) = start_listening_node().await;
     names.set(FakeDnsRecord::Address(address));
@@ -144,11 +146,11 @@ async fn peer_that_has_connected_is_reached_although_its_name_is_stale() {
     let name = format!("node2.test:{}", serve(&second).await.port());
     first.set_address(2, &name);
     assert!(matches!(
-        request_node_2(&first, TrafficPlane::Control).await,
+        request_node_2(&first, PeerTrafficClass::Control).await,
         Err(PeerTransportError::HandshakeRejected { .. })
     ));
 
     second.set_address(1, &serve(&first).await.to_string());
-    second.request(1, TrafficPlane::Control, 1, Bytes::new(), TEST_TIMEOUT).await.unwrap();
+    second.request(1, PeerTrafficClass::Control, 1, Bytes::new(), TEST_TIMEOUT).await.unwrap();
     retry_until(&first, |result| result.is_ok()).await;
 }

@@ -2,13 +2,13 @@
 
 use super::in_memory::MemoryApplication;
 use crate::{
-    MemberAddresses, MemberLogSummary, PeerHandlerError, PeerRequestHandler, PeerTransport,
-    PeerTransportConfig, RaftApplication as _, RaftConfig, RaftNode, RaftStatus, TaskSpawner,
-    TrafficPlane, force_single_member_cluster, pull_state_from, runtime::TcpListener,
+    MemberAddresses, MemberRaftLogSummary, PeerHandlerError, PeerRequestHandler, PeerTrafficClass,
+    PeerTransport, PeerTransportConfig, RaftApplication as _, RaftConfig, RaftNode, RaftStatus,
+    TaskSpawner, force_single_member_cluster, pull_state_from, runtime_abstraction::TcpListener,
     summarize_member_log,
 };
 use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, NodeId, generate_raft_id, node_number};
+use blockraft_primitives::{ClusterGenesis, NodeId, generate_raft_id, node_number_from_raft_id};
 use blockraft_storage::{NodeIdentity, RaftLog, StorageError, Store, StoreOptions};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -51,7 +51,7 @@ impl PeerRequestHandler for EchoHandler {
     fn handle(
         &self,
         _peer: NodeId,
-        _plane: TrafficPlane,
+        _plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
@@ -171,17 +171,22 @@ impl StoppedTestNode {
     /// Returns the machine with an empty disk, and therefore with a new id.
     pub(super) fn with_empty_disk(self) -> Self {
         let application = Arc::new(MemoryApplication::new());
-        let id = generate_raft_id(node_number(self.id), 1).unwrap();
+        let id = generate_raft_id(node_number_from_raft_id(self.id), 1).unwrap();
         Self { id, application, dir: tempfile::tempdir().unwrap(), ..self }
     }
 
     /// Forces a cluster of only this member, and returns the summary of its log before the change.
-    pub(super) fn force_single_member(&self) -> MemberLogSummary {
+    pub(super) fn force_single_member(&self) -> MemberRaftLogSummary {
         let log = open_log(self.dir.path());
         let applied = self.application.applied_position();
         let survivor = summarize_member_log(&log, &applied).unwrap();
-        force_single_member_cluster(&log, &applied, self.id, survivor.members[&self.id].clone())
-            .unwrap();
+        force_single_member_cluster(
+            &log,
+            &applied,
+            self.id,
+            survivor.cluster_members[&self.id].clone(),
+        )
+        .unwrap();
         survivor
     }
 

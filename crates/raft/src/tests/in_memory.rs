@@ -1,10 +1,10 @@
 //! A correct in-memory application, and a log device with fault injection.
 
 use crate::{
-    ApplyResponse, CommittedEntry, CommittedPayload, LogDevice, PeerHandlerError, PulledState,
-    RaftApplication, StateMachineError,
+    CommittedEntry, CommittedEntryPayload, DownloadedStateSnapshot, PeerHandlerError,
+    RaftApplication, RaftLogDevice, StateMachineError, StateMachineResponse,
 };
-use blockraft_primitives::{AppliedPosition, NodeId};
+use blockraft_primitives::{AppliedLogPosition, NodeId};
 use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -22,7 +22,7 @@ const PERSIST_ENTRY_INTERVAL: u64 = 7;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemoryApplicationState {
-    pub(super) applied: AppliedPosition,
+    pub(super) applied: AppliedLogPosition,
     pub(super) items: Vec<Bytes>,
 }
 
@@ -71,14 +71,17 @@ impl MemoryApplication {
     }
 
     /// Another member's state, ready to be installed here.
-    pub(super) fn prepare_install(self: &Arc<Self>, state: MemoryApplicationState) -> PulledState {
+    pub(super) fn prepare_install(
+        self: &Arc<Self>,
+        state: MemoryApplicationState,
+    ) -> DownloadedStateSnapshot {
         let application = Arc::clone(self);
-        let applied = state.applied.clone();
+        let applied_position = state.applied.clone();
         let install = Box::new(move || {
             application.install(state);
             Ok(())
         });
-        PulledState { applied, install }
+        DownloadedStateSnapshot { applied_position, install }
     }
 
     fn install(&self, state: MemoryApplicationState) {
@@ -89,11 +92,14 @@ impl MemoryApplication {
 }
 
 impl RaftApplication for MemoryApplication {
-    fn applied_position(&self) -> AppliedPosition {
+    fn applied_position(&self) -> AppliedLogPosition {
         self.live.lock().applied.clone()
     }
 
-    fn apply(&self, entries: Vec<CommittedEntry>) -> Result<Vec<ApplyResponse>, StateMachineError> {
+    fn apply(
+        &self,
+        entries: Vec<CommittedEntry>,
+    ) -> Result<Vec<StateMachineResponse>, StateMachineError> {
         if self.is_broken.load(Ordering::Relaxed) {
             return Err(StateMachineError::new("apply", "broken on purpose"));
         }
@@ -105,14 +111,14 @@ impl RaftApplication for MemoryApplication {
             }
             live.applied.position = Some(entry.position);
             responses.push(match entry.payload {
-                CommittedPayload::Blank => ApplyResponse::default(),
-                CommittedPayload::Membership(bytes) => {
+                CommittedEntryPayload::Blank => StateMachineResponse::default(),
+                CommittedEntryPayload::Membership(bytes) => {
                     live.applied.membership = bytes;
-                    ApplyResponse::default()
+                    StateMachineResponse::default()
                 }
-                CommittedPayload::ApplicationData(bytes) => {
+                CommittedEntryPayload::ApplicationData(bytes) => {
                     live.items.push(bytes.clone());
-                    ApplyResponse::new(bytes)
+                    StateMachineResponse::new(bytes)
                 }
             });
             if self.allows_gaps || entry.position.index % PERSIST_ENTRY_INTERVAL == 0 {
@@ -122,7 +128,7 @@ impl RaftApplication for MemoryApplication {
         Ok(responses)
     }
 
-    fn persisted_position(&self) -> AppliedPosition {
+    fn persisted_position(&self) -> AppliedLogPosition {
         self.disk.lock().applied.clone()
     }
 
@@ -158,13 +164,13 @@ pub(crate) struct MemoryLog {
     is_volatile: bool,
 }
 
-/// Returns the total size of these records, for [`LogDevice::size_bytes`].
+/// Returns the total size of these records, for [`RaftLogDevice::size_bytes`].
 pub(super) fn total_record_bytes(records: &[RaftLogRecord]) -> u64 {
     records.iter().map(|record| record.bytes.len() as u64).sum()
 }
 
 /// Returns the first index of the longest suffix that fits into `bytes`, for
-/// [`LogDevice::first_index_within_bytes`].
+/// [`RaftLogDevice::first_index_within_bytes`].
 pub(super) fn first_index_within_bytes(records: &[RaftLogRecord], bytes: u64) -> Option<u64> {
     let mut total = 0;
     let fitting = records.iter().rev().take_while(|record| {
@@ -204,7 +210,7 @@ impl MemoryLog {
     }
 }
 
-impl LogDevice for MemoryLog {
+impl RaftLogDevice for MemoryLog {
     fn append(&self, records: &[RaftLogRecord]) -> Result<(), StorageError> {
         let indices: Vec<u64> = records.iter().map(|record| record.index).collect();
         self.record_write(format!("append {indices:?}"))?;

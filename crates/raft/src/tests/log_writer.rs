@@ -2,7 +2,7 @@
 
 use super::in_memory::MemoryLog;
 use crate::{
-    LogDevice, TaskSpawner,
+    RaftLogDevice, TaskSpawner,
     log::LogStore,
     node::FatalErrorSlot,
     types::{CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},

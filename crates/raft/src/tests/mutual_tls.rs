@@ -4,8 +4,8 @@
 
 use super::harness::{EchoHandler, TEST_CLUSTER_ID, TEST_TIMEOUT};
 use crate::{
-    HandshakeRejection, PeerTlsOptions, PeerTransport, PeerTransportConfig, PeerTransportError,
-    TaskSpawner, TrafficPlane, TransportSecurity,
+    HandshakeRejection, PeerTlsOptions, PeerTrafficClass, PeerTransport, PeerTransportConfig,
+    PeerTransportError, TaskSpawner, TransportSecurity,
 };
 use blockraft_primitives::NodeId;
 use blockraft_storage::NodeIdentity;
@@ -97,7 +97,7 @@ async fn request_between(
     let address = server.serve(listener, Arc::new(EchoHandler)).unwrap().to_string();
     client.set_address(1, &address);
     let response =
-        client.request(1, TrafficPlane::Data, 1, Bytes::from("hello"), TEST_TIMEOUT).await;
+        client.request(1, PeerTrafficClass::Data, 1, Bytes::from("hello"), TEST_TIMEOUT).await;
     spawner.shutdown.cancel();
     other.shutdown.cancel();
     response

@@ -8,11 +8,11 @@ use crate::{
     TaskSpawner,
     log::LogStore,
     node::FatalErrorSlot,
-    state_machine::{PositionSnapshotBuilder, SnapshotData, StateMachineAdapter},
+    state_machine::{MetadataOnlySnapshotBuilder, SnapshotData, StateMachineAdapter},
     state_transfer::log_retention::LogRetentionHolds,
     types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, to_log_position},
 };
-use blockraft_primitives::AppliedPosition;
+use blockraft_primitives::AppliedLogPosition;
 use futures::Stream;
 use openraft::{
     OptionalSend, StorageError,
@@ -47,7 +47,7 @@ struct PullingStateMachine(StateMachineAdapter, Arc<MemoryApplication>);
 
 impl RaftStateMachine<TypeConfig> for PullingStateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = PositionSnapshotBuilder;
+    type SnapshotBuilder = MetadataOnlySnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         self.0.applied_state().await
@@ -60,15 +60,15 @@ impl RaftStateMachine<TypeConfig> for PullingStateMachine {
         self.0.apply(entries).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> PositionSnapshotBuilder {
+    async fn get_snapshot_builder(&mut self) -> MetadataOnlySnapshotBuilder {
         self.0.get_snapshot_builder().await
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, _: SnapshotData) -> io::Result<()> {
-        let applied = AppliedPosition {
+        let applied = AppliedLogPosition {
             position: meta.last_log_id.as_ref().map(to_log_position),
             membership: crate::codec::encode_postcard(&meta.last_membership),
-            ..AppliedPosition::default()
+            ..AppliedLogPosition::default()
         };
         let pulled = self.1.prepare_install(MemoryApplicationState { applied, items: Vec::new() });
         self.0.install_snapshot(meta, SnapshotData::Pulled(pulled)).await

@@ -12,7 +12,7 @@ use super::sim::{
     executor::{self, is_simulated},
     rng,
 };
-use crate::runtime::{WorkerActivity, system};
+use crate::runtime_abstraction::{WorkerThreadActivity, system};
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use openraft::{AsyncRuntime, OptionalSend, rt::deterministic_rng::DeterministicRng};
 use std::{
@@ -49,11 +49,11 @@ pub(crate) fn spawn_worker<J: Send + 'static>(
     tasks: &TaskTracker,
     mut jobs: mpsc::Receiver<J>,
     mut step: impl FnMut(J, &mut mpsc::Receiver<J>) -> ControlFlow<()> + Send + 'static,
-) -> WorkerActivity {
+) -> WorkerThreadActivity {
     if !is_simulated() {
         return system::spawn_worker(tasks, jobs, step);
     }
-    let activity = WorkerActivity::default();
+    let activity = WorkerThreadActivity::default();
     let worker_activity = activity.clone();
     let worker = disk::next_worker();
     executor::spawn(async move {

@@ -1,9 +1,9 @@
 //! This crate and openraft in a simulator: whole clusters on one thread, from one seed. See
 //! `docs/internals/simulators.md`.
 //!
-//! [`executor`], [`network`] and [`disk`] implement `crate::runtime`. Their state is thread-local,
-//! and each run has its own thread. [`faults`] is the random fault schedule, [`history`] has the
-//! invariants.
+//! [`executor`], [`network`] and [`disk`] implement `crate::runtime_abstraction`. Their state is
+//! thread-local, and each run has its own thread. [`faults`] is the random fault schedule,
+//! [`history`] has the invariants.
 
 mod application;
 mod cluster;

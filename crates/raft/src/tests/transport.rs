@@ -2,8 +2,8 @@
 
 use super::harness::{EchoHandler, TEST_CLUSTER_ID, TEST_TIMEOUT};
 use crate::{
-    HandshakeRejection, PeerHandlerError, PeerRequestHandler, PeerTransport, PeerTransportConfig,
-    PeerTransportError, TaskSpawner, TrafficPlane,
+    HandshakeRejection, PeerHandlerError, PeerRequestHandler, PeerTrafficClass, PeerTransport,
+    PeerTransportConfig, PeerTransportError, TaskSpawner,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
@@ -30,7 +30,7 @@ async fn send_text(
     text: &str,
 ) -> Result<Bytes, PeerTransportError> {
     let payload = Bytes::copy_from_slice(text.as_bytes());
-    transport.request(peer, TrafficPlane::Data, 1, payload, TEST_TIMEOUT).await
+    transport.request(peer, PeerTrafficClass::Data, 1, payload, TEST_TIMEOUT).await
 }
 
 /// Echoes requests, but responds to the payload `slow` only when the test adds a permit.
@@ -40,7 +40,7 @@ impl PeerRequestHandler for GatedEchoHandler {
     fn handle(
         &self,
         _peer: NodeId,
-        _plane: TrafficPlane,
+        _plane: PeerTrafficClass,
         _kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
@@ -91,11 +91,11 @@ async fn transport_failures_have_distinct_errors() {
 
     client.set_address(1, &gated);
     let after = Duration::from_millis(50);
-    let late = client.request(1, TrafficPlane::Data, 1, Bytes::from("slow"), after).await;
+    let late = client.request(1, PeerTrafficClass::Data, 1, Bytes::from("slow"), after).await;
     assert_eq!(late, Err(PeerTransportError::Timeout { peer: 1, after }));
 
     client.set_address(1, &echo);
-    let refused = client.request(1, TrafficPlane::Data, 0, Bytes::new(), TEST_TIMEOUT).await;
+    let refused = client.request(1, PeerTrafficClass::Data, 0, Bytes::new(), TEST_TIMEOUT).await;
     assert_eq!(refused, Err(PeerTransportError::Refused { peer: 1, message: "no".to_owned() }));
 
     // Another node listens at the address.
@@ -161,11 +161,15 @@ async fn excluded_member_receives_application_requests_but_no_raft_traffic() {
     let (client, _) = transport(TEST_CLUSTER_ID, 2);
     client.set_address(1, &serve(&server, Arc::new(EchoHandler)).await);
     client.set_excluded_members([1].into());
-    for plane in [TrafficPlane::Control, TrafficPlane::Replication, TrafficPlane::Snapshot] {
+    for plane in
+        [PeerTrafficClass::Control, PeerTrafficClass::Replication, PeerTrafficClass::Snapshot]
+    {
         let response = client.request(1, plane, 1, Bytes::new(), TEST_TIMEOUT).await;
         assert!(matches!(response, Err(PeerTransportError::Unreachable { .. })), "{plane}");
     }
     assert_eq!(send_text(&client, 1, "data").await, Ok(Bytes::from("data")));
     client.set_excluded_members([].into());
-    assert!(client.request(1, TrafficPlane::Control, 1, Bytes::new(), TEST_TIMEOUT).await.is_ok());
+    assert!(
+        client.request(1, PeerTrafficClass::Control, 1, Bytes::new(), TEST_TIMEOUT).await.is_ok()
+    );
 }

@@ -1,8 +1,8 @@
 //! The transport's client API for sending requests to other members.
 
 use super::{
-    HandshakeRejection, PeerRequestHandler, PeerTransportConfig, PeerTransportError, TaskSpawner,
-    TrafficPlane,
+    HandshakeRejection, PeerRequestHandler, PeerTrafficClass, PeerTransportConfig,
+    PeerTransportError, TaskSpawner,
     frame::FRAME_PAYLOAD_BYTES_MAX,
     handshake,
     handshake_error::PeerHandshakeError,
@@ -11,10 +11,10 @@ use super::{
     server::{self, InboundPeerTracker},
 };
 use crate::{
-    runtime::{self, Instant, TcpListener, timeout, timeout_at},
+    runtime_abstraction::{self, Instant, TcpListener, timeout, timeout_at},
     telemetry,
 };
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -53,7 +53,7 @@ struct PeerAddressBook {
     addresses: BTreeMap<NodeId, String>,
     /// Fallback addresses that the operator configured, by node number.
     fallback_addresses: BTreeMap<u64, String>,
-    links: BTreeMap<(NodeId, TrafficPlane), OutboundLinkHandle>,
+    links: BTreeMap<(NodeId, PeerTrafficClass), OutboundLinkHandle>,
     /// The members that get no Raft traffic. See [`PeerTransport::set_excluded_members`].
     excluded: BTreeSet<NodeId>,
 }
@@ -71,8 +71,10 @@ impl PeerAddressBook {
     /// the right node responds.
     fn dial_addresses(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
-        let hint =
-            self.fallback_addresses.get(&node_number(peer)).filter(|hint| known != Some(*hint));
+        let hint = self
+            .fallback_addresses
+            .get(&node_number_from_raft_id(peer))
+            .filter(|hint| known != Some(*hint));
         known.into_iter().chain(hint).cloned().collect()
     }
 }
@@ -173,7 +175,7 @@ impl PeerTransport {
         let handshake = |address| async move {
             let attempt = async {
                 let mut stream = config.security.dial(address).await?;
-                handshake::initiate_handshake(&mut stream, *identity, TrafficPlane::Data).await
+                handshake::initiate_handshake(&mut stream, *identity, PeerTrafficClass::Data).await
             };
             match timeout(config.handshake_timeout, attempt).await {
                 Ok(Err(PeerHandshakeError::Rejected(HandshakeRejection::SameNodeId(id)))) => Ok(id),
@@ -207,7 +209,7 @@ impl PeerTransport {
     pub async fn request(
         &self,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
         request_timeout: Duration,
@@ -242,7 +244,7 @@ impl PeerTransport {
     fn link_queue(
         &self,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
     ) -> Result<mpsc::Sender<QueuedPeerRequest>, PeerTransportError> {
         let PeerTransportState {
             link_runtime,
@@ -257,7 +259,7 @@ impl PeerTransport {
             return Err(PeerTransportError::Stopped);
         }
         let mut peers = peers.lock();
-        if !matches!(plane, TrafficPlane::Data | TrafficPlane::Execution)
+        if !matches!(plane, PeerTrafficClass::Data | PeerTrafficClass::Execution)
             && peers.excluded.contains(&peer)
         {
             let reason = "its program is too old for this cluster".to_owned();
@@ -285,7 +287,7 @@ impl PeerTransport {
         };
         let guard = spawner.panic_guard("connection to another node");
         let _context = link_runtime.as_ref().map(tokio::runtime::Handle::enter);
-        runtime::spawn(&spawner.tasks, async move {
+        runtime_abstraction::spawn(&spawner.tasks, async move {
             let _guard = guard;
             task.run(queue).await;
         });

@@ -19,7 +19,7 @@ pub struct PeerTransportConfig {
     /// The maximum backoff between connection attempts.
     pub backoff_max: Duration,
     /// A connection is closed if a request times out after the peer has been silent for this long.
-    pub silence_max: Duration,
+    pub peer_silence_timeout: Duration,
     /// The maximum number of inbound connections.
     pub connection_count_max: usize,
     /// The maximum number of concurrent requests on one connection; further ones are not read yet.
@@ -34,7 +34,7 @@ impl Default for PeerTransportConfig {
             handshake_timeout: Duration::from_secs(3),
             backoff_min: Duration::from_millis(25),
             backoff_max: Duration::from_secs(1),
-            silence_max: Duration::from_secs(2),
+            peer_silence_timeout: Duration::from_secs(2),
             connection_count_max: limits::PEER_CONNECTION_COUNT_MAX,
             request_count_max: 1024,
         }

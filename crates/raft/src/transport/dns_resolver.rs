@@ -7,7 +7,7 @@
 //! former address for a long time.
 
 use super::handshake_error::PeerHandshakeError;
-use crate::runtime::{Instant, sleep, system::spawn_detached, timeout};
+use crate::runtime_abstraction::{Instant, sleep, system::spawn_detached, timeout};
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use std::{

@@ -1,17 +1,17 @@
 //! The error type of requests to other members.
 
 use super::HandshakeRejection;
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::time::Duration;
 
 /// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerTransportError {
     /// No address is known for the peer.
-    #[error("no address is known for node {}", node_number(*.0))]
+    #[error("no address is known for node {}", node_number_from_raft_id(*.0))]
     UnknownPeer(NodeId),
     /// Connecting to the peer failed, now or in a recent attempt. Nothing was sent.
-    #[error("node {} is unreachable: {reason}", node_number(*peer))]
+    #[error("node {} is unreachable: {reason}", node_number_from_raft_id(*peer))]
     Unreachable {
         /// The Raft id of the peer.
         peer: NodeId,
@@ -19,7 +19,7 @@ pub enum PeerTransportError {
         reason: String,
     },
     /// The handshake was rejected. Nothing was sent.
-    #[error("no connection to node {}: {rejection}", node_number(*peer))]
+    #[error("no connection to node {}: {rejection}", node_number_from_raft_id(*peer))]
     HandshakeRejected {
         /// The Raft id of the peer.
         peer: NodeId,
@@ -27,7 +27,7 @@ pub enum PeerTransportError {
         rejection: HandshakeRejection,
     },
     /// The request timed out; it may have been executed.
-    #[error("node {} did not answer within {after:?}", node_number(*peer))]
+    #[error("node {} did not answer within {after:?}", node_number_from_raft_id(*peer))]
     Timeout {
         /// The Raft id of the peer.
         peer: NodeId,
@@ -35,13 +35,13 @@ pub enum PeerTransportError {
         after: Duration,
     },
     /// The connection broke before the response; the request may have been executed.
-    #[error("the connection to node {} broke before it answered", node_number(*peer))]
+    #[error("the connection to node {} broke before it answered", node_number_from_raft_id(*peer))]
     Disconnected {
         /// The Raft id of the peer.
         peer: NodeId,
     },
     /// The peer's handler refused the request.
-    #[error("node {} refused: {message}", node_number(*peer))]
+    #[error("node {} refused: {message}", node_number_from_raft_id(*peer))]
     Refused {
         /// The Raft id of the peer.
         peer: NodeId,

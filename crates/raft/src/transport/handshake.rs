@@ -8,7 +8,7 @@ use super::{
     handshake_error::{HandshakeRejection, PeerHandshakeError},
     tls::MaybeTlsStream,
 };
-use crate::runtime::timeout;
+use crate::runtime_abstraction::timeout;
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use blockraft_storage::NodeIdentity;
@@ -25,7 +25,7 @@ const VERDICT_ACCEPTED: u8 = 0;
 /// The traffic class of a connection. Each plane has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum TrafficPlane {
+pub enum PeerTrafficClass {
     /// Votes, heartbeats, transfer of leadership: short messages that must not wait.
     Control = 1,
     /// Append requests that carry log entries.
@@ -39,7 +39,7 @@ pub enum TrafficPlane {
     Execution = 5,
 }
 
-impl TrafficPlane {
+impl PeerTrafficClass {
     fn from_byte(byte: u8) -> Option<Self> {
         [Self::Control, Self::Replication, Self::Snapshot, Self::Data, Self::Execution]
             .into_iter()
@@ -47,7 +47,7 @@ impl TrafficPlane {
     }
 }
 
-impl fmt::Display for TrafficPlane {
+impl fmt::Display for PeerTrafficClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Control => "control",
@@ -124,7 +124,7 @@ pub(super) async fn initiate_handshake_with(
     stream: &mut MaybeTlsStream,
     local_identity: NodeIdentity,
     expected: NodeId,
-    plane: TrafficPlane,
+    plane: PeerTrafficClass,
 ) -> Result<(), PeerHandshakeError> {
     let got = initiate_handshake(stream, local_identity, plane).await?;
     if got != expected {
@@ -140,7 +140,7 @@ pub(super) async fn initiate_handshake_with(
 pub(super) async fn initiate_handshake(
     stream: &mut MaybeTlsStream,
     local_identity: NodeIdentity,
-    plane: TrafficPlane,
+    plane: PeerTrafficClass,
 ) -> Result<NodeId, PeerHandshakeError> {
     stream
         .write_all(&HandshakeHello::new(local_identity, plane as u8, VERDICT_ACCEPTED).encode())
@@ -161,7 +161,7 @@ pub(super) async fn accept_handshake(
     stream: &mut MaybeTlsStream,
     local_identity: NodeIdentity,
     hello_timeout: Duration,
-) -> Result<(NodeId, TrafficPlane), PeerHandshakeError> {
+) -> Result<(NodeId, PeerTrafficClass), PeerHandshakeError> {
     let peer_hello = match timeout(hello_timeout, read_hello(stream)).await {
         Ok(peer_hello) => peer_hello?,
         Err(_) => {
@@ -174,7 +174,7 @@ pub(super) async fn accept_handshake(
             if peer_hello.identity.node_id == local_identity.node_id {
                 return Err(HandshakeRejection::SameNodeId(local_identity.node_id));
             }
-            TrafficPlane::from_byte(peer_hello.plane)
+            PeerTrafficClass::from_byte(peer_hello.plane)
                 .ok_or(HandshakeRejection::UnknownPlane { got: peer_hello.plane })
         });
     let code = verdict.as_ref().err().map_or(VERDICT_ACCEPTED, HandshakeRejection::verdict_code);

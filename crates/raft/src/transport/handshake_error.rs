@@ -2,7 +2,7 @@
 
 use super::certificate_verifier::describe_tls_error;
 use alloy_primitives::B256;
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::{io, time::Duration};
 
 /// The first byte of a TLS connection. A plaintext hello starts with a different byte.
@@ -49,7 +49,7 @@ pub enum HandshakeRejection {
         expected: NodeId,
     },
     /// The peer has the same id as this node.
-    #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number(*.0))]
+    #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number_from_raft_id(*.0))]
     SameNodeId(NodeId),
     /// The peer requested a traffic class (plane) that this release does not know.
     #[error("the peer requested an unknown connection type (plane {got})")]
@@ -78,8 +78,8 @@ pub enum HandshakeRejection {
 }
 
 fn describe_unexpected_node(got: NodeId, expected: NodeId) -> String {
-    let got = node_number(got);
-    let expected = node_number(expected);
+    let got = node_number_from_raft_id(got);
+    let expected = node_number_from_raft_id(expected);
     if got == expected {
         return format!(
             "node {got} has a new Raft log, and no longer has the identity that this node tried to reach"

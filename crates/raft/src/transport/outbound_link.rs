@@ -2,7 +2,7 @@
 //! requests, and delivers responses. It exits when its queue is dropped or the node stops.
 
 use super::{
-    HandshakeRejection, PeerTransportConfig, PeerTransportError, TrafficPlane,
+    HandshakeRejection, PeerTrafficClass, PeerTransportConfig, PeerTransportError,
     frame::{FrameResponseStatus, PeerMessageFrame, read_frames, write_frame},
     handshake,
     handshake_error::PeerHandshakeError,
@@ -10,8 +10,8 @@ use super::{
     server::InboundPeerTracker,
     tls,
 };
-use crate::runtime::{Instant, sleep, timeout};
-use blockraft_primitives::{NodeId, node_number};
+use crate::runtime_abstraction::{Instant, sleep, timeout};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
@@ -35,7 +35,7 @@ pub(super) struct QueuedPeerRequest {
 pub(super) struct OutboundLinkTask {
     pub(super) identity: NodeIdentity,
     pub(super) peer: NodeId,
-    pub(super) plane: TrafficPlane,
+    pub(super) plane: PeerTrafficClass,
     /// The peer's candidate addresses, the most likely first.
     pub(super) addresses: Vec<String>,
     pub(super) config: PeerTransportConfig,
@@ -104,7 +104,7 @@ impl OutboundLinkTask {
         let peer = self.peer;
         let resolver = &self.config.resolver;
         let handshake_timeout = self.config.handshake_timeout;
-        if let Some(ip) = self.inbound_peers.last_ip(node_number(peer)) {
+        if let Some(ip) = self.inbound_peers.last_ip(node_number_from_raft_id(peer)) {
             resolver.suggest_fallback_ip(address, ip);
         }
         let dialled =
@@ -182,7 +182,7 @@ impl OutboundLinkTask {
         let lost = std::mem::take(&mut pending.lock().requests);
         if let Err(error) = ended {
             tracing::debug!(
-                peer = node_number(self.peer), plane = %self.plane, %error, pending = lost.len(),
+                peer = node_number_from_raft_id(self.peer), plane = %self.plane, %error, pending = lost.len(),
                 "outbound peer connection failed"
             );
         }
@@ -260,13 +260,13 @@ impl OutboundLinkTask {
     /// open, so this closes it and the next request reconnects.
     async fn expire_requests(&self, pending: &Mutex<InFlightPeerRequests>) -> io::Result<()> {
         loop {
-            sleep(self.config.silence_max / 4).await;
+            sleep(self.config.peer_silence_timeout / 4).await;
             let now = Instant::now();
             let mut pending = pending.lock();
             let before = pending.requests.len();
             pending.requests.retain(|_, waiter| waiter.deadline > now);
             let overdue = pending.requests.len() < before;
-            if overdue && now - pending.last_response_at > self.config.silence_max {
+            if overdue && now - pending.last_response_at > self.config.peer_silence_timeout {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     format!(

@@ -2,8 +2,8 @@
 //! it is dialled.
 
 use super::{HandshakeRejection, PeerTransportError};
-use crate::runtime::Instant;
-use blockraft_primitives::{NodeId, node_number};
+use crate::runtime_abstraction::Instant;
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,7 +31,7 @@ impl PeerOutageTracker {
             rejection: HandshakeRejection::SameNodeId(local_id),
             ..
         } = error
-            && node_number(*local_id) == node_number(peer)
+            && node_number_from_raft_id(*local_id) == node_number_from_raft_id(peer)
         {
             return;
         }
@@ -49,7 +49,7 @@ impl PeerOutageTracker {
         if is_due {
             outage.logged_at = Some(now);
             tracing::warn!(
-                peer = node_number(peer), address, seconds = (now - outage.started_at).as_secs(), %error,
+                peer = node_number_from_raft_id(peer), address, seconds = (now - outage.started_at).as_secs(), %error,
                 "a member is unreachable; check that it is running and that its Raft address is accessible"
             );
         }
@@ -60,7 +60,7 @@ impl PeerOutageTracker {
         let outage = self.0.lock().remove(&peer);
         if let Some(PeerOutage { started_at, logged_at: Some(_) }) = outage {
             tracing::info!(
-                peer = node_number(peer),
+                peer = node_number_from_raft_id(peer),
                 seconds = started_at.elapsed().as_secs(),
                 "a member is reachable again"
             );

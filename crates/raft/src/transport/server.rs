@@ -1,7 +1,7 @@
 //! The transport's server, which handles other members' requests.
 
 use super::{
-    HandshakeRejection, PeerTransportConfig, TaskSpawner, TrafficPlane,
+    HandshakeRejection, PeerTrafficClass, PeerTransportConfig, TaskSpawner,
     frame::{
         FRAME_PAYLOAD_BYTES_MAX, FrameResponseStatus, PeerMessageFrame, read_frames, write_frame,
     },
@@ -9,8 +9,8 @@ use super::{
     handshake_error::PeerHandshakeError,
     tls,
 };
-use crate::runtime::{self, Instant, TcpListener, TcpStream, sleep, timeout};
-use blockraft_primitives::{NodeId, node_number};
+use crate::runtime_abstraction::{self, Instant, TcpListener, TcpStream, sleep, timeout};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -44,7 +44,7 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     fn handle(
         &self,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>>;
@@ -98,7 +98,7 @@ impl InboundPeerTracker {
     /// any Raft id.
     pub(super) fn last_ip(&self, number: u64) -> Option<IpAddr> {
         let callers = self.last_connections.lock();
-        let calls = callers.iter().filter(|(id, _)| node_number(**id) == number);
+        let calls = callers.iter().filter(|(id, _)| node_number_from_raft_id(**id) == number);
         calls.map(|(_, call)| *call).max().map(|(_, ip)| ip)
     }
 }
@@ -166,7 +166,7 @@ impl PeerTransportServer {
             };
             let server = self.clone();
             let stop = self.spawner.shutdown.clone();
-            runtime::spawn(&self.spawner.tasks, async move {
+            runtime_abstraction::spawn(&self.spawner.tasks, async move {
                 // When stopped, the connection just closes.
                 let _ = stop.run_until_cancelled(server.handle_connection(stream, from)).await;
                 drop(permit);
@@ -192,11 +192,11 @@ impl PeerTransportServer {
         };
         self.inbound_peers.record_connection(peer, from.ip());
         let served = self.serve_connection(stream, peer, plane).await;
-        if plane == TrafficPlane::Control {
+        if plane == PeerTrafficClass::Control {
             // A transport without Raft has no receiver.
             let _ = self.inbound_peers.disconnects.send(peer);
         }
-        let peer = node_number(peer);
+        let peer = node_number_from_raft_id(peer);
         match served {
             Ok(()) => tracing::debug!(peer, %plane, "inbound peer connection closed"),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -222,7 +222,7 @@ impl PeerTransportServer {
     async fn handshake(
         &self,
         stream: TcpStream,
-    ) -> Result<(tls::MaybeTlsStream, NodeId, TrafficPlane), PeerHandshakeError> {
+    ) -> Result<(tls::MaybeTlsStream, NodeId, PeerTrafficClass), PeerHandshakeError> {
         let handshake_timeout = self.config.handshake_timeout;
         let mut stream = match timeout(handshake_timeout, self.config.security.accept(stream)).await
         {
@@ -242,7 +242,7 @@ impl PeerTransportServer {
         &self,
         stream: tls::MaybeTlsStream,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
     ) -> io::Result<()> {
         let (read, write) = split(stream);
         let (responses, queue) = mpsc::channel(RESPONSE_QUEUE_LEN_MAX);
@@ -257,7 +257,7 @@ impl PeerTransportServer {
         &self,
         read: R,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         responses: mpsc::Sender<PeerMessageFrame>,
     ) -> io::Result<()> {
         let mut requests = std::pin::pin!(read_frames(read).fuse());

@@ -11,10 +11,10 @@ use super::{
     handshake_error::{PeerHandshakeError, TLS_HANDSHAKE_RECORD_TYPE},
 };
 use crate::{
-    runtime::{TcpStream, configure_peer_socket, run_blocking, sleep, timeout},
+    runtime_abstraction::{TcpStream, configure_peer_socket, run_blocking, sleep, timeout},
     telemetry,
 };
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::{
     io,
     net::SocketAddr,
@@ -66,7 +66,7 @@ impl TransportSecurity {
     pub(super) fn report_tls_status(&self, id: NodeId) {
         telemetry::record_tls_required(self.is_tls_required());
         if let Some(reloader) = &self.0 {
-            reloader.report_validity(node_number(id), UnixTime::now());
+            reloader.report_validity(node_number_from_raft_id(id), UnixTime::now());
         }
     }
 
@@ -76,8 +76,9 @@ impl TransportSecurity {
             sleep(CERTIFICATE_RELOAD_INTERVAL).await;
             let reloader = self.0.clone();
             let reload = move || {
-                reloader
-                    .map(|reloader| reloader.reload_and_report(node_number(id), UnixTime::now()))
+                reloader.map(|reloader| {
+                    reloader.reload_and_report(node_number_from_raft_id(id), UnixTime::now())
+                })
             };
             // A panic does not prevent the next check.
             let _ = run_blocking(&tasks, reload).await;
@@ -88,7 +89,7 @@ impl TransportSecurity {
     /// certificate is kept.
     #[cfg(test)]
     pub(crate) fn reload_if_changed(&self, id: NodeId) -> Result<(), String> {
-        self.0.as_ref().unwrap().reload_if_changed(node_number(id), UnixTime::now())
+        self.0.as_ref().unwrap().reload_if_changed(node_number_from_raft_id(id), UnixTime::now())
     }
 
     pub(super) async fn dial(
@@ -189,7 +190,7 @@ impl MaybeTlsStream {
             Self::Plain { .. } => return Err(HandshakeRejection::NoCertificate),
             Self::Tls(stream) => stream,
         };
-        let number = node_number(member);
+        let number = node_number_from_raft_id(member);
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         if certificates.first().is_some_and(|cert| is_issued_for_member(cert, number)) {
             Ok(())

@@ -3,7 +3,7 @@
 
 use super::{BlockBuildId, LeaderCommand, ParentBlockRef};
 use blockraft_primitives::limits::{
-    DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX, PIPELINE_BLOCK_COUNT_MAX,
+    DEVELOPMENT_IN_FLIGHT_BLOCK_COUNT_MAX, IN_FLIGHT_BLOCK_COUNT_MAX,
 };
 use std::collections::VecDeque;
 
@@ -35,9 +35,9 @@ impl InFlightBlockPipeline {
     /// Returns whether another block build may start.
     pub(super) fn can_start_build(&self) -> bool {
         let count_max = if self.proposed.iter().all(|block| block.is_requested_empty_block) {
-            DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX
+            DEVELOPMENT_IN_FLIGHT_BLOCK_COUNT_MAX
         } else {
-            PIPELINE_BLOCK_COUNT_MAX
+            IN_FLIGHT_BLOCK_COUNT_MAX
         };
         self.current_build.is_none() && self.proposed.len() < count_max && self.are_outcomes_known()
     }

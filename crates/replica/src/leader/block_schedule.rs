@@ -121,7 +121,7 @@ impl BlockProductionSchedule {
         has_executable_txs: bool,
         is_requested: bool,
     ) -> bool {
-        let Some(due) = self.next_block_at.filter(|_| is_requested || !self.timing.on_demand)
+        let Some(due) = self.next_block_at.filter(|_| is_requested || !self.timing.mines_on_demand)
         else {
             return false;
         };
@@ -171,7 +171,7 @@ impl BlockProductionSchedule {
         has_executable_txs: bool,
         is_requested: bool,
     ) -> Option<MonotonicMillis> {
-        if self.timing.on_demand && !is_requested {
+        if self.timing.mines_on_demand && !is_requested {
             return None;
         }
         // After an empty block was discarded, `empty_block_at` may be earlier than `due`.

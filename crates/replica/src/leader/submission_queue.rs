@@ -2,10 +2,10 @@
 //! verdicts.
 
 use super::{
-    AdmissionProposalId, LeaderCommand, LeaderStateMachine, ProposalFailure, ProposedSubmissions,
-    QueuedSubmissions, SubmissionId, encoded_batch_len, fits_admission_entry,
+    LeaderCommand, LeaderStateMachine, ProposalFailure, ProposedTxSubmissions, QueuedTxSubmissions,
+    TxBatchProposalId, TxSubmissionId, encoded_batch_len, fits_admission_entry,
 };
-use blockraft_primitives::{AdmissionBatch, Transaction, limits};
+use blockraft_primitives::{Transaction, TxAdmissionBatch, limits};
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 
 /// The maximum number of transaction batches (`Admit` log entries) in flight: one is being made
@@ -15,7 +15,7 @@ const IN_FLIGHT_ADMISSION_COUNT_MAX: usize = 2;
 impl LeaderStateMachine {
     /// Removes a submitted transaction batch that has not been proposed yet, and returns whether
     /// there was one. No command refers to it afterwards.
-    pub fn withdraw_submission(&mut self, submission_id: SubmissionId) -> bool {
+    pub fn withdraw_submission(&mut self, submission_id: TxSubmissionId) -> bool {
         let TxSubmissionQueue { queue, pending_tx_count, .. } = &mut self.submissions;
         let position = queue.iter().position(|(queued, ..)| *queued == submission_id);
         let Some((_, transactions, _)) = position.and_then(|at| queue.remove(at)) else {
@@ -30,9 +30,9 @@ impl LeaderStateMachine {
 pub(super) struct TxSubmissionQueue {
     /// Submitted transaction batches that are not proposed to the Raft log yet, as id, transactions
     /// and size in bytes.
-    queue: QueuedSubmissions,
+    queue: QueuedTxSubmissions,
     /// Proposed batches, each with the ids of its submissions and their transaction counts.
-    proposed: ProposedSubmissions,
+    proposed: ProposedTxSubmissions,
     /// Total number of transactions in `queue` and `proposed`.
     pending_tx_count: usize,
     next_seq: u64,
@@ -41,7 +41,7 @@ pub(super) struct TxSubmissionQueue {
 impl TxSubmissionQueue {
     pub(super) fn enqueue(
         &mut self,
-        submission_id: SubmissionId,
+        submission_id: TxSubmissionId,
         transactions: Vec<Transaction>,
         commands: &mut Vec<LeaderCommand>,
     ) {
@@ -50,7 +50,7 @@ impl TxSubmissionQueue {
             commands.push(LeaderCommand::Respond { submission_id, verdicts: Vec::new() });
         } else if !fits_admission_entry(transactions.len(), bytes) {
             push_refusal(vec![submission_id], TxBatchRefusal::BatchTooLarge, commands);
-        } else if self.pending_tx_count + transactions.len() > limits::SUBMISSION_QUEUE_LEN_MAX {
+        } else if self.pending_tx_count + transactions.len() > limits::TX_SUBMISSION_QUEUE_LEN_MAX {
             push_refusal(vec![submission_id], TxBatchRefusal::QueueFull, commands);
         } else {
             self.pending_tx_count += transactions.len();
@@ -63,7 +63,7 @@ impl TxSubmissionQueue {
     /// because their outcome may stay unknown for long.
     pub(super) fn propose_queued(&mut self, term: u64, commands: &mut Vec<LeaderCommand>) {
         let of_term =
-            AdmissionProposalId { term, seq: 0 }..=AdmissionProposalId { term, seq: u64::MAX };
+            TxBatchProposalId { term, seq: 0 }..=TxBatchProposalId { term, seq: u64::MAX };
         let mut in_flight = self.proposed.range(of_term).count();
         while in_flight < IN_FLIGHT_ADMISSION_COUNT_MAX && !self.queue.is_empty() {
             in_flight += 1;
@@ -71,7 +71,7 @@ impl TxSubmissionQueue {
             let proposal_id = self.mark_proposed(term, submissions);
             commands.push(LeaderCommand::ProposeAdmission {
                 proposal_id,
-                batch: AdmissionBatch { transactions },
+                batch: TxAdmissionBatch { transactions },
             });
         }
     }
@@ -82,7 +82,7 @@ impl TxSubmissionQueue {
     }
 
     /// Returns the id of the submission at the front of the queue.
-    pub(super) fn first_submission_id(&self) -> Option<SubmissionId> {
+    pub(super) fn first_submission_id(&self) -> Option<TxSubmissionId> {
         self.queue.front().map(|(submission_id, ..)| *submission_id)
     }
 
@@ -91,18 +91,18 @@ impl TxSubmissionQueue {
     pub(super) fn take_first(
         &mut self,
         term: u64,
-    ) -> Option<(AdmissionProposalId, AdmissionBatch)> {
+    ) -> Option<(TxBatchProposalId, TxAdmissionBatch)> {
         let (submission_id, transactions, _) = self.queue.pop_front()?;
         let proposal_id = self.mark_proposed(term, vec![(submission_id, transactions.len())]);
-        Some((proposal_id, AdmissionBatch { transactions }))
+        Some((proposal_id, TxAdmissionBatch { transactions }))
     }
 
     fn mark_proposed(
         &mut self,
         term: u64,
-        submissions: Vec<(SubmissionId, usize)>,
-    ) -> AdmissionProposalId {
-        let proposal_id = AdmissionProposalId { term, seq: self.next_seq };
+        submissions: Vec<(TxSubmissionId, usize)>,
+    ) -> TxBatchProposalId {
+        let proposal_id = TxBatchProposalId { term, seq: self.next_seq };
         self.next_seq += 1;
         self.proposed.insert(proposal_id, submissions);
         proposal_id
@@ -110,7 +110,7 @@ impl TxSubmissionQueue {
 
     /// Takes as many whole submissions from the queue as fit into one entry. The first one always
     /// fits.
-    fn take_batch(&mut self) -> (Vec<(SubmissionId, usize)>, Vec<Transaction>) {
+    fn take_batch(&mut self) -> (Vec<(TxSubmissionId, usize)>, Vec<Transaction>) {
         let mut submissions = Vec::new();
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
@@ -127,7 +127,7 @@ impl TxSubmissionQueue {
 
     pub(super) fn on_applied(
         &mut self,
-        proposal_id: AdmissionProposalId,
+        proposal_id: TxBatchProposalId,
         verdicts: Vec<Result<(), PoolError>>,
         commands: &mut Vec<LeaderCommand>,
     ) {
@@ -144,7 +144,7 @@ impl TxSubmissionQueue {
 
     pub(super) fn on_failed(
         &mut self,
-        proposal_id: AdmissionProposalId,
+        proposal_id: TxBatchProposalId,
         failure: ProposalFailure,
         commands: &mut Vec<LeaderCommand>,
     ) {
@@ -181,7 +181,7 @@ impl TxSubmissionQueue {
 }
 
 fn push_refusal(
-    submission_ids: Vec<SubmissionId>,
+    submission_ids: Vec<TxSubmissionId>,
     refusal: TxBatchRefusal,
     commands: &mut Vec<LeaderCommand>,
 ) {

@@ -4,7 +4,7 @@
 use super::*;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::keccak256;
-use blockraft_test_support::unsigned_transfer;
+use blockraft_test_support::unsigned_value_transfer;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ fn arbitrary_event() -> impl Strategy<Value = LeaderTestEvent> {
 /// A job that the test driver has in progress.
 #[derive(Clone, Debug, PartialEq)]
 enum PendingDriverJob {
-    Admit(AdmissionProposalId, usize),
+    Admit(TxBatchProposalId, usize),
     Build(BlockBuildId),
     /// A proposed block. These jobs are in log order.
     Block(BlockBuildId),
@@ -86,9 +86,9 @@ struct LeaderTestDriver {
     /// The block proposed on each parent in each term, unless it was rejected.
     proposals_by_parent: BTreeMap<(u64, B256), BlockBuildId>,
     head: ParentBlockRef,
-    next_submission_id: SubmissionId,
-    submission_sizes: BTreeMap<SubmissionId, usize>,
-    responded: BTreeSet<SubmissionId>,
+    next_submission_id: TxSubmissionId,
+    submission_sizes: BTreeMap<TxSubmissionId, usize>,
+    responded: BTreeSet<TxSubmissionId>,
     last_nonce: u64,
     timer: Option<u64>,
     last_started_at: Option<u64>,
@@ -140,7 +140,7 @@ impl LeaderTestDriver {
         assert!(builds.count() <= 1, "one block is built at a time");
         let blocks =
             self.jobs.iter().filter(|j| matches!(j, PendingDriverJob::Block(b) if is_live(b)));
-        assert!(blocks.count() <= limits::PIPELINE_BLOCK_COUNT_MAX, "the pipeline is bounded");
+        assert!(blocks.count() <= limits::IN_FLIGHT_BLOCK_COUNT_MAX, "the pipeline is bounded");
         assert!(self.leader.leading_term().is_none_or(|t| t == term && self.caught_up));
     }
 
@@ -289,7 +289,7 @@ impl LeaderTestDriver {
             }
             LeaderTestEvent::Fitness(is_fit) => {
                 self.is_fit = is_fit;
-                self.leader.set_fitness(is_fit);
+                self.leader.set_fit_to_lead(is_fit);
                 self.advance();
             }
             LeaderTestEvent::Wait { ms } => self.advance_time(ms),
@@ -309,10 +309,10 @@ impl LeaderTestDriver {
         self.next_submission_id += 1;
         let first = (ticket + 1) * 10_000;
         let transactions =
-            (first..first + count).map(|nonce| unsigned_transfer(0, nonce, 1)).collect();
+            (first..first + count).map(|nonce| unsigned_value_transfer(0, nonce, 1)).collect();
         self.submission_sizes.insert(ticket, count as usize);
         if count.is_multiple_of(2) {
-            self.leader.on_submitted(ticket, transactions);
+            self.leader.on_transactions_submitted(ticket, transactions);
         } else {
             self.leader.on_submitted_to_idle_pool(ticket, transactions, self.clock());
         }
@@ -464,7 +464,7 @@ fn leader_with_requests(
     now: ClockReading,
 ) -> LeaderStateMachine {
     let mut leader = LeaderStateMachine::new(0, head);
-    leader.set_requested_blocks(blocks);
+    leader.set_blocks_to_mine(blocks);
     leader.on_elected(1);
     assert_eq!(leader.advance(now), [LeaderCommand::AwaitBarrier { term: 1 }]);
     leader.on_caught_up(1, now);
@@ -474,9 +474,9 @@ fn leader_with_requests(
 #[test]
 fn leader_allows_more_in_flight_proposals_only_when_mining_empty_blocks_on_request() {
     let rows = [
-        (1_000, true, limits::DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX),
+        (1_000, true, limits::DEVELOPMENT_IN_FLIGHT_BLOCK_COUNT_MAX),
         (5, true, 5),
-        (1_000, false, limits::PIPELINE_BLOCK_COUNT_MAX),
+        (1_000, false, limits::IN_FLIGHT_BLOCK_COUNT_MAX),
     ];
     for (blocks, empty, expected) in rows {
         let now = ClockReading { monotonic: MonotonicMillis(0), unix_ms: 0 };

@@ -6,10 +6,10 @@
 
 use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transaction::Recovered};
 use alloy_primitives::{Address, Signature, keccak256};
-use blockraft_primitives::{AdmissionBatch, BlockTiming, MonotonicMillis, NodeId, Transaction};
+use blockraft_primitives::{BlockTiming, MonotonicMillis, NodeId, Transaction, TxAdmissionBatch};
 use blockraft_replica::{
-    AdmissionProposalId, BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine,
-    ParentBlockRef, ProposalFailure,
+    BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine, ParentBlockRef, ProposalFailure,
+    TxBatchProposalId,
 };
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
@@ -151,7 +151,7 @@ impl LeaderScenarioFixture {
         let leader = &mut self.leader;
         let admit = || {
             let (term, seq) = line.id("id");
-            AdmissionProposalId { term, seq }
+            TxBatchProposalId { term, seq }
         };
         let build = || {
             let (term, seq) = line.id("id");
@@ -160,7 +160,9 @@ impl LeaderScenarioFixture {
         match line.name.as_str() {
             "elected" => leader.on_elected(line.number("term")),
             "caught_up" => leader.on_caught_up(line.number("term"), now),
-            "barrier_failed" => leader.on_barrier_failed(line.number("term"), line.node("leader")),
+            "barrier_failed" => {
+                leader.on_read_barrier_failed(line.number("term"), line.node("leader"))
+            }
             "deposed" => leader.on_deposed(line.node("leader")),
             name @ ("submitted" | "submitted_to_idle_pool") => {
                 let ticket = line.number("ticket");
@@ -168,7 +170,7 @@ impl LeaderScenarioFixture {
                 let transaction = |i| transaction(ticket * 10_000 + i, bytes);
                 let transactions = (0..line.number("count")).map(transaction).collect();
                 match name {
-                    "submitted" => leader.on_submitted(ticket, transactions),
+                    "submitted" => leader.on_transactions_submitted(ticket, transactions),
                     _ => leader.on_submitted_to_idle_pool(ticket, transactions, now),
                 }
             }
@@ -176,7 +178,7 @@ impl LeaderScenarioFixture {
             "admit_failed" => leader.on_admission_failed(admit(), line.failure()),
             "pool_ready" => leader.on_executable_transactions(),
             "pool_crowded" => leader.on_pool_needs_eviction(now),
-            "fitness" => leader.set_fitness(line.text("fit") == "yes"),
+            "fitness" => leader.set_fit_to_lead(line.text("fit") == "yes"),
             "block_built" => {
                 let empty = line.text("empty") == "yes";
                 leader.on_block_built(build(), self.started_blocks[&build()], empty, now);
@@ -188,11 +190,11 @@ impl LeaderScenarioFixture {
                 let timing = BlockTiming {
                     block_time_ms: line.number("block_time_ms"),
                     empty_block_time_ms: line.number("empty_block_time_ms"),
-                    on_demand: false,
+                    mines_on_demand: false,
                 };
                 leader.set_block_timing(timing, now);
             }
-            "owed" => leader.set_requested_blocks(line.number("blocks")),
+            "owed" => leader.set_blocks_to_mine(line.number("blocks")),
             "serving" => leader.on_serving_clients(now),
             "timer" => leader.on_timer(),
             other => panic!("no event {other}"),
@@ -250,7 +252,7 @@ fn format_command(command: &LeaderCommand) -> String {
             format!("propose_block {}.{}", build_id.term, build_id.seq)
         }
         LeaderCommand::BuildInstantBlock { build_id, parent, transactions, .. } => {
-            let batch = format_batch(&AdmissionBatch { transactions: transactions.clone() });
+            let batch = format_batch(&TxAdmissionBatch { transactions: transactions.clone() });
             format!(
                 "build_instant_block {}.{} parent={} {batch}",
                 build_id.term, build_id.seq, parent.number
@@ -295,7 +297,7 @@ fn format_command(command: &LeaderCommand) -> String {
 }
 
 /// Formats each submission's consecutive transactions as `id:first-last`.
-fn format_batch(batch: &AdmissionBatch) -> String {
+fn format_batch(batch: &TxAdmissionBatch) -> String {
     let mut runs: Vec<(u64, u64, u64)> = Vec::new();
     for tx in &batch.transactions {
         let ticket = tx.nonce() / 10_000;

@@ -6,7 +6,7 @@
 //! stored, so the functions that read only the store resolve it to the head.
 
 use crate::{
-    context::{api::RpcApi, fork_reads::attach_current_trial},
+    context::{forked_state_reads::attach_current_trial, shared_state::RpcApi},
     error::{RpcError, RpcErrorKind, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};

@@ -5,7 +5,7 @@ use super::call_database::BlockWrites;
 use alloy_primitives::B256;
 use blockraft_execution::CodeCache;
 use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_TRACE_STATE_CACHE_BYTES_MAX};
-use blockraft_storage::{BoundedCache, HistoryVersion};
+use blockraft_storage::{BoundedCache, ChainHistoryEpoch};
 use parking_lot::RwLock;
 
 /// The caches of one RPC server's read methods.
@@ -20,7 +20,7 @@ pub(crate) struct RpcCaches {
     pub(crate) fee_rewards: BoundedCache<(B256, Vec<u64>), Vec<u128>>,
     /// The writes of re-executed transactions, by block. The hash alone is not enough: after a
     /// revert or a reset, test methods can produce the same block from another state.
-    pub(crate) block_writes: BoundedCache<(B256, HistoryVersion), RwLock<BlockWrites>>,
+    pub(crate) block_writes: BoundedCache<(B256, ChainHistoryEpoch), RwLock<BlockWrites>>,
 }
 
 impl RpcCaches {

@@ -1,7 +1,7 @@
 //! The database that calls and traces read: the state after a block, and optionally the first
 //! transactions of the next one.
 
-use super::api::RpcApi;
+use super::shared_state::RpcApi;
 use alloy_primitives::{
     Address, B256, U256,
     map::{AddressMap, B256Map, U256Map},

@@ -32,7 +32,7 @@ const MEMORY_PRESSURE_BUFFER_BYTES_MAX: usize = 64 * 1024;
 const MEMORY_WAITER_COUNT_MAX: usize = 8;
 
 /// The open client connections of an RPC port, and their shared memory budget.
-pub(crate) struct PortConnections {
+pub(crate) struct RpcPortConnections {
     count_max: usize,
     /// Cancelled to close all connections.
     shutdown: CancellationToken,
@@ -53,7 +53,7 @@ struct OpenConnections {
 
 /// The state of one connection, shared by the tasks that serve it.
 pub(crate) struct ClientConnection {
-    port: Arc<PortConnections>,
+    port: Arc<RpcPortConnections>,
     id: u64,
     /// Cancelled when the connection is evicted, or the port closes.
     pub(crate) close_token: CancellationToken,
@@ -89,7 +89,7 @@ pub(crate) struct RunningCallGuard(Arc<ClientConnection>);
 
 /// Whether reserved memory holds a request or a response.
 #[derive(Clone, Copy)]
-enum BufferKind {
+enum RpcBufferKind {
     Request,
     Response,
 }
@@ -97,11 +97,11 @@ enum BufferKind {
 /// A connection's share of the port's memory budget, which is released on drop.
 pub(crate) struct MemoryReservation {
     connection: Arc<ClientConnection>,
-    kind: BufferKind,
+    kind: RpcBufferKind,
     pub(crate) bytes: usize,
 }
 
-impl PortConnections {
+impl RpcPortConnections {
     pub(crate) fn new(count_max: usize, shutdown: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             count_max,
@@ -264,7 +264,7 @@ impl ClientConnection {
         self: &Arc<Self>,
         bytes: usize,
     ) -> Option<MemoryReservation> {
-        self.try_reserve(BufferKind::Response, bytes)
+        self.try_reserve(RpcBufferKind::Response, bytes)
     }
 
     /// Grows the reservation for a running request's buffer towards `bytes`, in steps of at least
@@ -280,21 +280,25 @@ impl ClientConnection {
             _ if missing_bytes < LARGE_BUFFER_BYTES => true,
             Some(reservation) => reservation.try_grow(missing_bytes),
             None => {
-                *reservation = self.try_reserve(BufferKind::Request, missing_bytes);
+                *reservation = self.try_reserve(RpcBufferKind::Request, missing_bytes);
                 reservation.is_some()
             }
         }
     }
 
-    fn try_reserve(self: &Arc<Self>, kind: BufferKind, bytes: usize) -> Option<MemoryReservation> {
+    fn try_reserve(
+        self: &Arc<Self>,
+        kind: RpcBufferKind,
+        bytes: usize,
+    ) -> Option<MemoryReservation> {
         let mut reservation = MemoryReservation { connection: self.clone(), kind, bytes: 0 };
         reservation.try_grow(bytes).then_some(reservation)
     }
 
-    fn byte_counter(&self, kind: BufferKind) -> &AtomicUsize {
+    fn byte_counter(&self, kind: RpcBufferKind) -> &AtomicUsize {
         match kind {
-            BufferKind::Request => &self.request_bytes,
-            BufferKind::Response => &self.response_bytes,
+            RpcBufferKind::Request => &self.request_bytes,
+            RpcBufferKind::Response => &self.response_bytes,
         }
     }
 
@@ -368,8 +372,8 @@ mod tests {
     use super::*;
 
     /// Returns the connections of a port that was opened ten seconds ago.
-    fn test_port(count_max: usize) -> Arc<PortConnections> {
-        let mut port = PortConnections::new(count_max, CancellationToken::new());
+    fn test_port(count_max: usize) -> Arc<RpcPortConnections> {
+        let mut port = RpcPortConnections::new(count_max, CancellationToken::new());
         Arc::get_mut(&mut port).expect("there is no connection").started_at -=
             Duration::from_secs(10);
         port
@@ -377,7 +381,7 @@ mod tests {
 
     /// Opens a connection whose last activity was at the given time.
     fn open_connection(
-        port: &Arc<PortConnections>,
+        port: &Arc<RpcPortConnections>,
         last_activity_ms: u64,
     ) -> Option<ConnectionPermit> {
         let permit = port.register()?;

@@ -1,8 +1,8 @@
 //! Head change events, with derived values that are computed once for all subscribers.
 
-use super::event_relay::EventRelay;
+use super::subscription_events::SubscriptionEventRelay;
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_api::{HeadChange, HeadHistory, HeadHistoryCursor, HeadUpdate};
+use blockraft_api::{HeadChange, HeadChangeNotification, HeadHistory, HeadHistoryCursor};
 use blockraft_primitives::SealedBlock;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast;
@@ -37,14 +37,15 @@ pub(crate) struct ResumableHeadEvent {
 
 /// The source of head changes for block and log subscriptions that can be resumed on another
 /// member.
-pub(crate) type ResumableHeadRelay = EventRelay<HeadUpdate, ResumableHeadEvent>;
+pub(crate) type ResumableHeadRelay =
+    SubscriptionEventRelay<HeadChangeNotification, ResumableHeadEvent>;
 
 impl ResumableHeadRelay {
     /// Creates the relay that delivers the head history's updates to subscribers. Without a history
     /// it has no events.
     pub(crate) fn from_history(history: Option<&HeadHistory>) -> Self {
         let updates = history.map_or_else(|| broadcast::Sender::new(1), |it| it.updates.clone());
-        let prepare = |update: HeadUpdate| ResumableHeadEvent {
+        let prepare = |update: HeadChangeNotification| ResumableHeadEvent {
             event: HeadEvent::new(update.change),
             cursor: update.cursor,
         };

@@ -4,26 +4,26 @@
 //! second changes. New transactions extend its state where that gives the same result as a new
 //! build.
 
-mod extension;
+mod incremental_update;
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BuiltBlock, ExecutionDeadline, ExecutionOptions,
-    RingBufferSkippingState, build_block_parallel, next_block_header,
+    SystemSlotSkippingReader, build_block_parallel, next_block_header,
 };
 use blockraft_primitives::{
-    AdmissionId, SealedBlock, StateDiffIndex, Transaction,
+    PoolAdmissionId, SealedBlock, StateDiffIndex, Transaction,
     limits::{BLOCK_TX_COUNT_MAX, PENDING_BLOCK_BUILD_MS_MAX},
     without_blob_sidecar,
 };
 use blockraft_storage::StateView;
-use blockraft_txpool::{BlockCandidateOrder, InFlightNonces};
-use extension::ExtendableBlock;
+use blockraft_txpool::{CandidateTxOrder, InFlightNonces};
+use incremental_update::PendingBlockTotals;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -33,20 +33,20 @@ pub(crate) struct PendingBlock {
     /// The pending block as it was built. Its hash is zero, and its state root is the parent's.
     block: Arc<SealedBlock>,
     /// The applied log index and the pool's next admission id before the block was built.
-    block_watermark: AppliedWatermark,
+    block_watermark: LogAndPoolWatermark,
     /// The state after the pending block, and after the transactions that were appended to it
     /// since.
     view: StateView,
     /// The applied log index and the pool's next admission id before the state was built or last
     /// extended.
-    state_watermark: AppliedWatermark,
+    state_watermark: LogAndPoolWatermark,
     /// The totals needed to append new transactions; `None` if the state cannot be extended.
-    extension: Option<ExtendableBlock>,
+    extension: Option<PendingBlockTotals>,
 }
 
 /// The version of the chain and the pool: the index of the last applied log entry, and the pool's
 /// next admission id.
-type AppliedWatermark = (u64, AdmissionId);
+type LogAndPoolWatermark = (u64, PoolAdmissionId);
 
 impl RpcApi {
     /// Returns the pending block. It includes every transaction that was acknowledged before the
@@ -68,7 +68,7 @@ impl RpcApi {
     /// otherwise builds them.
     fn get_or_build_pending(
         &self,
-        catch_up: impl FnOnce(&mut PendingBlock, AppliedWatermark) -> bool,
+        catch_up: impl FnOnce(&mut PendingBlock, LogAndPoolWatermark) -> bool,
     ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
         let watermark = self.applied_watermark();
         let timestamp = self.next_block_timestamp(&self.store.head());
@@ -90,7 +90,7 @@ impl RpcApi {
     /// Builds the pending block. If `trial` is given, a fork's upstream values are read through it.
     pub(super) fn build_pending(
         &self,
-        trial: Option<Arc<blockraft_upstream::TrialRunStateReader>>,
+        trial: Option<Arc<blockraft_upstream::SpeculativeForkStateReader>>,
     ) -> RpcResult<PendingBlock> {
         let spec = self.chain_spec();
         let watermark = self.applied_watermark();
@@ -104,9 +104,9 @@ impl RpcApi {
         }
         let attributes = self.next_block_attributes(&parent);
         let header = next_block_header(&spec, &parent, &attributes);
-        let pool_candidates = pool.block_candidates_after(
+        let pool_candidates = pool.candidates_after_in_flight(
             &InFlightNonces::new(),
-            BlockCandidateOrder::for_chain(&spec, &development.controls),
+            CandidateTxOrder::for_chain(&spec, &development.controls),
             header.base_fee_per_gas.map_or(0, u128::from),
             BLOCK_TX_COUNT_MAX,
             header.gas_limit,
@@ -120,13 +120,14 @@ impl RpcApi {
             spec: &spec,
             parent: &parent,
             attributes: &attributes,
-            candidates: &candidates,
+            candidate_transactions: &candidates,
         };
         let (built, has_timed_out) = self.execute_pending(&input, head_view)?;
-        let edits = development.edits_on_block(parent.number).map(|edits| edits.diff_index.clone());
+        let edits =
+            development.account_edits_at_block(parent.number).map(|edits| edits.diff_index.clone());
         let changes = Arc::new(StateDiffIndex::stacked_on(edits, &built.diff));
         let extension =
-            ExtendableBlock::new(inputs, &input, &built, has_timed_out, changes.clone());
+            PendingBlockTotals::new(inputs, &input, &built, has_timed_out, changes.clone());
         let header = Header { state_root: parent.state_root, ..built.header };
         let block = SealedBlock {
             header: Sealed::new_unchecked(header, B256::ZERO),
@@ -159,7 +160,7 @@ impl RpcApi {
         let options = ExecutionOptions { deadline, code_cache, ..ExecutionOptions::default() };
         let built = build_block_parallel(
             input,
-            &RingBufferSkippingState::new(view, is_fork.then_some(input)),
+            &SystemSlotSkippingReader::new(view, is_fork.then_some(input)),
             options,
         );
         Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= expires_at))
@@ -167,9 +168,9 @@ impl RpcApi {
 
     /// Returns the index of the last applied entry, and the pool's next id, which advances slightly
     /// before its `Admit` entry counts as applied.
-    fn applied_watermark(&self) -> AppliedWatermark {
+    fn applied_watermark(&self) -> LogAndPoolWatermark {
         let applied = self.store.applied_position().position.map_or(0, |position| position.index);
-        (applied, self.pool.read().next_id())
+        (applied, self.pool.read().next_admission_id())
     }
 
     fn next_block_attributes(&self, head: &Header) -> BlockAttributes {
@@ -194,7 +195,7 @@ impl RpcApi {
         let earliest = head
             .timestamp
             .saturating_add(u64::from(self.next_block_options().block_time_ms >= 1000));
-        match &self.development {
+        match &self.dev_chain_backend {
             Some(development) => self.store.development_state().controls.next_block_timestamp(
                 development.now_ms(),
                 head,

@@ -53,7 +53,7 @@ pub(crate) struct WebSocketSession {
 }
 
 /// The state of one WebSocket message while it is handled. Its calls carry it in their extensions.
-pub(crate) struct MessageContext {
+pub(crate) struct WebSocketMessageContext {
     session: Arc<WebSocketSession>,
     read_permit: OnceCell<OwnedSemaphorePermit>,
     /// Tasks of new subscriptions. They start after the response, so that the client knows their
@@ -116,7 +116,7 @@ impl WebSocketSession {
     }
 }
 
-impl MessageContext {
+impl WebSocketMessageContext {
     pub(crate) fn new(session: Arc<WebSocketSession>) -> Self {
         Self {
             session,

@@ -1,7 +1,7 @@
 //! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the
 //! async threads.
 
-mod permits;
+mod semaphore;
 mod thread_pool;
 
 pub(crate) use thread_pool::{CancelToken, read_timeout_error};
@@ -11,7 +11,7 @@ use blockraft_primitives::limits::{
     RPC_CONCURRENT_CALL_COUNT_MAX, RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS,
     RPC_WORKER_QUEUE_TIMEOUT_MS,
 };
-use permits::TrackedSemaphore;
+use semaphore::TrackedSemaphore;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,

@@ -1,8 +1,8 @@
 //! Middleware that routes reads of pre-fork blocks, those up to the fork block, to the upstream.
 //!
-//! Each method declares its [`ForkRoute`], and only reads have one. Tags are resolved to numbers
-//! first. Upstream data above the fork block is never returned, because the upstream chain has
-//! advanced since.
+//! Each method declares its [`ForkRpcRouting`], and only reads have one. Tags are resolved to
+//! numbers first. Upstream data above the fork block is never returned, because the upstream chain
+//! has advanced since.
 
 mod address_search;
 mod block_ranges;
@@ -10,11 +10,11 @@ mod otterscan;
 
 use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{BlockParamLocation, ForkRoute, MethodDeclaration},
-        list_limits::{JsonMemoryWeights, TOO_MANY_ITEMS_MESSAGE},
+        method_metadata::{BlockParamLocation, ForkRpcRouting, RpcMethodProperties},
+        param_array_limits::{JsonDecodeMemoryCosts, TOO_MANY_ITEMS_MESSAGE},
         params::{check_param_count, is_unprefixed_hex, json_field, param_json_at},
         registry::ResponseEncoder,
     },
@@ -63,44 +63,50 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
     }
 
     /// Serves a call locally or from the fork's upstream node, according to its method's
-    /// [`ForkRoute`]. Parameters that do not parse are left to the local method, which reports the
-    /// error.
+    /// [`ForkRpcRouting`]. Parameters that do not parse are left to the local method, which reports
+    /// the error.
     async fn route(
         &self,
         base: &ForkBackend,
-        declaration: MethodDeclaration,
+        declaration: RpcMethodProperties,
         mut method: &str,
         params: &str,
     ) -> ForkRoutingResult {
-        let MethodDeclaration { block_param, fork_route: route, .. } = declaration;
+        let RpcMethodProperties { block_param, fork_route: route, .. } = declaration;
         let fork_block = base.origin().number;
         let call = || self.decode_call(method, params);
         // The last block for which the upstream serves the call.
         let last_upstream_block = match route {
-            ForkRoute::Local => return Ok(None),
-            ForkRoute::StateOrTxIndex(index, key) if has_transaction_index(params, index, key) => {
+            ForkRpcRouting::Local => return Ok(None),
+            ForkRpcRouting::StateOrTxIndex(index, key)
+                if has_transaction_index(params, index, key) =>
+            {
                 Some(fork_block)
             }
-            ForkRoute::State | ForkRoute::StateOrTxIndex(..) | ForkRoute::StateEnumeration => {
-                fork_block.checked_sub(1)
-            }
-            ForkRoute::Block | ForkRoute::Proof => Some(fork_block),
-            ForkRoute::BlockAlias(standard) => {
+            ForkRpcRouting::State
+            | ForkRpcRouting::StateOrTxIndex(..)
+            | ForkRpcRouting::StateEnumeration => fork_block.checked_sub(1),
+            ForkRpcRouting::Block | ForkRpcRouting::Proof => Some(fork_block),
+            ForkRpcRouting::BlockAlias(standard) => {
                 method = standard;
                 Some(fork_block)
             }
-            ForkRoute::EncodedBlock => return route_encoded_block(base, call()?).await,
-            ForkRoute::BlockPair => return self.route_block_pair(base, call()?).await,
-            ForkRoute::Transaction => return self.route_transaction(base, call()?, false).await,
-            ForkRoute::Receipt => return self.route_transaction(base, call()?, true).await,
-            ForkRoute::SplitRange(range) => return self.route_range(base, range, call()?).await,
-            ForkRoute::OtterscanBlock(result) => {
+            ForkRpcRouting::EncodedBlock => return route_encoded_block(base, call()?).await,
+            ForkRpcRouting::BlockPair => return self.route_block_pair(base, call()?).await,
+            ForkRpcRouting::Transaction => {
+                return self.route_transaction(base, call()?, false).await;
+            }
+            ForkRpcRouting::Receipt => return self.route_transaction(base, call()?, true).await,
+            ForkRpcRouting::SplitRange(range) => {
+                return self.route_range(base, range, call()?).await;
+            }
+            ForkRpcRouting::OtterscanBlock(result) => {
                 return self.route_explorer_block(base, result, call()?).await;
             }
-            ForkRoute::OtterscanTrace(result) => {
+            ForkRpcRouting::OtterscanTrace(result) => {
                 return self.route_explorer_trace(base, result, call()?).await;
             }
-            ForkRoute::OtterscanSearch(direction) => {
+            ForkRpcRouting::OtterscanSearch(direction) => {
                 return self.route_explorer_search(base, direction, call()?).await;
             }
         };
@@ -109,10 +115,10 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         let number = self.resolve_block_id(base, id).await?;
         let Some(number) = number.filter(|number| Some(*number) <= last_upstream_block) else {
             return match route {
-                ForkRoute::Proof => Err(RpcError::server(format!(
+                ForkRpcRouting::Proof => Err(RpcError::server(format!(
                     "a fork has no proofs above block {fork_block}, at which it begins"
                 ))),
-                ForkRoute::StateEnumeration => Err(RpcError::server(
+                ForkRpcRouting::StateEnumeration => Err(RpcError::server(
                     "a fork cannot list the state of the chain that it continues",
                 )),
                 _ => Ok(None),
@@ -147,8 +153,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         for (index, param) in params.iter_mut().enumerate() {
             let number = number.filter(|_| index == block_index);
             if number.is_some() {
-                JsonMemoryWeights::FREE_FORM.check_density(index, param.get())?;
-            } else if JsonMemoryWeights::FREE_FORM.is_too_dense(param.get()) {
+                JsonDecodeMemoryCosts::FREE_FORM.check_density(index, param.get())?;
+            } else if JsonDecodeMemoryCosts::FREE_FORM.is_too_dense(param.get()) {
                 continue;
             }
             let Some(mut value) = self.decode_value(param.get()) else { continue };
@@ -164,7 +170,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
 
     /// Decodes a call's parameters into the form that the fork's upstream node accepts.
     fn decode_call(&self, method: &str, params: &str) -> RpcResult<UpstreamCall> {
-        if JsonMemoryWeights::FREE_FORM.is_too_dense(params) {
+        if JsonDecodeMemoryCosts::FREE_FORM.is_too_dense(params) {
             return Err(RpcError::invalid_params(TOO_MANY_ITEMS_MESSAGE));
         }
         Ok(UpstreamCall::new(method, self.decode_value(params).unwrap_or_else(|| json!([]))))
@@ -179,7 +185,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             }
             BlockParamLocation::None | BlockParamLocation::Range(_) => return None,
         };
-        if JsonMemoryWeights::FREE_FORM.is_too_dense(json) {
+        if JsonDecodeMemoryCosts::FREE_FORM.is_too_dense(json) {
             return None;
         }
         let id = Option::<BlockId>::deserialize(self.decode_value(json)?).ok()?;
@@ -340,7 +346,7 @@ impl<S: InnerRpcService> RpcServiceT for ForkRoutingLayer<S> {
         let routed = self.api.fork_backend().and_then(|base| {
             let route = self.routes.get(&*request.method)?;
             // The local method refuses a call without its key, or with too many items.
-            let is_routed = route.declaration.fork_route != ForkRoute::Local
+            let is_routed = route.declaration.fork_route != ForkRpcRouting::Local
                 && route.check_access_and_limits(&request).is_ok();
             is_routed.then_some((base, route))
         });

@@ -1,10 +1,10 @@
 //! The methods of one port, each with its declaration and its callback.
 
 use crate::{
-    context::{admin_key::is_admin, test_key::is_unauthenticated},
+    context::{admin_api_key::is_admin, dev_method_auth::is_unauthenticated},
     error::{RpcError, RpcResult, UNAUTHORIZED_CODE},
     methods::{
-        declaration::{MethodAccess, MethodDeclaration, ResponseSizeLimit},
+        method_metadata::{ResponseSizeLimit, RpcMethodCredential, RpcMethodProperties},
         registry::MethodRegistry,
     },
 };
@@ -18,7 +18,7 @@ pub(super) type MethodRoutes = HashMap<&'static str, MethodRoute>;
 
 /// The properties of one RPC method that a port's middleware needs to route and limit its calls.
 pub(super) struct MethodRoute {
-    pub(super) declaration: MethodDeclaration,
+    pub(super) declaration: RpcMethodProperties,
     pub(super) callback: MethodCallback,
     /// Whether a call over a WebSocket waits for a permit, because its response may be long.
     pub(super) needs_read_permit: bool,
@@ -48,19 +48,19 @@ impl MethodRoute {
     /// parameters has too many items.
     pub(super) fn check_access_and_limits(&self, request: &Request<'_>) -> RpcResult<()> {
         match self.declaration.access {
-            MethodAccess::AdminKey if !is_admin() => {
+            RpcMethodCredential::AdminKey if !is_admin() => {
                 Err(RpcError::new(UNAUTHORIZED_CODE, "Unauthorized"))
             }
-            MethodAccess::TestKey if is_unauthenticated() => Err(RpcError::server(format!(
+            RpcMethodCredential::TestKey if is_unauthenticated() => Err(RpcError::server(format!(
                 "{} needs this node's test key: at the end of the URL, or as `Authorization: Bearer KEY`",
                 request.method
             ))),
-            MethodAccess::Public
-            | MethodAccess::AdminKey
-            | MethodAccess::TestKey
-            | MethodAccess::EngineToken => {
+            RpcMethodCredential::Public
+            | RpcMethodCredential::AdminKey
+            | RpcMethodCredential::TestKey
+            | RpcMethodCredential::EngineToken => {
                 let params = request.params.as_deref().map_or("", |params| params.get());
-                self.declaration.list_limits.iter().try_for_each(|limit| limit.check(params))
+                self.declaration.param_list_limits.iter().try_for_each(|limit| limit.check(params))
             }
         }
     }

@@ -3,16 +3,16 @@
 
 use super::{
     InnerRpcService,
-    batches::{entry_method_name, run_batch_entry},
+    batch_requests::{entry_method_name, run_batch_entry},
     method_routes::MethodRoutes,
     notification_to_call, upstream_fallback,
 };
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
-        eth::submission::SEND_RAW_TRANSACTION_METHOD, list_limits::JsonMemoryWeights, params,
-        registry::ResponseEncoder,
+        eth::send_transaction::SEND_RAW_TRANSACTION_METHOD,
+        param_array_limits::JsonDecodeMemoryCosts, params, registry::ResponseEncoder,
     },
 };
 use alloy_primitives::Bytes;
@@ -30,13 +30,13 @@ use jsonrpsee::{
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub(super) struct MethodService {
+pub(super) struct RpcMethodService {
     api: Arc<RpcApi>,
     routes: Arc<MethodRoutes>,
     response_bytes_max: usize,
 }
 
-impl MethodService {
+impl RpcMethodService {
     pub(super) fn new(
         api: Arc<RpcApi>,
         routes: Arc<MethodRoutes>,
@@ -70,9 +70,9 @@ impl MethodService {
     }
 }
 
-impl InnerRpcService for MethodService {}
+impl InnerRpcService for RpcMethodService {}
 
-impl RpcServiceT for MethodService {
+impl RpcServiceT for RpcMethodService {
     type MethodResponse = MethodResponse;
     type NotificationResponse = ();
     type BatchResponse = Vec<MethodResponse>;
@@ -100,7 +100,7 @@ impl RpcServiceT for MethodService {
                     && self.api.backend.follow_backend().is_some()
                     && !params
                         .as_str()
-                        .is_some_and(|json| JsonMemoryWeights::FREE_FORM.is_too_dense(json));
+                        .is_some_and(|json| JsonDecodeMemoryCosts::FREE_FORM.is_too_dense(json));
                 let forwarded = may_forward.then(|| {
                     let params = params.parse::<Vec<_>>().unwrap_or_default();
                     let call = UpstreamCall::new(&method, serde_json::Value::Array(params));

@@ -2,8 +2,8 @@
 //! and the fee suggestions.
 
 use crate::{
-    context::api::RpcApi,
-    methods::{declaration::FollowerRoute, registry::ResponseEncoder},
+    context::shared_state::RpcApi,
+    methods::{method_metadata::UpstreamRpcRouting, registry::ResponseEncoder},
 };
 use alloy_primitives::U64;
 use blockraft_api::ChainFollowBackend;
@@ -15,15 +15,15 @@ use std::sync::Arc;
 
 /// Returns whether a node that follows another chain may take a method's result from its upstream
 /// node. The gateway forwards submissions.
-pub(super) fn may_query_upstream(route: FollowerRoute) -> bool {
-    !matches!(route, FollowerRoute::Local | FollowerRoute::Submission)
+pub(super) fn may_query_upstream(route: UpstreamRpcRouting) -> bool {
+    !matches!(route, UpstreamRpcRouting::Local | UpstreamRpcRouting::Submission)
 }
 
-/// Returns the upstream's result if the method's `FollowerRoute` requires it and the upstream
+/// Returns the upstream's result if the method's `UpstreamRpcRouting` requires it and the upstream
 /// responds, and the local response otherwise.
 pub(super) async fn respond_with_upstream_fallback(
     api: Arc<RpcApi>,
-    route: FollowerRoute,
+    route: UpstreamRpcRouting,
     call: UpstreamCall,
     local: impl Future<Output = MethodResponse>,
     responder: ResponseEncoder<'static>,
@@ -35,17 +35,17 @@ pub(super) async fn respond_with_upstream_fallback(
     let local_result =
         serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
     let result = match route {
-        FollowerRoute::PendingNonce if call.params[1] == "pending" => {
+        UpstreamRpcRouting::PendingNonce if call.params[1] == "pending" => {
             upstream_pending_nonce(follower, call, &local_result).await
         }
-        FollowerRoute::UnknownTransaction if local_result.is_null() => {
+        UpstreamRpcRouting::UnknownTransaction if local_result.is_null() => {
             follower.query_upstream(call).await.map(clear_block_fields)
         }
-        FollowerRoute::FeeSuggestion => upstream_fee_suggestion(&api, follower, call).await,
-        FollowerRoute::PendingNonce
-        | FollowerRoute::UnknownTransaction
-        | FollowerRoute::Local
-        | FollowerRoute::Submission => None,
+        UpstreamRpcRouting::FeeSuggestion => upstream_fee_suggestion(&api, follower, call).await,
+        UpstreamRpcRouting::PendingNonce
+        | UpstreamRpcRouting::UnknownTransaction
+        | UpstreamRpcRouting::Local
+        | UpstreamRpcRouting::Submission => None,
     };
     result.map_or(local, |result| responder.respond(Ok(result)))
 }

@@ -2,19 +2,23 @@
 //! chain's configuration.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use blockraft_api::MemberStatus;
 use serde_json::{Value, json};
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::Inline, "admin_nodeInfo", LOCAL_READ, |api, ()| Ok(node_info(api)));
-    module.add(MethodRunMode::Inline, "admin_peers", LOCAL_READ, |api, ()| Ok(peer_infos(api)));
-    module.add(MethodRunMode::Inline, "debug_chainConfig", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "admin_nodeInfo", LOCAL_READ, |api, ()| {
+        Ok(node_info(api))
+    });
+    module.add(RpcMethodThreadPolicy::Inline, "admin_peers", LOCAL_READ, |api, ()| {
+        Ok(peer_infos(api))
+    });
+    module.add(RpcMethodThreadPolicy::Inline, "debug_chainConfig", LOCAL_READ, |api, ()| {
         Ok(api.chain_spec().config().clone())
     });
 }

@@ -5,29 +5,31 @@
 
 mod blobs;
 mod block_wall_time;
-mod bundle;
+mod call_bundle;
 mod debug_methods;
+mod dialect_selection;
 mod errors;
-mod estimate;
+mod gas_estimation;
 mod param_rewrites;
 mod response_rewrites;
-mod rules;
 mod wallet;
 
 pub(crate) use blobs::RecentBlobCache;
-pub(crate) use rules::rpc_rules_for_chain;
+pub(crate) use dialect_selection::rpc_rules_for_chain;
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{LOCAL_READ, TEST_COMMAND},
         development::{
             AnvilMiningInterval, mine_at_intervals, node_info, reset_chain, set_rpc_url,
         },
         eth::logs::{LogFilter, is_small_log_search},
+        method_metadata::{LOCAL_READ, TEST_COMMAND},
         params::{FreeFormParam, IgnoredParam},
-        registry::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
+        registry::{
+            MethodRegistry, RpcMethodDeclarationSource::Replacement, RpcMethodThreadPolicy,
+        },
     },
 };
 use alloy_consensus::Transaction as _;
@@ -35,7 +37,7 @@ use alloy_primitives::{B256, U256};
 use block_wall_time::HeadWallTimeRecorder;
 use blockraft_api::Quantity;
 use blockraft_primitives::{DevelopmentCommand as Command, DevelopmentControlChange};
-use rules::anvil_options;
+use dialect_selection::anvil_options;
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -44,10 +46,10 @@ const DEFAULT_TIP_WEI: u128 = 1_000_000_000;
 
 /// The caches of recent blobs and of block arrival times that anvil's methods read. Each needs a
 /// background task to stay current.
-pub(crate) type AnvilRecorders = (Arc<RecentBlobCache>, Arc<HeadWallTimeRecorder>);
+pub(crate) type AnvilBackgroundRecorders = (Arc<RecentBlobCache>, Arc<HeadWallTimeRecorder>);
 
 /// Makes the registered RPC methods behave like anvil's, if the chain is configured for that.
-pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
+pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilBackgroundRecorders> {
     let api = module.api().clone();
     anvil_options(&api.store)?;
     let blobs = Arc::new(RecentBlobCache::new(&api));
@@ -65,24 +67,27 @@ pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilRecorders> {
 /// Adds and replaces the methods that every anvil-compatible node serves.
 pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     blobs::register(module);
-    bundle::register(module);
+    call_bundle::register(module);
     debug_methods::register(module);
     block_wall_time::register(module);
     wallet::register_public_methods(module);
-    module.add(MethodRunMode::ShortRead, "eth_gasPrice", Replacement, |api, ()| {
+    module.add(RpcMethodThreadPolicy::ShortRead, "eth_gasPrice", Replacement, |api, ()| {
         suggested_gas_price(api).map(U256::from)
     });
-    module.add(MethodRunMode::ShortRead, "eth_maxPriorityFeePerGas", Replacement, |api, ()| {
-        suggested_tip(api).map(U256::from)
-    });
-    module.add_cancellable(
-        MethodRunMode::EvmCall,
-        "eth_estimateGas",
+    module.add(
+        RpcMethodThreadPolicy::ShortRead,
+        "eth_maxPriorityFeePerGas",
         Replacement,
-        estimate::estimate_gas,
+        |api, ()| suggested_tip(api).map(U256::from),
     );
     module.add_cancellable(
-        MethodRunMode::Search(is_small_log_search),
+        RpcMethodThreadPolicy::EvmCall,
+        "eth_estimateGas",
+        Replacement,
+        gas_estimation::estimate_gas,
+    );
+    module.add_cancellable(
+        RpcMethodThreadPolicy::Search(is_small_log_search),
         "eth_getLogs",
         Replacement,
         |api, (filter,): (LogFilter,), cancel| {
@@ -90,18 +95,18 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
             api.get_logs(&filter, cancel)
         },
     );
-    module.add(MethodRunMode::Inline, "eth_networkId", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_networkId", LOCAL_READ, |api, ()| {
         Ok(api.chain_spec().chain_id.to_string())
     });
-    module.add(MethodRunMode::Inline, "eth_hashrate", LOCAL_READ, |_, ()| Ok(U256::ZERO));
-    module.add(MethodRunMode::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
+    module.add(RpcMethodThreadPolicy::Inline, "eth_hashrate", LOCAL_READ, |_, ()| Ok(U256::ZERO));
+    module.add(RpcMethodThreadPolicy::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
 }
 
 /// Registers the test methods that anvil interprets differently from Hardhat, and those that only
 /// anvil-compatible nodes serve.
 pub(super) fn register_test_methods(module: &mut MethodRegistry) {
     wallet::register(module);
-    module.add(MethodRunMode::Read, "anvil_nodeInfo", Replacement, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Read, "anvil_nodeInfo", Replacement, |api, ()| {
         node_info(api, suggested_gas_price(api)?)
     });
     module.add_async("hardhat_mine", Replacement, mine_at_intervals);
@@ -138,7 +143,7 @@ pub(super) fn register_test_methods(module: &mut MethodRegistry) {
         api.set_dev_control(DevelopmentControlChange::GasPrice(price)).await
     });
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         "anvil_impersonateSignature",
         TEST_COMMAND,
         |_, _: (IgnoredParam, IgnoredParam)| -> RpcResult<()> {

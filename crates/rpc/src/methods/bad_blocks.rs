@@ -1,10 +1,10 @@
 //! `debug_getBadBlocks`: payloads that this member checked and found invalid.
 
 use crate::{
-    context::{convert, sender_recovery},
+    context::{json_conversion, sender_recovery},
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -13,7 +13,7 @@ use blockraft_primitives::{ChainSpec, SealedBlock};
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::EvmCall, "debug_getBadBlocks", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::EvmCall, "debug_getBadBlocks", LOCAL_READ, |api, ()| {
         Ok(api
             .backend
             .bad_blocks()
@@ -45,6 +45,6 @@ impl BadBlock {
             withdrawals: block.body.withdrawals.clone(),
         };
         let rlp = alloy_rlp::encode(block).into();
-        Self { hash: sealed.hash(), block: convert::to_rpc_block(&sealed, true), rlp }
+        Self { hash: sealed.hash(), block: json_conversion::to_rpc_block(&sealed, true), rlp }
     }
 }

@@ -2,14 +2,16 @@
 //! block is not added to the chain.
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{MethodAccess, MethodDeclaration, PoolReadCondition, state_read_at_param},
         engine::encode_payload_in_newest_version,
-        list_limits::check_transaction_count,
+        method_metadata::{
+            PoolReadCondition, RpcMethodCredential, RpcMethodProperties, state_read_at_param,
+        },
+        param_array_limits::check_transaction_count,
         params::decode_transaction,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::{Block, BlockBody, Typed2718};
@@ -23,13 +25,13 @@ use serde_json::value::RawValue;
 /// Registers `testing_buildBlockV1`. It is only for development nodes, because it lets any caller
 /// make the node build blocks.
 pub(crate) fn register(module: &mut MethodRegistry) {
-    let declaration = MethodDeclaration {
-        access: MethodAccess::TestKey,
-        pool_read: PoolReadCondition::Always,
+    let declaration = RpcMethodProperties {
+        access: RpcMethodCredential::TestKey,
+        pool_read_condition: PoolReadCondition::Always,
         ..state_read_at_param(0)
     };
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "testing_buildBlockV1",
         declaration,
         build_test_block,

@@ -4,10 +4,10 @@
 mod erc20_tokens;
 mod fork_reset;
 mod node_metadata;
-mod saved_state;
 mod state_dump;
+mod state_dump_format;
+pub(crate) mod state_dump_index;
 pub(crate) mod state_files;
-pub(crate) mod state_index;
 mod state_load;
 mod tenderly;
 
@@ -15,13 +15,16 @@ pub(super) use fork_reset::{reset_chain, set_rpc_url};
 pub(super) use node_metadata::node_info;
 
 use crate::{
-    context::{api::RpcApi, convert, retry::request_stamp::current_unknown_outcome_advice},
+    context::{
+        json_conversion, proxy_retry::idempotency_key::current_unknown_outcome_advice,
+        shared_state::RpcApi,
+    },
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
-        declaration::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
         eth::state::parse_storage_slot,
+        method_metadata::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
         params::{FreeFormParam, FreeTextParam, FromParams, IgnoredParam, RpcParam},
-        registry::{MethodNames, MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodNames, RpcMethodThreadPolicy},
         transaction_args::TransactionArgs,
     },
 };
@@ -42,7 +45,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     register_pool_methods(module);
     node_metadata::register(module);
     module.add(
-        MethodRunMode::Scan,
+        RpcMethodThreadPolicy::Scan,
         ["anvil_dumpState", "hardhat_dumpState"],
         TEST_READ,
         |api, _: (IgnoredParam,)| state_dump::dump_state(api),
@@ -61,7 +64,7 @@ impl MethodRegistry {
     /// Registers a test method that changes one setting of a development chain, and returns `null`.
     fn add_control_setter<P: FromParams + 'static>(
         &mut self,
-        names: impl MethodNames,
+        names: impl RpcMethodNames,
         control: fn(P) -> DevelopmentControlChange,
     ) {
         self.add_async(names, TEST_COMMAND, move |api, params| set_control(api, control(params)));
@@ -70,7 +73,7 @@ impl MethodRegistry {
 
 fn register_replay_methods(module: &mut MethodRegistry) {
     module.add(
-        MethodRunMode::Scan,
+        RpcMethodThreadPolicy::Scan,
         "blockraft_replayUpload",
         TEST_COMMAND,
         |api, (Quantity(offset), chunk): (Quantity, Bytes)| {
@@ -169,7 +172,7 @@ fn register_block_methods(module: &mut MethodRegistry) {
         let numbers = api.mine_with_options(options).await?;
         let reader = api.clone();
         let block = move |number: u64| {
-            Ok(reader.store.block(number)?.map(|block| convert::to_rpc_block(&block, true)))
+            Ok(reader.store.block(number)?.map(|block| json_conversion::to_rpc_block(&block, true)))
         };
         api.workers.run_read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
@@ -255,9 +258,11 @@ fn register_block_methods(module: &mut MethodRegistry) {
         },
     );
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
-    module.add(MethodRunMode::Inline, names, TEST_READ, |api, ()| Ok(api.makes_instant_blocks()));
+    module.add(RpcMethodThreadPolicy::Inline, names, TEST_READ, |api, ()| {
+        Ok(api.makes_instant_blocks())
+    });
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         ["anvil_getIntervalMining", "hardhat_getIntervalMining"],
         TEST_READ,
         |api, ()| {
@@ -323,7 +328,7 @@ fn register_time_methods(module: &mut MethodRegistry) {
         api.set_dev_control(DevelopmentControlChange::TimestampInterval(None)).await?;
         Ok(had_interval)
     });
-    module.add(MethodRunMode::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
         Ok(Some(api.store.genesis().header.timestamp))
     });
 }
@@ -677,25 +682,4 @@ impl From<DevelopmentError> for RpcError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn mining_intervals_parse_as_seconds_or_milliseconds() {
-        let interval_ms =
-            |value: Value| HardhatMiningInterval::decode(0, &value.to_string()).map(|ms| ms.0);
-        let rows = [
-            (json!(1), 1000),
-            (json!("0x5"), 5000),
-            (json!(0), 0),
-            (json!(500), 500),
-            (json!(2000), 2000),
-            (json!([3000, 6000]), 6000),
-        ];
-        for (value, expected) in rows {
-            assert_eq!(interval_ms(value).expect("a number"), expected);
-        }
-        assert!(interval_ms(json!([])).is_err() && interval_ms(json!("soon")).is_err());
-    }
-}
+mod tests;

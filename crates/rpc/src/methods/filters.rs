@@ -2,40 +2,41 @@
 //! when they are not polled; `failover.rs` serves them at every member, and continues them when
 //! their owner fails.
 
-mod checkpoint;
+mod block_cursor;
 mod delivery_tracking;
 mod failover;
+mod failover_checkpoint;
+mod failover_records;
 mod pending_tx_queue;
-mod progress;
-mod records;
 
-pub(crate) use failover::ClusterFilters;
+pub(crate) use failover::ReplicatedEthFilters;
 
 use crate::{
     context::{
-        api::RpcApi, convert, retry::request_stamp::ForwardedRequestId, workers::CancelToken,
+        json_conversion, proxy_retry::idempotency_key::ForwardedRequestId, shared_state::RpcApi,
+        workers::CancelToken,
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, BlockRangeQuery, ForkRoute, LOCAL_READ, MethodDeclaration,
-            ResponseSizeLimit, read_with_block_param,
-        },
         eth::logs::LogFilter,
+        method_metadata::{
+            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, LOCAL_READ, ResponseSizeLimit,
+            RpcMethodProperties, read_with_block_param,
+        },
         registry::{MethodRegistry, to_raw_json},
     },
 };
 use alloy_primitives::{B128, U128};
+use block_cursor::EthFilterProgress;
 use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
-use checkpoint::FilterCheckpoint;
 use delivery_tracking::PollDeliveryRecord;
+use failover_checkpoint::FilterCheckpoint;
+use failover_records::{FilterRecord, MemberProcessId};
 use parking_lot::Mutex;
 use pending_tx_queue::PendingTxQueue;
-use progress::FilterProgress;
-use records::{FilterRecord, MemberProcessId};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -72,27 +73,27 @@ impl FilterMethod {
 }
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    type SharedFilters = Arc<ClusterFilters>;
+    type SharedEthFilters = Arc<ReplicatedEthFilters>;
     let new_filter = read_with_block_param(
         BlockParamLocation::Range(0),
-        ForkRoute::SplitRange(BlockRangeQuery::NewFilter),
+        ForkRpcRouting::SplitRange(BlockRangeQuery::NewFilter),
     );
     module.add_async_with_service(
         "eth_newFilter",
         new_filter,
-        |_, filters: SharedFilters, (filter,): (LogFilter,)| async move {
+        |_, filters: SharedEthFilters, (filter,): (LogFilter,)| async move {
             filters.install(FilterKind::Logs(Arc::new(filter.validated()?))).await
         },
     );
     module.add_async_with_service(
         "eth_newBlockFilter",
         LOCAL_READ,
-        |_, filters: SharedFilters, ()| filters.install(FilterKind::Blocks),
+        |_, filters: SharedEthFilters, ()| filters.install(FilterKind::Blocks),
     );
     module.add_async_with_service(
         "eth_newPendingTransactionFilter",
         LOCAL_READ,
-        |_, filters: SharedFilters, (full,): (Option<bool>,)| {
+        |_, filters: SharedEthFilters, (full,): (Option<bool>,)| {
             filters.install(FilterKind::PendingTransactions {
                 position: 0,
                 full: full.unwrap_or(false),
@@ -102,21 +103,23 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     for (method, fork_route, response_limit) in [
         (
             FilterMethod::Changes,
-            ForkRoute::SplitRange(BlockRangeQuery::FilterChanges),
+            ForkRpcRouting::SplitRange(BlockRangeQuery::FilterChanges),
             ResponseSizeLimit::WholeBlock,
         ),
         (
             FilterMethod::Logs,
-            ForkRoute::SplitRange(BlockRangeQuery::FilterLogs),
+            ForkRpcRouting::SplitRange(BlockRangeQuery::FilterLogs),
             ResponseSizeLimit::WholeBlock,
         ),
-        (FilterMethod::Uninstall, ForkRoute::Local, ResponseSizeLimit::Standard),
+        (FilterMethod::Uninstall, ForkRpcRouting::Local, ResponseSizeLimit::Standard),
     ] {
-        let declaration = MethodDeclaration { fork_route, response_limit, ..LOCAL_READ };
+        let declaration = RpcMethodProperties { fork_route, response_limit, ..LOCAL_READ };
         module.add_async_with_service(
             method.name(),
             declaration,
-            move |_, filters: SharedFilters, (id,): (U128,)| filters.handle_client_call(id, method),
+            move |_, filters: SharedEthFilters, (id,): (U128,)| {
+                filters.handle_client_call(id, method)
+            },
         );
     }
 }
@@ -129,7 +132,7 @@ fn local_member_bits(api: &RpcApi) -> u64 {
 /// The `eth_newFilter` filters that are installed on this member. Locks are taken in this order:
 /// `installed`, a filter, `pending_queue`.
 #[derive(Debug, Default)]
-struct LocalFilters {
+struct LocalEthFilters {
     /// The installed filters by id. As in geth, an id is a quantity.
     installed: Mutex<BTreeMap<U128, LocalFilterEntry>>,
     pending_queue: Mutex<PendingTxQueue>,
@@ -144,7 +147,7 @@ struct LocalFilterEntry {
     last_gateway: Option<MemberProcessId>,
 }
 
-impl LocalFilters {
+impl LocalEthFilters {
     /// Removes idle filters, and the pending transactions that no filter has left to report.
     fn remove_idle(&self, now: Instant) {
         let idle = Duration::from_millis(RPC_FILTER_IDLE_TIMEOUT_MS);
@@ -169,7 +172,7 @@ impl LocalFilters {
 #[derive(Debug)]
 struct InstalledFilter {
     kind: FilterKind,
-    progress: FilterProgress,
+    progress: EthFilterProgress,
     last_used_at: Instant,
     /// The number of [`FilterProgressSnapshot`]s that were taken of this filter, which orders its
     /// replicated records.
@@ -206,11 +209,11 @@ enum FilterKind {
     },
 }
 
-impl LocalFilters {
+impl LocalEthFilters {
     fn install(&self, api: &RpcApi, kind: FilterKind) -> RpcResult<(U128, FilterCheckpoint)> {
         let progress = match kind {
-            FilterKind::PendingTransactions { .. } => FilterProgress::default(),
-            _ => FilterProgress::new(api, kind.first_poll_block(api).unwrap_or(u64::MAX))?,
+            FilterKind::PendingTransactions { .. } => EthFilterProgress::default(),
+            _ => EthFilterProgress::new(api, kind.first_poll_block(api).unwrap_or(u64::MAX))?,
         };
         let random = U128::from_be_bytes(B128::random().0);
         let id = (random << FILTER_ID_MEMBER_BITS) | U128::from(local_member_bits(api));
@@ -233,7 +236,7 @@ impl LocalFilters {
         let log_filter = criteria.as_deref();
         let progress = if let (Some(delivered), Some(request)) = (delivered, request)
             && delivered.deliveries.is_tracked_by(request)
-            && let Some(progress) = FilterProgress::resume_after_delivery(
+            && let Some(progress) = EthFilterProgress::resume_after_delivery(
                 api,
                 delivered,
                 unwind_count,
@@ -242,7 +245,7 @@ impl LocalFilters {
             )? {
             progress
         } else {
-            FilterProgress::resume_from_checkpoint(
+            EthFilterProgress::resume_from_checkpoint(
                 api,
                 checkpoint,
                 unwind_count,
@@ -254,7 +257,7 @@ impl LocalFilters {
         Ok(())
     }
 
-    fn insert(&self, api: &RpcApi, id: U128, mut kind: FilterKind, progress: FilterProgress) {
+    fn insert(&self, api: &RpcApi, id: U128, mut kind: FilterKind, progress: EthFilterProgress) {
         let mut filters = self.installed.lock();
         // Under that lock: a sweep before the filter is inserted would drop its transactions.
         if let FilterKind::PendingTransactions { position, .. } = &mut kind {
@@ -312,8 +315,8 @@ impl LocalFilters {
         Ok((to_raw_json(&api.get_logs(log_filter, cancel)?)?, filter.take_snapshot(api)))
     }
 
-    /// Returns the changes since a filter's last poll. See [`FilterProgress::start_poll`] for the
-    /// events that are repeated.
+    /// Returns the changes since a filter's last poll. See [`EthFilterProgress::start_poll`] for
+    /// the events that are repeated.
     fn poll_changes(
         &self,
         api: &RpcApi,
@@ -364,7 +367,7 @@ fn encode_pending_up_to_limit(unread: &[Transaction], full: bool) -> RpcResult<V
     let mut bytes = 0;
     for tx in unread {
         let json = if full {
-            to_raw_json(&convert::to_rpc_pool_transaction(tx))?
+            to_raw_json(&json_conversion::to_rpc_pool_transaction(tx))?
         } else {
             to_raw_json(tx.tx_hash())?
         };
@@ -398,7 +401,7 @@ mod tests {
 
     #[test]
     fn idle_filter_is_expired_and_unsubscribed() {
-        let filters = LocalFilters::default();
+        let filters = LocalEthFilters::default();
         let pending = broadcast::Sender::new(1);
         let kind = FilterKind::PendingTransactions {
             position: filters.pending_queue.lock().subscribe(&pending),
@@ -407,7 +410,7 @@ mod tests {
         let last_used_at = Instant::now();
         let filter = InstalledFilter {
             kind,
-            progress: FilterProgress::default(),
+            progress: EthFilterProgress::default(),
             last_used_at,
             sequence: 0,
         };

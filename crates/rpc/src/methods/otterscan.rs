@@ -3,20 +3,20 @@
 
 use crate::{
     context::{
-        api::RpcApi,
-        convert,
+        json_conversion,
+        shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, ForkRoute, LOCAL_READ, MINED_TX_READ, MethodDeclaration,
-            OtterscanBlockQuery, OtterscanSearchDirection, OtterscanTraceQuery,
+        eth::reexecution::reexecute_transaction,
+        method_metadata::{
+            BlockParamLocation, ForkRpcRouting, LOCAL_READ, MINED_TX_READ, OtterscanBlockQuery,
+            OtterscanSearchDirection, OtterscanTraceQuery, RpcMethodProperties,
             read_with_block_param,
         },
-        eth::reexecution::reexecute_transaction,
         params::RpcParam,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         trace::{
             block_call_traces, block_reward_amounts, call_traces_with_created_addresses,
             transaction_call_traces,
@@ -41,7 +41,7 @@ use blockraft_primitives::{
     Receipt, SealedBlock, StateReader, Transaction,
     limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
 };
-use blockraft_storage::{SearchOrder, StateView};
+use blockraft_storage::{BlockSearchOrder, StateView};
 use revm::context::result::ExecutionResult;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -59,86 +59,90 @@ const CREATION_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let block = |index, result| {
-        read_with_block_param(BlockParamLocation::Index(index), ForkRoute::OtterscanBlock(result))
+        read_with_block_param(
+            BlockParamLocation::Index(index),
+            ForkRpcRouting::OtterscanBlock(result),
+        )
     };
-    let trace = |result| MethodDeclaration {
-        fork_route: ForkRoute::OtterscanTrace(result),
+    let trace = |result| RpcMethodProperties {
+        fork_route: ForkRpcRouting::OtterscanTrace(result),
         ..MINED_TX_READ
     };
-    let search = |direction| MethodDeclaration {
-        fork_route: ForkRoute::OtterscanSearch(direction),
+    let search = |direction| RpcMethodProperties {
+        fork_route: ForkRpcRouting::OtterscanSearch(direction),
         ..LOCAL_READ
     };
-    module
-        .add(MethodRunMode::Inline, "ots_getApiLevel", LOCAL_READ, |_, ()| Ok(OTTERSCAN_API_LEVEL));
+    module.add(RpcMethodThreadPolicy::Inline, "ots_getApiLevel", LOCAL_READ, |_, ()| {
+        Ok(OTTERSCAN_API_LEVEL)
+    });
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "erigon_getHeaderByNumber",
         block(0, OtterscanBlockQuery::Header),
         header_by_number,
     );
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "ots_hasCode",
         block(1, OtterscanBlockQuery::HasCode),
         has_code,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "ots_getInternalOperations",
         trace(OtterscanTraceQuery::InternalOperations),
         internal_operations,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "ots_getTransactionError",
         trace(OtterscanTraceQuery::RevertData),
         transaction_error,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "ots_traceTransaction",
         trace(OtterscanTraceQuery::Calls),
         trace_transaction,
     );
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "ots_getBlockDetails",
         block(0, OtterscanBlockQuery::Details),
         |api, (block,): (OtterscanBlockNumberOrTag,)| block_details(api, block.0),
     );
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "ots_getBlockDetailsByHash",
         block(0, OtterscanBlockQuery::Details),
         |api, (hash,): (B256,)| block_details(api, hash.into()),
     );
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "ots_getBlockTransactions",
         block(0, OtterscanBlockQuery::Transactions),
         block_transactions,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "ots_searchTransactionsBefore",
         search(OtterscanSearchDirection::Before),
         search_before,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "ots_searchTransactionsAfter",
         search(OtterscanSearchDirection::After),
         search_after,
     );
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "ots_getTransactionBySenderAndNonce",
         LOCAL_READ,
         tx_hash_by_sender_and_nonce,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "ots_getContractCreator",
         LOCAL_READ,
         contract_creator,
@@ -183,7 +187,7 @@ fn header_by_number(
     api: &RpcApi,
     (OtterscanBlockNumberOrTag(id),): (OtterscanBlockNumberOrTag,),
 ) -> RpcResult<Option<Header>> {
-    Ok(api.header(id)?.map(|header| convert::to_rpc_header(&header)))
+    Ok(api.header(id)?.map(|header| json_conversion::to_rpc_header(&header)))
 }
 
 fn has_code(
@@ -331,7 +335,7 @@ fn block_details(api: &RpcApi, id: BlockId) -> RpcResult<Option<BlockDetails>> {
     }
     issuance.issuance = issuance.block_reward + issuance.uncle_reward;
     let fees = (0..block.transactions.len()).map(|index| gas_fee_paid(&block, index)).sum();
-    Ok(Some(BlockDetails::new(convert::to_rpc_block(&block, false), issuance, fees)))
+    Ok(Some(BlockDetails::new(json_conversion::to_rpc_block(&block, false), issuance, fees)))
 }
 
 #[derive(Serialize)]
@@ -354,9 +358,9 @@ fn block_transactions(
     let end =
         count.saturating_sub(usize::try_from(page.saturating_mul(size)).unwrap_or(usize::MAX));
     let start = end.saturating_sub(usize::try_from(size).unwrap_or(usize::MAX));
-    let mut full = convert::to_rpc_block(&block, false);
+    let mut full = json_conversion::to_rpc_block(&block, false);
     full.transactions = BlockTransactions::Full(
-        (start..end).map(|i| convert::to_rpc_transaction(&block, i)).collect(),
+        (start..end).map(|i| json_conversion::to_rpc_transaction(&block, i)).collect(),
     );
     let fullblock = OtsBlock { block: full, transaction_count: count };
     // The block page reads no logs.
@@ -378,7 +382,7 @@ fn receipt_with_timestamp(
     index: usize,
     first_log: usize,
 ) -> RpcResult<Value> {
-    let receipt = convert::to_rpc_receipt(&api.chain_spec(), block, index, first_log);
+    let receipt = json_conversion::to_rpc_receipt(&api.chain_spec(), block, index, first_log);
     let mut value = serde_json::to_value(receipt).map_err(RpcError::internal)?;
     value["timestamp"] = json!(block.header.timestamp);
     Ok(value)
@@ -406,8 +410,14 @@ fn search_before(
     let next = api.store.head_number() + 1;
     let first_page = below == 0 || below >= next;
     let end = if first_page { next } else { below };
-    let (found, is_exhausted) =
-        search_account_transactions(api, address, 1..end, SearchOrder::Descending, size, cancel)?;
+    let (found, is_exhausted) = search_account_transactions(
+        api,
+        address,
+        1..end,
+        BlockSearchOrder::Descending,
+        size,
+        cancel,
+    )?;
     build_search_page(api, found, first_page, is_exhausted)
 }
 
@@ -422,7 +432,7 @@ fn search_after(
         api,
         address,
         above.saturating_add(1)..u64::MAX,
-        SearchOrder::Ascending,
+        BlockSearchOrder::Ascending,
         size,
         cancel,
     )?;
@@ -443,7 +453,7 @@ fn search_account_transactions(
     api: &RpcApi,
     address: Address,
     blocks: Range<u64>,
-    order: SearchOrder,
+    order: BlockSearchOrder,
     wanted_count: usize,
     cancel: &CancelToken,
 ) -> RpcResult<(Vec<BlockWithMatchingTxs>, bool)> {
@@ -553,7 +563,7 @@ fn build_search_page(
         };
         let first_logs: Vec<usize> = block.receipts.iter().map(&mut count_logs).collect();
         for index in indices.iter().rev() {
-            txs.push(convert::to_rpc_transaction(block, *index));
+            txs.push(json_conversion::to_rpc_transaction(block, *index));
             receipts.push(receipt_with_timestamp(api, block, *index, first_logs[*index])?);
         }
     }
@@ -592,7 +602,8 @@ fn contract_creator(
 /// Finds the transaction that created a contract directly, among the first blocks that name it. It
 /// needs no state.
 fn find_direct_creation(api: &RpcApi, address: Address) -> RpcResult<Option<ContractCreator>> {
-    let blocks = api.store.blocks_with_account(address, 0..u64::MAX, SearchOrder::Ascending)?;
+    let blocks =
+        api.store.blocks_with_account(address, 0..u64::MAX, BlockSearchOrder::Ascending)?;
     for number in blocks.take(CREATION_BLOCK_COUNT_MAX) {
         let Some(block) = api.store.block(number?)? else { continue };
         if let Some(tx) = block.transactions.iter().find(|tx| creates_contract_at(tx, address)) {

@@ -3,9 +3,9 @@
 //! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is
 //! required.
 
-use super::list_limits::JsonMemoryWeights;
+use super::param_array_limits::JsonDecodeMemoryCosts;
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{
@@ -115,14 +115,14 @@ pub(crate) struct LazyParamList<T> {
 
 impl<T: DeserializeOwned> RpcParam for T {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        JsonMemoryWeights::TYPED.check_density(index, json)?;
+        JsonDecodeMemoryCosts::TYPED.check_density(index, json)?;
         serde_json::from_str(json).map_err(|error| param_decode_error(index, json, &error))
     }
 }
 
 impl<T: DeserializeOwned> RpcParam for FreeFormParam<T> {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        JsonMemoryWeights::FREE_FORM.check_density(index, json)?;
+        JsonDecodeMemoryCosts::FREE_FORM.check_density(index, json)?;
         T::decode(index, json).map(Self)
     }
 }
@@ -303,7 +303,7 @@ pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
 /// A tracer's settings are free text.
 fn lacks_hex_prefix(json: &str) -> bool {
     // Only an argument that would be refused is parsed twice.
-    if !has_unprefixed_hex(json) || JsonMemoryWeights::TYPED.is_too_dense(json) {
+    if !has_unprefixed_hex(json) || JsonDecodeMemoryCosts::TYPED.is_too_dense(json) {
         return false;
     }
     serde_json::from_str(json).map_or(true, |mut fields: BTreeMap<String, &RawValue>| {

@@ -2,12 +2,12 @@
 //! key.
 
 use super::{
-    declaration::{LOCAL_READ, MethodAccess, MethodDeclaration, MethodEffect},
+    method_metadata::{LOCAL_READ, RpcMethodCredential, RpcMethodProperties, RpcMethodSideEffect},
     params::FreeTextParam,
     registry::MethodRegistry,
 };
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult, UNAVAILABLE_CODE},
 };
 use alloy_primitives::Address;
@@ -17,11 +17,11 @@ use serde_json::value::RawValue;
 use std::sync::Arc;
 
 /// The access and routing properties of a `perm_` method that reads the allowlist.
-const ADMIN_READ: MethodDeclaration =
-    MethodDeclaration { access: MethodAccess::AdminKey, ..LOCAL_READ };
+const ADMIN_READ: RpcMethodProperties =
+    RpcMethodProperties { access: RpcMethodCredential::AdminKey, ..LOCAL_READ };
 /// The access and routing properties of a `perm_` method that changes the allowlist.
-const ADMIN_COMMAND: MethodDeclaration =
-    MethodDeclaration { effect: MethodEffect::ChangeChain, ..ADMIN_READ };
+const ADMIN_COMMAND: RpcMethodProperties =
+    RpcMethodProperties { effect: RpcMethodSideEffect::ChangeChain, ..ADMIN_READ };
 
 /// The parameters of an allowlist change: an array of addresses. Its items are checked here, to
 /// report Besu's errors.

@@ -7,16 +7,16 @@ pub(crate) use resumable::resume_subscription;
 
 use crate::{
     context::{
-        api::RpcApi,
-        convert,
-        event_relay::next_event,
         head_event::{HeadEvent, LogFilterValues},
-        websocket_session::{MessageContext, SubscriptionEndReason, SubscriptionSender},
+        json_conversion,
+        shared_state::RpcApi,
+        subscription_events::next_event,
+        websocket_session::{SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext},
     },
     error::{METHOD_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
-        declaration::LOCAL_READ,
         eth::{chain_info::SyncProgress, logs::LogFilter},
+        method_metadata::LOCAL_READ,
         params::{self, IgnoredParam},
         registry::{MethodRegistry, ResponseEncoder},
     },
@@ -25,7 +25,7 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{U128, U256};
 use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadChange;
-use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_MISSED_BLOCK_COUNT_MAX};
+use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX};
 use futures::{FutureExt, future::BoxFuture};
 use jsonrpsee::{MethodCallback, types::Params};
 use serde::Serialize;
@@ -54,13 +54,13 @@ pub(crate) fn register(module: &mut MethodRegistry) {
 fn add_websocket_method<T: Serialize + 'static>(
     module: &mut MethodRegistry,
     name: &'static str,
-    method: fn(&Arc<RpcApi>, &MessageContext, &Params<'_>) -> RpcResult<T>,
+    method: fn(&Arc<RpcApi>, &WebSocketMessageContext, &Params<'_>) -> RpcResult<T>,
 ) {
     module.add_callback::<Params<'static>>(name, LOCAL_READ, move |services| {
         let api = services.api().clone();
         MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
             let message = extensions
-                .get::<Arc<MessageContext>>()
+                .get::<Arc<WebSocketMessageContext>>()
                 .ok_or_else(RpcError::subscriptions_unsupported);
             ResponseEncoder::new(id, bytes_max)
                 .respond(message.and_then(|message| method(&api, message, &params)))
@@ -191,7 +191,7 @@ async fn stream_head_changes(
             notify_head_change(api, subscriber, logs, &event).await?;
             continue;
         };
-        if to - from > RPC_MISSED_BLOCK_COUNT_MAX {
+        if to - from > RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX {
             return Err(SubscriptionEndReason::MissedEvents);
         }
         for number in from + 1..=to {
@@ -255,9 +255,9 @@ async fn notify_head_change(
 
 fn new_head_json(api: &RpcApi, block: &SealedBlock) -> String {
     if !api.rules.new_heads_are_blocks {
-        return to_json_string(&convert::to_rpc_header(&block.header));
+        return to_json_string(&json_conversion::to_rpc_header(&block.header));
     }
-    let mut rpc_block = convert::to_rpc_block(block, false);
+    let mut rpc_block = json_conversion::to_rpc_block(block, false);
     let is_merged = rpc_block.header.difficulty.is_zero();
     rpc_block.header.total_difficulty = is_merged.then_some(U256::ZERO);
     to_json_string(&rpc_block)
@@ -280,7 +280,7 @@ async fn stream_pending_transactions(
     loop {
         for tx in next_message(subscriber, &mut arrivals).await?.iter() {
             if full {
-                let encode = || to_json_string(&convert::to_rpc_pool_transaction(tx));
+                let encode = || to_json_string(&json_conversion::to_rpc_pool_transaction(tx));
                 subscriber
                     .notify(NOTIFICATION_OVERHEAD_BYTES + 3 * tx.encode_2718_len(), encode)
                     .await?;

@@ -1,23 +1,23 @@
-//! Registers typed functions as jsonrpsee methods, each with its [`MethodDeclaration`].
+//! Registers typed functions as jsonrpsee methods, each with its [`RpcMethodProperties`].
 //!
 //! A method takes the [`RpcApi`] and a tuple of its parameters (see [`params`]). Only decoding and
 //! encoding are generic; the code that runs a method is compiled once. A registration holds nothing
 //! of a node until it is bound, so the forwarder and the reference read the same table as a server.
 
 use super::{
-    declaration::MethodDeclaration,
+    method_metadata::RpcMethodProperties,
     params::{self, FromParams},
 };
 use crate::{
     context::{
-        abandoned_reads::cancel_if_abandoned,
-        api::RpcApi,
-        fork_reads::{self, TrialScope},
+        cancel_on_disconnect::cancel_if_abandoned,
+        forked_state_reads::{self, ForkPrefetchScope},
+        shared_state::RpcApi,
         workers::{CancelToken, ReadCostClass},
     },
     error::{RpcError, RpcResult},
 };
-use blockraft_upstream::TrialRunStateReader;
+use blockraft_upstream::SpeculativeForkStateReader;
 use futures::{
     FutureExt,
     future::{BoxFuture, ready},
@@ -38,7 +38,7 @@ use std::{
 /// The thread or worker pool on which a synchronous RPC method runs. Its result is encoded on the
 /// same thread.
 #[derive(Clone, Copy)]
-pub(crate) enum MethodRunMode {
+pub(crate) enum RpcMethodThreadPolicy {
     /// Runs on the connection's task. For results that are in memory.
     Inline,
     /// Runs on the connection's task if a thread is spare, otherwise on a worker for short reads.
@@ -68,23 +68,23 @@ pub(crate) enum MethodRunMode {
     Trace,
 }
 
-impl MethodRunMode {
+impl RpcMethodThreadPolicy {
     /// The run mode of a read of a whole block or the mempool that always runs on a worker thread.
     pub(crate) const LONG_BULK_READ: Self = Self::BulkRead(|_, _| false);
 }
 
 /// The name of a method, or an array of its name and aliases.
-pub(crate) trait MethodNames {
+pub(crate) trait RpcMethodNames {
     fn names(&self) -> &[&'static str];
 }
 
-impl MethodNames for &'static str {
+impl RpcMethodNames for &'static str {
     fn names(&self) -> &[&'static str] {
         std::slice::from_ref(self)
     }
 }
 
-impl<const N: usize> MethodNames for [&'static str; N] {
+impl<const N: usize> RpcMethodNames for [&'static str; N] {
     fn names(&self) -> &[&'static str] {
         self
     }
@@ -93,23 +93,23 @@ impl<const N: usize> MethodNames for [&'static str; N] {
 /// Whether an added method has its own declaration (access and routing properties), or inherits
 /// that of the method that it replaces.
 #[derive(Clone, Copy)]
-pub(crate) enum DeclarationSource {
-    New(MethodDeclaration),
+pub(crate) enum RpcMethodDeclarationSource {
+    New(RpcMethodProperties),
     /// The method replaces a registered one, and inherits its declaration.
     Replacement,
 }
 
-impl From<MethodDeclaration> for DeclarationSource {
-    fn from(declaration: MethodDeclaration) -> Self {
+impl From<RpcMethodProperties> for RpcMethodDeclarationSource {
+    fn from(declaration: RpcMethodProperties) -> Self {
         Self::New(declaration)
     }
 }
 
 /// The node services that RPC methods use, looked up by Rust type.
 #[derive(Clone, Default)]
-pub(crate) struct MethodServices(Extensions);
+pub(crate) struct RpcMethodDependencies(Extensions);
 
-impl MethodServices {
+impl RpcMethodDependencies {
     pub(crate) fn api(&self) -> &Arc<RpcApi> {
         self.get()
     }
@@ -120,23 +120,23 @@ impl MethodServices {
 }
 
 /// Creates the callback of a method for one node.
-type CallbackFactory = dyn Fn(&MethodServices) -> MethodCallback + Send + Sync;
+type RpcCallbackFactory = dyn Fn(&RpcMethodDependencies) -> MethodCallback + Send + Sync;
 
 /// A registered RPC method: its access and routing properties, and the factory of its callback.
 #[derive(Clone)]
 pub(crate) struct RegisteredMethod {
-    pub(crate) declaration: MethodDeclaration,
+    pub(crate) declaration: RpcMethodProperties,
     /// The Rust type of the parameters, with which tests check the declaration.
     pub(crate) params_type: &'static str,
     pub(crate) has_long_responses: bool,
-    callback_factory: Arc<CallbackFactory>,
+    callback_factory: Arc<RpcCallbackFactory>,
 }
 
 /// The registered methods by name.
 #[derive(Clone, Default)]
-pub(crate) struct MethodTable(BTreeMap<&'static str, RegisteredMethod>);
+pub(crate) struct RpcMethodTable(BTreeMap<&'static str, RegisteredMethod>);
 
-impl MethodTable {
+impl RpcMethodTable {
     pub(crate) fn get(&self, name: &str) -> Option<&RegisteredMethod> {
         self.0.get(name)
     }
@@ -153,8 +153,8 @@ impl MethodTable {
 /// The RPC methods that a port serves, and the node services that they use.
 #[derive(Clone, Default)]
 pub(crate) struct MethodRegistry {
-    pub(crate) methods: MethodTable,
-    services: MethodServices,
+    pub(crate) methods: RpcMethodTable,
+    services: RpcMethodDependencies,
 }
 
 /// A type-erased synchronous RPC method, which decodes its parameters and encodes its result.
@@ -164,7 +164,7 @@ type SyncMethodHandler = dyn Fn(&BoundSyncMethod, &Params<'_>, &CancelToken, &Re
 /// A type-erased asynchronous RPC method, which decodes its parameters and encodes its result. It
 /// fails if the parameters are invalid.
 type AsyncMethodHandler = dyn Fn(
-        &MethodServices,
+        &RpcMethodDependencies,
         Arc<RpcApi>,
         &Params<'_>,
         ResponseEncoder<'static>,
@@ -185,9 +185,9 @@ impl MethodRegistry {
     /// Registers a synchronous RPC method.
     pub(crate) fn add<P: FromParams, T: Serialize>(
         &mut self,
-        run_mode: MethodRunMode,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
+        run_mode: RpcMethodThreadPolicy,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
         method: impl Fn(&RpcApi, P) -> RpcResult<T> + Send + Sync + 'static,
     ) {
         self.add_typed(run_mode, names, declared, move |bound, params, _| {
@@ -198,9 +198,9 @@ impl MethodRegistry {
     /// Registers a synchronous RPC method that uses a node service of type `S`.
     pub(crate) fn add_with_service<S: Send + Sync + 'static, P: FromParams, T: Serialize>(
         &mut self,
-        run_mode: MethodRunMode,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
+        run_mode: RpcMethodThreadPolicy,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
         method: impl Fn(&S, &RpcApi, P) -> RpcResult<T> + Send + Sync + 'static,
     ) {
         self.add_typed(run_mode, names, declared, move |bound, params, _| {
@@ -211,9 +211,9 @@ impl MethodRegistry {
     /// Adds a synchronous method that may run long, and checks its [`CancelToken`].
     pub(crate) fn add_cancellable<P: FromParams, T: Serialize>(
         &mut self,
-        run_mode: MethodRunMode,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
+        run_mode: RpcMethodThreadPolicy,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
         method: impl Fn(&RpcApi, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
     ) {
         self.add_typed(run_mode, names, declared, move |bound, params, cancel| {
@@ -224,8 +224,8 @@ impl MethodRegistry {
     /// Adds an asynchronous method. It runs on the connection's task, so it must not block.
     pub(crate) fn add_async<P: FromParams, T: Serialize, F>(
         &mut self,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
         method: impl Fn(Arc<RpcApi>, P) -> F + Send + Sync + 'static,
     ) where
         F: Future<Output = RpcResult<T>> + Send + 'static,
@@ -236,8 +236,8 @@ impl MethodRegistry {
     /// Registers an asynchronous RPC method that uses a node service of type `S`.
     pub(crate) fn add_async_with_service<S, P: FromParams, T: Serialize, F>(
         &mut self,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
         method: impl Fn(Arc<RpcApi>, S, P) -> F + Send + Sync + 'static,
     ) where
         S: Clone + Send + Sync + 'static,
@@ -252,8 +252,8 @@ impl MethodRegistry {
     pub(crate) fn add_callback<P>(
         &mut self,
         name: &'static str,
-        declaration: MethodDeclaration,
-        bind: impl Fn(&MethodServices) -> MethodCallback + Send + Sync + 'static,
+        declaration: RpcMethodProperties,
+        bind: impl Fn(&RpcMethodDependencies) -> MethodCallback + Send + Sync + 'static,
     ) {
         self.insert(&[name], declaration.into(), type_name::<P>(), false, Arc::new(bind));
     }
@@ -294,9 +294,9 @@ impl MethodRegistry {
 
     fn add_typed<P: FromParams, T: Serialize>(
         &mut self,
-        run_mode: MethodRunMode,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
+        run_mode: RpcMethodThreadPolicy,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
         method: impl Fn(&BoundSyncMethod, P, &CancelToken) -> RpcResult<T> + Send + Sync + 'static,
     ) {
         let handler: Arc<SyncMethodHandler> = Arc::new(move |bound, params, cancel, responder| {
@@ -305,7 +305,8 @@ impl MethodRegistry {
                 Err(error) => Err(error),
             })
         });
-        let is_long = !matches!(run_mode, MethodRunMode::Inline | MethodRunMode::ShortRead);
+        let is_long =
+            !matches!(run_mode, RpcMethodThreadPolicy::Inline | RpcMethodThreadPolicy::ShortRead);
         self.insert(
             names.names(),
             declared.into(),
@@ -317,9 +318,9 @@ impl MethodRegistry {
 
     fn add_typed_async<P: FromParams, T: Serialize, F>(
         &mut self,
-        names: impl MethodNames,
-        declared: impl Into<DeclarationSource>,
-        method: impl Fn(&MethodServices, Arc<RpcApi>, P) -> F + Send + Sync + 'static,
+        names: impl RpcMethodNames,
+        declared: impl Into<RpcMethodDeclarationSource>,
+        method: impl Fn(&RpcMethodDependencies, Arc<RpcApi>, P) -> F + Send + Sync + 'static,
     ) where
         F: Future<Output = RpcResult<T>> + Send + 'static,
     {
@@ -340,17 +341,19 @@ impl MethodRegistry {
     fn insert(
         &mut self,
         names: &[&'static str],
-        declared: DeclarationSource,
+        declared: RpcMethodDeclarationSource,
         params_type: &'static str,
         has_long_responses: bool,
-        callback_factory: Arc<CallbackFactory>,
+        callback_factory: Arc<RpcCallbackFactory>,
     ) {
         for name in names {
             let declaration = match (declared, self.methods.get(name)) {
-                (DeclarationSource::New(declaration), None) => declaration,
-                (DeclarationSource::Replacement, Some(replaced)) => replaced.declaration,
-                (DeclarationSource::New(_), Some(_)) => panic!("{name} is declared twice"),
-                (DeclarationSource::Replacement, None) => panic!("{name} replaces no method"),
+                (RpcMethodDeclarationSource::New(declaration), None) => declaration,
+                (RpcMethodDeclarationSource::Replacement, Some(replaced)) => replaced.declaration,
+                (RpcMethodDeclarationSource::New(_), Some(_)) => panic!("{name} is declared twice"),
+                (RpcMethodDeclarationSource::Replacement, None) => {
+                    panic!("{name} replaces no method")
+                }
             };
             let callback_factory = callback_factory.clone();
             let method =
@@ -361,9 +364,9 @@ impl MethodRegistry {
 }
 
 fn sync_callback_factory(
-    run_mode: MethodRunMode,
+    run_mode: RpcMethodThreadPolicy,
     handler: Arc<SyncMethodHandler>,
-) -> Arc<CallbackFactory> {
+) -> Arc<RpcCallbackFactory> {
     Arc::new(move |services| {
         let api = services.api().clone();
         let method = Arc::new(BoundSyncMethod {
@@ -373,7 +376,7 @@ fn sync_callback_factory(
             handler: handler.clone(),
         });
         match run_mode {
-            MethodRunMode::Inline => {
+            RpcMethodThreadPolicy::Inline => {
                 MethodCallback::Sync(Arc::new(move |id, params, bytes_max, _| {
                     method.handle(
                         &params,
@@ -389,7 +392,7 @@ fn sync_callback_factory(
     })
 }
 
-fn async_callback_factory(handler: Arc<AsyncMethodHandler>) -> Arc<CallbackFactory> {
+fn async_callback_factory(handler: Arc<AsyncMethodHandler>) -> Arc<RpcCallbackFactory> {
     Arc::new(move |services| {
         let api = services.api().clone();
         let services = services.clone();
@@ -404,8 +407,8 @@ fn async_callback_factory(handler: Arc<AsyncMethodHandler>) -> Arc<CallbackFacto
 /// A synchronous RPC method together with the node state that it runs on.
 struct BoundSyncMethod {
     api: Arc<RpcApi>,
-    services: MethodServices,
-    run_mode: MethodRunMode,
+    services: RpcMethodDependencies,
+    run_mode: RpcMethodThreadPolicy,
     handler: Arc<SyncMethodHandler>,
 }
 
@@ -431,24 +434,24 @@ impl BoundSyncMethod {
                 let responder = ResponseEncoder::new(id.clone(), responder.bytes_max);
                 self.clone().call_on_worker(params.clone(), responder, Some(trial), false)
             };
-            let response = Box::pin(fork_reads::retry_until_fetched(
+            let response = Box::pin(forked_state_reads::retry_until_fetched(
                 &base,
-                TrialRunStateReader::new(&base),
+                SpeculativeForkStateReader::new(&base),
                 attempt,
             ))
             .await;
             return response.unwrap_or_else(|error| error.into_response(id));
         }
         let is_short = match run_mode {
-            MethodRunMode::Inline | MethodRunMode::ShortRead => true,
-            MethodRunMode::ShortReadIf(is_short)
-            | MethodRunMode::TransactionRead(is_short)
-            | MethodRunMode::BulkRead(is_short) => is_short(api, &params),
-            MethodRunMode::Read
-            | MethodRunMode::Scan
-            | MethodRunMode::Search(_)
-            | MethodRunMode::EvmCall
-            | MethodRunMode::Trace => false,
+            RpcMethodThreadPolicy::Inline | RpcMethodThreadPolicy::ShortRead => true,
+            RpcMethodThreadPolicy::ShortReadIf(is_short)
+            | RpcMethodThreadPolicy::TransactionRead(is_short)
+            | RpcMethodThreadPolicy::BulkRead(is_short) => is_short(api, &params),
+            RpcMethodThreadPolicy::Read
+            | RpcMethodThreadPolicy::Scan
+            | RpcMethodThreadPolicy::Search(_)
+            | RpcMethodThreadPolicy::EvmCall
+            | RpcMethodThreadPolicy::Trace => false,
         };
         if is_short {
             // Do not block here during a multi-step head change. Only a worker thread may wait for
@@ -473,11 +476,11 @@ impl BoundSyncMethod {
         self: Arc<Self>,
         params: Params<'static>,
         responder: ResponseEncoder<'static>,
-        trial: Option<Arc<TrialRunStateReader>>,
+        trial: Option<Arc<SpeculativeForkStateReader>>,
         is_short: bool,
     ) -> RpcResult<MethodResponse> {
         let workers = &self.api.workers;
-        if let MethodRunMode::Search(is_small) = self.run_mode
+        if let RpcMethodThreadPolicy::Search(is_small) = self.run_mode
             && workers.is_busy(ReadCostClass::General)
         {
             let method = self.clone();
@@ -493,21 +496,26 @@ impl BoundSyncMethod {
         }
         let method = self.clone();
         let work = move |cancel: &CancelToken| {
-            let _scope = trial.map(TrialScope::enter);
+            let _scope = trial.map(ForkPrefetchScope::enter);
             let call = || method.handle(&params, cancel, &responder);
-            Ok(if matches!(method.run_mode, MethodRunMode::Scan | MethodRunMode::Search(_)) {
-                call()
-            } else {
-                method.api.store.read_with_stable_head(call)
-            })
+            Ok(
+                if matches!(
+                    method.run_mode,
+                    RpcMethodThreadPolicy::Scan | RpcMethodThreadPolicy::Search(_)
+                ) {
+                    call()
+                } else {
+                    method.api.store.read_with_stable_head(call)
+                },
+            )
         };
         let response = async {
             let class = match self.run_mode {
-                MethodRunMode::EvmCall => return workers.run_call(work).await,
-                MethodRunMode::Trace => return workers.run_trace(work).await,
+                RpcMethodThreadPolicy::EvmCall => return workers.run_call(work).await,
+                RpcMethodThreadPolicy::Trace => return workers.run_trace(work).await,
                 _ if is_short => ReadCostClass::Lookup,
-                MethodRunMode::TransactionRead(_) => ReadCostClass::SingleTransaction,
-                MethodRunMode::BulkRead(_) => ReadCostClass::Bulk,
+                RpcMethodThreadPolicy::TransactionRead(_) => ReadCostClass::SingleTransaction,
+                RpcMethodThreadPolicy::BulkRead(_) => ReadCostClass::Bulk,
                 _ => ReadCostClass::General,
             };
             workers.run_read_in_class(class, work).await

@@ -5,21 +5,21 @@ mod blocks;
 mod call_frames;
 mod contract_creations;
 mod erc7562;
+mod from_address_filter;
 mod geth;
 mod geth_hooks;
-mod in_flight_state;
-mod instruction;
-mod missing_events;
+mod js_tracer;
+mod mid_transaction_state;
+mod opcode_cost_errors;
 mod options;
 mod parity;
 mod prestate;
-mod script;
-mod sender_scan;
-mod state_ranges;
+mod storage_account_ranges;
 mod struct_logs;
+mod synthetic_inspector_events;
 mod timeout;
 
-pub use script::{SCRIPT_CPU_SECONDS_ENV_VAR, run_script_host};
+pub use js_tracer::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host};
 
 pub(crate) use contract_creations::call_traces_with_created_addresses;
 pub(crate) use parity::{
@@ -27,7 +27,7 @@ pub(crate) use parity::{
 };
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{
@@ -44,7 +44,6 @@ use blockraft_primitives::{
     SealedBlock,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
 };
-use missing_events::MissingEventInspector;
 use revm::{
     DatabaseCommit, Inspector,
     context::{
@@ -54,12 +53,13 @@ use revm::{
     interpreter::{InstructionResult, Interpreter},
 };
 use revm_inspectors::tracing::{TraceLimitBehavior, TraceLimits, TracingInspector};
+use synthetic_inspector_events::GethEventParityInspector;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     blocks::register(module);
     geth::register(module);
     parity::register(module);
-    state_ranges::register(module);
+    storage_account_ranges::register(module);
 }
 
 /// Re-executes a block's transactions, each with its own tracer, and passes on their results.
@@ -131,7 +131,7 @@ where
 {
     let limit = StepLimitInspector { steps_left: steps.as_deref().copied().unwrap_or(u64::MAX) };
     let mut inspectors =
-        (MissingEventInspector::new(tracer), (limit, simulation.cancel_inspector()));
+        (GethEventParityInspector::new(tracer), (limit, simulation.cancel_inspector()));
     let executed = simulation.run_with_inspector::<DynInspector<'_>>(tx.clone(), &mut inspectors);
     let (tracer, (limit, _)) = inspectors;
     if limit.steps_left == 0 {

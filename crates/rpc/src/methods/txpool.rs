@@ -1,10 +1,10 @@
 //! The `txpool` namespace: the replicated pool, the same on every node.
 
 use crate::{
-    context::convert,
+    context::json_conversion,
     methods::{
-        declaration::POOL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::POOL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::Transaction as _;
@@ -15,15 +15,15 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::Inline, "txpool_status", POOL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "txpool_status", POOL_READ, |api, ()| {
         let (pending, queued) = api.pool.read().executable_and_queued_counts();
         Ok(TxPoolContent { pending: U64::from(pending), queued: U64::from(queued) })
     });
-    module.add(MethodRunMode::LONG_BULK_READ, "txpool_content", POOL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::LONG_BULK_READ, "txpool_content", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
-        Ok(PoolContentSerializer { content, format_tx: convert::to_rpc_pool_transaction })
+        Ok(PoolContentSerializer { content, format_tx: json_conversion::to_rpc_pool_transaction })
     });
-    module.add(MethodRunMode::LONG_BULK_READ, "txpool_inspect", POOL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::LONG_BULK_READ, "txpool_inspect", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
         let held =
             api.fork_backend().map(|base| base.deferred_sender_reasons()).unwrap_or_default();
@@ -34,7 +34,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
         Ok(PoolContentSerializer { content, format_tx })
     });
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "txpool_contentFrom",
         POOL_READ,
         |api, (sender,): (Address,)| Ok(SenderTransactions(api.pool.read().content_from(sender))),
@@ -112,7 +112,7 @@ impl Serialize for SenderTransactions {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let subpool = |subpool: SubpoolSelector| TransactionsByNonce {
             transactions: subpool(&self.0),
-            format_tx: convert::to_rpc_pool_transaction,
+            format_tx: json_conversion::to_rpc_pool_transaction,
         };
         TxPoolContent { pending: subpool(executable_subpool), queued: subpool(queued_subpool) }
             .serialize(serializer)

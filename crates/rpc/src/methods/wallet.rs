@@ -3,20 +3,21 @@
 
 use crate::{
     context::{
-        api::RpcApi, retry::request_stamp::current_unknown_outcome_advice, workers::CancelToken,
+        proxy_retry::idempotency_key::current_unknown_outcome_advice, shared_state::RpcApi,
+        workers::CancelToken,
     },
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
-        declaration::{
-            MethodDeclaration, NODE_SIGNED_SUBMISSION, POOL_READ, PoolReadCondition, TEST_READ,
-        },
         eth::{
             gas_estimation::estimate_gas,
-            submission::{receipt_timeout_ms, wait_for_receipt_with_timeout},
+            send_transaction::{receipt_timeout_ms, wait_for_receipt_with_timeout},
         },
-        list_limits::JsonMemoryWeights,
+        method_metadata::{
+            NODE_SIGNED_SUBMISSION, POOL_READ, PoolReadCondition, RpcMethodProperties, TEST_READ,
+        },
+        param_array_limits::JsonDecodeMemoryCosts,
         params::{FreeTextParam, IgnoredParam, RpcParam},
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         transaction_args::{TransactionArgs, check_compatible_fields},
     },
 };
@@ -35,7 +36,7 @@ use std::sync::Arc;
 /// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
 pub(crate) fn register_fill_transaction(module: &mut MethodRegistry) {
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "eth_fillTransaction",
         POOL_READ,
         fill_transaction,
@@ -57,7 +58,8 @@ fn fill_transaction(
 
 /// Registers the signing methods, which exist only on nodes that hold keys.
 pub(crate) fn register(module: &mut MethodRegistry) {
-    let signing = MethodDeclaration { pool_read: PoolReadCondition::Always, ..TEST_READ };
+    let signing =
+        RpcMethodProperties { pool_read_condition: PoolReadCondition::Always, ..TEST_READ };
     module.add_async(
         "eth_sendTransaction",
         NODE_SIGNED_SUBMISSION,
@@ -80,17 +82,18 @@ pub(crate) fn register(module: &mut MethodRegistry) {
         },
     );
     // Browser wallets ask their user here; this node agrees at once.
-    module
-        .add(MethodRunMode::Inline, "eth_requestAccounts", TEST_READ, |api, ()| Ok(api.accounts()));
+    module.add(RpcMethodThreadPolicy::Inline, "eth_requestAccounts", TEST_READ, |api, ()| {
+        Ok(api.accounts())
+    });
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         "eth_sign",
         TEST_READ,
         |api, (address, message): (Address, Bytes)| api.wallet.sign_message(address, &message),
     );
     // The third parameter is a password.
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         "personal_sign",
         TEST_READ,
         |api, (message, address, _): (Bytes, Address, IgnoredParam)| {
@@ -99,7 +102,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     );
     let names = ["eth_signTypedData", "eth_signTypedData_v3", "eth_signTypedData_v4"];
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         names,
         TEST_READ,
         |api, (address, FreeTextParam(data)): (Address, FreeTextParam<TypedDataParam>)| {
@@ -114,9 +117,10 @@ struct TypedDataParam(TypedData);
 impl RpcParam for TypedDataParam {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         if json.starts_with('"') {
-            JsonMemoryWeights::SINGLE_VALUE.check_density(index, &String::decode(index, json)?)?;
+            JsonDecodeMemoryCosts::SINGLE_VALUE
+                .check_density(index, &String::decode(index, json)?)?;
         }
-        JsonMemoryWeights::SINGLE_VALUE.check_density(index, json)?;
+        JsonDecodeMemoryCosts::SINGLE_VALUE.check_density(index, json)?;
         RpcParam::decode(index, json).map(Self)
     }
 }

@@ -2,11 +2,11 @@
 //! computes its state root.
 
 use crate::{
-    context::{api::RpcApi, block_id::refuse_pending_block, workers::CancelToken},
+    context::{block_id::refuse_pending_block, shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::proof_read_at_param,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::proof_read_at_param,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_eips::BlockId;
@@ -14,7 +14,7 @@ use blockraft_api::ExecutionWitness;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         ["debug_executionWitness", "debug_executionWitnessByBlockHash"],
         proof_read_at_param(0),
         execution_witness,
@@ -30,7 +30,7 @@ fn execution_witness(
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let parent = block.number().checked_sub(1);
     let parent = parent.ok_or_else(|| RpcError::server("genesis has no witness"))?;
-    if api.store.development_state().edits_on_block(parent).is_some() {
+    if api.store.development_state().account_edits_at_block(parent).is_some() {
         let text = "the block has no witness: test methods changed accounts after its parent";
         return Err(RpcError::server(text));
     }

@@ -2,7 +2,7 @@
 //! `eth_syncing` and `blockraft_status` all derive from one
 //! [`ClusterStatus`](blockraft_api::ClusterStatus).
 
-use crate::{context::api::RpcApi, pages::drain::DrainState};
+use crate::{context::shared_state::RpcApi, pages::connection_draining::DrainState};
 use blockraft_api::NodeRole;
 use serde::Serialize;
 use std::collections::BTreeSet;

@@ -2,8 +2,8 @@
 //! client keeps reading their responses.
 
 use super::{
-    forwarded_requests,
-    port::RpcPort,
+    listener::RpcPort,
+    proxied_requests,
     request_body::{HttpRequest, RequestBuffer},
     websocket_frames::{IncomingWebSocketMessage, WebSocketReadError, WebSocketReader},
 };
@@ -11,7 +11,7 @@ use crate::{
     context::{
         connections::ClientConnection,
         websocket_session::{
-            CAPACITY_POLL_INTERVAL, MessageContext, OutgoingFrame, WebSocketSession,
+            CAPACITY_POLL_INTERVAL, OutgoingFrame, WebSocketMessageContext, WebSocketSession,
             resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER},
         },
     },
@@ -106,7 +106,7 @@ pub(crate) async fn serve_websocket(
         port.shutdown.websockets.cancelled().map(|()| CloseFrame::new(CLOSE_SERVICE_RESTART, ""));
     let on_message = |text| {
         if is_resumable {
-            forwarded_requests::accept_forwarder_message(&port, &session, text).left_future()
+            proxied_requests::accept_forwarder_message(&port, &session, text).left_future()
         } else {
             respond_to_message(port.clone(), session.clone(), text).right_future()
         }
@@ -227,7 +227,7 @@ async fn respond_to_message(
     text: RequestBuffer,
 ) {
     let _busy = session.connection.start_call();
-    let message = Arc::new(MessageContext::new(session.clone()));
+    let message = Arc::new(WebSocketMessageContext::new(session.clone()));
     let answer = tokio::select! {
         () = session.queue.closed() => return,
         answer = port.respond(&text.bytes, &session.connection, Some(&message)) => answer,

@@ -226,7 +226,7 @@ fn unmask(header: &Header, offset: usize, chunk: &mut [u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::connections::PortConnections;
+    use crate::context::connections::RpcPortConnections;
     use tokio_util::sync::CancellationToken;
 
     /// Encodes a masked frame, as a client sends it.
@@ -244,8 +244,9 @@ mod tests {
     /// Returns the messages that a server reads from these bytes when they arrive in chunks of
     /// `chunk_len`. A message may have at most 20 bytes.
     async fn read_messages(bytes: &[u8], chunk_len: usize) -> Vec<String> {
-        let permit =
-            PortConnections::new(1, CancellationToken::new()).register().expect("it is the first");
+        let permit = RpcPortConnections::new(1, CancellationToken::new())
+            .register()
+            .expect("it is the first");
         let pieces =
             bytes.chunks(chunk_len).map(|chunk| Ok::<_, io::Error>(io::Cursor::new(chunk)));
         let reader = tokio_util::io::StreamReader::new(futures::stream::iter(pieces));

@@ -14,8 +14,8 @@ use alloy_primitives::B256;
 use alloy_rpc_types_engine::{
     ExecutionPayloadV1, ForkchoiceUpdated, PayloadStatus, PayloadStatusEnum,
 };
-use blockraft_api::{EngineCall, EngineError};
-use blockraft_rpc::{EngineConfig, JwtSecret};
+use blockraft_api::{EngineApiCall, EngineApiError};
+use blockraft_rpc::{EngineApiServerConfig, JwtSecret};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::{sync::mpsc, task::JoinSet};
@@ -31,16 +31,16 @@ struct EngineFixture {
 }
 
 async fn start_engine() -> EngineFixture {
-    let (calls, mut call_receiver) = mpsc::channel(8);
+    let (call_sender, mut call_receiver) = mpsc::channel(8);
     let node = start_node_with_config(|config| {
         config.serves_ui = true;
-        config.engine = Some(EngineConfig {
+        config.engine = Some(EngineApiServerConfig {
             listen: "127.0.0.1:0".parse().expect("an address"),
             secret: JWT_SECRET,
             allowed_hosts: vec!["engine.example".to_owned()],
             clock: Arc::new(|| NOW_UNIX_SECONDS),
-            calls,
-            commit: "0x01234567".to_owned(),
+            call_sender,
+            git_commit: "0x01234567".to_owned(),
         });
     })
     .await;
@@ -48,18 +48,20 @@ async fn start_engine() -> EngineFixture {
     engine.spawn(async move {
         while let Some(call) = call_receiver.recv().await {
             let _gone = match call {
-                EngineCall::NewPayload { hash, responder, .. } => responder
-                    .start()
+                EngineApiCall::NewPayload { hash, responder, .. } => responder
+                    .mark_started()
                     .is_some_and(|(responder, _)| responder.send(Ok(valid_status(hash))).is_ok()),
-                EngineCall::ForkchoiceUpdated { state, responder, .. } => {
+                EngineApiCall::ForkchoiceUpdated { state, responder, .. } => {
                     let updated = ForkchoiceUpdated::new(valid_status(state.head_block_hash));
                     responder
-                        .start()
+                        .mark_started()
                         .is_some_and(|(responder, _)| responder.send(Ok(updated)).is_ok())
                 }
-                EngineCall::GetPayload { responder, .. } => {
-                    let unknown = Err(EngineError::UnknownPayload);
-                    responder.start().is_some_and(|(responder, _)| responder.send(unknown).is_ok())
+                EngineApiCall::GetPayload { responder, .. } => {
+                    let unknown = Err(EngineApiError::UnknownPayload);
+                    responder
+                        .mark_started()
+                        .is_some_and(|(responder, _)| responder.send(unknown).is_ok())
                 }
             };
         }
@@ -150,7 +152,7 @@ async fn registered_engine_methods_match_the_documentation() {
     let document: Value = serde_json::from_str(text).expect("JSON");
     let methods = document["methods"].as_array().expect("methods").iter();
     let documented: Vec<&str> = methods.map(|m| m["name"].as_str().expect("a name")).collect();
-    let registered: Vec<&str> = blockraft_rpc::declared_methods()
+    let registered: Vec<&str> = blockraft_rpc::declared_rpc_methods()
         .map(|method| method.name)
         .filter(|name| name.starts_with("engine_") || name.starts_with("reth_"))
         .collect();

@@ -7,9 +7,10 @@ use crate::fixture::{
 use alloy_consensus::{Header, Sealable};
 use alloy_primitives::hex;
 use blockraft_primitives::{
-    CommittedBlock, SealedBlock, SettingsChange, SettingsRecord, limits::RPC_LOGS_BLOCK_RANGE_MAX,
+    CommittedBlock, SealedBlock, SettingsChange, StoredClusterSettings,
+    limits::RPC_LOGS_BLOCK_RANGE_MAX,
 };
-use blockraft_storage::{SegmentSealPolicy, StateMachineStep};
+use blockraft_storage::{SegmentSealPolicy, StateMachineUpdate};
 use serde_json::{Value, json};
 
 fn to_lowercase_hex(address: impl std::fmt::Display) -> String {
@@ -205,10 +206,10 @@ async fn chain_config_includes_a_scheduled_hardfork() {
     let node = start_node().await;
     let forks = [("amsterdamTime".to_owned(), Some(900))].into();
     let changes = vec![SettingsChange { from_block: Some(1), forks, ..Default::default() }];
-    let settings = Some(SettingsRecord { index: 2, changes, ..Default::default() }.into());
-    node.store.apply(StateMachineStep {
+    let settings = Some(StoredClusterSettings { index: 2, changes, ..Default::default() }.into());
+    node.store.apply(StateMachineUpdate {
         settings,
-        ..StateMachineStep::position_only(node.store.applied_position())
+        ..StateMachineUpdate::applied_position_only(node.store.applied_position())
     });
     let config = node.client.call("debug_chainConfig", json!([])).await;
     assert_eq!(json!([config["osakaTime"], config["amsterdamTime"]]), json!([0, 900]));
@@ -260,9 +261,9 @@ async fn log_queries_by_address_have_no_block_range_limit() {
             SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals: None };
         let block =
             CommittedBlock { block: block.into(), diff: Default::default(), access_list: None };
-        node.store.apply(StateMachineStep {
+        node.store.apply(StateMachineUpdate {
             block: Some(block),
-            ..StateMachineStep::position_only(node.store.applied_position())
+            ..StateMachineUpdate::applied_position_only(node.store.applied_position())
         });
     }
     let logs =

@@ -185,7 +185,7 @@ async fn filters_return_changes_since_the_last_poll() {
 #[tokio::test]
 async fn tip_suggestion_ignores_a_single_outlier() {
     let with_consensus_client = |config: &mut RpcConfig| {
-        config.finality = Some(watch::channel(Default::default()).1);
+        config.finality_hashes = Some(watch::channel(Default::default()).1);
     };
     for node in [start_node().await, start_node_with_config(with_consensus_client).await] {
         let tx = TxEip1559 {

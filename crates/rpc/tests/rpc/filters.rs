@@ -38,7 +38,7 @@ async fn oversized_filter_results_continue_in_the_next_poll() {
 #[tokio::test]
 async fn filter_reports_a_reorged_block() {
     let (_finality_sender, finality) = watch::channel(FinalityHashes::default());
-    let node = start_node_with_config(|config| config.finality = Some(finality)).await;
+    let node = start_node_with_config(|config| config.finality_hashes = Some(finality)).await;
     let store = node.deploy(0, STORE_CODE);
     let logs = node.client.call("eth_newFilter", json!([{}])).await;
     let blocks = node.client.call("eth_newBlockFilter", json!([])).await;
@@ -62,7 +62,7 @@ async fn filter_reports_a_reorged_block() {
 #[tokio::test]
 async fn filter_reports_a_reapplied_block_again() {
     let (_finality_sender, finality) = watch::channel(FinalityHashes::default());
-    let node = start_node_with_config(|config| config.finality = Some(finality)).await;
+    let node = start_node_with_config(|config| config.finality_hashes = Some(finality)).await;
     let store = node.deploy(0, STORE_CODE);
     let logs = node.client.call("eth_newFilter", json!([{}])).await;
     let blocks = node.client.call("eth_newBlockFilter", json!([])).await;
@@ -82,7 +82,7 @@ async fn filter_reports_a_reapplied_block_again() {
 #[tokio::test]
 async fn filter_reports_replacements_of_blocks_older_than_itself() {
     let (_finality_sender, finality) = watch::channel(FinalityHashes::default());
-    let node = start_node_with_config(|config| config.finality = Some(finality)).await;
+    let node = start_node_with_config(|config| config.finality_hashes = Some(finality)).await;
     let store = node.deploy(0, STORE_CODE);
     node.append_block(&[contract_call(1, store, &[5; 32])]);
     (0..3).for_each(|_| drop(node.append_block(&[])));

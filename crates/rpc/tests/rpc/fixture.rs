@@ -19,15 +19,15 @@ use blockraft_api::{
 };
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
-    Account, AccountProof, AdmissionBatch, AppliedPosition, ClusterGenesis, ClusterOptions,
-    SealedBlock, SlotProof, StateDiff, StateReader, Transaction,
+    Account, AccountProof, AppliedLogPosition, ClusterGenesis, ClusterOptions, SealedBlock,
+    SlotProof, StateDiff, StateReader, Transaction, TxAdmissionBatch,
 };
 use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RpcServerHandle};
 use blockraft_storage::{
-    NodeIdentity, StateMachineStep, StorageError, Store, StoreOptions, init_datadir,
+    NodeIdentity, StateMachineUpdate, StorageError, Store, StoreOptions, init_datadir,
 };
 use blockraft_txpool::{
-    AdmissionRules, TransactionPool, decode_raw_transaction, raw_transaction_hash,
+    TransactionPool, TxAdmissionRules, decode_raw_transaction, raw_transaction_hash,
 };
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(crate) const ENDLESS_LOOP_CODE: &str = "0x5b5f56";
 /// An account that does not exist.
 pub(crate) const ABSENT_ACCOUNT: Address = address!("0x00000000000000000000000000000000deadbeef");
 /// A transaction hash for which `blockraft_txTimelines` blocks until the test releases it: see
-/// [`Node::slow_call_count`].
+/// [`TestNode::slow_call_count`].
 pub(crate) const SLOW_TX_HASH: B256 = B256::repeat_byte(0x51);
 /// The recipient of the tests' value transfers.
 pub(crate) const BOB: Address = address!("0x70997970C51812dc3A010C7d01b50e0d17dc79C8");
@@ -98,9 +98,9 @@ pub(crate) async fn start_node_with_genesis(
 }
 
 /// Starts a node that retains the state of `history_blocks` blocks below the head.
-pub(crate) async fn start_node_with_history(history_blocks: u64) -> TestNode {
+pub(crate) async fn start_node_with_history(state_history_blocks: u64) -> TestNode {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
-    let options = StoreOptions { history_blocks, ..StoreOptions::default() };
+    let options = StoreOptions { state_history_blocks, ..StoreOptions::default() };
     start_node_with_store_options(&genesis.expect("dev genesis"), options, |_| {}).await
 }
 
@@ -123,7 +123,7 @@ async fn serve_store(
     configure: impl FnOnce(&mut RpcConfig),
 ) -> TestNode {
     let pool = Arc::new(RwLock::new(TransactionPool::new()));
-    let (submissions, submitted) = mpsc::channel(64);
+    let (tx_submissions, submitted) = mpsc::channel(64);
     let head_changes = broadcast::channel(64).0;
     let pending_transactions = broadcast::channel(64).0;
     let (cluster_status, status_receiver) = watch::channel(stub_cluster_status());
@@ -143,7 +143,7 @@ async fn serve_store(
     let context = RpcContext {
         store: store.clone(),
         pool: pool.clone(),
-        submissions,
+        tx_submissions,
         head_changes: head_changes.clone(),
         pending_transactions: pending_transactions.clone(),
         cluster_status: status_receiver,
@@ -152,7 +152,7 @@ async fn serve_store(
             bad_blocks: BadBlockCache::default(),
             slow_call_count: slow_call_count.clone(),
         }),
-        development: None,
+        dev_chain_backend: None,
     };
     let mut config = RpcConfig::new("127.0.0.1:0".parse().expect("an address"));
     config.client_version = "blockraft/test".to_owned();
@@ -249,7 +249,7 @@ impl RpcBackend for StubBackend {
         stub_timeline(hash).into_iter().collect()
     }
 
-    async fn read_barrier(&self) -> Result<(), blockraft_api::BackendError> {
+    async fn read_barrier(&self) -> Result<(), blockraft_api::RpcBackendError> {
         Ok(())
     }
 
@@ -303,7 +303,7 @@ pub(crate) async fn second_server_error(node: &TestNode, config: RpcConfig) -> R
     let context = RpcContext {
         store: node.store.clone(),
         pool: node.pool.clone(),
-        submissions: mpsc::channel(1).0,
+        tx_submissions: mpsc::channel(1).0,
         head_changes: node.head_changes.clone(),
         pending_transactions: node.pending_transactions.clone(),
         cluster_status: node.cluster_status.subscribe(),
@@ -312,7 +312,7 @@ pub(crate) async fn second_server_error(node: &TestNode, config: RpcConfig) -> R
             bad_blocks: BadBlockCache::default(),
             slow_call_count: node.slow_call_count.clone(),
         }),
-        development: None,
+        dev_chain_backend: None,
     };
     RpcServer::start(config, context).await.expect_err("does not start")
 }
@@ -378,7 +378,7 @@ fn admit_raw(
     }
     let head = store.head();
     let genesis = store.genesis();
-    let rules = AdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
+    let rules = TxAdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
     admit_decoded(decode_raw_transaction(raw, &rules)?, store, pool, log_index)
 }
 
@@ -390,15 +390,15 @@ fn admit_decoded(
 ) -> Result<Transaction, TxSubmitError> {
     let head = store.head();
     let genesis = store.genesis();
-    let rules = AdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
+    let rules = TxAdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
     let view = store.state_view(head.number).expect("the head has a state");
     let account_of = |address| -> Account {
         view.account(address).expect("a readable state").unwrap_or_default()
     };
     let index = next_log_index(log_index);
-    let batch = AdmissionBatch { transactions: vec![tx.clone()] };
+    let batch = TxAdmissionBatch { transactions: vec![tx.clone()] };
     let mut admitted = pool.write().admit(index, &batch, account_of, &rules);
-    admitted.verdicts.remove(0).map(|_| tx).map_err(TxSubmitError::from)
+    admitted.tx_results.remove(0).map(|_| tx).map_err(TxSubmitError::from)
 }
 
 fn next_log_index(log_index: &RwLock<u64>) -> u64 {
@@ -449,18 +449,18 @@ impl TestNode {
             built.included_indices.len(),
             transactions.len(),
             "all fit: {:?}",
-            built.dropped
+            built.dropped_transactions
         );
         // No test checks the state root, so any value will do.
         let committed = built.seal(keccak256(head.number.to_be_bytes()));
         let block = committed.block.clone();
         next_log_index(&self.log_index);
-        self.store.apply(StateMachineStep {
-            applied_position: AppliedPosition::default(),
+        self.store.apply(StateMachineUpdate {
+            applied_position: AppliedLogPosition::default(),
             block: Some(committed),
             pool_changes: Vec::new(),
             settings: None,
-            development: None,
+            dev_chain_state: None,
         });
         block
     }
@@ -505,7 +505,7 @@ impl TestNode {
     pub(crate) fn unwind_block(&self) {
         let head = self.store.head().number;
         let block = self.store.block(head).expect("a readable store").expect("a block");
-        let step = StateMachineStep::position_only(self.store.applied_position());
+        let step = StateMachineUpdate::applied_position_only(self.store.applied_position());
         self.store.unwind(head - 1, step).expect("it can go back");
         self.notify_block_removed(block);
     }

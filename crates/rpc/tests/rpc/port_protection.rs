@@ -3,7 +3,7 @@
 
 use crate::fixture::{TestNode, start_node, start_node_with_config};
 use blockraft_primitives::limits::RPC_FILTER_COUNT_MAX;
-use blockraft_rpc::{CertificateSource, DrainPolicy, TlsCertificate};
+use blockraft_rpc::{CertificateSource, ShutdownDrainPolicy, TlsCertificate};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -130,7 +130,7 @@ async fn only_enabled_namespaces_are_served() {
 async fn stopping_node_reports_shutdown_then_closes_websockets() {
     let node = start_node().await;
     let mut socket = open_websocket(&node).await;
-    let drain = node.server.drain(DrainPolicy::Fixed(Duration::from_millis(200)));
+    let drain = node.server.drain(ShutdownDrainPolicy::Fixed(Duration::from_millis(200)));
     let during_drain = async {
         let ready = node.client.get("/readyz").await;
         assert_eq!(

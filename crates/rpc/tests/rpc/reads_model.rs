@@ -327,7 +327,7 @@ async fn check_range_queries(
 async fn rpc_reads_match_the_model_across_sealing_pruning_reverts_and_restarts() {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
     let options = StoreOptions {
-        history_blocks: 10,
+        state_history_blocks: 10,
         retained_blocks: 14,
         is_durable: false,
         ..StoreOptions::default()

@@ -1,8 +1,8 @@
 //! Tests `eth_subscribe` and its notifications over WebSocket.
 
 use crate::fixture::{STORE_CODE, TestNode, contract_call, encode_raw, start_node, transfer};
-use blockraft_api::SyncRange;
-use blockraft_primitives::limits::RPC_MISSED_BLOCK_COUNT_MAX;
+use blockraft_api::SyncBlockRange;
+use blockraft_primitives::limits::RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX;
 use jsonrpsee::{
     core::client::{ClientT, Subscription, SubscriptionClientT},
     rpc_params,
@@ -94,7 +94,7 @@ async fn subscription_closes_when_too_many_blocks_arrive_at_once() {
     let node = start_node().await;
     let client = connect_websocket_client(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
-    node.append_as_snapshot(RPC_MISSED_BLOCK_COUNT_MAX + 1);
+    node.append_as_snapshot(RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX + 1);
     assert!(
         heads.next().await.is_none_or(|notification| notification.is_err()),
         "the client learns that it misses blocks"
@@ -106,7 +106,7 @@ async fn syncing_subscription_reports_start_and_end_of_sync() {
     let node = start_node().await;
     let client = connect_websocket_client(&node).await;
     let mut sync = subscribe(&client, vec![json!("syncing")]).await;
-    let syncing = SyncRange { starting_block: 0, highest_block: 244 };
+    let syncing = SyncBlockRange { starting_block: 0, highest_block: 244 };
     node.cluster_status.send_modify(|status| status.syncing = Some(syncing));
     let status = json!({ "startingBlock": "0x0", "currentBlock": "0x0", "highestBlock": "0xf4" });
     assert_eq!(next_notification(&mut sync).await, json!({ "syncing": true, "status": status }));

@@ -1,7 +1,7 @@
 //! Tests the HTTP and JSON-RPC transport: malformed input, limits, access checks and health probes.
 
 use crate::fixture::{TestNode, encode_raw, start_node, start_node_with_config, transfer};
-use blockraft_api::SyncRange;
+use blockraft_api::SyncBlockRange;
 use blockraft_rpc::{RpcConfig, RpcServerError};
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
@@ -229,7 +229,7 @@ async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
 
     node.cluster_status.send_modify(|status| {
         status.leader = None;
-        status.syncing = Some(SyncRange { starting_block: 5, highest_block: 249 });
+        status.syncing = Some(SyncBlockRange { starting_block: 5, highest_block: 249 });
     });
     let ready = probe("/readyz").await;
     let reasons =
@@ -368,7 +368,7 @@ async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (Strin
 async fn direct_and_forwarded_addresses(node: &TestNode) -> [SocketAddr; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let addresses = [node.server.local_addr(), listener.local_addr().expect("an address")];
-    tokio::spawn(blockraft_rpc::run_forwarder(listener, vec![addresses[0].to_string()]));
+    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, vec![addresses[0].to_string()]));
     addresses
 }
 

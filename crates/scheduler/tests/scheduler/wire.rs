@@ -16,19 +16,20 @@ use alloy_primitives::{
 };
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AccountEdit, AdmissionBatch, AdmissionId, BlockEntry,
-    ChainSpec, ClusterOptions, DevelopmentCommand, DevelopmentEntry, DroppedTransaction,
-    FinalityHashes, ForkchoiceEntry, InstantBlockEntry, LogEntry, NewHeadEntry, PartitionSet,
-    PayloadBuildAttributes, PayloadBuildRequest, PayloadEntry, PoolTransactionRecord, Receipt,
-    SlotChange, StateDiff, SubmittedPayload, Transaction, TransactionDropReason, encode_state_diff,
-    is_submitted_payload_entry,
+    Account, AccountChange, AccountDiff, AccountEdit, AccountPartitionSet, BlockLogEntry,
+    ChainSpec, ClusterOptions, DevCommandLogEntry, DevelopmentCommand, DroppedTransaction,
+    ExecutedPayloadLogEntry, FinalityHashes, ForkchoiceEntry, InstantMiningLogEntry, LogEntry,
+    NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId,
+    PoolTransactionRecord, Receipt, SlotChange, StateDiff, SubmittedPayload, Transaction,
+    TransactionDropReason, TxAdmissionBatch, encode_state_diff, is_submitted_payload_entry,
 };
 use blockraft_scheduler::{
     ExecutionJobId, PayloadExecutionTask, PeerMessageError, PeerNodeStatus, PeerRequest,
-    PeerResponse, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit, WorkUnitFence,
-    WorkUnitId, WorkUnitRefusal, WorkUnitResult, WorkUnitTask, sender_recovery_input,
+    PeerResponse, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit,
+    WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
+    sender_recovery_input,
 };
-use blockraft_txpool::{AdmissionRules, PoolError, TxBatchRefusal};
+use blockraft_txpool::{PoolError, TxAdmissionRules, TxBatchRefusal};
 use std::{fs, path::PathBuf, sync::Arc};
 
 const ALICE: Address = address!("f39fd6e51aad88f6f4ce6ab8827279cfffb92266");
@@ -116,7 +117,7 @@ fn transactions() -> Vec<Transaction> {
     ]
 }
 
-fn block() -> BlockEntry {
+fn block() -> BlockLogEntry {
     let header = Header {
         parent_hash: WORD,
         number: 5,
@@ -162,11 +163,11 @@ fn block() -> BlockEntry {
             storage: Vec::new(),
         },
     ];
-    BlockEntry {
+    BlockLogEntry {
         header,
-        transactions: vec![AdmissionId(0), AdmissionId(300)],
-        dropped: vec![DroppedTransaction {
-            id: AdmissionId(2),
+        transactions: vec![PoolAdmissionId(0), PoolAdmissionId(300)],
+        dropped_transactions: vec![DroppedTransaction {
+            admission_id: PoolAdmissionId(2),
             reason: TransactionDropReason::Poison,
         }],
         receipts: vec![
@@ -174,7 +175,7 @@ fn block() -> BlockEntry {
             receipt(Eip658Value::Eip658(false), 121_000, Vec::new()),
         ],
         diff: StateDiff { accounts, codes: vec![Bytes::from_static(&hex!("6001"))] }.into(),
-        pool_index: 77,
+        pool_log_index: 77,
         legacy_subtrie_roots: Bytes::from_static(&hex!("c0")),
         access_list: None,
     }
@@ -219,12 +220,12 @@ fn more_pool_errors() -> Vec<PoolError> {
     vec![PoolError::FeeVeryHigh, PoolError::TipVeryHigh, PoolError::Unpayable { cost }]
 }
 
-fn payload() -> PayloadEntry {
-    let BlockEntry { header, receipts, diff, .. } = block();
+fn payload() -> ExecutedPayloadLogEntry {
+    let BlockLogEntry { header, receipts, diff, .. } = block();
     let withdrawal = Withdrawal { index: 1, validator_index: 2, address: ALICE, amount: 3 };
     let transactions = transactions();
     let diff = Arc::unwrap_or_clone(diff);
-    PayloadEntry {
+    ExecutedPayloadLogEntry {
         ommers: Vec::new(),
         header,
         transactions,
@@ -236,12 +237,12 @@ fn payload() -> PayloadEntry {
 }
 
 /// Returns [`block`] with a block access list, as from Amsterdam on.
-fn amsterdam_block() -> BlockEntry {
-    BlockEntry { access_list: Some(ACCESS_LIST), ..block() }
+fn amsterdam_block() -> BlockLogEntry {
+    BlockLogEntry { access_list: Some(ACCESS_LIST), ..block() }
 }
 
-fn amsterdam_payload() -> PayloadEntry {
-    PayloadEntry { access_list: Some(ACCESS_LIST), ..payload() }
+fn amsterdam_payload() -> ExecutedPayloadLogEntry {
+    ExecutedPayloadLogEntry { access_list: Some(ACCESS_LIST), ..payload() }
 }
 
 /// An encoded block access list, which the log treats as opaque bytes.
@@ -263,7 +264,7 @@ fn named_payload(access_list: Option<Bytes>) -> SubmittedPayload {
     }
 }
 
-fn new_head() -> NewHeadEntry {
+fn new_head() -> NewHeadLogEntry {
     let [expected_head, ancestor_hash, safe] = [0x11, 0x22, 0x33].map(B256::repeat_byte);
     let attributes = PayloadBuildAttributes {
         timestamp: 1_700_000_000,
@@ -274,7 +275,7 @@ fn new_head() -> NewHeadEntry {
         slot_number: None,
         target_gas_limit: None,
     };
-    NewHeadEntry {
+    NewHeadLogEntry {
         expected_head,
         ancestor_number: 300,
         ancestor_hash,
@@ -296,7 +297,7 @@ fn build_request_round_trips_with_hardfork_specific_fields() {
     };
     for attributes in [build_request.attributes, amsterdam] {
         let build_request = Some(PayloadBuildRequest { parent: WORD, attributes });
-        let entry = NewHeadEntry { payloads: Vec::new(), build_request, ..new_head() };
+        let entry = NewHeadLogEntry { payloads: Vec::new(), build_request, ..new_head() };
         let entry = LogEntry::NewHead(Box::new(entry));
         assert_eq!(LogEntry::decode(&entry.encode()), Ok(entry));
     }
@@ -309,7 +310,7 @@ fn raft_entry_with_an_engine_payload_is_identified_from_its_prefix() {
     assert!(!is_submitted_payload_entry(&LogEntry::Forkchoice(forkchoice()).encode()));
 }
 
-fn development() -> DevelopmentEntry {
+fn development() -> DevCommandLogEntry {
     let edit = AccountEdit {
         address: ALICE,
         nonce: Some(3),
@@ -319,28 +320,29 @@ fn development() -> DevelopmentEntry {
         storage: vec![(U256::ZERO, U256::from(300))],
         keeps_storage: false,
     };
-    DevelopmentEntry { now_ms: 1_700_000_000_000, command: DevelopmentCommand::Edit(vec![edit]) }
+    DevCommandLogEntry { now_ms: 1_700_000_000_000, command: DevelopmentCommand::Edit(vec![edit]) }
 }
 
 /// An absent list of withdrawals is encoded differently from an empty one.
 #[test]
 fn withdrawals_of_a_payload_may_be_absent() {
     for withdrawals in [None, Some(Vec::new())] {
-        let entry = LogEntry::Payload(Box::new(PayloadEntry { withdrawals, ..payload() }));
+        let entry =
+            LogEntry::Payload(Box::new(ExecutedPayloadLogEntry { withdrawals, ..payload() }));
         assert_eq!(LogEntry::decode(&entry.encode()), Ok(entry));
     }
 }
 
-fn instant_block(block: BlockEntry) -> LogEntry {
-    let batch = AdmissionBatch { transactions: transactions() };
-    LogEntry::InstantBlock(Box::new(InstantBlockEntry { batch, block }))
+fn instant_block(block: BlockLogEntry) -> LogEntry {
+    let tx_batch = TxAdmissionBatch { transactions: transactions() };
+    LogEntry::InstantBlock(Box::new(InstantMiningLogEntry { tx_batch, block }))
 }
 
 #[test]
 fn log_entry_encoding_is_stable() {
     for (name, entry) in [
-        ("entry_admit", LogEntry::Admit(AdmissionBatch { transactions: transactions() })),
-        ("entry_admit_empty", LogEntry::Admit(AdmissionBatch::default())),
+        ("entry_admit", LogEntry::Admit(TxAdmissionBatch { transactions: transactions() })),
+        ("entry_admit_empty", LogEntry::Admit(TxAdmissionBatch::default())),
         ("entry_block", LogEntry::Block(Box::new(block()))),
         ("entry_instant_block", instant_block(block())),
         ("entry_instant_block_amsterdam", instant_block(amsterdam_block())),
@@ -364,18 +366,18 @@ fn log_entry_encoding_is_stable() {
 
 #[test]
 fn pool_record_encoding_is_stable() {
-    for (name, replaced_at_index, inherited_position) in [
+    for (name, replaced_at_index, inherited_queue_position) in [
         ("pool_record", None, None),
         ("pool_record_replaced", Some(9), None),
-        ("pool_record_with_place", None, Some(AdmissionId(0))),
+        ("pool_record_with_place", None, Some(PoolAdmissionId(0))),
     ] {
         let transaction = transactions().remove(0);
         let record = PoolTransactionRecord {
-            id: AdmissionId(3),
+            admission_id: PoolAdmissionId(3),
             admitted_at_index: 8,
             replaced_at_index,
             transaction,
-            inherited_position,
+            inherited_queue_position,
         };
         let bytes = record.encode();
         assert_golden(name, &bytes);
@@ -384,8 +386,14 @@ fn pool_record_encoding_is_stable() {
 }
 
 fn unit() -> WorkUnit {
-    let fence =
-        WorkUnitFence { cluster: WORD, term: 4, leader: 1, height: 501, parent: WORD, epoch: 2 };
+    let fence = WorkUnitFencingToken {
+        cluster: WORD,
+        term: 4,
+        leader: 1,
+        height: 501,
+        parent: WORD,
+        epoch: 2,
+    };
     WorkUnit {
         id: WorkUnitId { fence, job: ExecutionJobId(77), share: 3, attempt: 2 },
         task: WorkUnitTask::Pool(PoolExecutionTask {
@@ -393,7 +401,7 @@ fn unit() -> WorkUnit {
             fee_recipient: CONTRACT,
             gas_limit: 30_000_000,
             pool_index: 999,
-            transactions: vec![AdmissionId(5), AdmissionId(70_000)],
+            transactions: vec![PoolAdmissionId(5), PoolAdmissionId(70_000)],
         }),
     }
 }
@@ -415,7 +423,7 @@ fn unit_refusals() -> Vec<WorkUnitRefusal> {
         WorkUnitRefusal::Lagging { height: 499, applied: 900 },
         WorkUnitRefusal::Passed { height: 501 },
         WorkUnitRefusal::Parent { got: WORD },
-        WorkUnitRefusal::Transaction { id: AdmissionId(5) },
+        WorkUnitRefusal::Transaction { id: PoolAdmissionId(5) },
         WorkUnitRefusal::Busy,
         WorkUnitRefusal::Failed,
     ]
@@ -423,7 +431,7 @@ fn unit_refusals() -> Vec<WorkUnitRefusal> {
 
 fn subtrie_unit() -> WorkUnit {
     let diff = block().diff;
-    let partitions = PartitionSet::from_iter([0, 7, 255]);
+    let partitions = AccountPartitionSet::from_iter([0, 7, 255]);
     let task =
         WorkUnitTask::Subtries(SubtrieHashTask { partitions, changes: encode_state_diff(&diff) });
     WorkUnit { task, ..unit() }
@@ -443,7 +451,7 @@ fn encoding_of_execution_task_rejections_is_stable() {
 
 fn signed_hashes() -> Vec<SignedHash> {
     let spec = ChainSpec::new(&ChainConfig::default()).unwrap();
-    let rules = AdmissionRules::after_head(&spec, &Header::default(), &ClusterOptions::default());
+    let rules = TxAdmissionRules::after_head(&spec, &Header::default(), &ClusterOptions::default());
     transactions().iter().map(|tx| sender_recovery_input(tx.inner(), &rules).unwrap()).collect()
 }
 
@@ -452,7 +460,7 @@ fn peer_request_encoding_is_stable() {
     for (name, request) in [
         (
             "request_submit",
-            PeerRequest::SubmitTransactions(AdmissionBatch { transactions: transactions() }),
+            PeerRequest::SubmitTransactions(TxAdmissionBatch { transactions: transactions() }),
         ),
         ("request_status", PeerRequest::Status),
         ("request_propose", PeerRequest::ProposeEntry(LogEntry::Forkchoice(forkchoice()).encode())),
@@ -507,8 +515,8 @@ fn peer_response_encoding_is_stable() {
             PeerResponse::WorkUnitExecuted(WorkUnitResult {
                 unit_id: unit().id,
                 executor: 3,
-                run_us: 1_234,
-                result: Bytes::from_static(&[2, 0xc0]),
+                execution_time_us: 1_234,
+                encoded_outcomes: Bytes::from_static(&[2, 0xc0]),
             }),
         ),
         (
@@ -516,8 +524,8 @@ fn peer_response_encoding_is_stable() {
             PeerResponse::SubtriesHashed(WorkUnitResult {
                 unit_id: unit().id,
                 executor: 3,
-                run_us: 1_234,
-                result: Bytes::from_static(&hex!("c0")),
+                execution_time_us: 1_234,
+                encoded_outcomes: Bytes::from_static(&hex!("c0")),
             }),
         ),
     ] {
@@ -545,7 +553,7 @@ fn unrecognised_bytes_are_rejected_as_messages() {
         request(&[2, 16, 0xff]).to_string(),
         "malformed batch: log entry version 255 is not supported, the newest is 4"
     );
-    let admit = AdmissionBatch { transactions: transactions() }.encode_entry();
+    let admit = TxAdmissionBatch { transactions: transactions() }.encode_entry();
     assert_eq!(request(&[&[2, 16][..], &admit].concat()), PeerMessageError::ForbiddenEntry);
     assert_eq!(response(&[2, 1]), PeerMessageError::UnexpectedKind { got: 1 });
     assert_eq!(response(&[2, 4, 1, 9]), PeerMessageError::TrailingBytes { count: 1 });
@@ -559,7 +567,7 @@ fn unrecognised_bytes_are_rejected_as_messages() {
 #[test]
 fn truncated_messages_are_refused() {
     let bytes =
-        PeerRequest::SubmitTransactions(AdmissionBatch { transactions: transactions() }).encode();
+        PeerRequest::SubmitTransactions(TxAdmissionBatch { transactions: transactions() }).encode();
     for len in 0..bytes.len() {
         assert!(PeerRequest::decode(&bytes[..len]).is_err(), "{len}");
     }

@@ -11,14 +11,14 @@ use alloy_primitives::B256;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
-pub(super) struct NoAckedTxLost {
+pub(super) struct NoAckedTxLostInvariant {
     /// The time of each transaction's first acknowledgement.
     acknowledged_at: BTreeMap<B256, u64>,
     refused_after_ack: BTreeMap<B256, String>,
     removed_with_reason: BTreeSet<B256>,
 }
 
-impl SimulationInvariant for NoAckedTxLost {
+impl SimulationInvariant for NoAckedTxLostInvariant {
     fn name(&self) -> &'static str {
         "no_acked_tx_lost"
     }

@@ -6,12 +6,12 @@ use alloy_primitives::{Address, B256};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
-pub(super) struct NoncesContiguous {
+pub(super) struct ContiguousNoncesInvariant {
     /// The height of each block and every sender's next nonce after it, by block hash.
     nonces_after_block: BTreeMap<B256, (u64, BTreeMap<Address, u64>)>,
 }
 
-impl SimulationInvariant for NoncesContiguous {
+impl SimulationInvariant for ContiguousNoncesInvariant {
     fn name(&self) -> &'static str {
         "nonces_contiguous"
     }

@@ -6,11 +6,11 @@ use blockraft_primitives::NodeId;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
-pub(super) struct OneLeaderPerTerm {
+pub(super) struct OneLeaderPerTermInvariant {
     leaders: BTreeMap<u64, NodeId>,
 }
 
-impl SimulationInvariant for OneLeaderPerTerm {
+impl SimulationInvariant for OneLeaderPerTermInvariant {
     fn name(&self) -> &'static str {
         "one_leader_per_term"
     }

@@ -6,11 +6,11 @@ use alloy_primitives::B256;
 use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
-pub(super) struct OnlyValidBlocks {
+pub(super) struct BlockValidityInvariant {
     corrupted: BTreeSet<B256>,
 }
 
-impl SimulationInvariant for OnlyValidBlocks {
+impl SimulationInvariant for BlockValidityInvariant {
     fn name(&self) -> &'static str {
         "only_valid_blocks"
     }

@@ -7,9 +7,9 @@ use blockraft_primitives::MemoryState;
 use blockraft_trie::StateTrie;
 
 #[derive(Debug)]
-pub(super) struct SerialEquivalence;
+pub(super) struct SerialEquivalenceInvariant;
 
-impl SimulationInvariant for SerialEquivalence {
+impl SimulationInvariant for SerialEquivalenceInvariant {
     fn name(&self) -> &'static str {
         "serial_equivalence"
     }

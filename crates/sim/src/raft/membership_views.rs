@@ -2,7 +2,7 @@
 //! recovery scenarios need.
 
 use super::{MEMBER_CONTACT_TIMEOUT_MS, SimulatedRaft, SimulatedRaftMessage};
-use crate::{raft_membership::Members, rng::SeededRng};
+use crate::{raft_membership::SimulatedRaftMembership, rng::SeededRng};
 use blockraft_membership::{
     MemberAddresses, MembershipView, RaftEntryId, RaftLogIdReader, RaftMemberStatus,
 };
@@ -77,7 +77,10 @@ impl SimulatedRaft {
     pub(crate) fn restore_from_backup(&mut self, position: (u64, u64)) {
         self.wipe_log();
         self.term = position.1;
-        self.on_snapshot_installed(position, Rc::new(Members::with_initial_voters([self.id])));
+        self.on_snapshot_installed(
+            position,
+            Rc::new(SimulatedRaftMembership::with_initial_voters([self.id])),
+        );
     }
 }
 

@@ -2,7 +2,7 @@
 //! in `seeds.rs`.
 
 use crate::seeds::number_from_env;
-use blockraft_sim::{run_follow_simulation, run_upstream_reset_simulation};
+use blockraft_sim::{run_chain_follow_simulation, run_upstream_reset_simulation};
 
 #[test]
 fn every_invariant_holds_under_upstream_faults() {
@@ -13,12 +13,12 @@ fn every_invariant_holds_under_upstream_faults() {
     let mut refused = 0;
     let mut late = 0;
     for seed in first..first + count {
-        let summary =
-            run_follow_simulation(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let summary = run_chain_follow_simulation(seed)
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         blocks += summary.followed_block_count;
         reorganisations += summary.reorg_count;
         refused += summary.invalid_block_count;
-        late += summary.late_entry_count;
+        late += summary.deposed_leader_entry_count;
     }
     eprintln!(
         "{count} seeds: {blocks} blocks followed, {reorganisations} reorganisations, {refused} invalid blocks, {late} late entries"

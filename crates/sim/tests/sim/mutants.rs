@@ -24,7 +24,8 @@ fn chain_simulator_detects_every_planted_bug() {
     ];
     eprintln!("| mutant | first seed | invariant |\n|---|---|---|");
     for (mutant, expected) in rows {
-        let options = ChainSimulationOptions { mutant: Some(mutant), retains_whole_trace: false };
+        let options =
+            ChainSimulationOptions { injected_bug: Some(mutant), retains_whole_trace: false };
         let found = (0..SEED_COUNT)
             .find_map(|seed| Some((seed, run_chain_simulation(seed, &options).violation?)));
         let (seed, (invariant, problem)) =

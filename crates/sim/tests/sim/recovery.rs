@@ -3,8 +3,8 @@
 
 use crate::seeds::number_from_env;
 use blockraft_sim::{
-    ClusterRecoveryMutant, ClusterRecoveryOutcome, DataLossSafeguard, FaultOutsideRaftModel,
-    RecoverySummary, run_recovery_simulation, run_recovery_without_safeguard,
+    ClusterRecoveryMutant, DataLossSafeguard, FaultOutsideRaftModel, RecoverySimulationOutcome,
+    RecoverySimulationStats, run_recovery_simulation, run_recovery_without_safeguard,
 };
 
 #[test]
@@ -26,40 +26,46 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
         }
         summaries.push(outcome.summary);
     }
-    let sum = |count_of: fn(&RecoverySummary) -> u64| summaries.iter().map(count_of).sum::<u64>();
+    let sum =
+        |count_of: fn(&RecoverySimulationStats) -> u64| summaries.iter().map(count_of).sum::<u64>();
     let events = [
         (
             "wrong roots condemned",
             sum(|it| {
-                it.condemned * u64::from(it.mistake == Some(FaultOutsideRaftModel::WrongRoot))
+                it.abandoned_diverged_chains
+                    * u64::from(it.injected_fault == Some(FaultOutsideRaftModel::WrongRoot))
             }),
         ),
         (
             "rolled-back chains condemned",
-            sum(|it| it.condemned * u64::from(it.mistake == Some(FaultOutsideRaftModel::Rollback))),
+            sum(|it| {
+                it.abandoned_diverged_chains
+                    * u64::from(it.injected_fault == Some(FaultOutsideRaftModel::Rollback))
+            }),
         ),
-        ("chains yielded", sum(|it| it.yielded)),
-        ("chains kept", sum(|it| it.kept)),
-        ("half-applied entries", sum(|it| it.half_applied)),
-        ("transfers after a cut of the log", sum(|it| it.transfers)),
-        ("heads that the donor had pruned", sum(|it| it.pruned_heads)),
-        ("bare majorities", sum(|it| it.ran_bare_majority.into())),
+        ("chains yielded", sum(|it| it.split_brain_chains_abandoned)),
+        ("chains kept", sum(|it| it.split_brain_chains_retained)),
+        ("half-applied entries", sum(|it| it.half_applied_log_entries)),
+        ("transfers after a cut of the log", sum(|it| it.state_transfers)),
+        ("heads that the donor had pruned", sum(|it| it.transfers_with_pruned_head)),
+        ("bare majorities", sum(|it| it.ran_with_minimal_quorum.into())),
     ];
     let discards = [
-        ("rolled-back leaders", sum(|it| it.rolled_back_leaders)),
+        ("rolled-back leaders", sum(|it| it.leader_disk_rollbacks)),
         (
             "reused terms",
             sum(|it| {
-                (it.has_reused_term && it.mistake == Some(FaultOutsideRaftModel::Rollback)).into()
+                (it.has_reused_term && it.injected_fault == Some(FaultOutsideRaftModel::Rollback))
+                    .into()
             }),
         ),
-        ("differences in the pool alone", sum(|it| it.pool_differences)),
-        ("differences in the settings alone", sum(|it| it.settings_differences)),
+        ("differences in the pool alone", sum(|it| it.pool_only_divergences)),
+        ("differences in the settings alone", sum(|it| it.settings_only_divergences)),
         ("transactions in truncated entries", sum(|it| it.truncated_transactions)),
         ("transactions in purged entries", sum(|it| it.purged_transactions)),
-        ("databases retired by transfers", sum(|it| it.retired_by_transfers)),
+        ("databases retired by transfers", sum(|it| it.databases_retired_by_transfer)),
     ];
-    let undecidable = sum(|it| it.is_undecidable.into());
+    let undecidable = sum(|it| it.lacks_majority_chain.into());
     eprintln!(
         "{count} seeds: {events:?}, {discards:?}, {undecidable} without a majority for any chain"
     );
@@ -67,7 +73,7 @@ fn every_invariant_holds_after_faults_outside_the_raft_model() {
     // Check that the runs actually exercised the decisions.
     assert!(events.iter().all(|(_, total)| *total >= count / 50) && undecidable <= count / 100);
     // Only a fifth of the seeds has a rollback, and there are eight kinds of it.
-    assert!(sum(|it| it.retired_by_transfers) >= count / 100, "{discards:?}");
+    assert!(sum(|it| it.databases_retired_by_transfer) >= count / 100, "{discards:?}");
     assert!(discards.iter().all(|(_, total)| *total >= count / 200), "{discards:?}");
 }
 
@@ -77,7 +83,7 @@ fn members_that_joined_two_leaders_of_a_term_at_different_indexes_notice_it() {
     assert!(outcome.summary.has_reused_term, "the seed no longer has this case");
     assert_eq!(outcome.violation, None);
     // The five members have three different states, so none may be abandoned.
-    assert!(outcome.summary.is_undecidable && outcome.summary.condemned == 0);
+    assert!(outcome.summary.lacks_majority_chain && outcome.summary.abandoned_diverged_chains == 0);
 }
 
 #[test]
@@ -137,10 +143,12 @@ fn acknowledged_transactions_are_lost_without_any_one_safeguard() {
 #[test]
 fn faulty_leader_is_outvoted_even_if_a_lagging_member_syncs_state_from_it() {
     let mut runs = (1..2000).step_by(5).map(|seed| run_recovery_simulation(seed, None));
-    let outcome = runs.find(|it| it.summary.refused_transfers > 0 && it.summary.condemned > 0);
-    let ClusterRecoveryOutcome { violation, summary, trace } =
+    let outcome = runs.find(|it| {
+        it.summary.refused_state_transfers > 0 && it.summary.abandoned_diverged_chains > 0
+    });
+    let RecoverySimulationOutcome { violation, summary, trace } =
         outcome.expect("a transfer is refused");
-    assert_eq!((violation, summary.is_undecidable), (None, false), "{}", trace.join("\n"));
+    assert_eq!((violation, summary.lacks_majority_chain), (None, false), "{}", trace.join("\n"));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! ones, from `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
 
 use blockraft_sim::{
-    ChainSimulationOptions, ChainSimulationOutcome, InstantCounts, run_chain_simulation,
+    ChainSimulationOptions, ChainSimulationOutcome, InstantBlockBuildCounts, run_chain_simulation,
 };
 
 const DEFAULT_SEED_COUNT: u64 = 50;
@@ -50,29 +50,29 @@ fn every_invariant_holds_in_the_chain_simulator() {
     let mut denied = 0;
     let mut remote = 0;
     let mut first_failure = None;
-    let mut instant = InstantCounts::default();
+    let mut instant = InstantBlockBuildCounts::default();
     for seed in first..first + count {
         let outcome = run_chain_simulation(seed, &ChainSimulationOptions::default());
         if let Some((invariant, problem)) = &outcome.violation {
             eprintln!("seed {seed} violates {invariant}: {problem}");
             first_failure.get_or_insert_with(|| (seed, outcome.clone()));
         }
-        blocks += outcome.summary.blocks;
-        pipelined += outcome.summary.pipelined;
+        blocks += outcome.summary.final_height;
+        pipelined += outcome.summary.pipelined_blocks;
         transactions += outcome.summary.transactions;
-        remote += outcome.summary.remote_outcomes;
-        terms += outcome.summary.terms;
-        unwound += outcome.summary.unwound;
-        repeated += outcome.summary.repeated;
-        evicted += outcome.summary.evicted as u64;
-        denied += outcome.summary.denied as u64;
-        refused += outcome.summary.refused as u64;
-        instant.added += outcome.summary.instant.added;
-        instant.rejected += outcome.summary.instant.rejected;
-        instant.overdue += outcome.summary.instant.overdue;
-        instant.failed += outcome.summary.instant.failed;
-        wipes += outcome.summary.wipes;
-        wrong_clocks += outcome.summary.wrong_clocks;
+        remote += outcome.summary.remote_tx_outcomes;
+        terms += outcome.summary.last_raft_term;
+        unwound += outcome.summary.unwound_blocks;
+        repeated += outcome.summary.reapplied_blocks;
+        evicted += outcome.summary.evicted_transactions as u64;
+        denied += outcome.summary.disallowed_transactions as u64;
+        refused += outcome.summary.rejected_blocks as u64;
+        instant.appended_with_batch += outcome.summary.instant_blocks.appended_with_batch;
+        instant.rejected += outcome.summary.instant_blocks.rejected;
+        instant.overdue += outcome.summary.instant_blocks.overdue;
+        instant.failed += outcome.summary.instant_blocks.failed;
+        wipes += outcome.summary.disk_wipes;
+        wrong_clocks += outcome.summary.clock_faults;
     }
     eprintln!(
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
@@ -88,7 +88,7 @@ fn every_invariant_holds_in_the_chain_simulator() {
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
     assert!(evicted > count && refused > count / 4 && denied > count / 2);
     assert!(remote > 2 * count);
-    assert!(instant.added > count && instant.failed > count / 2);
+    assert!(instant.appended_with_batch > count && instant.failed > count / 2);
     assert!(instant.overdue > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
@@ -102,7 +102,7 @@ fn every_invariant_holds_when_automined_blocks_are_rejected() {
     let is_covered = (0..1400).step_by(7).any(|seed| {
         let outcome = run_chain_simulation(seed, &ChainSimulationOptions::default());
         assert_no_violation(seed, &outcome);
-        rejected += outcome.summary.instant.rejected;
+        rejected += outcome.summary.instant_blocks.rejected;
         rejected >= 4
     });
     assert!(is_covered, "only {rejected} instant blocks were rejected");

@@ -3,9 +3,9 @@
 //! write on.
 
 use super::{
-    body::{DecodedBlockBody, decode_body, encode_body},
+    body_encoding::{DecodedBlockBody, decode_body, encode_body},
     checksum::{self, CHECKSUM_BYTES},
-    index_keys::{self, IndexKey},
+    index_keys::{self, BlockSearchKey},
 };
 use crate::StorageError;
 use alloy_consensus::{Header, Sealed};
@@ -15,12 +15,12 @@ use blockraft_primitives::{
     SealedBlock, StateDiff, decode_stored_receipts, encode_stored_receipts,
 };
 
-/// The format version that [`BlockRecord::encode_all`] writes.
+/// The format version that [`EncodedBlockRecord::encode_all`] writes.
 const RECORDS_VERSION: u8 = 1;
 
 /// One of the separately stored parts of a block. See `tables::BLOCKS` for their encodings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BlockPart {
+pub(crate) enum StoredBlockPart {
     Header,
     Body,
     Receipts,
@@ -35,13 +35,13 @@ pub(crate) type EncodedBlockParts = [Bytes; 3];
 /// A block with verified checksums, in the form in which members store and exchange it. It includes
 /// the block access list if that is still retained.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BlockRecord {
+pub struct EncodedBlockRecord {
     pub(super) header: Sealed<Header>,
     pub(super) parts: EncodedBlockParts,
     pub(super) access_list: Option<Bytes>,
 }
 
-/// The RLP form of a [`BlockRecord`], as it is sent to members and written to backups.
+/// The RLP form of a [`EncodedBlockRecord`], as it is sent to members and written to backups.
 #[derive(RlpEncodable, RlpDecodable)]
 struct RlpBlockRecord {
     number: u64,
@@ -53,7 +53,7 @@ struct RlpBlockRecord {
     access_list: Bytes,
 }
 
-impl BlockPart {
+impl StoredBlockPart {
     /// The parts of [`EncodedBlockParts`], in order.
     pub(crate) const STORED: [Self; 3] = [Self::Header, Self::Body, Self::Receipts];
 
@@ -80,7 +80,7 @@ impl BlockPart {
     }
 }
 
-impl BlockRecord {
+impl EncodedBlockRecord {
     /// Creates a block record from a stored header, body and receipts, after verifying their
     /// checksums.
     pub(super) fn new(
@@ -89,8 +89,8 @@ impl BlockRecord {
         access_list: Option<Bytes>,
     ) -> Result<Self, StorageError> {
         let header = decode_header(number, &parts[0])?;
-        BlockPart::Body.verify_checksum(number, &parts[1])?;
-        BlockPart::Receipts.verify_checksum(number, &parts[2])?;
+        StoredBlockPart::Body.verify_checksum(number, &parts[1])?;
+        StoredBlockPart::Receipts.verify_checksum(number, &parts[2])?;
         access_list.as_ref().map_or(Ok(()), |list| verify_access_list(&header, list))?;
         Ok(Self { header, parts, access_list })
     }
@@ -166,7 +166,7 @@ impl BlockRecord {
         for record in records.iter().rev() {
             if record.hash() != expected {
                 let problem = format!("its hash is {}, expected {expected}", record.hash());
-                return Err(BlockPart::Header.corruption_error(record.number(), problem));
+                return Err(StoredBlockPart::Header.corruption_error(record.number(), problem));
             }
             expected = record.parent_hash();
         }
@@ -178,7 +178,7 @@ impl BlockRecord {
 pub(super) fn encode_block_parts(
     block: &SealedBlock,
     diff: &StateDiff,
-) -> (EncodedBlockParts, Vec<IndexKey>) {
+) -> (EncodedBlockParts, Vec<BlockSearchKey>) {
     let number = block.number();
     let touched = index_keys::touched_account_keys(block, diff);
     let mut header = block.hash().to_vec();
@@ -186,9 +186,9 @@ pub(super) fn encode_block_parts(
     let mut receipts = encode_stored_receipts(&block.receipts);
     index_keys::encode_index_keys(&touched, &mut receipts);
     let values = [
-        BlockPart::Header.with_checksum(number, header),
-        BlockPart::Body.with_checksum(number, encode_body(block)),
-        BlockPart::Receipts.with_checksum(number, receipts),
+        StoredBlockPart::Header.with_checksum(number, header),
+        StoredBlockPart::Body.with_checksum(number, encode_body(block)),
+        StoredBlockPart::Receipts.with_checksum(number, receipts),
     ];
     (values, index_keys::block_keys(block, &touched))
 }
@@ -197,17 +197,17 @@ pub(super) fn encode_block_parts(
 pub(crate) fn decode_block_parts(
     number: u64,
     values: &EncodedBlockParts,
-) -> Result<(SealedBlock, Vec<IndexKey>), StorageError> {
+) -> Result<(SealedBlock, Vec<BlockSearchKey>), StorageError> {
     let header = decode_header(number, &values[0])?;
     let DecodedBlockBody { transactions, ommers, withdrawals } =
-        decode_body(BlockPart::Body.verify_checksum(number, &values[1])?)
-            .map_err(|error| BlockPart::Body.corruption_error(number, error))?;
-    let bytes = BlockPart::Receipts.verify_checksum(number, &values[2])?;
+        decode_body(StoredBlockPart::Body.verify_checksum(number, &values[1])?)
+            .map_err(|error| StoredBlockPart::Body.corruption_error(number, error))?;
+    let bytes = StoredBlockPart::Receipts.verify_checksum(number, &values[2])?;
     let mut touched = bytes;
     alloy_rlp::Header::decode_bytes(&mut touched, true)
-        .map_err(|error| BlockPart::Receipts.corruption_error(number, error))?;
+        .map_err(|error| StoredBlockPart::Receipts.corruption_error(number, error))?;
     let receipts = decode_stored_receipts(&bytes[..bytes.len() - touched.len()])
-        .map_err(|error| BlockPart::Receipts.corruption_error(number, error))?;
+        .map_err(|error| StoredBlockPart::Receipts.corruption_error(number, error))?;
     Ok((
         SealedBlock { header, transactions, receipts, ommers, withdrawals },
         index_keys::decode_index_keys(touched),
@@ -218,20 +218,20 @@ pub(crate) fn decode_block_parts(
 pub(super) fn decode_header(number: u64, value: &[u8]) -> Result<Sealed<Header>, StorageError> {
     let hash = decode_block_hash(number, value)?;
     let header = Header::decode(&mut &value[B256::len_bytes()..value.len() - CHECKSUM_BYTES])
-        .map_err(|error| BlockPart::Header.corruption_error(number, error))?;
+        .map_err(|error| StoredBlockPart::Header.corruption_error(number, error))?;
     Ok(Sealed::new_unchecked(header, hash))
 }
 
 /// Verifies a header and returns its hash.
 pub(super) fn decode_block_hash(number: u64, value: &[u8]) -> Result<B256, StorageError> {
-    let hash = BlockPart::Header.verify_checksum(number, value)?.first_chunk();
+    let hash = StoredBlockPart::Header.verify_checksum(number, value)?.first_chunk();
     hash.map(B256::from)
-        .ok_or_else(|| BlockPart::Header.corruption_error(number, "it is too short"))
+        .ok_or_else(|| StoredBlockPart::Header.corruption_error(number, "it is too short"))
 }
 
 /// Derives the fingerprints under which the search index lists a stored block. A damaged block has
 /// only the key [`index_keys::UNINDEXED_KEY`].
-pub(crate) fn derive_index_keys(number: u64, values: &EncodedBlockParts) -> Vec<IndexKey> {
+pub(crate) fn derive_index_keys(number: u64, values: &EncodedBlockParts) -> Vec<BlockSearchKey> {
     match decode_block_parts(number, values) {
         Ok((block, touched)) => index_keys::block_keys(&block, &touched),
         Err(_) => vec![index_keys::UNINDEXED_KEY],

@@ -1,11 +1,11 @@
 //! Searches for the blocks that hold certain logs, or transactions of an account.
 
 use super::{
+    block_index::PostingIntersection,
     blocks::BlockStore,
-    index::PostingIntersection,
-    index_keys::{self, IndexKey},
+    index_keys::{self, BlockSearchKey},
 };
-use crate::{EventLogQuery, SearchOrder, StorageError};
+use crate::{BlockSearchOrder, EventLogQuery, StorageError};
 use alloy_primitives::Address;
 use blockraft_primitives::CommittedBlock;
 use std::{collections::VecDeque, convert::Infallible, ops::Range, sync::Arc};
@@ -22,23 +22,23 @@ pub(crate) enum BlockSearchCriteria<'a> {
 /// but may be false positives, so the caller checks each block. It reads the index lazily and holds
 /// no MDBX transaction.
 #[derive(Debug)]
-pub struct BlockSearch {
+pub struct MatchingBlockIterator {
     blocks: Arc<BlockStore>,
-    constraints: Vec<Vec<IndexKey>>,
+    constraints: Vec<Vec<BlockSearchKey>>,
     /// Whether the search matches only log addresses and topics.
     is_for_logs: bool,
-    order: SearchOrder,
+    order: BlockSearchOrder,
     index_search: PostingIntersection,
     /// The blocks of the range that were not on disk when the search started, in ascending order.
     unpersisted: VecDeque<CommittedBlock>,
 }
 
-impl BlockSearch {
+impl MatchingBlockIterator {
     pub(crate) fn new(
         blocks: Arc<BlockStore>,
         criteria: BlockSearchCriteria<'_>,
         range: Range<u64>,
-        order: SearchOrder,
+        order: BlockSearchOrder,
         mut unpersisted: VecDeque<CommittedBlock>,
     ) -> Self {
         let constraints = match criteria {
@@ -60,8 +60,8 @@ impl BlockSearch {
     fn next_unpersisted(&mut self) -> Option<u64> {
         loop {
             let CommittedBlock { block, diff, .. } = match self.order {
-                SearchOrder::Ascending => self.unpersisted.pop_front()?,
-                SearchOrder::Descending => self.unpersisted.pop_back()?,
+                BlockSearchOrder::Ascending => self.unpersisted.pop_front()?,
+                BlockSearchOrder::Descending => self.unpersisted.pop_back()?,
             };
             if block.transactions.is_empty() {
                 continue;
@@ -76,10 +76,10 @@ impl BlockSearch {
                             &index_keys::touched_account_keys(&block, &diff),
                         )
                     };
-                    let bytes = keys.capacity() * size_of::<IndexKey>();
+                    let bytes = keys.capacity() * size_of::<BlockSearchKey>();
                     Ok::<_, Infallible>((keys, bytes))
                 });
-            let matches_constraint = |constraint: &Vec<IndexKey>| {
+            let matches_constraint = |constraint: &Vec<BlockSearchKey>| {
                 constraint.iter().any(|key| keys.binary_search(key).is_ok())
             };
             if self.constraints.iter().all(matches_constraint) {
@@ -89,15 +89,15 @@ impl BlockSearch {
     }
 }
 
-impl Iterator for BlockSearch {
+impl Iterator for MatchingBlockIterator {
     type Item = Result<u64, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         match self.order {
-            SearchOrder::Ascending => {
+            BlockSearchOrder::Ascending => {
                 self.next_persisted().or_else(|| self.next_unpersisted().map(Ok))
             }
-            SearchOrder::Descending => {
+            BlockSearchOrder::Descending => {
                 self.next_unpersisted().map(Ok).or_else(|| self.next_persisted())
             }
         }

@@ -4,15 +4,15 @@
 //! reader gets an error.
 
 use super::{
-    block_record::{self, BlockPart, BlockRecord, EncodedBlockParts},
-    block_slices::SlicedBlock,
-    cache::BoundedCache,
-    catalog::{self, BlockExtent, HEAD_HEADER_KEY},
-    index::{BlockIndex, IndexRun},
-    index_keys::{self, IndexKey},
-    index_run::IndexPosting,
+    block_chunks::SlicedBlock,
+    block_index::{BlockSearchIndex, SearchIndexRun},
+    block_location_catalog::{self, HEAD_HEADER_KEY, StoredBlockRanges},
+    block_record::{self, EncodedBlockParts, EncodedBlockRecord, StoredBlockPart},
+    index_keys::{self, BlockSearchKey},
     maintenance_state::BlockMaintenanceState,
-    segment::SegmentReader,
+    segment_file::SegmentReader,
+    size_bounded_cache::BoundedCache,
+    sorted_index_file::SearchIndexPosting,
 };
 use crate::{
     StorageError,
@@ -25,8 +25,8 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     CommittedBlock, SealedBlock,
     limits::{
-        BAL_RETENTION_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, DAMAGED_BLOCK_COUNT_MAX,
-        INDEX_CACHE_BYTES_MAX,
+        BAL_RETENTION_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, BLOCK_INDEX_CACHE_BYTES_MAX,
+        DAMAGED_BLOCK_COUNT_MAX,
     },
 };
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ const DECODED_SIZE_FACTOR: usize = 4;
 pub(crate) struct BlockStore {
     pub(super) env: Arc<MdbxEnv>,
     pub(super) segments: SegmentReader,
-    pub(super) index: BlockIndex,
+    pub(super) index: BlockSearchIndex,
     /// The lock for adding a file to the catalog of block and index files, or deleting one. It is
     /// taken before the environment's write transaction.
     pub(super) maintenance: Mutex<BlockMaintenanceState>,
@@ -69,7 +69,7 @@ pub(crate) struct BlockStore {
     pub(super) sliced_blocks: BoundedCache<(u64, u64), SlicedBlock>,
     /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether
     /// they are only those of logs.
-    pub(super) unpersisted_keys: BoundedCache<(B256, bool), Vec<IndexKey>>,
+    pub(super) unpersisted_keys: BoundedCache<(B256, bool), Vec<BlockSearchKey>>,
 }
 
 /// The storage location of a block.
@@ -89,22 +89,24 @@ impl BlockStore {
             fs::create_dir(&folder).map_err(|error| StorageError::io(&folder, error))?;
             sync_dir(env.path())?;
         }
-        let extent = BlockExtent::read(&env.begin_read()?)?;
+        let extent = StoredBlockRanges::read(&env.begin_read()?)?;
         let blocks = Self {
             env,
             segments: SegmentReader::new(&folder),
-            index: BlockIndex::new(),
+            index: BlockSearchIndex::new(),
             maintenance: Mutex::new(BlockMaintenanceState::new(extent.next_file)),
             damaged_blocks: Mutex::default(),
             are_older_blocks_unavailable: AtomicBool::new(false),
             unwind_count: AtomicU64::new(0),
             decoded_blocks: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
             sliced_blocks: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
-            unpersisted_keys: BoundedCache::new(INDEX_CACHE_BYTES_MAX),
+            unpersisted_keys: BoundedCache::new(BLOCK_INDEX_CACHE_BYTES_MAX),
         };
         // A damaged list of runs is treated as empty, so the index is rebuilt.
-        let runs = catalog::read_run_entries(&blocks.env.begin_read()?)?.unwrap_or_default();
-        let runs = runs.into_iter().map(|run| IndexRun::open(run.clone(), blocks.run_path(run.id)));
+        let runs = block_location_catalog::read_run_entries(&blocks.env.begin_read()?)?
+            .unwrap_or_default();
+        let runs =
+            runs.into_iter().map(|run| SearchIndexRun::open(run.clone(), blocks.run_path(run.id)));
         blocks.index.publish(extent, runs.collect());
         blocks.index.runs().iter().for_each(|run| blocks.verify_run(run));
         blocks.index.load_unsealed_postings(blocks.postings_in_table(extent.table..extent.end)?);
@@ -113,19 +115,19 @@ impl BlockStore {
 
     /// Returns the number of the genesis block, which is 0 unless the chain continues another.
     pub(crate) fn genesis_number(&self) -> Result<u64, StorageError> {
-        Ok(BlockExtent::read(&self.env.begin_read()?)?.genesis)
+        Ok(StoredBlockRanges::read(&self.env.begin_read()?)?.genesis)
     }
 
     /// Returns the range of stored blocks, excluding the genesis block.
     pub(crate) fn stored_range(&self) -> Result<Range<u64>, StorageError> {
-        let extent = BlockExtent::read(&self.env.begin_read()?)?;
+        let extent = StoredBlockRanges::read(&self.env.begin_read()?)?;
         Ok(extent.first..extent.end)
     }
 
     /// Returns the first block after the genesis block that has not been moved into an immutable
     /// segment file.
     pub(crate) fn sealed_end(&self) -> Result<u64, StorageError> {
-        Ok(BlockExtent::read(&self.env.begin_read()?)?.sealed)
+        Ok(StoredBlockRanges::read(&self.env.begin_read()?)?.sealed)
     }
 
     /// Returns a block's header, or `None` if the number is above the head or below the genesis
@@ -161,7 +163,8 @@ impl BlockStore {
     pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         let list = self.read_block_with(number, |tx, location| {
             let Some(list) = stored_access_list(tx, number)? else { return Ok(None) };
-            let header = self.read_part(tx, &self.segments, location, number, BlockPart::Header)?;
+            let header =
+                self.read_part(tx, &self.segments, location, number, StoredBlockPart::Header)?;
             block_record::verify_access_list(
                 block_record::decode_header(number, &header)?.inner(),
                 &list,
@@ -176,8 +179,8 @@ impl BlockStore {
         &self,
         blocks: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<BlockRecord>, StorageError> {
-        let mut records = Vec::<BlockRecord>::new();
+    ) -> Result<Vec<EncodedBlockRecord>, StorageError> {
+        let mut records = Vec::<EncodedBlockRecord>::new();
         let mut bytes = 0;
         for number in blocks {
             let record = match self.read_record(&self.segments, number) {
@@ -187,8 +190,9 @@ impl BlockStore {
             };
             bytes += record.size_bytes();
             // A parent mismatch means that the chain was unwound between two reads.
-            let ends_batch =
-                |last: &BlockRecord| bytes > bytes_max || last.hash() != record.parent_hash();
+            let ends_batch = |last: &EncodedBlockRecord| {
+                bytes > bytes_max || last.hash() != record.parent_hash()
+            };
             if records.last().is_some_and(ends_batch) {
                 break;
             }
@@ -249,10 +253,10 @@ impl BlockStore {
         let end = head + 1;
         let (old_extent, segments) = {
             let tx = self.env.begin_read()?;
-            (BlockExtent::read(&tx)?, catalog::read_segment_entries(&tx, end)?)
+            (StoredBlockRanges::read(&tx)?, block_location_catalog::read_segment_entries(&tx, end)?)
         };
         let header = self.read_header(head, |number, value| {
-            BlockPart::Header.verify_checksum(number, value).map(|_| value.to_vec())
+            StoredBlockPart::Header.verify_checksum(number, value).map(|_| value.to_vec())
         })?;
         let header = header.ok_or_else(|| StorageError::corrupt("blocks", "a block is missing"))?;
         let postings = self.postings_in_table(old_extent.table.max(end)..old_extent.end)?;
@@ -265,11 +269,11 @@ impl BlockStore {
         let tx = self.env.begin_write()?;
         write_more(&tx)?;
         for table in [BLOCKS, ACCESS_LISTS, SEGMENTS] {
-            catalog::delete_block_rows(&tx, table, end..u64::MAX)?;
+            block_location_catalog::delete_block_rows(&tx, table, end..u64::MAX)?;
         }
         for mut segment in truncated_segments {
             segment.blocks.end = end;
-            catalog::put_segment_entry(&tx, &segment)?;
+            block_location_catalog::put_segment_entry(&tx, &segment)?;
         }
         set_head(&tx, head, &header)?;
         if end < old_extent.sealed {
@@ -292,7 +296,7 @@ impl BlockStore {
         tx: &MdbxWriteTx<'_>,
         number: u64,
         values: &EncodedBlockParts,
-        keys: &[IndexKey],
+        keys: &[BlockSearchKey],
         access_list: Option<&Bytes>,
     ) -> Result<(), StorageError> {
         put_block_parts(tx, number, values)?;
@@ -300,13 +304,13 @@ impl BlockStore {
         index_keys::encode_index_keys(keys, &mut encoded);
         tx.put(
             BLOCKS,
-            &BlockPart::IndexKeys.table_key(number),
-            &BlockPart::IndexKeys.with_checksum(number, encoded),
+            &StoredBlockPart::IndexKeys.table_key(number),
+            &StoredBlockPart::IndexKeys.with_checksum(number, encoded),
         )?;
         if let Some(list) = access_list {
             tx.put(ACCESS_LISTS, &number.to_be_bytes(), list)?;
             let expired = (number + 1).saturating_sub(BAL_RETENTION_BLOCK_COUNT);
-            catalog::delete_block_rows(tx, ACCESS_LISTS, 0..expired)?;
+            block_location_catalog::delete_block_rows(tx, ACCESS_LISTS, 0..expired)?;
         }
         self.index.insert(number, keys);
         Ok(())
@@ -316,10 +320,10 @@ impl BlockStore {
         &self,
         segments: &SegmentReader,
         number: u64,
-    ) -> Result<Option<BlockRecord>, StorageError> {
+    ) -> Result<Option<EncodedBlockRecord>, StorageError> {
         self.read_block_with(number, |tx, location| {
             let values = self.read_parts(tx, segments, location, number)?;
-            BlockRecord::new(number, values, stored_access_list(tx, number)?)
+            EncodedBlockRecord::new(number, values, stored_access_list(tx, number)?)
         })
     }
 
@@ -335,8 +339,8 @@ impl BlockStore {
         if let BlockLocation::Segment(id, bytes) = location {
             return segments.verify_size(id, bytes).and_then(|()| segments.read_parts(id, number));
         }
-        let [header, body, receipts] =
-            BlockPart::STORED.map(|part| self.read_part(tx, segments, location, number, part));
+        let [header, body, receipts] = StoredBlockPart::STORED
+            .map(|part| self.read_part(tx, segments, location, number, part));
         Ok([header?, body?, receipts?])
     }
 
@@ -346,10 +350,15 @@ impl BlockStore {
         &self,
         tx: &MdbxReadTx<'_>,
         number: u64,
-    ) -> Result<Vec<IndexKey>, StorageError> {
-        let row =
-            self.read_part(tx, &self.segments, BlockLocation::Table, number, BlockPart::IndexKeys)?;
-        if let Ok(bytes) = BlockPart::IndexKeys.verify_checksum(number, &row) {
+    ) -> Result<Vec<BlockSearchKey>, StorageError> {
+        let row = self.read_part(
+            tx,
+            &self.segments,
+            BlockLocation::Table,
+            number,
+            StoredBlockPart::IndexKeys,
+        )?;
+        if let Ok(bytes) = StoredBlockPart::IndexKeys.verify_checksum(number, &row) {
             return Ok(index_keys::decode_index_keys(bytes));
         }
         self.mark_damaged(number);
@@ -397,7 +406,7 @@ impl BlockStore {
         segments: &SegmentReader,
         location: BlockLocation,
         number: u64,
-        part: BlockPart,
+        part: StoredBlockPart,
     ) -> Result<Bytes, StorageError> {
         match location {
             BlockLocation::Table => {
@@ -418,7 +427,7 @@ impl BlockStore {
         let read = self.read_block_with(number, |tx, location| {
             decode(
                 number,
-                &self.read_part(tx, &self.segments, location, number, BlockPart::Header)?,
+                &self.read_part(tx, &self.segments, location, number, StoredBlockPart::Header)?,
             )
         });
         read.or_else(|error| {
@@ -431,7 +440,10 @@ impl BlockStore {
         })
     }
 
-    fn postings_in_table(&self, blocks: Range<u64>) -> Result<Vec<IndexPosting>, StorageError> {
+    fn postings_in_table(
+        &self,
+        blocks: Range<u64>,
+    ) -> Result<Vec<SearchIndexPosting>, StorageError> {
         let tx = self.env.begin_read()?;
         let mut postings = Vec::new();
         for number in blocks {
@@ -446,13 +458,13 @@ pub(super) fn locate_block(
     tx: &MdbxReadTx<'_>,
     number: u64,
 ) -> Result<Option<BlockLocation>, StorageError> {
-    let extent = BlockExtent::read(tx)?;
+    let extent = StoredBlockRanges::read(tx)?;
     if number >= extent.end || number < extent.genesis {
         Ok(None)
     } else if number == extent.genesis || number >= extent.sealed {
         Ok(Some(BlockLocation::Table))
     } else if number >= extent.first {
-        let segment = catalog::find_segment(tx, number)?;
+        let segment = block_location_catalog::find_segment(tx, number)?;
         Ok(Some(BlockLocation::Segment(segment.id, segment.bytes)))
     } else {
         Err(StorageError::BlockPruned { number, first: extent.first })
@@ -465,7 +477,7 @@ pub(crate) fn put_block_parts(
     values: &EncodedBlockParts,
 ) -> Result<(), StorageError> {
     let mut table = tx.cursor(BLOCKS)?;
-    BlockPart::STORED
+    StoredBlockPart::STORED
         .iter()
         .zip(values)
         .try_for_each(|(part, value)| table.put(&part.table_key(number), value))
@@ -473,13 +485,13 @@ pub(crate) fn put_block_parts(
 
 /// Records `number` as the genesis block if the chain is empty.
 pub(super) fn set_genesis_if_empty(tx: &MdbxWriteTx<'_>, number: u64) -> Result<(), StorageError> {
-    let set = |extent: &mut BlockExtent| {
+    let set = |extent: &mut StoredBlockRanges| {
         if extent.end == 0 {
             extent.genesis = number;
             extent.set_first_block(number + 1);
         }
     };
-    BlockExtent::update(tx, set).map(drop)
+    StoredBlockRanges::update(tx, set).map(drop)
 }
 
 /// Records block `number` as the head, and stores a second copy of its header.
@@ -488,7 +500,7 @@ pub(crate) fn set_head(
     number: u64,
     header: &[u8],
 ) -> Result<(), StorageError> {
-    BlockExtent::update(tx, |extent| extent.end = number + 1)?;
+    StoredBlockRanges::update(tx, |extent| extent.end = number + 1)?;
     tx.put(BLOCK_META, HEAD_HEADER_KEY, header)
 }
 

@@ -9,11 +9,11 @@ use alloy_primitives::{Address, B256, TxKind};
 use blockraft_primitives::{SealedBlock, StateDiff};
 
 /// A 48-bit fingerprint of a hash, address or topic that occurs in a block.
-pub(crate) type IndexKey = u64;
+pub(crate) type BlockSearchKey = u64;
 
 /// The reserved key of the blocks that were unreadable when they were indexed. Every search
 /// includes them, and no fingerprint has this value.
-pub(super) const UNINDEXED_KEY: IndexKey = 0;
+pub(super) const UNINDEXED_KEY: BlockSearchKey = 0;
 
 const INDEX_KEY_BYTES: usize = 6;
 
@@ -26,17 +26,17 @@ const KIND_TRANSACTION_HASH: u8 = 7;
 const KIND_SENDER: u8 = 8;
 const KIND_ACCOUNT: u8 = 9;
 
-pub(super) fn block_hash_key(hash: &B256) -> IndexKey {
+pub(super) fn block_hash_key(hash: &B256) -> BlockSearchKey {
     fingerprint(KIND_BLOCK_HASH, hash.as_slice())
 }
 
-pub(super) fn transaction_hash_key(hash: &B256) -> IndexKey {
+pub(super) fn transaction_hash_key(hash: &B256) -> BlockSearchKey {
     fingerprint(KIND_TRANSACTION_HASH, hash.as_slice())
 }
 
 /// Returns the sorted fingerprints under which the search index lists a block. `touched` is the
 /// result of [`touched_account_keys`].
-pub(super) fn block_keys(block: &SealedBlock, touched: &[IndexKey]) -> Vec<IndexKey> {
+pub(super) fn block_keys(block: &SealedBlock, touched: &[BlockSearchKey]) -> Vec<BlockSearchKey> {
     let mut keys = [&[block_hash_key(&block.hash())], touched, &block_log_keys(block)].concat();
     for tx in &block.transactions {
         let recipient = match tx.kind() {
@@ -55,7 +55,7 @@ pub(super) fn block_keys(block: &SealedBlock, touched: &[IndexKey]) -> Vec<Index
 }
 
 /// Returns the sorted search index fingerprints of a block's log addresses and topics.
-pub(super) fn block_log_keys(block: &SealedBlock) -> Vec<IndexKey> {
+pub(super) fn block_log_keys(block: &SealedBlock) -> Vec<BlockSearchKey> {
     let mut keys = Vec::new();
     for log in block.receipts.iter().flat_map(|receipt| &receipt.logs) {
         keys.extend(log_keys(log.address, log.topics().iter().copied()));
@@ -69,7 +69,7 @@ pub(super) fn block_log_keys(block: &SealedBlock) -> Vec<IndexKey> {
 pub(super) fn log_keys(
     address: Address,
     topics: impl Iterator<Item = B256>,
-) -> impl Iterator<Item = IndexKey> {
+) -> impl Iterator<Item = BlockSearchKey> {
     let topics = (0..).zip(topics).map(|(position, topic)| fingerprint(position, topic.as_slice()));
     topics
         .chain([fingerprint(KIND_ANY_LOG, &[]), fingerprint(KIND_LOG_ADDRESS, address.as_slice())])
@@ -77,7 +77,7 @@ pub(super) fn log_keys(
 
 /// Returns the keys of the accounts that a block's code may have reached: those that changed and
 /// that no transaction names. They cannot be derived from the block, so they are stored with it.
-pub(super) fn touched_account_keys(block: &SealedBlock, diff: &StateDiff) -> Vec<IndexKey> {
+pub(super) fn touched_account_keys(block: &SealedBlock, diff: &StateDiff) -> Vec<BlockSearchKey> {
     if (0..block.transactions.len()).all(|index| block.is_plain_value_transfer(index)) {
         return Vec::new();
     }
@@ -91,10 +91,10 @@ pub(super) fn touched_account_keys(block: &SealedBlock, diff: &StateDiff) -> Vec
 
 /// Returns the constraints of a search for logs: a block must contain at least one key of each
 /// list.
-pub(super) fn log_constraints(query: &EventLogQuery) -> Vec<Vec<IndexKey>> {
+pub(super) fn log_constraints(query: &EventLogQuery) -> Vec<Vec<BlockSearchKey>> {
     let addresses =
         query.addresses.iter().map(|address| fingerprint(KIND_LOG_ADDRESS, address.as_slice()));
-    let mut constraints: Vec<Vec<IndexKey>> = vec![addresses.collect()];
+    let mut constraints: Vec<Vec<BlockSearchKey>> = vec![addresses.collect()];
     for (position, topics) in (0..).zip(&query.topics) {
         constraints
             .push(topics.iter().map(|topic| fingerprint(position, topic.as_slice())).collect());
@@ -108,7 +108,7 @@ pub(super) fn log_constraints(query: &EventLogQuery) -> Vec<Vec<IndexKey>> {
 
 /// Returns the index keys that a block must contain to match a search for an account's
 /// transactions.
-pub(super) fn account_constraints(address: &Address) -> Vec<Vec<IndexKey>> {
+pub(super) fn account_constraints(address: &Address) -> Vec<Vec<BlockSearchKey>> {
     vec![
         [KIND_SENDER, KIND_ACCOUNT, KIND_LOG_ADDRESS]
             .map(|kind| fingerprint(kind, address.as_slice()))
@@ -118,24 +118,25 @@ pub(super) fn account_constraints(address: &Address) -> Vec<Vec<IndexKey>> {
 
 /// Returns the index keys that a block must contain to match a search for the transactions that an
 /// account has sent.
-pub(super) fn sender_constraints(address: &Address) -> Vec<Vec<IndexKey>> {
+pub(super) fn sender_constraints(address: &Address) -> Vec<Vec<BlockSearchKey>> {
     vec![vec![fingerprint(KIND_SENDER, address.as_slice())]]
 }
 
-pub(super) fn encode_index_keys(keys: &[IndexKey], out: &mut Vec<u8>) {
+pub(super) fn encode_index_keys(keys: &[BlockSearchKey], out: &mut Vec<u8>) {
     keys.iter().for_each(|key| out.extend_from_slice(&key.to_le_bytes()[..INDEX_KEY_BYTES]));
 }
 
-pub(super) fn decode_index_keys(bytes: &[u8]) -> Vec<IndexKey> {
-    let key =
-        |bytes: &[u8]| bytes.iter().rev().fold(0, |key, byte| key << 8 | IndexKey::from(*byte));
+pub(super) fn decode_index_keys(bytes: &[u8]) -> Vec<BlockSearchKey> {
+    let key = |bytes: &[u8]| {
+        bytes.iter().rev().fold(0, |key, byte| key << 8 | BlockSearchKey::from(*byte))
+    };
     bytes.chunks_exact(INDEX_KEY_BYTES).map(key).collect()
 }
 
 /// Returns the index fingerprint of a hash, address or topic. It mixes the value word by word with
 /// the finaliser of SplitMix64. A collision costs one needless read of a block, so a cryptographic
 /// hash would buy nothing.
-fn fingerprint(kind: u8, value: &[u8]) -> IndexKey {
+fn fingerprint(kind: u8, value: &[u8]) -> BlockSearchKey {
     let mix = |mut x: u64| {
         x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

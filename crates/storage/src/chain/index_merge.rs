@@ -1,9 +1,9 @@
 //! Merging of index runs, which keeps their number logarithmic in the number of postings.
 
 use super::{
-    catalog::CatalogEntry,
-    index::IndexRun,
-    index_run::{IndexPosting, IndexRunWriter},
+    block_index::SearchIndexRun,
+    block_location_catalog::BlockFileCatalogEntry,
+    sorted_index_file::{SearchIndexFileWriter, SearchIndexPosting},
 };
 use crate::StorageError;
 use std::{ops::Range, path::PathBuf};
@@ -22,7 +22,7 @@ const POSTINGS_PER_STEP: usize = 1 << 19;
 /// Chooses adjacent runs (sorted files of the block index) to merge: the smallest group in which no
 /// run holds more than half of the postings. Every merge therefore at least doubles the size of a
 /// posting's run.
-pub(super) fn choose_runs_to_merge(runs: &[&CatalogEntry]) -> Option<Range<usize>> {
+pub(super) fn choose_runs_to_merge(runs: &[&BlockFileCatalogEntry]) -> Option<Range<usize>> {
     let size = |group: &Range<usize>| {
         let runs = runs.get(group.clone())?;
         let sizes = || runs.iter().map(|run| run.postings.max(RUN_POSTINGS_MIN));
@@ -40,26 +40,31 @@ pub(super) fn choose_runs_to_merge(runs: &[&CatalogEntry]) -> Option<Range<usize
 /// An unfinished merge of runs (sorted files) of the block index. It runs incrementally, so that
 /// sealing and shutdown need not wait for it to finish.
 #[derive(Debug)]
-pub(super) struct IndexRunMerge {
+pub(super) struct SearchIndexMerge {
     pub(super) id: u64,
     pub(super) path: PathBuf,
-    inputs: Vec<MergeInputCursor>,
-    writer: IndexRunWriter,
+    inputs: Vec<IndexMergeCursor>,
+    writer: SearchIndexFileWriter,
 }
 
 /// The read position in one input file of a block index merge.
 #[derive(Debug)]
-struct MergeInputCursor {
-    run: IndexRun,
+struct IndexMergeCursor {
+    run: SearchIndexRun,
     next_leaf: u64,
     /// The unread (key, block) postings of the current leaf page, the last first.
-    remaining_postings: Vec<IndexPosting>,
+    remaining_postings: Vec<SearchIndexPosting>,
 }
 
-impl IndexRunMerge {
-    pub(super) fn start(id: u64, path: PathBuf, runs: &[IndexRun]) -> Result<Self, StorageError> {
-        let writer = IndexRunWriter::create(path.clone(), runs[0].catalog_entry.blocks.start)?;
-        let input = |run: &IndexRun| MergeInputCursor {
+impl SearchIndexMerge {
+    pub(super) fn start(
+        id: u64,
+        path: PathBuf,
+        runs: &[SearchIndexRun],
+    ) -> Result<Self, StorageError> {
+        let writer =
+            SearchIndexFileWriter::create(path.clone(), runs[0].catalog_entry.blocks.start)?;
+        let input = |run: &SearchIndexRun| IndexMergeCursor {
             run: run.clone(),
             next_leaf: 0,
             remaining_postings: Vec::new(),
@@ -71,7 +76,7 @@ impl IndexRunMerge {
     /// is complete.
     pub(super) fn step(&mut self) -> Result<bool, StorageError> {
         for _ in 0..POSTINGS_PER_STEP {
-            let mut smallest: Option<(IndexPosting, usize)> = None;
+            let mut smallest: Option<(SearchIndexPosting, usize)> = None;
             for (index, input) in self.inputs.iter_mut().enumerate() {
                 if let Some(next) = input.peek()?
                     && smallest.is_none_or(|(smallest, _)| next < smallest)
@@ -87,17 +92,17 @@ impl IndexRunMerge {
     }
 
     /// Finishes the merged file of the block index and returns its catalog entry.
-    pub(super) fn finish(self) -> Result<CatalogEntry, StorageError> {
-        let blocks = |input: &MergeInputCursor| input.run.catalog_entry.blocks.clone();
+    pub(super) fn finish(self) -> Result<BlockFileCatalogEntry, StorageError> {
+        let blocks = |input: &IndexMergeCursor| input.run.catalog_entry.blocks.clone();
         let blocks = blocks(&self.inputs[0]).start..blocks(&self.inputs[self.inputs.len() - 1]).end;
         let (postings, bytes) = self.writer.finish()?;
-        Ok(CatalogEntry { id: self.id, blocks, bytes, postings })
+        Ok(BlockFileCatalogEntry { id: self.id, blocks, bytes, postings })
     }
 }
 
-impl MergeInputCursor {
+impl IndexMergeCursor {
     /// Returns the next posting, leaving out those of blocks that were unwound or pruned.
-    fn peek(&mut self) -> Result<Option<IndexPosting>, StorageError> {
+    fn peek(&mut self) -> Result<Option<SearchIndexPosting>, StorageError> {
         while self.remaining_postings.is_empty()
             && self.next_leaf < self.run.read(|run| Ok(run.leaf_count()))?
         {
@@ -119,18 +124,23 @@ mod tests {
     #[test]
     fn index_compaction_bounds_the_number_of_sorted_files_and_write_amplification() {
         let mut rng = SmallRng::seed_from_u64(1);
-        let mut runs = Vec::<CatalogEntry>::new();
+        let mut runs = Vec::<BlockFileCatalogEntry>::new();
         let mut sealed = 0;
         let mut rewritten = 0;
         for segment in 0..3000 {
             let postings = if rng.random() { 8192 } else { rng.random_range(8192..400_000) };
             sealed += postings;
-            runs.push(CatalogEntry { id: 0, blocks: segment..segment + 1, bytes: 0, postings });
+            runs.push(BlockFileCatalogEntry {
+                id: 0,
+                blocks: segment..segment + 1,
+                bytes: 0,
+                postings,
+            });
             while let Some(group) = choose_runs_to_merge(&runs.iter().collect::<Vec<_>>()) {
                 let blocks = runs[group.start].blocks.start..runs[group.end - 1].blocks.end;
                 let postings = runs[group.clone()].iter().map(|run| run.postings).sum();
                 rewritten += postings;
-                runs.splice(group, [CatalogEntry { id: 0, blocks, bytes: 0, postings }]);
+                runs.splice(group, [BlockFileCatalogEntry { id: 0, blocks, bytes: 0, postings }]);
             }
             assert!(runs.len() <= 20, "{} runs after {segment} segments", runs.len());
         }

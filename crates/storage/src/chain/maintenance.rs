@@ -6,24 +6,25 @@
 //! step after a start deletes those, except for a segment whose id will be issued again.
 
 use super::{
-    block_record::{self, BlockRecord, EncodedBlockParts},
+    block_index::SearchIndexRun,
+    block_location_catalog::{self, BlockFileCatalogEntry, StoredBlockRanges},
+    block_record::{self, EncodedBlockParts, EncodedBlockRecord},
     blocks::{BlockLocation, BlockStore, set_genesis_if_empty, set_head},
-    catalog::{self, BlockExtent, CatalogEntry},
-    index::IndexRun,
-    index_keys::{IndexKey, UNINDEXED_KEY},
-    index_merge::{self, IndexRunMerge},
-    index_run::{IndexPosting, IndexRunWriter},
+    index_keys::{BlockSearchKey, UNINDEXED_KEY},
+    index_merge::{self, SearchIndexMerge},
     maintenance_state::{BlockMaintenanceState, remove_unlisted_file},
-    segment::SegmentWriter,
+    segment_file::SegmentWriter,
+    sorted_index_file::{SearchIndexFileWriter, SearchIndexPosting},
 };
 use crate::{
     StorageError,
-    datadir::{self, disk},
+    datadir::{self, disk_space},
     mdbx::env::MdbxWriteTx,
     tables::{ACCESS_LISTS, BLOCKS, SEGMENTS},
 };
 use blockraft_primitives::limits::{
-    BAL_RETENTION_BLOCK_COUNT, LEADER_FREE_DISK_BYTES_MIN, SEGMENT_BLOCK_COUNT_MAX, SEGMENT_BYTES,
+    BAL_RETENTION_BLOCK_COUNT, BLOCK_SEGMENT_TARGET_BYTES, LEADER_FREE_DISK_BYTES_MIN,
+    SEGMENT_BLOCK_COUNT_MAX,
 };
 use std::{collections::BTreeSet, ops::Range, path::Path};
 
@@ -61,9 +62,12 @@ impl BlockStore {
 
     /// Durably appends blocks from another member or a backup. If the chain has only its genesis
     /// block, they may start at any number.
-    pub(super) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+    pub(super) fn append_records(
+        &self,
+        records: &[EncodedBlockRecord],
+    ) -> Result<(), StorageError> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
-        BlockRecord::verify_hash_chain(records, last.hash())?;
+        EncodedBlockRecord::verify_hash_chain(records, last.hash())?;
         let end = self.stored_range()?.end;
         let skips_blocks = end == self.genesis_number()? + 1 && first.number() > end;
         let parent =
@@ -101,19 +105,22 @@ impl BlockStore {
     }
 
     /// Stores older blocks before the first stored one. See [`crate::Store::backfill_blocks`].
-    pub(crate) fn prepend_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
-        let Some(start) = records.first().map(BlockRecord::number) else { return Ok(()) };
+    pub(crate) fn prepend_records(
+        &self,
+        records: &[EncodedBlockRecord],
+    ) -> Result<(), StorageError> {
+        let Some(start) = records.first().map(EncodedBlockRecord::number) else { return Ok(()) };
         self.with_maintenance_lock(|state| {
             let Range { start: first, end } = self.stored_range()?;
             let is_missing = start > self.genesis_number()?;
             let child = self.header(first)?.filter(|_| is_missing);
             let child = child.ok_or_else(|| StorageError::corrupt("blocks", "cannot insert older blocks because no blocks are missing before the first stored block"))?;
-            BlockRecord::verify_hash_chain(records, child.parent_hash)?;
+            EncodedBlockRecord::verify_hash_chain(records, child.parent_hash)?;
             let segment = self.write_segment(state, records)?;
             let mut runs = self.index.runs();
             runs.insert(0, self.write_run(state, start..first, record_postings(records))?);
             let tx = self.env.begin_write()?;
-            catalog::put_segment_entry(&tx, &segment)?;
+            block_location_catalog::put_segment_entry(&tx, &segment)?;
             put_access_lists(&tx, records, end)?;
             self.commit_catalog(state, tx, runs, &[], |extent| extent.first = start)
         })
@@ -153,11 +160,11 @@ impl BlockStore {
         &self,
         state: &BlockMaintenanceState,
         tx: MdbxWriteTx<'_>,
-        mut runs: Vec<IndexRun>,
-        obsolete_segments: &[CatalogEntry],
-        change: impl FnOnce(&mut BlockExtent),
+        mut runs: Vec<SearchIndexRun>,
+        obsolete_segments: &[BlockFileCatalogEntry],
+        change: impl FnOnce(&mut StoredBlockRanges),
     ) -> Result<(), StorageError> {
-        let extent = BlockExtent::update(&tx, |extent| {
+        let extent = StoredBlockRanges::update(&tx, |extent| {
             extent.next_file = state.next_file_id;
             change(extent);
         })?;
@@ -166,7 +173,7 @@ impl BlockStore {
         }
         runs.retain(|run| !run.catalog_entry.blocks.is_empty());
         runs.sort_by_key(|run| run.catalog_entry.blocks.start);
-        catalog::put_run_entries(
+        block_location_catalog::put_run_entries(
             &tx,
             &runs.iter().map(|run| &run.catalog_entry).collect::<Vec<_>>(),
         )?;
@@ -192,14 +199,14 @@ impl BlockStore {
     pub(super) fn write_segment(
         &self,
         state: &mut BlockMaintenanceState,
-        records: &[BlockRecord],
-    ) -> Result<CatalogEntry, StorageError> {
+        records: &[EncodedBlockRecord],
+    ) -> Result<BlockFileCatalogEntry, StorageError> {
         self.require_free_space(records.iter().map(|record| record.size_bytes() as u64).sum())?;
         let id = state.allocate_file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
         records.iter().try_for_each(|record| writer.push(record.number(), &record.parts))?;
         let blocks = records[0].number()..records[0].number() + records.len() as u64;
-        Ok(CatalogEntry { id, blocks, bytes: writer.finish()?, postings: 0 })
+        Ok(BlockFileCatalogEntry { id, blocks, bytes: writer.finish()?, postings: 0 })
     }
 
     /// Writes one segment file of blocks that come from outside the block table, from the first
@@ -229,17 +236,17 @@ impl BlockStore {
         state: &mut BlockMaintenanceState,
         policy: SegmentSealPolicy,
     ) -> Result<bool, StorageError> {
-        let (BlockExtent { sealed, end, .. }, table_bytes) = {
+        let (StoredBlockRanges { sealed, end, .. }, table_bytes) = {
             let tx = self.env.begin_read()?;
-            (BlockExtent::read(&tx)?, tx.table_size(BLOCKS)?.bytes)
+            (StoredBlockRanges::read(&tx)?, tx.table_size(BLOCKS)?.bytes)
         };
         let is_due = policy == SegmentSealPolicy::AllBlocks
-            || table_bytes >= SEGMENT_BYTES
+            || table_bytes >= BLOCK_SEGMENT_TARGET_BYTES
             || end >= sealed + SEGMENT_BLOCK_COUNT_MAX;
         if sealed >= end || !is_due {
             return Ok(false);
         }
-        self.require_free_space(SEGMENT_BYTES)?;
+        self.require_free_space(BLOCK_SEGMENT_TARGET_BYTES)?;
         self.seal_range(state, sealed..end, |number| {
             let tx = self.env.begin_read()?;
             let values = self.read_parts(&tx, &self.segments, BlockLocation::Table, number)?;
@@ -257,7 +264,7 @@ impl BlockStore {
         &self,
         state: &mut BlockMaintenanceState,
         blocks: Range<u64>,
-        read: impl Fn(u64) -> Result<(Vec<IndexKey>, EncodedBlockParts), StorageError>,
+        read: impl Fn(u64) -> Result<(Vec<BlockSearchKey>, EncodedBlockParts), StorageError>,
     ) -> Result<u64, StorageError> {
         let Range { start, end: limit } = blocks;
         let id = state.allocate_file_id();
@@ -265,7 +272,8 @@ impl BlockStore {
         let mut end = start;
         let mut bytes = 0;
         let mut postings = Vec::new();
-        while end < limit.min(start + SEGMENT_BLOCK_COUNT_MAX) && bytes < SEGMENT_BYTES {
+        while end < limit.min(start + SEGMENT_BLOCK_COUNT_MAX) && bytes < BLOCK_SEGMENT_TARGET_BYTES
+        {
             let (keys, values) = read(end)?;
             if keys == [UNINDEXED_KEY] {
                 self.mark_damaged(end);
@@ -275,7 +283,8 @@ impl BlockStore {
             writer.push(end, &values)?;
             end += 1;
         }
-        let segment = CatalogEntry { id, blocks: start..end, bytes: writer.finish()?, postings: 0 };
+        let segment =
+            BlockFileCatalogEntry { id, blocks: start..end, bytes: writer.finish()?, postings: 0 };
         self.segments.verify_frames(id)?;
         postings.sort_unstable();
         let run = self.write_run(state, start..end, postings.clone())?;
@@ -284,8 +293,8 @@ impl BlockStore {
         runs.push(run);
 
         let tx = self.env.begin_write()?;
-        catalog::put_segment_entry(&tx, &segment)?;
-        catalog::delete_block_rows(&tx, BLOCKS, start..end)?;
+        block_location_catalog::put_segment_entry(&tx, &segment)?;
+        block_location_catalog::delete_block_rows(&tx, BLOCKS, start..end)?;
         self.commit_catalog(state, tx, runs, &[], |extent| {
             extent.sealed = end;
             extent.table = extent.table.max(end);
@@ -306,7 +315,7 @@ impl BlockStore {
         state: &mut BlockMaintenanceState,
         retain_from: u64,
     ) -> Result<bool, StorageError> {
-        let extent = BlockExtent::read(&self.env.begin_read()?)?;
+        let extent = StoredBlockRanges::read(&self.env.begin_read()?)?;
         if extent.first >= extent.sealed.min(retain_from) {
             return Ok(false);
         }
@@ -316,8 +325,8 @@ impl BlockStore {
             return Ok(false);
         }
         let tx = self.env.begin_write()?;
-        catalog::delete_block_rows(&tx, SEGMENTS, 0..end)?;
-        catalog::delete_block_rows(&tx, ACCESS_LISTS, 0..end)?;
+        block_location_catalog::delete_block_rows(&tx, SEGMENTS, 0..end)?;
+        block_location_catalog::delete_block_rows(&tx, ACCESS_LISTS, 0..end)?;
         let runs = self.index.runs();
         self.commit_catalog(state, tx, runs, segment.as_slice(), |extent| extent.first = end)?;
         Ok(true)
@@ -328,13 +337,13 @@ impl BlockStore {
     pub(super) fn segment_containing(
         &self,
         number: u64,
-    ) -> Result<(Range<u64>, Option<CatalogEntry>), StorageError> {
+    ) -> Result<(Range<u64>, Option<BlockFileCatalogEntry>), StorageError> {
         let tx = self.env.begin_read()?;
-        if let Ok(segment) = catalog::find_segment(&tx, number) {
+        if let Ok(segment) = block_location_catalog::find_segment(&tx, number) {
             return Ok((segment.blocks.clone(), Some(segment)));
         }
-        let extent = BlockExtent::read(&tx)?;
-        let segments = catalog::read_segment_entries(&tx, 0)?;
+        let extent = StoredBlockRanges::read(&tx)?;
+        let segments = block_location_catalog::read_segment_entries(&tx, 0)?;
         let (below, above) =
             segments.split_at(segments.partition_point(|s| s.blocks.end <= number));
         let start = below.last().map_or(extent.first, |segment| segment.blocks.end);
@@ -347,7 +356,7 @@ impl BlockStore {
         if damaged.is_empty() {
             return Ok(false);
         }
-        for damage in damaged.iter().filter_map(IndexRun::damage) {
+        for damage in damaged.iter().filter_map(SearchIndexRun::damage) {
             tracing::warn!(
                 %damage,
                 "rebuilding a damaged part of the block index; check the disk if this recurs"
@@ -380,7 +389,7 @@ impl BlockStore {
     fn merge_step(&self, state: &mut BlockMaintenanceState) -> Result<bool, StorageError> {
         let mut runs = self.index.runs();
         let Some(merge) = &mut state.merge else {
-            let catalog_entries: Vec<&CatalogEntry> =
+            let catalog_entries: Vec<&BlockFileCatalogEntry> =
                 runs.iter().map(|run| &run.catalog_entry).collect();
             let Some(group) = index_merge::choose_runs_to_merge(&catalog_entries) else {
                 return Ok(false);
@@ -389,7 +398,7 @@ impl BlockStore {
                 catalog_entries[group.clone()].iter().map(|run| run.bytes).sum(),
             )?;
             let id = state.allocate_file_id();
-            state.merge = Some(IndexRunMerge::start(id, self.run_path(id), &runs[group])?);
+            state.merge = Some(SearchIndexMerge::start(id, self.run_path(id), &runs[group])?);
             return Ok(true);
         };
         match merge.step() {
@@ -398,7 +407,7 @@ impl BlockStore {
                 let merged = state.merge.take().expect("it has just made a step").finish()?;
                 runs.retain(|run| !merged.blocks.contains(&run.catalog_entry.blocks.start));
                 let path = self.run_path(merged.id);
-                runs.push(IndexRun::open(merged, path));
+                runs.push(SearchIndexRun::open(merged, path));
                 self.commit_catalog(state, self.env.begin_write()?, runs, &[], |_| {})?;
             }
             // The next step drops the damaged run.
@@ -412,14 +421,17 @@ impl BlockStore {
         &self,
         state: &mut BlockMaintenanceState,
         blocks: Range<u64>,
-        mut postings: Vec<IndexPosting>,
-    ) -> Result<IndexRun, StorageError> {
+        mut postings: Vec<SearchIndexPosting>,
+    ) -> Result<SearchIndexRun, StorageError> {
         postings.sort_unstable();
         let id = state.allocate_file_id();
-        let mut writer = IndexRunWriter::create(self.run_path(id), blocks.start)?;
+        let mut writer = SearchIndexFileWriter::create(self.run_path(id), blocks.start)?;
         postings.into_iter().try_for_each(|posting| writer.push(posting))?;
         let (postings, bytes) = writer.finish()?;
-        Ok(IndexRun::open(CatalogEntry { id, blocks, bytes, postings }, self.run_path(id)))
+        Ok(SearchIndexRun::open(
+            BlockFileCatalogEntry { id, blocks, bytes, postings },
+            self.run_path(id),
+        ))
     }
 
     /// Deletes the block and index files that the database's catalog does not list. Nothing is
@@ -429,9 +441,9 @@ impl BlockStore {
         let (extent, segments, runs) = {
             let tx = self.env.begin_read()?;
             (
-                BlockExtent::read(&tx)?,
-                catalog::read_segment_entries(&tx, 0)?,
-                catalog::read_run_entries(&tx)?,
+                StoredBlockRanges::read(&tx)?,
+                block_location_catalog::read_segment_entries(&tx, 0)?,
+                block_location_catalog::read_run_entries(&tx)?,
             )
         };
         let blocks: u64 = segments.iter().map(|s| s.blocks.end - s.blocks.start).sum();
@@ -446,7 +458,9 @@ impl BlockStore {
             let is_spared = |path: &Path| {
                 path.extension() == first_unissued.extension() && *path >= *first_unissued
             };
-            for entry in datadir::FolderLayout::Segments.managed_entries(self.segments.folder())? {
+            for entry in
+                datadir::DataFolderKind::Segments.managed_entries(self.segments.folder())?
+            {
                 if !listed_paths.contains(&entry.path) && !is_spared(&entry.path) {
                     remove_unlisted_file(&entry.path);
                 }
@@ -459,7 +473,7 @@ impl BlockStore {
     /// Fails unless the disk has room for `bytes` beyond the space that is reserved for the Raft
     /// log.
     fn require_free_space(&self, bytes: u64) -> Result<(), StorageError> {
-        disk::require_free_space(self.segments.folder(), bytes + LEADER_FREE_DISK_BYTES_MIN)
+        disk_space::require_free_space(self.segments.folder(), bytes + LEADER_FREE_DISK_BYTES_MIN)
     }
 }
 
@@ -467,7 +481,7 @@ impl BlockStore {
 /// `end` blocks.
 pub(super) fn put_access_lists(
     tx: &MdbxWriteTx<'_>,
-    records: &[BlockRecord],
+    records: &[EncodedBlockRecord],
     end: u64,
 ) -> Result<(), StorageError> {
     for record in records {
@@ -482,8 +496,8 @@ pub(super) fn put_access_lists(
     Ok(())
 }
 
-fn record_postings(records: &[BlockRecord]) -> Vec<IndexPosting> {
-    let postings_for = |record: &BlockRecord| {
+fn record_postings(records: &[EncodedBlockRecord]) -> Vec<SearchIndexPosting> {
+    let postings_for = |record: &EncodedBlockRecord| {
         let number = record.number();
         block_record::derive_index_keys(number, &record.parts)
             .into_iter()

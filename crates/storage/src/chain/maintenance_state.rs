@@ -1,6 +1,6 @@
 //! The state that is shared by all work that adds or deletes segment files and index runs.
 
-use super::index_merge::IndexRunMerge;
+use super::index_merge::SearchIndexMerge;
 use crate::datadir;
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use std::path::Path;
 #[derive(Debug)]
 pub(super) struct BlockMaintenanceState {
     pub(super) next_file_id: u64,
-    pub(super) merge: Option<IndexRunMerge>,
+    pub(super) merge: Option<SearchIndexMerge>,
     /// Whether the block and index files that the catalog does not list, other than the current
     /// merge's output, have been deleted.
     pub(super) are_unlisted_files_removed: bool,

@@ -2,16 +2,16 @@
 //! member's.
 
 use super::{
-    block_record::{self, BlockPart, BlockRecord},
+    block_index::SearchIndexRun,
+    block_location_catalog::{self, StoredBlockRanges},
+    block_record::{self, EncodedBlockRecord, StoredBlockPart},
     blocks::{self, BlockLocation, BlockStore},
-    catalog::{self, BlockExtent},
-    index::IndexRun,
     index_keys::UNINDEXED_KEY,
     maintenance::put_access_lists,
-    segment::SegmentReader,
+    segment_file::SegmentReader,
 };
 use crate::{
-    DamageReport, StorageError, TableStats,
+    DataCorruptionReport, StorageError, TableStats,
     datadir::MDBX_DATA_FILE,
     tables::{BLOCKS, SEGMENTS},
 };
@@ -39,14 +39,14 @@ pub struct BlockScrubCursor {
 
 /// A callback that requests consecutive blocks from other members, from the start of a range. It
 /// returns an empty list if no member has them.
-pub type BlockRecordFetcher<'a> = dyn FnMut(Range<u64>) -> Vec<BlockRecord> + 'a;
+pub type BlockRecordFetcher<'a> = dyn FnMut(Range<u64>) -> Vec<EncodedBlockRecord> + 'a;
 
 impl BlockStore {
     /// Verifies the next stored blocks or index pages. See [`crate::Store::scrub_blocks`].
     pub(crate) fn scrub_step(
         &self,
         cursor: &mut BlockScrubCursor,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> Result<bool, StorageError> {
         let Some((block, page)) = cursor.next_index_page else {
             let genesis = self.genesis_number()?;
@@ -91,13 +91,13 @@ impl BlockStore {
 
     /// Runs a quick integrity check. It verifies the blocks in the table and at least the last
     /// thousand blocks, and that every file opens.
-    pub(crate) fn quick_check(&self) -> Result<Vec<DamageReport>, StorageError> {
-        let extent = BlockExtent::read(&self.env.begin_read()?)?;
+    pub(crate) fn quick_check(&self) -> Result<Vec<DataCorruptionReport>, StorageError> {
+        let extent = StoredBlockRanges::read(&self.env.begin_read()?)?;
         let mut damage = Vec::new();
         let reader = SegmentReader::new(self.segments.folder());
         let mut next =
             extent.sealed.min(extent.end.saturating_sub(SCRUB_STEP_BLOCKS_MAX)).max(extent.first);
-        for segment in catalog::read_segment_entries(&self.env.begin_read()?, 0)? {
+        for segment in block_location_catalog::read_segment_entries(&self.env.begin_read()?, 0)? {
             if let Err(error) = reader.verify_size(segment.id, segment.bytes) {
                 self.mark_damaged(segment.blocks.start);
                 damage.push(block_damage(SEGMENTS.name, segment.blocks.start, error.to_string()));
@@ -122,7 +122,7 @@ impl BlockStore {
     ///
     /// A run lists each block under its hash. The hashes of its first and last block therefore bind
     /// it to its range and its chain.
-    pub(super) fn verify_run(&self, run: &IndexRun) {
+    pub(super) fn verify_run(&self, run: &SearchIndexRun) {
         let Range { start, end } = run.catalog_entry.blocks;
         let unindexed: Vec<u64> = run.unindexed_blocks().collect();
         for number in [start, end - 1].into_iter().filter(|number| !unindexed.contains(number)) {
@@ -141,7 +141,7 @@ impl BlockStore {
     /// Returns the total sizes of the segment files and of the index runs, reported as a table of
     /// blocks and a table of postings.
     pub(crate) fn file_sizes(&self) -> Result<Vec<TableStats>, StorageError> {
-        let segments = catalog::read_segment_entries(&self.env.begin_read()?, 0)?;
+        let segments = block_location_catalog::read_segment_entries(&self.env.begin_read()?, 0)?;
         let runs = self.index.runs();
         Ok(vec![
             TableStats {
@@ -200,7 +200,7 @@ impl BlockStore {
 
     /// Verifies blocks on disk, bypassing the caches, up to the byte limit of one scrub step.
     /// Returns the number of the next block.
-    fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<DamageReport>) -> u64 {
+    fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<DataCorruptionReport>) -> u64 {
         let reader = SegmentReader::new(self.segments.folder());
         let mut bytes = 0;
         let mut previous_problem = None;
@@ -224,8 +224,8 @@ impl BlockStore {
                         return Ok(());
                     }
                     let row =
-                        self.read_part(tx, &reader, location, number, BlockPart::IndexKeys)?;
-                    BlockPart::IndexKeys.verify_checksum(number, &row).map(drop)
+                        self.read_part(tx, &reader, location, number, StoredBlockPart::IndexKeys)?;
+                    StoredBlockPart::IndexKeys.verify_checksum(number, &row).map(drop)
                 })
             };
             let read = self.read_record(&reader, number).and_then(|record| keys().map(|_| record));
@@ -281,7 +281,7 @@ impl BlockStore {
     /// Returns the range that must be rewritten to repair a block: its whole segment, or only that
     /// block. Returns `None` if it is no longer stored.
     fn repair_range(&self, number: u64) -> Result<Option<Range<u64>>, StorageError> {
-        let extent = BlockExtent::read(&self.env.begin_read()?)?;
+        let extent = StoredBlockRanges::read(&self.env.begin_read()?)?;
         if (extent.first..extent.sealed).contains(&number) {
             return Ok(Some(self.segment_containing(number)?.0));
         }
@@ -302,14 +302,14 @@ impl BlockStore {
             Ok(Some(child)) => Some(child.parent_hash),
             _ => self.block_hash(blocks.end - 1)?,
         };
-        BlockRecord::verify_hash_chain(&records, last.unwrap_or_default())?;
+        EncodedBlockRecord::verify_hash_chain(&records, last.unwrap_or_default())?;
         self.with_maintenance_lock(|state| {
             let has_moved = self.unwind_count.load(Ordering::Acquire) != unwind_count
                 || self.repair_range(blocks.start)?.as_ref() != Some(&blocks);
             if has_moved {
                 return Ok(false);
             }
-            let extent = BlockExtent::read(&self.env.begin_read()?)?;
+            let extent = StoredBlockRanges::read(&self.env.begin_read()?)?;
             let mut runs = self.index.runs();
             let mut obsolete_segment = None;
             let is_sealed = (extent.first..extent.sealed).contains(&blocks.start);
@@ -327,8 +327,8 @@ impl BlockStore {
             let number = blocks.start;
             let values = &records[0].parts;
             if let Some(segment) = segment {
-                catalog::delete_block_rows(&tx, SEGMENTS, blocks.clone())?;
-                catalog::put_segment_entry(&tx, &segment)?;
+                block_location_catalog::delete_block_rows(&tx, SEGMENTS, blocks.clone())?;
+                block_location_catalog::put_segment_entry(&tx, &segment)?;
             } else {
                 self.put_block(
                     &tx,
@@ -351,9 +351,9 @@ impl BlockStore {
         &self,
         blocks: Range<u64>,
         fetcher: &mut BlockRecordFetcher<'_>,
-    ) -> Option<Vec<BlockRecord>> {
+    ) -> Option<Vec<EncodedBlockRecord>> {
         let reader = SegmentReader::new(self.segments.folder());
-        let mut fetched = VecDeque::<BlockRecord>::new();
+        let mut fetched = VecDeque::<EncodedBlockRecord>::new();
         let record = |number| {
             let copy = fetched.pop_front();
             if let Ok(local) = self.read_record(&reader, number) {
@@ -369,11 +369,15 @@ impl BlockStore {
     }
 }
 
-fn block_damage(table: &'static str, number: u64, problem: String) -> DamageReport {
-    DamageReport { table: Some(table), block: Some(number), ..DamageReport::in_chain(problem) }
+fn block_damage(table: &'static str, number: u64, problem: String) -> DataCorruptionReport {
+    DataCorruptionReport {
+        table: Some(table),
+        block: Some(number),
+        ..DataCorruptionReport::in_chain(problem)
+    }
 }
 
-fn index_damage(blocks: &Range<u64>, problem: &str) -> DamageReport {
+fn index_damage(blocks: &Range<u64>, problem: &str) -> DataCorruptionReport {
     let problem = format!("{problem} (up to block {}; it is made again)", blocks.end - 1);
     block_damage(INDEX_TABLE_NAME, blocks.start, problem)
 }

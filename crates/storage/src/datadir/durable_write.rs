@@ -1,6 +1,6 @@
 //! Durable writes. A file appears under its name only when it is complete, and both are on disk
-//! when the call returns. Every such write ends in [`PendingFile::publish`] or its non-replacing
-//! variant.
+//! when the call returns. Every such write ends in [`AtomicFileWriter::publish`] or its
+//! non-replacing variant.
 #![expect(clippy::disallowed_methods, reason = "all durable writes go through this module")]
 
 use super::{TEMPORARY_SUFFIX, remove_file_if_exists};
@@ -16,20 +16,20 @@ use std::{
 /// The mode of a new file, before the umask is applied.
 const DEFAULT_FILE_MODE: u32 = 0o666;
 
-/// The temporary files of this process, for [`PendingFile::discard_all`].
+/// The temporary files of this process, for [`AtomicFileWriter::discard_all`].
 static TEMPORARY_FILES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// A file that is written under a temporary name that no other process uses. Dropping it deletes
 /// that file.
 #[derive(Debug)]
-pub struct PendingFile {
+pub struct AtomicFileWriter {
     path: PathBuf,
     temporary_path: PathBuf,
     file: File,
     is_published: bool,
 }
 
-impl PendingFile {
+impl AtomicFileWriter {
     /// Creates the temporary file beside `path`.
     pub fn create(path: &Path) -> Result<Self, StorageError> {
         Self::create_with_mode(path, DEFAULT_FILE_MODE)
@@ -131,7 +131,7 @@ impl PendingFile {
     }
 }
 
-impl Write for PendingFile {
+impl Write for AtomicFileWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -141,7 +141,7 @@ impl Write for PendingFile {
     }
 }
 
-impl Drop for PendingFile {
+impl Drop for AtomicFileWriter {
     fn drop(&mut self) {
         if !self.is_published {
             let mut temporaries = TEMPORARY_FILES.lock();
@@ -155,7 +155,7 @@ impl Drop for PendingFile {
 /// Replaces a file atomically and durably: after a crash it has either the old or the new content.
 /// No other process may write `path` meanwhile, as in a locked data directory.
 pub fn write_file_durably(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
-    PendingFile::create_exclusive(path)?.with_content(bytes)?.publish()
+    AtomicFileWriter::create_exclusive(path)?.with_content(bytes)?.publish()
 }
 
 /// Creates a directory and its missing parents, and makes their names durable.
@@ -211,7 +211,8 @@ mod tests {
     fn atomic_file_creation_fails_if_another_writer_created_the_path_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
-        let [mut first, mut second] = [(); 2].map(|()| PendingFile::create_new(&path).unwrap());
+        let [mut first, mut second] =
+            [(); 2].map(|()| AtomicFileWriter::create_new(&path).unwrap());
         first.write_all(b"first").unwrap();
         second.write_all(b"second").unwrap();
         second.publish_new().unwrap();

@@ -22,7 +22,7 @@ pub(crate) const MDBX_FILES: [&str; 2] = [MDBX_DATA_FILE, "mdbx.lck"];
 
 /// A kind of folder, which determines the names that the node writes in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FolderLayout {
+pub(crate) enum DataFolderKind {
     /// The folder of a chain and state database (a generation), or a data directory nested in
     /// another one.
     DataDir,
@@ -41,10 +41,10 @@ pub(crate) enum FolderLayout {
 pub(crate) struct ManagedDirEntry {
     pub(crate) path: PathBuf,
     /// The layout of a folder; `None` for a file.
-    pub(crate) layout: Option<FolderLayout>,
+    pub(crate) layout: Option<DataFolderKind>,
 }
 
-impl FolderLayout {
+impl DataFolderKind {
     /// Returns the files and folders in `folder` that the node has written, sorted by name. A
     /// missing folder has none.
     pub(crate) fn managed_entries(

@@ -8,12 +8,12 @@
 //! therefore never finds another chain.
 
 use super::{
-    DataDir, DataDirLock, FolderLayout, GENESIS_FILE, IDENTITY_FILE, RETIRED_INFO_FILE,
+    DataDir, DataDirLock, DataFolderKind, GENESIS_FILE, IDENTITY_FILE, RETIRED_INFO_FILE,
     layout::{CHAIN_MARKER_FILES, ManagedDirEntry, parse_number_suffix},
-    list_dir, read_text_if_exists, remove_file_if_exists, remove_folder, sync_dir, volumes,
+    list_dir, mounted_volumes, read_text_if_exists, remove_file_if_exists, remove_folder, sync_dir,
     write_file_durably,
 };
-use crate::{PendingFile, StorageError};
+use crate::{AtomicFileWriter, StorageError};
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -31,7 +31,7 @@ const RETIRED_VOLUME_PREFIX: &str = "retired-";
 
 /// A database or file that the node has set aside in the folder `retired/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RetiredDataEntry {
+pub struct RetiredDatabaseOrFile {
     /// The name by which commands refer to this entry.
     pub name: String,
     /// The path of the retired folder or file.
@@ -83,8 +83,8 @@ impl RetiredGenerationCopy {
         let _lock = DataDirLock::acquire(source)?;
         let copy = Self { path: name.into() };
         // An interrupted command leaves its copy behind.
-        remove_folder(&copy.path, FolderLayout::DataDir)?;
-        copy_folder(source, &copy.path, FolderLayout::DataDir)?;
+        remove_folder(&copy.path, DataFolderKind::DataDir)?;
+        copy_folder(source, &copy.path, DataFolderKind::DataDir)?;
         Ok(Some(copy))
     }
 
@@ -96,13 +96,13 @@ impl RetiredGenerationCopy {
 
 impl Drop for RetiredGenerationCopy {
     fn drop(&mut self) {
-        if let Err(error) = remove_folder(&self.path, FolderLayout::DataDir) {
+        if let Err(error) = remove_folder(&self.path, DataFolderKind::DataDir) {
             tracing::warn!(%error, "failed to remove the temporary copy of a retired generation");
         }
     }
 }
 
-impl RetiredDataEntry {
+impl RetiredDatabaseOrFile {
     /// Returns the recorded head and reason of a database that was set aside, unless it is missing
     /// or damaged.
     pub fn chain_info(&self) -> Option<RetiredChainInfo> {
@@ -111,13 +111,13 @@ impl RetiredDataEntry {
 
     /// Returns the disk space that the entry takes on all volumes, in bytes.
     pub fn disk_bytes(&self) -> u64 {
-        let layout = (self.kind == RetiredDataKind::Generation).then_some(FolderLayout::DataDir);
+        let layout = (self.kind == RetiredDataKind::Generation).then_some(DataFolderKind::DataDir);
         ManagedDirEntry { path: self.path.clone(), layout }.disk_bytes()
     }
 
     /// Returns whether some of the data lies on other volumes.
     pub(crate) fn has_data_on_other_volumes(&self) -> Result<bool, StorageError> {
-        Ok(!linked_folders(&self.path, FolderLayout::DataDir)?.is_empty())
+        Ok(!linked_folders(&self.path, DataFolderKind::DataDir)?.is_empty())
     }
 
     /// Returns the sequence number of a database that was set aside, or `None` if the entry is a
@@ -188,7 +188,7 @@ impl DataDir {
 
     /// Durably deletes a database or file that was set aside in `retired/`. An interrupted call can
     /// be repeated.
-    pub(crate) fn remove_retired(&self, entry: &RetiredDataEntry) -> Result<(), StorageError> {
+    pub(crate) fn remove_retired(&self, entry: &RetiredDatabaseOrFile) -> Result<(), StorageError> {
         let Some(number) = entry.generation_number() else {
             remove_file_if_exists(&entry.path)?;
             return sync_dir(&self.retired_folder());
@@ -203,7 +203,7 @@ impl DataDir {
         // Earlier releases gave the folder of a partly removed generation to a later one.
         let later = self.retired_links(|other| other > number)?;
         let reused: Vec<_> = later.iter().filter_map(|link| link.canonicalize().ok()).collect();
-        for (link, layout) in linked_folders(&entry.path, FolderLayout::DataDir)? {
+        for (link, layout) in linked_folders(&entry.path, DataFolderKind::DataDir)? {
             if let Ok(target) = link.canonicalize()
                 && parse_number_suffix(RETIRED_VOLUME_PREFIX, &target).is_some()
                 && !reused.contains(&target)
@@ -212,7 +212,7 @@ impl DataDir {
                 sync_dir(target.parent().unwrap_or(&target))?;
             }
         }
-        remove_folder(&entry.path, FolderLayout::DataDir)?;
+        remove_folder(&entry.path, DataFolderKind::DataDir)?;
         sync_dir(&self.retired_folder())?;
         recorded.or_else(|_| self.record_retired_number(number))
     }
@@ -234,7 +234,7 @@ impl DataDir {
         for path in self.retired_paths()? {
             if parse_number_suffix(RETIRED_GENERATION_PREFIX, &path).is_some_and(&is_wanted) {
                 found.extend(
-                    linked_folders(&path, FolderLayout::DataDir)?.into_iter().map(|link| link.0),
+                    linked_folders(&path, DataFolderKind::DataDir)?.into_iter().map(|link| link.0),
                 );
             }
         }
@@ -243,11 +243,11 @@ impl DataDir {
 
     /// Lists the data that was set aside in `retired/`: first the files by name, then the
     /// generations from oldest to newest.
-    pub(crate) fn retired_entries(&self) -> Result<Vec<RetiredDataEntry>, StorageError> {
+    pub(crate) fn retired_entries(&self) -> Result<Vec<RetiredDatabaseOrFile>, StorageError> {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.to_owned();
             let kind = match parse_number_suffix(RETIRED_GENERATION_PREFIX, &path) {
-                Some(_) if FolderLayout::DataDir.has_managed_files(&path) => {
+                Some(_) if DataFolderKind::DataDir.has_managed_files(&path) => {
                     RetiredDataKind::Generation
                 }
                 None if name.ends_with(".backup") && path.is_file() => RetiredDataKind::Backup,
@@ -256,7 +256,7 @@ impl DataDir {
                 }
                 _ => return None,
             };
-            Some(RetiredDataEntry { name, path, kind })
+            Some(RetiredDatabaseOrFile { name, path, kind })
         };
         let mut paths = self.retired_paths()?;
         paths.sort_by_key(|path| parse_number_suffix(RETIRED_GENERATION_PREFIX, path));
@@ -286,7 +286,7 @@ pub(crate) fn move_retired_entry(
         return fs::rename(from, &to).map_err(|error| StorageError::io(from, error));
     };
     if to.symlink_metadata().is_err() {
-        let created = if from.is_symlink() || !volumes::can_rename_between(from, parent) {
+        let created = if from.is_symlink() || !mounted_volumes::can_rename_between(from, parent) {
             symlink(create_on_volume(entry, parent, first_number)?, &to)
         } else {
             fs::create_dir(&to)
@@ -315,7 +315,7 @@ fn create_on_volume(
         folder.path.canonicalize().map_err(|error| StorageError::io(&folder.path, error))?;
     let relative = folder.path_in(Path::new("../.."));
     let is_same_volume = |volume: PathBuf| {
-        canonical.starts_with(&volume) && volumes::can_rename_between(&canonical, &volume)
+        canonical.starts_with(&volume) && mounted_volumes::can_rename_between(&canonical, &volume)
     };
     let volume = if parent.join(&relative).canonicalize().is_ok_and(is_same_volume) {
         relative
@@ -334,7 +334,7 @@ fn create_on_volume(
 }
 
 /// Copies the node's files in a folder, following links.
-fn copy_folder(from: &Path, to: &Path, layout: FolderLayout) -> Result<(), StorageError> {
+fn copy_folder(from: &Path, to: &Path, layout: DataFolderKind) -> Result<(), StorageError> {
     fs::create_dir_all(to).map_err(|error| StorageError::io(to, error))?;
     for entry in layout.managed_entries(from)? {
         let target = entry.path_in(to);
@@ -344,7 +344,7 @@ fn copy_folder(from: &Path, to: &Path, layout: FolderLayout) -> Result<(), Stora
         }
         let source = File::open(&entry.path);
         let mut source = source.map_err(|error| StorageError::io(&entry.path, error))?;
-        let mut copy = PendingFile::create(&target)?;
+        let mut copy = AtomicFileWriter::create(&target)?;
         io::copy(&mut source, &mut copy).map_err(|error| StorageError::io(&target, error))?;
         copy.publish()?;
     }
@@ -354,8 +354,8 @@ fn copy_folder(from: &Path, to: &Path, layout: FolderLayout) -> Result<(), Stora
 /// Returns the node's folders below `folder` that are links, innermost first.
 fn linked_folders(
     folder: &Path,
-    layout: FolderLayout,
-) -> Result<Vec<(PathBuf, FolderLayout)>, StorageError> {
+    layout: DataFolderKind,
+) -> Result<Vec<(PathBuf, DataFolderKind)>, StorageError> {
     let mut found = Vec::new();
     for ManagedDirEntry { path, layout } in layout.managed_entries(folder)? {
         let Some(layout) = layout else { continue };

@@ -1,7 +1,7 @@
 //! Memory and disk statistics from the operating system. Values that Linux provides in `/proc` are
 //! `None` on other systems.
 
-use crate::{StorageError, datadir::disk::disk_space};
+use crate::{StorageError, datadir::disk_space::disk_space};
 use nix::sys::resource::{UsageWho, getrusage};
 use std::path::{Path, PathBuf};
 

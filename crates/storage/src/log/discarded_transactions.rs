@@ -10,7 +10,7 @@ use crate::{
 };
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
-use blockraft_primitives::{Transaction, limits::LOG_TAIL_EVIDENCE_BYTES_MAX};
+use blockraft_primitives::{Transaction, limits::DISCARDED_TX_FILES_BYTES_MAX};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -32,7 +32,7 @@ impl RaftLog {
     ) -> Result<(), StorageError> {
         let root = self.inner.folder.path.parent().expect("the log is in a data directory");
         let lines = transactions.map(|tx| hex::encode_prefixed(tx.encoded_2718()) + "\n");
-        save_log_tail(&DataDir::new(root), lines, LOG_TAIL_EVIDENCE_BYTES_MAX)
+        save_log_tail(&DataDir::new(root), lines, DISCARDED_TX_FILES_BYTES_MAX)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The numbered files of the log, and the writer of the last one.
 
-use super::frame::{LogFilePosition, LogFrame, LogFrameAction};
+use super::frame::{LogFilePosition, RaftLogFrame, RaftLogFrameAction};
 use crate::{StorageError, datadir};
 use std::{
     fs::File,
@@ -118,7 +118,7 @@ impl LogFileAppender {
     /// its first entry. After an error the log is unchanged, and the call may be repeated.
     pub(crate) fn append<'e>(
         &mut self,
-        frame: &LogFrame,
+        frame: &RaftLogFrame,
         entries: impl Iterator<Item = &'e [u8]>,
     ) -> Result<LogFilePosition, StorageError> {
         if self.end.offset >= self.folder.file_bytes {
@@ -129,7 +129,7 @@ impl LogFileAppender {
 
     /// Appends a closing frame (write record) to the log file without waiting for the disk. It
     /// shows that the frame before it was complete.
-    pub(super) fn close(&mut self, frame: &LogFrame) -> Result<(), StorageError> {
+    pub(super) fn close(&mut self, frame: &RaftLogFrame) -> Result<(), StorageError> {
         self.write(frame, [].into_iter(), false).map(drop)
     }
 
@@ -140,7 +140,7 @@ impl LogFileAppender {
         let next = self.folder.open(number)?;
         fail::fail_point!("log-next-file-created");
         self.write(
-            &LogFrame { action: LogFrameAction::Seal, ..LogFrame::default() },
+            &RaftLogFrame { action: RaftLogFrameAction::Seal, ..RaftLogFrame::default() },
             [].into_iter(),
             true,
         )?;
@@ -153,7 +153,7 @@ impl LogFileAppender {
 
     fn write<'e>(
         &mut self,
-        frame: &LogFrame,
+        frame: &RaftLogFrame,
         entries: impl Iterator<Item = &'e [u8]>,
         is_flushed: bool,
     ) -> Result<LogFilePosition, StorageError> {

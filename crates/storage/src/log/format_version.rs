@@ -40,7 +40,7 @@ pub(super) fn verify_or_write_format(
     match read_version(folder, map_bytes_max)? {
         Some(DIRECTORY_FORMAT | DOWNGRADE_FENCE_FORMAT) => datadir::remove_folder(
             &folder.path.join(TEMPORARY_FOLDER),
-            datadir::FolderLayout::MdbxEnv,
+            datadir::DataFolderKind::MdbxEnv,
         ),
         Some(got) => {
             let location = folder.path.display().to_string();
@@ -94,7 +94,7 @@ pub(crate) fn write_format(folder: &RaftLogFolder) -> Result<(), StorageError> {
 
 fn write_version(folder: &RaftLogFolder, version: u32) -> Result<(), StorageError> {
     let temporary = folder.path.join(TEMPORARY_FOLDER);
-    datadir::remove_folder(&temporary, datadir::FolderLayout::MdbxEnv)?;
+    datadir::remove_folder(&temporary, datadir::DataFolderKind::MdbxEnv)?;
     {
         let env = open_format_env(folder, &temporary, FORMAT_MAP_BYTES)?;
         let tx = env.begin_write()?;
@@ -109,6 +109,6 @@ fn write_version(folder: &RaftLogFolder, version: u32) -> Result<(), StorageErro
     fail::fail_point!("log-format-built");
     datadir::rename_durably(&temporary.join(MDBX_DATA_FILE), &folder.path.join(MDBX_DATA_FILE))?;
     fail::fail_point!("log-format-replaced");
-    datadir::remove_folder(&temporary, datadir::FolderLayout::MdbxEnv)?;
+    datadir::remove_folder(&temporary, datadir::DataFolderKind::MdbxEnv)?;
     datadir::sync_dir(folder.path.parent().unwrap_or(&folder.path))
 }

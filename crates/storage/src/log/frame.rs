@@ -3,7 +3,7 @@
 //! ```text
 //! header    magic (4), length of the record (4), crc32c (4); big-endian. The checksum covers
 //!           the file number, the offset and the record
-//! record    postcard of `LogFrame`
+//! record    postcard of `RaftLogFrame`
 //! entries   one after another; the record has their lengths and checksums
 //! ```
 //!
@@ -22,15 +22,15 @@ pub(super) const FRAME_HEADER_BYTES: usize = 12;
 /// The record that describes one write to the Raft log. The bytes of its entries follow it in the
 /// file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogFrame {
-    pub(crate) action: LogFrameAction,
+pub(crate) struct RaftLogFrame {
+    pub(crate) action: RaftLogFrameAction,
     pub(crate) marks: RaftLogMetadata,
     pub(crate) entries: Vec<LogEntryInfo>,
 }
 
 /// The effect of a frame (one write to the Raft log) on the entries before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LogFrameAction {
+pub(crate) enum RaftLogFrameAction {
     /// The entries are unchanged; only the metadata is updated.
     #[default]
     Keep,
@@ -70,12 +70,12 @@ pub(crate) struct LogFilePosition {
 
 /// The parsed header of a frame (one write) in a Raft log file.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogFrameHeader {
+pub(super) struct RaftLogFrameHeader {
     pub(super) record_bytes: usize,
     checksum: u32,
 }
 
-impl LogFrame {
+impl RaftLogFrame {
     /// Replaces the content of `buffer` with the header and the record of this frame, for writing
     /// at `position`.
     pub(super) fn encode(&self, position: LogFilePosition, buffer: &mut Vec<u8>) {
@@ -92,7 +92,7 @@ impl LogFrame {
     /// at `position`.
     pub(super) fn decode(
         position: LogFilePosition,
-        header: LogFrameHeader,
+        header: RaftLogFrameHeader,
         record: &[u8],
     ) -> Option<Self> {
         let is_intact = record_checksum(position, record) == header.checksum;
@@ -105,7 +105,7 @@ impl LogFrame {
     }
 }
 
-impl LogFrameHeader {
+impl RaftLogFrameHeader {
     /// Parses a frame header, or returns `None` if the magic bytes do not match.
     pub(super) fn decode(bytes: &[u8; FRAME_HEADER_BYTES]) -> Option<Self> {
         let (&[magic, length, checksum], _) = bytes.as_chunks::<4>() else { return None };

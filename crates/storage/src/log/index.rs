@@ -1,13 +1,15 @@
 //! The in-memory index of the Raft log: its metadata and the file position of each entry.
 
-use super::frame::{LogEntryInfo, LogFilePosition, LogFrame, LogFrameAction, RaftLogMetadata};
+use super::frame::{
+    LogEntryInfo, LogFilePosition, RaftLogFrame, RaftLogFrameAction, RaftLogMetadata,
+};
 use crate::RaftLogBounds;
 use std::{collections::VecDeque, ops::Range};
 
 /// The Raft log's metadata and the file position of each entry, held in memory: the result of
 /// applying all frames (writes) so far.
 #[derive(Debug, Default)]
-pub(crate) struct LogEntryIndex {
+pub(crate) struct LogEntryLocationIndex {
     pub(super) metadata: RaftLogMetadata,
     /// The index of the first of `entries`.
     first_index: u64,
@@ -24,11 +26,11 @@ pub(super) struct LogEntryLocation {
     cumulative_bytes: u64,
 }
 
-impl LogEntryIndex {
+impl LogEntryLocationIndex {
     /// Updates the in-memory index with a frame (one write to the Raft log) whose first entry is at
     /// `position`. Its entries must follow the log: see [`Self::next_index`].
-    pub(super) fn apply(&mut self, frame: LogFrame, mut position: LogFilePosition) {
-        if frame.action == LogFrameAction::Seal {
+    pub(super) fn apply(&mut self, frame: RaftLogFrame, mut position: LogFilePosition) {
+        if frame.action == RaftLogFrameAction::Seal {
             return;
         }
         self.metadata = frame.marks;
@@ -37,7 +39,7 @@ impl LogEntryIndex {
             self.entries.drain(..count);
             self.first_index += count as u64;
         }
-        let LogFrameAction::WriteFrom(from) = frame.action else { return };
+        let RaftLogFrameAction::WriteFrom(from) = frame.action else { return };
         self.entries.truncate(self.count_below(from));
         if self.entries.is_empty() {
             self.first_index = from;

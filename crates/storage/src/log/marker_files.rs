@@ -62,7 +62,7 @@ impl RaftLog {
     /// # Errors
     /// [`StorageError::LogBehindDatabase`] if it does not, unless an interrupted installation
     /// explains that.
-    pub fn ensure_reaches_applied(&self, applied: u64) -> Result<(), StorageError> {
+    pub fn ensure_covers_applied_index(&self, applied: u64) -> Result<(), StorageError> {
         let next = self.inner.index.read().next_index().unwrap_or(0);
         if next > applied || self.installing_snapshot_index() == Some(applied) {
             return Ok(());

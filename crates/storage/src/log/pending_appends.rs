@@ -11,15 +11,15 @@ use std::io;
 
 /// The progress of the log's writer, for threads that wait for a flush.
 #[derive(Debug, Default)]
-pub(super) struct PendingAppends {
-    state: Mutex<PendingAppendsState>,
+pub(super) struct PendingLogAppends {
+    state: Mutex<PendingLogAppendsState>,
     changed: Condvar,
 }
 
 /// The end of the entries submitted to the Raft log's writer, and whether that writer has stopped
 /// or found the disk full.
 #[derive(Debug, Default)]
-struct PendingAppendsState {
+struct PendingLogAppendsState {
     /// The index after the last submitted entry.
     submitted_end: u64,
     /// Whether the last write failed because the disk was full.
@@ -28,7 +28,7 @@ struct PendingAppendsState {
     is_abandoned: bool,
 }
 
-impl PendingAppends {
+impl PendingLogAppends {
     /// Records the result of a write to the Raft log, and wakes the waiting threads.
     pub(super) fn record_write(&self, is_full: bool) {
         self.update(|state| state.is_disk_full = is_full);
@@ -39,7 +39,7 @@ impl PendingAppends {
         self.update(|state| state.submitted_end = state.submitted_end.min(index));
     }
 
-    fn update(&self, change: impl FnOnce(&mut PendingAppendsState)) {
+    fn update(&self, change: impl FnOnce(&mut PendingLogAppendsState)) {
         change(&mut self.state.lock());
         self.changed.notify_all();
     }

@@ -8,10 +8,10 @@
 use super::{
     files::{FIRST_FILE_NUMBER, LogFileAppender, RaftLogFolder, describe_log_file},
     frame::{
-        FRAME_HEADER_BYTES, FRAME_MAGIC, LogFilePosition, LogFrame, LogFrameAction, LogFrameHeader,
-        entry_checksum,
+        FRAME_HEADER_BYTES, FRAME_MAGIC, LogFilePosition, RaftLogFrame, RaftLogFrameAction,
+        RaftLogFrameHeader, entry_checksum,
     },
-    index::LogEntryIndex,
+    index::LogEntryLocationIndex,
 };
 use crate::{StorageError, datadir};
 use std::{
@@ -27,7 +27,7 @@ const SECTOR_BYTES: u64 = 512;
 /// Reads the log in `folder`, and removes a torn last write and purged files.
 pub(crate) fn recover_log(
     folder: &RaftLogFolder,
-) -> Result<(LogEntryIndex, LogFileAppender), StorageError> {
+) -> Result<(LogEntryLocationIndex, LogFileAppender), StorageError> {
     let numbers = folder.file_numbers()?;
     // Deletions are not flushed, so a purged file may be back beyond a gap.
     let contiguous =
@@ -35,14 +35,14 @@ pub(crate) fn recover_log(
     let (Some(&first), Some(&last)) = (contiguous.first(), contiguous.last()) else {
         let start = LogFilePosition { file_number: FIRST_FILE_NUMBER, offset: 0 };
         return Ok((
-            LogEntryIndex::default(),
+            LogEntryLocationIndex::default(),
             LogFileAppender::open(folder.clone(), start, false)?,
         ));
     };
     let missing = |number| {
         StorageError::unrepairable(describe_log_file(&folder.file_path(number)), "it is missing")
     };
-    let mut index = LogEntryIndex::default();
+    let mut index = LogEntryLocationIndex::default();
     let mut reader = LogFileScanner::open(folder, first)?;
     while reader.apply_frames(&mut index)? {
         let next = reader.end.file_number + 1;
@@ -88,7 +88,7 @@ struct LogFileScanner {
 /// A frame (one write) that was read from a Raft log file, with the positions of its first entry
 /// and of its end.
 struct ScannedLogFrame {
-    frame: LogFrame,
+    frame: RaftLogFrame,
     entries_start: LogFilePosition,
     end: LogFilePosition,
 }
@@ -104,10 +104,10 @@ impl LogFileScanner {
 
     /// Applies a log file's complete writes (frames) to `index`. Returns whether the file is
     /// sealed, which means that the log continues in the next file.
-    fn apply_frames(&mut self, index: &mut LogEntryIndex) -> Result<bool, StorageError> {
+    fn apply_frames(&mut self, index: &mut LogEntryLocationIndex) -> Result<bool, StorageError> {
         let mut next = self.read_frame(self.end).map_err(|error| self.io_error(error))?;
         while let Some(scanned) = next {
-            if scanned.frame.action == LogFrameAction::Seal {
+            if scanned.frame.action == RaftLogFrameAction::Seal {
                 return Ok(true);
             }
             next = self.read_frame(scanned.end).map_err(|error| self.io_error(error))?;
@@ -116,7 +116,7 @@ impl LogFileScanner {
             {
                 break;
             }
-            if let LogFrameAction::WriteFrom(from) = scanned.frame.action
+            if let RaftLogFrameAction::WriteFrom(from) = scanned.frame.action
                 && let Some(last) = index.bounds().last
                 && from > last + 1
             {
@@ -137,12 +137,12 @@ impl LogFileScanner {
         };
         let mut header = [0; FRAME_HEADER_BYTES];
         self.file.read_exact(&mut header)?;
-        let header = LogFrameHeader::decode(&header)
+        let header = RaftLogFrameHeader::decode(&header)
             .filter(|header| header.record_bytes as u64 <= bytes_left);
         let Some(header) = header else { return Ok(None) };
         let mut record = vec![0; header.record_bytes];
         self.file.read_exact(&mut record)?;
-        let Some(frame) = LogFrame::decode(position, header, &record) else { return Ok(None) };
+        let Some(frame) = RaftLogFrame::decode(position, header, &record) else { return Ok(None) };
         let offset = position.offset + (FRAME_HEADER_BYTES + record.len()) as u64;
         self.file.seek_relative(frame.entry_bytes().cast_signed())?;
         let end = LogFilePosition { offset: offset + frame.entry_bytes(), ..position };
@@ -157,7 +157,7 @@ impl LogFileScanner {
     /// up to a sector boundary. An invalid entry without such a part was written and damaged later;
     /// it is kept, and reading it fails.
     fn is_incomplete(&self, scanned: &ScannedLogFrame) -> io::Result<bool> {
-        let LogFrameAction::WriteFrom(from) = scanned.frame.action else { return Ok(false) };
+        let RaftLogFrameAction::WriteFrom(from) = scanned.frame.action else { return Ok(false) };
         if scanned.end.offset > self.length {
             return Ok(true);
         }
@@ -187,9 +187,9 @@ impl LogFileScanner {
         }
         let frame_at = |offset: usize| {
             let (header, rest) = tail[offset..].split_first_chunk()?;
-            let header = LogFrameHeader::decode(header)?;
+            let header = RaftLogFrameHeader::decode(header)?;
             let position = LogFilePosition { offset: self.end.offset + offset as u64, ..self.end };
-            LogFrame::decode(position, header, rest.get(..header.record_bytes)?)
+            RaftLogFrame::decode(position, header, rest.get(..header.record_bytes)?)
         };
         if (1..tail.len())
             .any(|offset| tail[offset] == FRAME_MAGIC[0] && frame_at(offset).is_some())

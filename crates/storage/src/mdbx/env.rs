@@ -10,7 +10,7 @@ use crate::{
     StorageError,
     datadir::{
         MDBX_DATA_FILE,
-        disk::{disk_space, preallocate_file},
+        disk_space::{disk_space, preallocate_file},
         sync_dir,
     },
     tables::TableDefinition,
@@ -452,7 +452,7 @@ fn map_bytes_for_disk(disk_bytes: u64) -> usize {
     usize::try_from(disk_bytes).unwrap_or(usize::MAX).max(MDBX_MAP_BYTES_MIN)
 }
 
-/// Opens an environment with a memory map of `map_bytes_for_disk`, or with a smaller one if the
+/// Opens an environment with a memory map of `map_bytes`, or with a smaller one if the
 /// process cannot get that much address space.
 fn open_with_map_size(
     path: &Path,

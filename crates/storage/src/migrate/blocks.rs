@@ -4,20 +4,20 @@
 //! sealed with a wrong checksum, and is then reported and repaired like any damaged block. The old
 //! tables are cleared only after every block is in a verified segment.
 //!
-//! The blocks `sealed..table` of the [`BlockExtent`] are those that remain. The previous release
-//! converted them in the background and recorded its progress in the same way, so a directory that
-//! it left half converted continues here.
+//! The blocks `sealed..table` of the [`StoredBlockRanges`] are those that remain. The previous
+//! release converted them in the background and recorded its progress in the same way, so a
+//! directory that it left half converted continues here.
 
 use super::{MigrationProgress, explain_full_disk};
 use crate::{
     StorageError,
     chain::{
         ChainDatabase,
-        block_record::{self, BlockPart, EncodedBlockParts},
+        block_location_catalog::StoredBlockRanges,
+        block_record::{self, EncodedBlockParts, StoredBlockPart},
         blocks::{put_block_parts, set_head},
-        catalog::BlockExtent,
     },
-    datadir::disk,
+    datadir::disk_space,
     mdbx::env::{MdbxEnv, MdbxReadTx},
     tables::{
         BLOCK_HASHES, BLOCKS, BODIES, HEADERS, LOG_INDEX, RECEIPTS, TRANSACTIONS, TableDefinition,
@@ -30,12 +30,12 @@ use alloy_consensus::{
 use alloy_primitives::{Bytes, keccak256};
 use blockraft_primitives::{
     SealedBlock,
-    limits::{SEGMENT_BYTES, STARTUP_FREE_DISK_BYTES_MIN},
+    limits::{BLOCK_SEGMENT_TARGET_BYTES, STARTUP_FREE_DISK_BYTES_MIN},
     receipts_logs_bloom, receipts_root, transactions_root, without_blob_sidecar,
 };
 
 /// The block tables of the earlier disk format 3. The first three hold the blocks, in the order of
-/// [`BlockPart::STORED`]; the others are indices.
+/// [`StoredBlockPart::STORED`]; the others are indices.
 pub(super) const LEGACY_BLOCK_TABLES: [TableDefinition; 6] =
     [HEADERS, BODIES, RECEIPTS, BLOCK_HASHES, TRANSACTIONS, LOG_INDEX];
 /// Maximum number of rows that one MDBX transaction deletes.
@@ -47,7 +47,9 @@ pub(crate) fn register_legacy_blocks(chain: &ChainDatabase) -> Result<(), Storag
     let Some((head, _)) = chain.read_meta()?.map(|meta| meta.head) else { return Ok(()) };
     let env = chain.env();
     let tx = env.begin_read()?;
-    if BlockExtent::read(&tx)?.end == head + 1 || tx.get(HEADERS, &head.to_be_bytes())?.is_none() {
+    if StoredBlockRanges::read(&tx)?.end == head + 1
+        || tx.get(HEADERS, &head.to_be_bytes())?.is_none()
+    {
         return Ok(());
     }
     let mut headers = tx.cursor(HEADERS)?;
@@ -63,10 +65,10 @@ pub(crate) fn register_legacy_blocks(chain: &ChainDatabase) -> Result<(), Storag
     put_block_parts(&tx, genesis, &values)?;
     tx.put(
         BLOCKS,
-        &BlockPart::IndexKeys.table_key(genesis),
-        &BlockPart::IndexKeys.with_checksum(genesis, Vec::new()),
+        &StoredBlockPart::IndexKeys.table_key(genesis),
+        &StoredBlockPart::IndexKeys.with_checksum(genesis, Vec::new()),
     )?;
-    BlockExtent::update(&tx, |extent| {
+    StoredBlockRanges::update(&tx, |extent| {
         extent.set_first_block(first);
         extent.genesis = genesis;
         extent.table = head + 1;
@@ -91,16 +93,17 @@ pub(crate) fn convert_legacy_blocks(chain: &ChainDatabase) -> Result<(), Storage
         for (index, table) in LEGACY_BLOCK_TABLES.into_iter().enumerate() {
             let size = tx.table_size(table)?;
             rows += size.entries;
-            bytes += if index < BlockPart::STORED.len() { size.bytes } else { 0 };
+            bytes += if index < StoredBlockPart::STORED.len() { size.bytes } else { 0 };
         }
-        (BlockExtent::read(&tx)?, rows, bytes)
+        (StoredBlockRanges::read(&tx)?, rows, bytes)
     };
     if extent.sealed < extent.table {
         seal_legacy_blocks(chain, extent, bytes)
             .map_err(|error| explain_full_disk(error, bytes + STARTUP_FREE_DISK_BYTES_MIN))?;
     }
     if rows > 0 {
-        clear_legacy_tables(env, rows).map_err(|error| explain_full_disk(error, SEGMENT_BYTES))?;
+        clear_legacy_tables(env, rows)
+            .map_err(|error| explain_full_disk(error, BLOCK_SEGMENT_TARGET_BYTES))?;
     }
     Ok(())
 }
@@ -109,7 +112,7 @@ pub(crate) fn convert_legacy_blocks(chain: &ChainDatabase) -> Result<(), Storage
 /// files.
 fn seal_legacy_blocks(
     chain: &ChainDatabase,
-    extent: BlockExtent,
+    extent: StoredBlockRanges,
     bytes: u64,
 ) -> Result<(), StorageError> {
     let env = chain.env();
@@ -117,9 +120,9 @@ fn seal_legacy_blocks(
     let mut progress =
         MigrationProgress::start("blocks are converted", extent.table - extent.sealed);
     while next < extent.table {
-        disk::require_free_space(
+        disk_space::require_free_space(
             env.path(),
-            bytes.min(SEGMENT_BYTES) + STARTUP_FREE_DISK_BYTES_MIN,
+            bytes.min(BLOCK_SEGMENT_TARGET_BYTES) + STARTUP_FREE_DISK_BYTES_MIN,
         )?;
         next = chain.blocks.seal_external_blocks(extent.table, |number| {
             read_legacy_block(&env.begin_read()?, number)
@@ -159,7 +162,7 @@ fn clear_legacy_tables(env: &MdbxEnv, total: u64) -> Result<(), StorageError> {
 fn read_legacy_header(tx: &MdbxReadTx<'_>, number: u64) -> Result<Bytes, StorageError> {
     let row = tx.get(HEADERS, &number.to_be_bytes())?.unwrap_or_default();
     let is_intact = row.split_first_chunk::<32>().is_some_and(|(hash, rlp)| keccak256(rlp) == hash);
-    let value = BlockPart::Header.with_checksum(number, row.to_vec());
+    let value = StoredBlockPart::Header.with_checksum(number, row.to_vec());
     Ok(if is_intact { value } else { invalidate_checksum(&value) })
 }
 
@@ -190,7 +193,7 @@ fn read_unverified_block(
     tx: &MdbxReadTx<'_>,
     number: u64,
 ) -> Result<EncodedBlockParts, StorageError> {
-    let [header, body, receipts] = BlockPart::STORED.map(|part| {
+    let [header, body, receipts] = StoredBlockPart::STORED.map(|part| {
         let row = tx.get(LEGACY_BLOCK_TABLES[part as usize], &number.to_be_bytes())?;
         Ok::<_, StorageError>(part.with_checksum(number, row.unwrap_or_default().to_vec()))
     });

@@ -7,11 +7,11 @@
 use super::{MigrationProgress, explain_full_disk};
 use crate::{
     RaftLog, StorageError, StoreOptions,
-    datadir::{DataDirLock, disk},
+    datadir::{DataDirLock, disk_space},
     log::{
         files::{FIRST_FILE_NUMBER, LogFileAppender, RaftLogFolder},
         format_version,
-        frame::{LogEntryInfo, LogFilePosition, LogFrame, LogFrameAction, RaftLogMetadata},
+        frame::{LogEntryInfo, LogFilePosition, RaftLogFrame, RaftLogFrameAction, RaftLogMetadata},
         new_log_folder, recovery,
     },
     mdbx::{codec::decode_u64, env::MdbxReadTx},
@@ -49,7 +49,7 @@ pub(crate) fn with_log_migration<T>(
         let tx = env.begin_read()?;
         let needed = tx.table_size(LOG_ENTRIES)?.bytes + STARTUP_FREE_DISK_BYTES_MIN;
         folder.remove_files_below(u32::MAX)?;
-        disk::require_free_space(path, needed)
+        disk_space::require_free_space(path, needed)
             .and_then(|()| copy_legacy_log(&tx, &folder))
             .map_err(|error| explain_full_disk(error, needed))?;
     }
@@ -77,7 +77,7 @@ fn copy_legacy_log(tx: &MdbxReadTx<'_>, folder: &RaftLogFolder) -> Result<(), St
     let first = first.unwrap_or(0);
     let mut copied = 0;
     while next.is_some() {
-        let action = LogFrameAction::WriteFrom(first + copied);
+        let action = RaftLogFrameAction::WriteFrom(first + copied);
         let mut entries = Vec::new();
         let mut bytes = Vec::new();
         while bytes.len() < LOG_MIGRATION_BATCH_BYTES
@@ -94,14 +94,14 @@ fn copy_legacy_log(tx: &MdbxReadTx<'_>, folder: &RaftLogFolder) -> Result<(), St
             copied += 1;
             next = table.next()?;
         }
-        let frame = LogFrame { action, marks: marks.clone(), entries };
+        let frame = RaftLogFrame { action, marks: marks.clone(), entries };
         let place = appender.append(&frame, [&bytes[..]].into_iter())?;
         verify_batch(&folder.file_path(place.file_number), place.offset, &bytes)?;
         fail::fail_point!("log-migration-batch-copied");
         progress.report(copied);
     }
     // Write the metadata even if the log has no entries.
-    appender.append(&LogFrame { marks, ..LogFrame::default() }, [].into_iter())?;
+    appender.append(&RaftLogFrame { marks, ..RaftLogFrame::default() }, [].into_iter())?;
     drop(appender);
     // Recovery verifies the frames. The last one has no entries, so none of them can pass for a
     // torn write.

@@ -15,7 +15,7 @@ use super::blocks;
 use crate::{
     StorageError, StoreOptions,
     chain::{ChainDatabase, ChainMeta},
-    datadir::{self, DataDir, DatabaseGeneration},
+    datadir::{self, DataDir, DatabaseGenerationPaths},
     error::{attribute_to_backup_file, damaged_backup_error, unreadable_backup_error},
     mdbx::env::MdbxEnv,
     tables::{ACCESS_LISTS, CHAIN_TABLES, PRIMARY_SHARD_TABLES, TableDefinition},
@@ -46,7 +46,7 @@ const LEADING_CHAIN_TABLES: &[TableDefinition] = CHAIN_TABLES.split_at(8).0;
 /// number of shards.
 pub(crate) fn restore_legacy_snapshot(
     file: &Path,
-    generation: &DatabaseGeneration,
+    generation: &DatabaseGenerationPaths,
     expected: (B256, u8),
     options: StoreOptions,
 ) -> Result<(), StorageError> {
@@ -101,7 +101,7 @@ pub(crate) fn verify_legacy_snapshot(
 pub(crate) fn load_legacy_snapshot(
     file: &Path,
     chain: Option<&MdbxEnv>,
-    generation: &DatabaseGeneration,
+    generation: &DatabaseGenerationPaths,
     expected: (B256, u8),
     wanted: &[usize],
     options: StoreOptions,
@@ -159,7 +159,7 @@ pub(super) fn list_snapshot_files(
     dir: &DataDir,
     wanted_extension: &str,
 ) -> Result<Vec<PathBuf>, StorageError> {
-    let entries = datadir::FolderLayout::Snapshots.managed_entries(&dir.snapshots_folder())?;
+    let entries = datadir::DataFolderKind::Snapshots.managed_entries(&dir.snapshots_folder())?;
     let mut paths: Vec<_> = entries.into_iter().map(|entry| entry.path).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == wanted_extension));
     Ok(paths)

@@ -6,14 +6,14 @@ use super::{blocks, log};
 use crate::{
     BlockScrubCursor, EventLogQuery, MaintenanceStore, NodeIdentity, RaftLog, RaftLogRecord,
     StorageError, Store, StoreOptions,
-    chain::{ChainDatabase, ChainMeta, body::encode_body},
+    chain::{ChainDatabase, ChainMeta, body_encoding::encode_body},
     datadir::{DataDir, DataDirLock},
     log::{
         crash_tests::{arm_crash_point_in_child, run_child_until_crash},
         frame::entry_checksum,
     },
     mdbx::env::MdbxEnv,
-    state::shard::{ShardMarker, StateShard},
+    state::shard::{StateShard, StateShardCheckpoint},
     tables::*,
 };
 use alloy_consensus::{
@@ -29,7 +29,7 @@ use std::{fs, path::Path, sync::Arc};
 use tempfile::TempDir;
 
 const OPTIONS: StoreOptions = StoreOptions {
-    history_blocks: 0,
+    state_history_blocks: 0,
     retained_blocks: u64::MAX,
     map_bytes_max: 1 << 28,
     is_durable: true,
@@ -175,7 +175,9 @@ fn set_head(dir: &Path, head: &SealedBlock) -> ChainMeta {
     for index in 0..shards.into() {
         let path = DataDir::new(dir).generation(0).shard_folder(index);
         let shard = StateShard::open(&path, index, shards.into(), OPTIONS).unwrap();
-        shard.write_changes(&[], &[], ShardMarker { number, hash, oldest_block: number }).unwrap();
+        shard
+            .write_changes(&[], &[], StateShardCheckpoint { number, hash, oldest_block: number })
+            .unwrap();
     }
     ChainMeta { genesis: genesis.hash(), shards, head: (number, hash), applied: Default::default() }
 }

@@ -55,7 +55,7 @@ pub(crate) struct StateShard {
 
 /// The block whose state a shard holds, and the start of the shard's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ShardMarker {
+pub(crate) struct StateShardCheckpoint {
     /// The number of the latest block whose changes the shard's account and storage tables contain.
     pub(crate) number: u64,
     /// The hash of the shard's latest block.
@@ -109,7 +109,7 @@ impl StateShard {
 
     /// Reads the shard's marker (its latest block and the start of its history), or returns `None`
     /// if the shard was never written.
-    pub(crate) fn marker(&self) -> Result<Option<ShardMarker>, StorageError> {
+    pub(crate) fn marker(&self) -> Result<Option<StateShardCheckpoint>, StorageError> {
         let tx = self.env.begin_read()?;
         let bytes = tx.get(SHARD_META, MARKER_KEY)?;
         bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
@@ -122,7 +122,7 @@ impl StateShard {
         &self,
         changes: &[HashedAccountChange<'_>],
         codes: &[(B256, &Bytes)],
-        target: ShardMarker,
+        target: StateShardCheckpoint,
     ) -> Result<(), StorageError> {
         let _writer = self.write_lock.lock();
         let marker = self.marker()?;
@@ -191,7 +191,10 @@ impl StateShard {
         let tx = self.env.begin_write()?;
         self.unwind_trie(&tx, number)?;
         unwind_state(&tx, marker.number, number, marker.oldest_block)?;
-        self.put_marker(&tx, ShardMarker { number, hash, oldest_block: marker.oldest_block })?;
+        self.put_marker(
+            &tx,
+            StateShardCheckpoint { number, hash, oldest_block: marker.oldest_block },
+        )?;
         tx.commit()
     }
 
@@ -265,7 +268,7 @@ impl StateShard {
         &self,
         number: u64,
         enumerated_accounts: &[B256],
-        visit: &mut dyn FnMut(ChangeScanItem) -> bool,
+        visit: &mut dyn FnMut(StateChangeScanItem) -> bool,
     ) -> Result<(), StateReadError> {
         let tx = self.env.begin_read()?;
         self.needs_history(&tx, number)?;
@@ -275,7 +278,10 @@ impl StateShard {
             let mut next = storage.seek(address.as_slice())?;
             while let Some((_, value)) = next.filter(|(key, _)| key.starts_with(address.as_slice()))
             {
-                if !visit(ChangeScanItem::ExistingSlot(*address, decode_slot(&value)?.preimage)) {
+                if !visit(StateChangeScanItem::ExistingSlot(
+                    *address,
+                    decode_slot(&value)?.preimage,
+                )) {
                     return Ok(());
                 }
                 next = storage.next()?;
@@ -294,13 +300,16 @@ impl StateShard {
                 None => account.insert((hashed, address_of(&hashed)?)).1,
             };
             let Some(slot) = slot else {
-                return Ok(
-                    !seen.insert(hashed) || visit(ChangeScanItem::Change(block, address, None))
-                );
+                return Ok(!seen.insert(hashed)
+                    || visit(StateChangeScanItem::Change(block, address, None)));
             };
             let key = slot_key(&hashed, &slot);
             let bytes = storage.get(&key)?.ok_or_else(unknown)?;
-            Ok(visit(ChangeScanItem::Change(block, address, Some(decode_slot(&bytes)?.preimage))))
+            Ok(visit(StateChangeScanItem::Change(
+                block,
+                address,
+                Some(decode_slot(&bytes)?.preimage),
+            )))
         })?;
         Ok(())
     }
@@ -322,7 +331,11 @@ impl StateShard {
         Ok(number < shard_block)
     }
 
-    fn put_marker(&self, tx: &MdbxWriteTx<'_>, marker: ShardMarker) -> Result<(), StorageError> {
+    fn put_marker(
+        &self,
+        tx: &MdbxWriteTx<'_>,
+        marker: StateShardCheckpoint,
+    ) -> Result<(), StorageError> {
         let mut bytes = Vec::with_capacity(MARKER_BYTES);
         bytes.extend_from_slice(&FORMAT_VERSION.to_be_bytes());
         bytes.extend_from_slice(&[self.index as u8, self.shard_count as u8]);
@@ -332,7 +345,7 @@ impl StateShard {
         tx.put(SHARD_META, MARKER_KEY, &bytes)
     }
 
-    fn decode_marker(&self, bytes: &[u8]) -> Result<ShardMarker, StorageError> {
+    fn decode_marker(&self, bytes: &[u8]) -> Result<StateShardCheckpoint, StorageError> {
         let location = || format!("state shard {} marker", self.index);
         if bytes.len() != MARKER_BYTES {
             return Err(StorageError::corrupt(location(), "wrong length"));
@@ -357,7 +370,7 @@ impl StateShard {
             );
             return Err(StorageError::corrupt(location(), problem));
         }
-        Ok(ShardMarker {
+        Ok(StateShardCheckpoint {
             number: read_u64(6),
             hash: B256::from_slice(&bytes[14..46]),
             oldest_block: read_u64(46),
@@ -366,7 +379,7 @@ impl StateShard {
 }
 
 /// A storage slot or a changed key that [`StateShard::visit_changes_after`] passes to its visitor.
-pub(crate) enum ChangeScanItem {
+pub(crate) enum StateChangeScanItem {
     /// A stored slot of an account whose whole storage the scan lists.
     ExistingSlot(B256, U256),
     /// A block changed an account, or one of its slots.

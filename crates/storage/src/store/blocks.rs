@@ -7,9 +7,9 @@ use super::{
     state_transfer::{StateTransferPart, backup::BackupPartSequence},
 };
 use crate::{
-    BlockExcerpt, BlockRecord, BlockRecordFetcher, BlockScrubCursor, BlockSearch, DamageReport,
-    EventLogQuery, MaintenanceStore, SearchOrder, SegmentSealPolicy, StorageError,
-    TransactionSelector, chain::block_search::BlockSearchCriteria,
+    BlockRecordFetcher, BlockScrubCursor, BlockSearchOrder, DataCorruptionReport,
+    EncodedBlockRecord, EventLogQuery, MaintenanceStore, MatchingBlockIterator, PartialBlock,
+    SegmentSealPolicy, StorageError, TransactionSelector, chain::block_search::BlockSearchCriteria,
 };
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::SealedBlock;
@@ -47,16 +47,16 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] below [`Self::first_available_block`].
-    pub fn block_excerpt(
+    pub fn partial_block(
         &self,
         number: u64,
         selector: TransactionSelector<'_>,
-    ) -> Result<Option<BlockExcerpt>, StorageError> {
+    ) -> Result<Option<PartialBlock>, StorageError> {
         let database = self.database();
         database.ensure_block_retained(number)?;
         let recent = database.recent_blocks.read().block(number).cloned();
         match recent {
-            Some(block) => Ok(Some(BlockExcerpt::from_block(&block, selector))),
+            Some(block) => Ok(Some(PartialBlock::from_block(&block, selector))),
             None => database.chain.blocks.excerpt(number, selector),
         }
     }
@@ -80,7 +80,7 @@ impl Store {
                 step.block.as_ref().is_some_and(|committed| committed.block.transactions.is_empty())
                     && step.pool_changes.is_empty()
                     && step.settings.is_none()
-                    && step.development.is_none()
+                    && step.dev_chain_state.is_none()
             })
     }
 
@@ -105,7 +105,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] if the range has pruned blocks.
-    pub fn blocks_with_logs(&self, query: &EventLogQuery) -> Result<BlockSearch, StorageError> {
+    pub fn blocks_with_logs(
+        &self,
+        query: &EventLogQuery,
+    ) -> Result<MatchingBlockIterator, StorageError> {
         let number = query.from_block.max(self.genesis().header.number + 1);
         let first = self.first_available_block()?;
         if number < first && number <= query.to_block {
@@ -114,7 +117,7 @@ impl Store {
         self.search_blocks(
             BlockSearchCriteria::Logs(query),
             query.from_block..query.to_block.saturating_add(1),
-            SearchOrder::Ascending,
+            BlockSearchOrder::Ascending,
         )
     }
 
@@ -124,8 +127,8 @@ impl Store {
         &self,
         address: Address,
         blocks: Range<u64>,
-        order: SearchOrder,
-    ) -> Result<BlockSearch, StorageError> {
+        order: BlockSearchOrder,
+    ) -> Result<MatchingBlockIterator, StorageError> {
         self.search_blocks(BlockSearchCriteria::Account(address), blocks, order)
     }
 
@@ -135,8 +138,12 @@ impl Store {
         &self,
         address: Address,
         blocks: Range<u64>,
-    ) -> Result<BlockSearch, StorageError> {
-        self.search_blocks(BlockSearchCriteria::Sender(address), blocks, SearchOrder::Ascending)
+    ) -> Result<MatchingBlockIterator, StorageError> {
+        self.search_blocks(
+            BlockSearchCriteria::Sender(address),
+            blocks,
+            BlockSearchOrder::Ascending,
+        )
     }
 
     /// Returns consecutive blocks on disk from the start of a range: as many as fit into
@@ -149,7 +156,7 @@ impl Store {
         &self,
         blocks: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<BlockRecord>, StorageError> {
+    ) -> Result<Vec<EncodedBlockRecord>, StorageError> {
         self.database().chain.blocks.read_records(blocks, bytes_max)
     }
 
@@ -174,7 +181,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] unless they are the ancestors of the first stored block.
-    pub fn backfill_blocks(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+    pub fn backfill_blocks(&self, records: &[EncodedBlockRecord]) -> Result<(), StorageError> {
         self.database().chain.blocks.prepend_records(records)
     }
 
@@ -197,7 +204,7 @@ impl Store {
     pub fn scrub_blocks(
         &self,
         cursor: &mut BlockScrubCursor,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> Result<bool, StorageError> {
         self.database().chain.blocks.scrub_step(cursor, damage)
     }
@@ -218,8 +225,8 @@ impl Store {
         &self,
         wanted: BlockSearchCriteria<'_>,
         blocks: Range<u64>,
-        order: SearchOrder,
-    ) -> Result<BlockSearch, StorageError> {
+        order: BlockSearchOrder,
+    ) -> Result<MatchingBlockIterator, StorageError> {
         let database = self.database();
         // Read memory first: a block is evicted only after it is on disk, so none is missed.
         let (head, queued) = {
@@ -230,14 +237,17 @@ impl Store {
             )
         };
         let blocks = blocks.start.max(self.first_available_block()?)..blocks.end.min(head + 1);
-        Ok(BlockSearch::new(database.chain.blocks.clone(), wanted, blocks, order, queued))
+        Ok(MatchingBlockIterator::new(database.chain.blocks.clone(), wanted, blocks, order, queued))
     }
 }
 
 impl MaintenanceStore {
     /// Verifies all blocks and the whole index, and returns the corruption found. `progress`
     /// receives the next block number.
-    pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<DamageReport>, StorageError> {
+    pub fn scrub_blocks(
+        &self,
+        progress: impl Fn(u64),
+    ) -> Result<Vec<DataCorruptionReport>, StorageError> {
         let mut cursor = BlockScrubCursor::default();
         let mut damage = Vec::new();
         while self.chain.blocks.scrub_step(&mut cursor, &mut damage)? {
@@ -263,7 +273,7 @@ impl MaintenanceStore {
             backup.as_mut().map(BackupPartSequence::read_part).transpose()?.flatten()
         {
             if let StateTransferPart::Blocks(range) = part {
-                let records = BlockRecord::decode_all(&range.records)?.into_iter();
+                let records = EncodedBlockRecord::decode_all(&range.records)?.into_iter();
                 let needed = records.filter(|record| self.chain.blocks.is_damaged(record.number()));
                 copies.extend(needed.map(|record| (record.number(), record)));
             }

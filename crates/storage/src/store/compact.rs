@@ -2,7 +2,7 @@
 
 use crate::{
     SegmentSealPolicy, StorageError, Store, StoreOptions,
-    datadir::{self, MDBX_DATA_FILE, disk},
+    datadir::{self, MDBX_DATA_FILE, disk_space},
     mdbx::env::{MdbxEnv, MdbxReadTx},
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, TableDefinition},
 };
@@ -49,7 +49,7 @@ pub fn compact_datadir(
         .collect();
     let entry = |path: &Path| datadir::layout::ManagedDirEntry {
         path: path.to_owned(),
-        layout: Some(datadir::FolderLayout::MdbxEnv),
+        layout: Some(datadir::DataFolderKind::MdbxEnv),
     };
     let size = || environments.iter().map(|(path, _)| entry(path).disk_bytes()).sum::<u64>();
     let bytes_before = size();
@@ -66,11 +66,11 @@ pub fn compact_datadir(
     for (path, tables) in &environments {
         progress(&format!("copying {}", path.display()));
         let copy = path.join(COMPACTION_FOLDER_NAME);
-        datadir::remove_folder(&copy, datadir::FolderLayout::MdbxEnv)?;
+        datadir::remove_folder(&copy, datadir::DataFolderKind::MdbxEnv)?;
         let replaced = copy_environment(path, &copy, tables, options).and_then(|()| {
             datadir::rename_durably(&copy.join(MDBX_DATA_FILE), &path.join(MDBX_DATA_FILE))
         });
-        datadir::remove_folder(&copy, datadir::FolderLayout::MdbxEnv)?;
+        datadir::remove_folder(&copy, datadir::DataFolderKind::MdbxEnv)?;
         replaced?;
     }
     drop(lock);
@@ -87,7 +87,7 @@ fn copy_environment(
 ) -> Result<(), StorageError> {
     let source = MdbxEnv::open(from, tables, SyncMode::Durable, options.map_bytes_max)?;
     let read_tx = source.begin_read()?;
-    disk::require_free_space(
+    disk_space::require_free_space(
         from,
         total_table_bytes(&read_tx, tables)? + LEADER_FREE_DISK_BYTES_MIN,
     )?;

@@ -2,24 +2,24 @@
 //! of it.
 
 use crate::{
-    PagePrefetcher, PersistBacklog, RaftLog, StateMachineStep, StorageError, StoreOptions,
+    PagePrefetcher, PersistBacklog, RaftLog, StateMachineUpdate, StorageError, StoreOptions,
     TransactionLocation,
     chain::{ChainDatabase, ChainMeta, recent_blocks::RecentBlocks},
-    datadir::{DataDirLock, DatabaseGeneration, MDBX_DATA_FILE, describe_missing_or_empty},
+    datadir::{DataDirLock, DatabaseGenerationPaths, MDBX_DATA_FILE, describe_missing_or_empty},
     state::{
         overlay::StateOverlay,
         shard::{
             StateShard,
-            block_diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
+            block_diffs::{BlockStateDiff, StateDiffDirection, read_block_diffs},
             hash_address, shard_index_of,
         },
     },
-    store::{genesis, trie_table::TrieTableState, unwind_tracker::UnwindTracker},
+    store::{genesis, trie_table::TrieTableState, unwind_tracker::ChainUnwindTracker},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
 use blockraft_primitives::{
-    Account, AppliedPosition, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff,
+    Account, AppliedLogPosition, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff,
     StateReadError, StateReader,
 };
 use parking_lot::{Mutex, RwLock};
@@ -37,7 +37,7 @@ use std::{
 /// transfer or a backup creates a new one, while existing readers continue on the old one.
 #[derive(Debug)]
 pub(crate) struct GenerationDatabase {
-    pub(crate) generation: DatabaseGeneration,
+    pub(crate) generation: DatabaseGenerationPaths,
     pub(crate) genesis: Arc<ClusterGenesis>,
     pub(crate) options: StoreOptions,
     pub(crate) chain: ChainDatabase,
@@ -54,7 +54,7 @@ pub(crate) struct GenerationDatabase {
     /// at the same block.
     pub(crate) write_lock: Mutex<()>,
     /// Records past unwinds, so that views can detect that their block was removed.
-    pub(crate) unwind_tracker: UnwindTracker,
+    pub(crate) unwind_tracker: ChainUnwindTracker,
     /// The number of state transfers and backups that are reading this database. No history is
     /// pruned unless it is zero.
     pub(crate) history_hold_count: AtomicU64,
@@ -71,9 +71,9 @@ pub(crate) struct GenerationDatabase {
 #[derive(Debug)]
 pub(crate) struct LiveChainState {
     pub(crate) head: Arc<Sealed<Header>>,
-    pub(crate) applied: AppliedPosition,
+    pub(crate) applied: AppliedLogPosition,
     /// Applied state machine steps that are not on disk yet, oldest first.
-    pub(crate) unpersisted_steps: VecDeque<Arc<StateMachineStep>>,
+    pub(crate) unpersisted_steps: VecDeque<Arc<StateMachineUpdate>>,
     pub(crate) backlog: PersistBacklog,
 }
 
@@ -90,7 +90,7 @@ impl fmt::Debug for ForkBaseReader {
 impl GenerationDatabase {
     /// Creates a new chain and state database with the genesis block and its state.
     pub(crate) fn create(
-        generation: &DatabaseGeneration,
+        generation: &DatabaseGenerationPaths,
         genesis: &ClusterGenesis,
         options: StoreOptions,
     ) -> Result<(), StorageError> {
@@ -111,7 +111,7 @@ impl GenerationDatabase {
             genesis: genesis.hash(),
             shards: genesis.options.shards,
             head: (genesis.header.number, genesis.hash()),
-            applied: AppliedPosition::default(),
+            applied: AppliedLogPosition::default(),
         };
         let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
         let block =
@@ -121,7 +121,7 @@ impl GenerationDatabase {
 
     /// Opens a chain and state database and unwinds any shard that is ahead of the chain.
     pub(crate) fn open(
-        generation: DatabaseGeneration,
+        generation: DatabaseGenerationPaths,
         genesis: Arc<ClusterGenesis>,
         options: StoreOptions,
         lock: Arc<DataDirLock>,
@@ -179,7 +179,7 @@ impl GenerationDatabase {
             persisted_meta: RwLock::new(meta),
             oldest_state_block: AtomicU64::new(oldest),
             write_lock: Mutex::default(),
-            unwind_tracker: UnwindTracker::default(),
+            unwind_tracker: ChainUnwindTracker::default(),
             history_hold_count: AtomicU64::new(0),
             fork_base: OnceLock::new(),
             raft_log: OnceLock::new(),
@@ -189,7 +189,7 @@ impl GenerationDatabase {
 
     /// Applies a state machine step in memory and queues it for persisting. See
     /// [`crate::Store::apply`].
-    pub(crate) fn apply(&self, step: StateMachineStep) {
+    pub(crate) fn apply(&self, step: StateMachineUpdate) {
         let step = Arc::new(step);
         if let Some(committed) = &step.block {
             let header = &committed.block.header;
@@ -210,8 +210,8 @@ impl GenerationDatabase {
         live.applied = step.applied_position.clone();
         // Each step holds the complete development state, so of consecutive commands only the last
         // is queued. This is skipped during a write, which relies on its steps staying queued.
-        let is_command = |step: &StateMachineStep| {
-            step.development.is_some() && step.block.is_none() && step.settings.is_none()
+        let is_command = |step: &StateMachineUpdate| {
+            step.dev_chain_state.is_some() && step.block.is_none() && step.settings.is_none()
         };
         if is_command(&step)
             && let Some(_writer) = self.write_lock.try_lock()
@@ -224,7 +224,10 @@ impl GenerationDatabase {
 
     /// Returns the diff that reverts a persisted block. See [`crate::Store::reverse_diff`].
     pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateReadError> {
-        Ok(self.block_diffs(number..=number, 0, DiffDirection::Reverse, None)?.swap_remove(0).diff)
+        Ok(self
+            .block_diffs(number..=number, 0, StateDiffDirection::Reverse, None)?
+            .swap_remove(0)
+            .diff)
     }
 
     /// Returns the state diffs of a prefix of `blocks`: at least one diff, and about `key_count`
@@ -233,7 +236,7 @@ impl GenerationDatabase {
         &self,
         blocks: RangeInclusive<u64>,
         key_count: usize,
-        direction: DiffDirection,
+        direction: StateDiffDirection,
         prefetcher: Option<&PagePrefetcher>,
     ) -> Result<Vec<BlockStateDiff>, StateReadError> {
         let oldest = self.oldest_state_block();
@@ -407,7 +410,7 @@ impl GenerationDatabase {
 /// Opens an existing shard and brings it to the chain's head. Also returns the oldest block whose
 /// state it has.
 pub(crate) fn open_shard(
-    generation: &DatabaseGeneration,
+    generation: &DatabaseGenerationPaths,
     index: usize,
     meta: &ChainMeta,
     options: StoreOptions,

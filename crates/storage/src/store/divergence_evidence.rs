@@ -1,7 +1,7 @@
 //! Stores the evidence of a node's divergence from the chain, for the operator to inspect.
 
 use crate::{StorageError, Store, datadir, log::discarded_transactions::LOG_TAIL_PREFIX};
-use blockraft_primitives::limits::EVIDENCE_FILE_COUNT_MAX;
+use blockraft_primitives::limits::DIVERGENCE_EVIDENCE_FILE_COUNT_MAX;
 use std::path::PathBuf;
 
 impl Store {
@@ -17,7 +17,7 @@ impl Store {
         let paths = datadir::list_dir(&folder)?;
         let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
         if names.filter(|file_name| !file_name.starts_with(LOG_TAIL_PREFIX)).count()
-            >= EVIDENCE_FILE_COUNT_MAX
+            >= DIVERGENCE_EVIDENCE_FILE_COUNT_MAX
         {
             return Ok(None);
         }

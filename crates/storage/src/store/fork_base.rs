@@ -4,7 +4,7 @@ use super::{
     Store, StoreInner,
     database::{ForkBaseReader, GenerationDatabase},
 };
-use crate::{StateMachineStep, StateView, StorageError, datadir::DataDir};
+use crate::{StateMachineUpdate, StateView, StorageError, datadir::DataDir};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{ClusterGenesis, ForkBaseValue, StateReadError, StateReader};
 use std::sync::{Arc, Weak};
@@ -76,7 +76,7 @@ impl Store {
     pub fn reset_to_new_genesis(
         &self,
         genesis: ClusterGenesis,
-        step: StateMachineStep,
+        step: StateMachineUpdate,
         base: Option<Arc<dyn StateReader>>,
     ) -> Result<(), StorageError> {
         let inner = &self.inner;

@@ -2,9 +2,9 @@
 
 use crate::{
     StorageError, StoreOptions,
-    datadir::DatabaseGeneration,
-    state::shard::{ShardMarker, StateShard},
-    store::hashed_diffs::HashedStateDiffs,
+    datadir::DatabaseGenerationPaths,
+    state::shard::{StateShard, StateShardCheckpoint},
+    store::hashed_state_diffs::HashedStateDiffs,
 };
 use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::{AccountDiff, ClusterGenesis, StateDiff};
@@ -16,7 +16,7 @@ const GENESIS_BATCH_SLOT_COUNT: usize = 1 << 16;
 /// Creates the shards at `indices` with the accounts of the genesis. The accounts are written part
 /// by part, so that a large allocation is never unpacked as a whole; a shard gets its marker last.
 pub(crate) fn write_genesis_state(
-    generation: &DatabaseGeneration,
+    generation: &DatabaseGenerationPaths,
     genesis: &ClusterGenesis,
     indices: impl Iterator<Item = usize>,
     options: StoreOptions,
@@ -40,7 +40,7 @@ pub(crate) fn write_genesis_state(
         shard.write_changes(
             &[],
             &[],
-            ShardMarker { number, hash: genesis.hash(), oldest_block: number },
+            StateShardCheckpoint { number, hash: genesis.hash(), oldest_block: number },
         )?;
         shard.env().sync()?;
     }

@@ -8,12 +8,12 @@ mod rebuild_by_execution;
 mod rebuild_from_parts;
 
 use crate::{
-    DamageReport, NodeIdentity, PagePrefetcher, RaftLog, StateRecordCounts, StorageError,
+    DataCorruptionReport, NodeIdentity, PagePrefetcher, RaftLog, StateRecordCounts, StorageError,
     StoreOptions,
     chain::{ChainDatabase, ChainMeta},
     datadir::{
-        self, DataDir, DataDirLock, DatabaseGeneration, MDBX_DATA_FILE, layout::ManagedDirEntry,
-        volumes,
+        self, DataDir, DataDirLock, DatabaseGenerationPaths, MDBX_DATA_FILE,
+        layout::ManagedDirEntry, mounted_volumes,
     },
     mdbx::env::MdbxEnv,
     migrate::{self, snapshot},
@@ -28,7 +28,7 @@ use crate::{
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::{Account, AppliedPosition, ClusterGenesis, StateDiff};
+use blockraft_primitives::{Account, AppliedLogPosition, ClusterGenesis, StateDiff};
 use serde::Serialize;
 use std::{
     fs,
@@ -53,7 +53,7 @@ pub struct MaintenanceStore {
     pub(super) chain: ChainDatabase,
     meta: ChainMeta,
     head: Sealed<Header>,
-    generation: DatabaseGeneration,
+    generation: DatabaseGenerationPaths,
     /// The shards. A shard that cannot be opened is represented by its error, which is reported as
     /// damage.
     shards: Vec<Result<StateShard, String>>,
@@ -102,11 +102,11 @@ impl MaintenanceStore {
         let lock = Arc::new(DataDirLock::acquire(datadir)?);
         let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised_error())?);
         let identity = dir.read_identity()?;
-        super::retirement::resume_retirement(&dir, options)?;
+        super::database_archival::resume_retirement(&dir, options)?;
         let generation = dir.current_generation()?;
         datadir::remove_folder(
             &dir.root().join(REBUILD_FOLDER_NAME),
-            datadir::FolderLayout::DataDir,
+            datadir::DataFolderKind::DataDir,
         )?;
         let log = migrate::log::open_or_migrate_log(&dir.log_folder(), options, &lock)?;
         let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
@@ -176,7 +176,7 @@ impl MaintenanceStore {
     }
 
     /// Returns the position of the last log entry whose effects are persisted.
-    pub fn applied_position(&self) -> &AppliedPosition {
+    pub fn applied_position(&self) -> &AppliedLogPosition {
         &self.meta.applied
     }
 
@@ -244,21 +244,22 @@ impl MaintenanceStore {
     /// Checks quickly for damage: shards that cannot be opened or are at another block than the
     /// chain, the newest blocks, block files that are missing or truncated, and log entries
     /// with a wrong checksum.
-    pub fn quick_damage_check(&self) -> Vec<DamageReport> {
-        let mut damage: Vec<DamageReport> = self
+    pub fn quick_damage_check(&self) -> Vec<DataCorruptionReport> {
+        let mut damage: Vec<DataCorruptionReport> = self
             .shards
             .iter()
             .enumerate()
             .filter(|(index, _)| self.rebuilt_shards[*index].is_none())
             .filter_map(|(index, shard)| Some((index, shard.as_ref().err()?)))
-            .map(|(index, problem)| DamageReport::in_shard(index, problem))
+            .map(|(index, problem)| DataCorruptionReport::in_shard(index, problem))
             .collect();
         let blocks = self.chain.blocks.quick_check();
-        damage
-            .extend(blocks.unwrap_or_else(|error| vec![DamageReport::in_chain(error.to_string())]));
-        damage.extend(self.check_log().err().map(|error| DamageReport {
+        damage.extend(
+            blocks.unwrap_or_else(|error| vec![DataCorruptionReport::in_chain(error.to_string())]),
+        );
+        damage.extend(self.check_log().err().map(|error| DataCorruptionReport {
             table: Some(LOG_ENTRIES.name),
-            ..DamageReport::in_chain(error.to_string())
+            ..DataCorruptionReport::in_chain(error.to_string())
         }));
         damage
     }
@@ -267,7 +268,7 @@ impl MaintenanceStore {
     /// first damaged one.
     fn check_log(&self) -> Result<(), StorageError> {
         if let Some(applied) = self.meta.applied.position {
-            self.log.ensure_reaches_applied(applied.index)?;
+            self.log.ensure_covers_applied_index(applied.index)?;
         }
         let bounds = self.log.bounds()?;
         let Some((mut next, last)) = bounds.first.zip(bounds.last) else { return Ok(()) };
@@ -280,14 +281,14 @@ impl MaintenanceStore {
     }
 
     /// Scans one partition of the state, which may be damaged. `visit` receives each intact account
-    /// with its slots, in key order; a large storage is split over several calls. [`Self::check`]
-    /// reports a shard that cannot be opened.
+    /// with its slots, in key order; a large storage is split over several calls.
+    /// [`Self::quick_damage_check`] reports a shard that cannot be opened.
     pub fn scan_partition(
         &self,
         partition: u8,
         prefetcher: &PagePrefetcher,
         visit: &mut dyn FnMut(B256, Account, Vec<(B256, U256)>),
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> StateRecordCounts {
         match self.readable_shard(self.shard_of_partition(partition)) {
             Some(shard) => shard.scan_partition(partition, prefetcher, visit, damage),
@@ -296,7 +297,7 @@ impl MaintenanceStore {
     }
 
     /// Checks the codes and the history of a shard.
-    pub fn scan_codes_and_history(&self, shard: usize) -> Vec<DamageReport> {
+    pub fn scan_codes_and_history(&self, shard: usize) -> Vec<DataCorruptionReport> {
         self.readable_shard(shard).map(StateShard::scan_codes_and_history).unwrap_or_default()
     }
 
@@ -306,7 +307,7 @@ impl MaintenanceStore {
         &self,
         shard: usize,
         scanned: StateRecordCounts,
-    ) -> Vec<DamageReport> {
+    ) -> Vec<DataCorruptionReport> {
         self.readable_shard(shard)
             .map(|shard| shard.verify_record_counts(scanned))
             .unwrap_or_default()
@@ -329,9 +330,11 @@ impl MaintenanceStore {
         &mut self,
         shards: &[usize],
         from: Option<&Path>,
-    ) -> Result<AppliedPosition, StorageError> {
+    ) -> Result<AppliedLogPosition, StorageError> {
         if let Some(backup) = from.map(BackupPartSequence::open).transpose()?.flatten() {
-            return self.rebuild_from_backup(shards, backup).map(|()| AppliedPosition::default());
+            return self
+                .rebuild_from_backup(shards, backup)
+                .map(|()| AppliedLogPosition::default());
         }
         self.discard_rebuilt_shards()?;
         let folder = self.rebuild_generation();
@@ -361,15 +364,15 @@ impl MaintenanceStore {
                     shards.iter().copied(),
                     self.options,
                 )?;
-                AppliedPosition::default()
+                AppliedLogPosition::default()
             }
         };
         self.open_rebuilt_shards(shards)?;
         Ok(position)
     }
 
-    fn rebuild_generation(&self) -> DatabaseGeneration {
-        DatabaseGeneration { number: 0, root: self.dir.root().join(REBUILD_FOLDER_NAME) }
+    fn rebuild_generation(&self) -> DatabaseGenerationPaths {
+        DatabaseGenerationPaths { number: 0, root: self.dir.root().join(REBUILD_FOLDER_NAME) }
     }
 
     /// Opens or creates `shards` in the rebuild directory, and unwinds any that are ahead of the
@@ -408,7 +411,7 @@ impl MaintenanceStore {
     }
 
     /// Returns the differences between the flat state of a damaged shard and the rebuilt one.
-    pub fn compare_with_rebuilt_shard(&self, shard: usize) -> Vec<DamageReport> {
+    pub fn compare_with_rebuilt_shard(&self, shard: usize) -> Vec<DataCorruptionReport> {
         match (&self.shards[shard], &self.rebuilt_shards[shard]) {
             (Ok(damaged), Some(rebuilt)) => damaged.compare_flat_state(rebuilt),
             _ => Vec::new(),
@@ -416,7 +419,7 @@ impl MaintenanceStore {
     }
 
     /// Replaces the old shards with the rebuilt ones. After a crash, each shard is either complete
-    /// or missing, and [`Self::check`] reports a missing one.
+    /// or missing, and [`Self::quick_damage_check`] reports a missing one.
     pub fn install_rebuilt_shards(&mut self) -> Result<(), StorageError> {
         for index in 0..self.shards.len() {
             let Some(shard) = self.rebuilt_shards[index].take() else { continue };
@@ -430,8 +433,8 @@ impl MaintenanceStore {
             // partial file under its name.
             datadir::remove_file_if_exists(&destination.join(MDBX_DATA_FILE))?;
             let built =
-                ManagedDirEntry { path: built, layout: Some(datadir::FolderLayout::MdbxEnv) };
-            volumes::move_and_replace(&built, &self.generation.root)?;
+                ManagedDirEntry { path: built, layout: Some(datadir::DataFolderKind::MdbxEnv) };
+            mounted_volumes::move_and_replace(&built, &self.generation.root)?;
             datadir::sync_dir(&self.generation.root)?;
             let (opened, _) = open_shard(&self.generation, index, &self.meta, self.options)?;
             self.shards[index] = Ok(opened);
@@ -445,7 +448,7 @@ impl MaintenanceStore {
         self.rebuilt_shards.fill_with(|| None);
         datadir::remove_folder(
             &self.dir.root().join(REBUILD_FOLDER_NAME),
-            datadir::FolderLayout::DataDir,
+            datadir::DataFolderKind::DataDir,
         )
     }
 

@@ -6,16 +6,16 @@
 //! In-memory data is released only after both writes.
 
 use crate::{
-    PersistReport, StateMachineStep, StorageError,
+    PersistReport, StateMachineUpdate, StorageError,
     chain::ChainMeta,
-    state::shard::{ShardMarker, StateShard},
+    state::shard::{StateShard, StateShardCheckpoint},
     store::{
         database::GenerationDatabase,
-        hashed_diffs::{HashedStateDiffs, ShardWriteBatch},
+        hashed_state_diffs::{HashedStateDiffs, ShardWriteBatch},
     },
-    types::PoolRecordUpdate,
+    types::TxPoolRecordUpdate,
 };
-use blockraft_primitives::{AdmissionId, CommittedBlock, StateDiff, StoredPoolChange};
+use blockraft_primitives::{CommittedBlock, PoolAdmissionId, StateDiff, StoredPoolChange};
 use rayon::prelude::*;
 use std::sync::{Arc, atomic::Ordering};
 
@@ -63,16 +63,23 @@ impl GenerationDatabase {
     /// ahead of the log.
     pub(crate) fn wait_until_entry_durable(
         &self,
-        step: &StateMachineStep,
+        step: &StateMachineUpdate,
     ) -> Result<(), StorageError> {
         let logged = self.raft_log.get().zip(step.applied_position.position);
         logged.map_or(Ok(()), |(log, position)| log.wait_until_durable(position.index))
     }
 
-    fn write_steps(&self, steps: &[Arc<StateMachineStep>]) -> Result<PersistReport, StorageError> {
+    fn write_steps(
+        &self,
+        steps: &[Arc<StateMachineUpdate>],
+    ) -> Result<PersistReport, StorageError> {
         let durable = self.persisted_meta.read().clone();
         let Some(last) = steps.last() else {
-            return Ok(PersistReport { applied: durable.applied, block_count: 0, key_count: 0 });
+            return Ok(PersistReport {
+                applied_position: durable.applied,
+                block_count: 0,
+                key_count: 0,
+            });
         };
         self.wait_until_entry_durable(last)?;
         let committed = || steps.iter().filter_map(|step| step.block.as_ref());
@@ -84,7 +91,7 @@ impl GenerationDatabase {
             blocks.last().map_or(durable.head, |last| (last.block.number(), last.block.hash()));
         let pool = net_pool_effects(steps, durable.applied.next_admission);
         let settings = steps.iter().rev().find_map(|step| step.settings.as_deref());
-        let development = steps.iter().rev().find_map(|step| step.development.as_deref());
+        let development = steps.iter().rev().find_map(|step| step.dev_chain_state.as_deref());
         let meta = ChainMeta { head, applied: last.applied_position.clone(), ..durable };
 
         let oldest = self.write_shards(&diffs, head, durable.head.0)?;
@@ -95,17 +102,20 @@ impl GenerationDatabase {
         fail::fail_point!("persist-chain-written", |_| Err(StorageError::Injected {
             point: "persist-chain-written"
         }));
-        let persisted =
-            PersistReport { applied: meta.applied.clone(), block_count: blocks.len(), key_count };
+        let persisted = PersistReport {
+            applied_position: meta.applied.clone(),
+            block_count: blocks.len(),
+            key_count,
+        };
         self.evict_persisted(steps, meta, oldest);
         Ok(persisted)
     }
 
     /// Returns the oldest state machine steps that are not on disk, as many as fit into one batch.
-    fn next_persist_batch(&self) -> Vec<Arc<StateMachineStep>> {
+    fn next_persist_batch(&self) -> Vec<Arc<StateMachineUpdate>> {
         let live = self.live_state.read();
         let mut keys = 0;
-        let fits_in_batch = |step: &&Arc<StateMachineStep>| {
+        let fits_in_batch = |step: &&Arc<StateMachineUpdate>| {
             let fits = keys < PERSIST_KEYS_MAX;
             keys += step.block.as_ref().map_or(0, |block| block.diff.key_count());
             fits
@@ -132,14 +142,15 @@ impl GenerationDatabase {
         }
         let (number, hash) = head;
         // Keep the history that is needed to unwind to the persisted head.
-        let retention_start = number.saturating_sub(self.options.history_blocks).min(durable_head);
+        let retention_start =
+            number.saturating_sub(self.options.state_history_blocks).min(durable_head);
         let step_limit = oldest_block + diffs.len() as u64 + EXTRA_PRUNED_BLOCKS_MAX;
         if self.history_hold_count.load(Ordering::Acquire) == 0 {
             oldest_block = oldest_block.max(retention_start.min(step_limit));
         }
         let hashed = HashedStateDiffs::new(diffs.to_vec());
         let work = hashed.split_by_shard(self.shards.len());
-        let target = ShardMarker { number, hash, oldest_block };
+        let target = StateShardCheckpoint { number, hash, oldest_block };
         let written =
             self.shards.par_iter().zip(work).map(|(shard, work)| write_shard(shard, work, target));
         // Let every write finish, even if one fails.
@@ -148,7 +159,7 @@ impl GenerationDatabase {
     }
 
     /// Evicts the blocks and state changes that have been written to disk from memory.
-    fn evict_persisted(&self, steps: &[Arc<StateMachineStep>], meta: ChainMeta, oldest: u64) {
+    fn evict_persisted(&self, steps: &[Arc<StateMachineUpdate>], meta: ChainMeta, oldest: u64) {
         self.oldest_state_block.fetch_max(oldest, Ordering::AcqRel);
         let mut live = self.live_state.write();
         live.unpersisted_steps.drain(..steps.len());
@@ -172,14 +183,18 @@ impl GenerationDatabase {
 fn write_shard(
     shard: &StateShard,
     mut work: ShardWriteBatch<'_>,
-    target: ShardMarker,
+    target: StateShardCheckpoint,
 ) -> Result<(), StorageError> {
     let marker = shard.marker()?;
     if marker.is_none_or(|marker| marker.number < target.number) {
         let oldest_block = marker
             .map_or(target.oldest_block, |marker| marker.oldest_block.max(target.oldest_block));
         work.sort();
-        shard.write_changes(&work.changes, &work.codes, ShardMarker { oldest_block, ..target })?;
+        shard.write_changes(
+            &work.changes,
+            &work.codes,
+            StateShardCheckpoint { oldest_block, ..target },
+        )?;
         fail::fail_point!("persist-shard-written", |_| Err(StorageError::Injected {
             point: "persist-shard-written"
         }));
@@ -190,14 +205,14 @@ fn write_shard(
 /// Returns the net changes to the stored pool. The pool on disk has no id from `first_unstored_id`
 /// on. Most transactions are added and removed between two calls, and never reach the disk.
 pub(crate) fn net_pool_effects(
-    steps: &[Arc<StateMachineStep>],
-    first_unstored_id: AdmissionId,
-) -> Vec<PoolRecordUpdate<'_>> {
+    steps: &[Arc<StateMachineUpdate>],
+    first_unstored_id: PoolAdmissionId,
+) -> Vec<TxPoolRecordUpdate<'_>> {
     let effect = |change| match change {
         &StoredPoolChange::Remove(id) => (id, None),
-        StoredPoolChange::Put(record) => (record.id, Some(record)),
+        StoredPoolChange::Put(record) => (record.admission_id, Some(record)),
     };
-    let mut effects: Vec<PoolRecordUpdate<'_>> =
+    let mut effects: Vec<TxPoolRecordUpdate<'_>> =
         steps.iter().flat_map(|step| &step.pool_changes).map(effect).collect();
     // The sort is stable, so each record's changes stay in order.
     effects.sort_by_key(|(id, _)| *id);

@@ -1,7 +1,7 @@
 //! Computes the diff that reverts the state to an earlier block.
 
 use crate::{
-    state::shard::{ChangeScanItem, hash_address},
+    state::shard::{StateChangeScanItem, hash_address},
     store::database::GenerationDatabase,
 };
 use alloy_primitives::{Address, B256, U256, map::B256Map};
@@ -67,13 +67,13 @@ impl GenerationDatabase {
             let mut limit_check = Ok(());
             shard.visit_changes_after(number, &wiped_here, &mut |item| {
                 let reached = match item {
-                    ChangeScanItem::ExistingSlot(account, slot) => {
+                    StateChangeScanItem::ExistingSlot(account, slot) => {
                         keys.add_slot(wiped[&account], slot);
                         // The wipe is in the newest blocks, so if it exceeds the limit, every older
                         // block does too.
                         self.live_state.read().head.number
                     }
-                    ChangeScanItem::Change(reached, address, slot) => {
+                    StateChangeScanItem::Change(reached, address, slot) => {
                         match slot {
                             Some(slot) => keys.add_slot(address, slot),
                             None => keys.add_account(address),

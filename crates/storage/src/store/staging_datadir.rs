@@ -3,7 +3,7 @@
 use crate::{
     NodeIdentity, StorageError, StoreOptions,
     datadir::{self, DataDir, DataDirLock},
-    store::{init_datadir, retirement},
+    store::{database_archival, init_datadir},
 };
 use blockraft_primitives::ClusterGenesis;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ impl StagingDataDir {
         let is_datadir_new = !datadir.exists();
         let lock = DataDirLock::acquire(datadir)?;
         let dir = DataDir::new(datadir);
-        retirement::resume_retirement(&dir, StoreOptions::default())?;
+        database_archival::resume_retirement(&dir, StoreOptions::default())?;
         dir.ensure_replaceable()?;
         let path = dir.init_dir().root().to_owned();
         let staging = Self { dir, path, is_datadir_new, _lock: lock };
@@ -50,16 +50,16 @@ impl StagingDataDir {
         self.dir.remove_chain_records()?;
         datadir::remove_file_if_exists(&self.path.join(datadir::LOCK_FILE))?;
         self.dir.finish_init()?;
-        retirement::update_downgrade_fence(&self.dir, StoreOptions::default())
+        database_archival::update_downgrade_fence(&self.dir, StoreOptions::default())
     }
 
     /// Deletes the staged data. After an interrupted [`Self::install`] the empty folder stays,
     /// because it shows that the parts of a chain beside it may be replaced.
     fn discard(&self) -> Result<(), StorageError> {
         if self.dir.has_chain_without_genesis() {
-            return datadir::clear_folder(&self.path, datadir::FolderLayout::DataDir);
+            return datadir::clear_folder(&self.path, datadir::DataFolderKind::DataDir);
         }
-        datadir::remove_folder(&self.path, datadir::FolderLayout::DataDir)
+        datadir::remove_folder(&self.path, datadir::DataFolderKind::DataDir)
     }
 }
 

@@ -4,7 +4,9 @@
 use crate::{
     RaftLog, StorageError, StoreOptions,
     chain::ChainDatabase,
-    datadir::{DataDir, DatabaseGeneration, MDBX_DATA_FILE, describe_missing_or_empty, disk},
+    datadir::{
+        DataDir, DatabaseGenerationPaths, MDBX_DATA_FILE, describe_missing_or_empty, disk_space,
+    },
     migrate,
     state::shard::StateShard,
 };
@@ -14,14 +16,14 @@ use blockraft_primitives::{ClusterGenesis, limits::STARTUP_FREE_DISK_BYTES_MIN};
 /// database in the directory, so it checks for disk space.
 pub(super) fn open_current_chain(
     dir: &DataDir,
-    current: &DatabaseGeneration,
+    current: &DatabaseGenerationPaths,
     options: StoreOptions,
 ) -> Result<ChainDatabase, StorageError> {
     for folder in [dir.root().to_owned(), dir.log_folder(), current.chain_folder()]
         .iter()
         .filter(|path| path.exists())
     {
-        disk::require_free_space(folder, STARTUP_FREE_DISK_BYTES_MIN)?;
+        disk_space::require_free_space(folder, STARTUP_FREE_DISK_BYTES_MIN)?;
     }
     let chain = ChainDatabase::open(&current.chain_folder(), options)
         .map_err(StorageError::into_inaccessible)?;
@@ -50,7 +52,7 @@ pub(super) fn load_genesis_rules(
 /// safe only while the log has every entry after the chain's applied position.
 pub(super) fn ensure_chain_not_outdated(
     dir: &DataDir,
-    current: &DatabaseGeneration,
+    current: &DatabaseGenerationPaths,
     chain: &ChainDatabase,
     log: &RaftLog,
     options: StoreOptions,

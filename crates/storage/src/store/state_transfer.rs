@@ -17,10 +17,10 @@ pub(crate) mod download;
 pub(crate) mod messages;
 
 pub use donor::{HistoryRetentionGuard, StateTransferDonor};
-pub use download::{LocalDataReuse, StagedGeneration, StateDownload, StateDownloadPlan};
+pub use download::{StagedGeneration, StateDownload, StateDownloadPlan, StateTransferReuseLevel};
 pub use messages::{
-    BlockNumberAndHash, EncodedBlockRange, EncodedStateRange, ForkBaseValueRange,
-    SourceChainSummary, StateKeyCursor, StateMachinePosition, StateTransferPart, StateTransferPlan,
+    BlockNumberAndHash, DonorChainSummary, EncodedBlockRange, EncodedStateRange,
+    ForkBaseValueRange, StateKeyCursor, StateMachineMetadata, StateTransferPart, StateTransferPlan,
     StateTransferRequest,
 };
 
@@ -85,7 +85,7 @@ pub trait StateTransferSource {
     ) -> Result<StateTransferPart, StateTransferError>;
 
     /// Fetches the ranges of blocks and states that the source has.
-    fn fetch_summary(&mut self) -> Result<SourceChainSummary, StateTransferError> {
+    fn fetch_summary(&mut self) -> Result<DonorChainSummary, StateTransferError> {
         match self.fetch(&StateTransferRequest::Summary)? {
             StateTransferPart::Summary(summary) => Ok(summary),
             _ => Err(unexpected_part_error().into()),
@@ -107,7 +107,7 @@ pub trait StateTransferSource {
     }
 
     /// Fetches the source's current applied position, with its pool and settings.
-    fn fetch_position(&mut self) -> Result<StateMachinePosition, StateTransferError> {
+    fn fetch_position(&mut self) -> Result<StateMachineMetadata, StateTransferError> {
         match self.fetch(&StateTransferRequest::Position)? {
             StateTransferPart::Position(position) => Ok(position),
             _ => Err(unexpected_part_error().into()),

@@ -6,7 +6,7 @@ use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{
     Account, ChainRules, ForkedState, StateDiffIndex, StateReadError, StateReader,
-    read_missing_accounts,
+    read_uncached_accounts,
 };
 use std::{fmt, sync::Arc};
 
@@ -23,7 +23,7 @@ const HASH_CHUNK_LEN: usize = 256;
 #[derive(Clone)]
 pub struct StateView {
     database: Arc<GenerationDatabase>,
-    number: u64,
+    block_number: u64,
     /// The number of times that the chain had been unwound when this view was created.
     unwind_count: usize,
     /// Changes on top of the block, which a client of a development chain has made.
@@ -38,15 +38,22 @@ pub struct StateView {
 impl StateView {
     pub(crate) fn new(
         database: Arc<GenerationDatabase>,
-        number: u64,
+        block_number: u64,
         edits: Option<Arc<StateDiffIndex>>,
     ) -> Result<Self, StateReadError> {
         let unwind_count = database.unwind_tracker.count();
-        database.ensure_state_available(number)?;
+        database.ensure_state_available(block_number)?;
         let fork_base = database.fork_base.get().map(|fork_base| fork_base.0.clone());
         let ChainRules { allows_creation_over_storage, .. } =
             ChainRules::from_options(&database.genesis.options);
-        Ok(Self { database, number, unwind_count, edits, fork_base, allows_creation_over_storage })
+        Ok(Self {
+            database,
+            block_number,
+            unwind_count,
+            edits,
+            fork_base,
+            allows_creation_over_storage,
+        })
     }
 
     /// Returns the same view for applying the account edits of test RPC methods, which must see an
@@ -77,11 +84,12 @@ impl StateView {
         &self,
         read: impl FnOnce(&dyn StateReader) -> Result<T, StateReadError>,
     ) -> Result<T, StateReadError> {
-        let local = StoredStateReader { database: &self.database, number: self.number };
+        let local_changes =
+            StoredStateReader { database: &self.database, number: self.block_number };
         match &self.fork_base {
-            None => read(&local),
+            None => read(&local_changes),
             Some(base) => read(&ForkedState {
-                local,
+                local_changes,
                 base,
                 forked_block_number: self.database.genesis.header.number,
             }),
@@ -95,19 +103,19 @@ impl StateView {
 
     /// Returns `read`, or an error if the view's block has been unwound.
     fn check_not_unwound<T>(&self, read: T) -> Result<T, StateReadError> {
-        self.database.unwind_tracker.ensure_not_unwound(self.unwind_count, self.number)?;
+        self.database.unwind_tracker.ensure_not_unwound(self.unwind_count, self.block_number)?;
         Ok(read)
     }
 
     /// Returns the number of the block whose state this view shows.
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn block_number(&self) -> u64 {
+        self.block_number
     }
 }
 
 impl fmt::Debug for StateView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateView").field("number", &self.number).finish_non_exhaustive()
+        f.debug_struct("StateView").field("number", &self.block_number).finish_non_exhaustive()
     }
 }
 
@@ -127,9 +135,9 @@ impl StateReader for StateView {
             return addresses.iter().map(|address| self.account(*address)).collect();
         }
         let database = &self.database;
-        let number = self.number;
+        let number = self.block_number;
         let known = database.overlay.accounts(addresses, number);
-        let accounts = read_missing_accounts(addresses, known, |missing| {
+        let accounts = read_uncached_accounts(addresses, known, |missing| {
             let hash = |chunk| {
                 keccak256_batch(chunk, |it: &Address, out| out.extend_from_slice(it.as_slice()))
             };
@@ -164,7 +172,7 @@ impl StateReader for StateView {
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
-        if number > self.number {
+        if number > self.block_number {
             return Ok(B256::ZERO);
         }
         self.check_not_unwound(self.read_stored(|state| state.block_hash(number))?)

@@ -42,7 +42,7 @@ pub struct TrieStore {
 #[derive(Debug)]
 pub struct TrieTableLock<'a> {
     database: &'a GenerationDatabase,
-    version: MutexGuard<'a, AtomicU64>,
+    write_counter: MutexGuard<'a, AtomicU64>,
 }
 
 impl Store {
@@ -211,21 +211,24 @@ impl TrieStore {
 
     /// Acquires the exclusive lock on the table of stored trie nodes.
     pub fn lock(&self) -> TrieTableLock<'_> {
-        TrieTableLock { database: &self.database, version: self.database.trie_table.version.lock() }
+        TrieTableLock {
+            database: &self.database,
+            write_counter: self.database.trie_table.version.lock(),
+        }
     }
 
     /// Acquires the exclusive lock on the table of stored trie nodes, but waits no longer than
     /// `timeout`.
     pub fn try_lock_for(&self, timeout: Duration) -> Option<TrieTableLock<'_>> {
-        let version = self.database.trie_table.version.try_lock_for(timeout)?;
-        Some(TrieTableLock { database: &self.database, version })
+        let write_counter = self.database.trie_table.version.try_lock_for(timeout)?;
+        Some(TrieTableLock { database: &self.database, write_counter })
     }
 }
 
 impl TrieTableLock<'_> {
     /// Returns a counter that changes whenever the trie table is written.
-    pub fn version(&self) -> u64 {
-        self.version.load(Ordering::Relaxed)
+    pub fn write_counter(&self) -> u64 {
+        self.write_counter.load(Ordering::Relaxed)
     }
 
     /// Discards the queued flushes of trie nodes and the tags of written ones, before a new trie is
@@ -272,7 +275,7 @@ impl TrieTableLock<'_> {
             if shard_writes.is_empty() {
                 continue;
             }
-            self.version.fetch_add(1, Ordering::Relaxed);
+            self.write_counter.fetch_add(1, Ordering::Relaxed);
             let accepted = shard.write_trie(&shard_writes, |number| chain.block_hash(number))?;
             let accepted =
                 shard_writes.iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted);
@@ -286,8 +289,8 @@ impl GenerationDatabase {
     /// Writes the queued flushes of trie nodes whose blocks are on disk, unless the table is
     /// locked. A full disk drops them.
     pub(crate) fn write_trie_flushes(&self) -> Result<(), StorageError> {
-        let Some(version) = self.trie_table.version.try_lock() else { return Ok(()) };
-        match (TrieTableLock { database: self, version }).write_queued_flushes() {
+        let Some(write_counter) = self.trie_table.version.try_lock() else { return Ok(()) };
+        match (TrieTableLock { database: self, write_counter }).write_queued_flushes() {
             Err(error) if error.is_out_of_space() => Ok(()),
             written => written,
         }

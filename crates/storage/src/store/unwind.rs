@@ -6,7 +6,7 @@
 //! the chain.
 
 use crate::{
-    HistoryVersion, StateMachineStep, StorageError, Store,
+    ChainHistoryEpoch, StateMachineUpdate, StorageError, Store,
     chain::ChainMeta,
     store::{database::GenerationDatabase, persist::net_pool_effects},
 };
@@ -22,9 +22,9 @@ impl Store {
 
     /// Returns a value that changes whenever stored states may be replaced: by an unwind, a reset
     /// or a state transfer.
-    pub fn history_version(&self) -> HistoryVersion {
+    pub fn chain_history_epoch(&self) -> ChainHistoryEpoch {
         let database = self.database();
-        HistoryVersion {
+        ChainHistoryEpoch {
             generation: database.generation.number,
             unwind_count: database.unwind_tracker.count(),
         }
@@ -39,7 +39,7 @@ impl Store {
 
 impl GenerationDatabase {
     /// Unwinds to block `to` and applies `step`. See [`crate::Store::unwind`].
-    pub(crate) fn unwind(&self, to: u64, step: StateMachineStep) -> Result<(), StorageError> {
+    pub(crate) fn unwind(&self, to: u64, step: StateMachineUpdate) -> Result<(), StorageError> {
         let _writer = self.write_lock.lock();
         if to >= self.persisted_meta.read().head.0 {
             return self.unwind_in_memory(to, &step);
@@ -57,7 +57,7 @@ impl GenerationDatabase {
         let header = self.chain.header(to)?.ok_or_else(missing_block_error)?;
         let hash = header.hash();
         let applied = step.applied_position.clone();
-        let development = step.development.clone();
+        let development = step.dev_chain_state.clone();
         let steps = [Arc::new(step)];
         let effects = net_pool_effects(&steps, durable.applied.next_admission);
         let meta = ChainMeta { head: (to, hash), applied: applied.clone(), ..durable };
@@ -80,7 +80,7 @@ impl GenerationDatabase {
 
     /// Unwinds blocks that are not yet persisted. The steps queued since the first of them are
     /// merged with `step` into one, so that they are persisted atomically.
-    fn unwind_in_memory(&self, to: u64, step: &StateMachineStep) -> Result<(), StorageError> {
+    fn unwind_in_memory(&self, to: u64, step: &StateMachineUpdate) -> Result<(), StorageError> {
         let header = self.header(to)?;
         let Some(header) =
             header.filter(|header| header.number <= self.live_state.read().head.number)
@@ -91,7 +91,7 @@ impl GenerationDatabase {
         };
         self.unwind_tracker.record_unwind(to);
         let mut live = self.live_state.write();
-        let is_unwound = |step: &Arc<StateMachineStep>| {
+        let is_unwound = |step: &Arc<StateMachineUpdate>| {
             step.block.as_ref().is_some_and(|committed| committed.block.number() > to)
         };
         let first = live
@@ -99,12 +99,12 @@ impl GenerationDatabase {
             .iter()
             .position(is_unwound)
             .unwrap_or(live.unpersisted_steps.len());
-        let unwound: Vec<Arc<StateMachineStep>> = live.unpersisted_steps.drain(first..).collect();
-        let mut merged = StateMachineStep::position_only(step.applied_position.clone());
+        let unwound: Vec<Arc<StateMachineUpdate>> = live.unpersisted_steps.drain(first..).collect();
+        let mut merged = StateMachineUpdate::applied_position_only(step.applied_position.clone());
         for step in unwound.iter().map(|step| &**step).chain([step]) {
             merged.pool_changes.extend(step.pool_changes.iter().cloned());
             merged.settings = step.settings.clone().or(merged.settings);
-            merged.development = step.development.clone().or(merged.development);
+            merged.dev_chain_state = step.dev_chain_state.clone().or(merged.dev_chain_state);
         }
         let blocks = || unwound.iter().filter_map(|step| step.block.as_ref());
         live.backlog.block_count -= blocks().count();

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Counts the unwinds of the chain. Neither number nor hash shows that a block was unwound, because
 /// the same block may be applied again.
 #[derive(Debug, Default)]
-pub(crate) struct UnwindTracker {
+pub(crate) struct ChainUnwindTracker {
     count: AtomicUsize,
     /// The sequence number and target block of each unwind that went deeper than all later ones.
     /// Both are in ascending order.
     lowest_targets: RwLock<Vec<(usize, u64)>>,
 }
 
-impl UnwindTracker {
+impl ChainUnwindTracker {
     /// The number of unwinds so far.
     pub(crate) fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn unwind_tracker_returns_the_lowest_block_unwound_to_and_drops_redundant_records() {
-        let unwinds = UnwindTracker::default();
+        let unwinds = ChainUnwindTracker::default();
         let targets = [5, 7, 7, 3, 9, 4, 4, 8];
         for (done, to) in (1..).zip(targets) {
             unwinds.record_unwind(to);

@@ -290,7 +290,7 @@ fn member_with_an_older_log_position_cannot_overwrite_a_backup() {
     let folder = dir.path().join("backups");
     let mut applied = store.applied_position();
     applied.position.as_mut().unwrap().index += 100;
-    store.apply(blockraft_storage::StateMachineStep::position_only(applied));
+    store.apply(blockraft_storage::StateMachineUpdate::applied_position_only(applied));
     save(&mut store.state_transfer_donor(), &folder).unwrap();
     let before = contents(&folder);
     // A member that has missed a revert has a later head.

@@ -3,11 +3,12 @@
 use crate::common::{IDENTITY, ModelChain, addresses, options, topics};
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
-    AdmissionId, AppliedPosition, LogPosition, PoolTransactionRecord, SealedBlock, StoredPoolChange,
+    AppliedLogPosition, PoolAdmissionId, PoolTransactionRecord, RaftLogPosition, SealedBlock,
+    StoredPoolChange,
 };
 use blockraft_storage::{
     EventLogQuery, MaintenanceStore, NodeIdentity, PersistBacklog, PersistReport, RaftLogRecord,
-    SegmentSealPolicy, StateMachineStep, StorageError, Store, init_datadir,
+    SegmentSealPolicy, StateMachineUpdate, StorageError, Store, init_datadir,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
@@ -112,39 +113,42 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
     let mut chain = ModelChain::new(3, 2);
     chain.init(dir.path());
     let store = Store::open_with_options(dir.path(), options(8)).unwrap();
-    assert_eq!(store.applied_position(), AppliedPosition::default());
+    assert_eq!(store.applied_position(), AppliedLogPosition::default());
     let record = |chain: &mut ModelChain, id| PoolTransactionRecord {
-        inherited_position: None,
-        id: AdmissionId(id),
+        inherited_queue_position: None,
+        admission_id: PoolAdmissionId(id),
         admitted_at_index: 1,
         replaced_at_index: None,
         transaction: chain.random_transaction(),
     };
     let retained = record(&mut chain, 4);
     let removed = record(&mut chain, 5);
-    let step = |index, pool_changes| StateMachineStep {
-        applied_position: AppliedPosition {
-            position: Some(LogPosition { term: 1, leader: 2, index }),
+    let step = |index, pool_changes| StateMachineUpdate {
+        applied_position: AppliedLogPosition {
+            position: Some(RaftLogPosition { term: 1, leader: 2, index }),
             membership: vec![9],
-            next_admission: AdmissionId(6),
+            next_admission: PoolAdmissionId(6),
         },
         block: None,
         pool_changes,
         settings: None,
-        development: None,
+        dev_chain_state: None,
     };
     store.apply(step(
         1,
         vec![StoredPoolChange::Put(retained.clone()), StoredPoolChange::Put(removed)],
     ));
-    store.apply(step(2, vec![StoredPoolChange::Remove(AdmissionId(5))]));
-    let last = step(3, vec![StoredPoolChange::Remove(AdmissionId(77))]);
+    store.apply(step(2, vec![StoredPoolChange::Remove(PoolAdmissionId(5))]));
+    let last = step(3, vec![StoredPoolChange::Remove(PoolAdmissionId(77))]);
     store.apply(last.clone());
     assert_eq!(store.applied_position(), last.applied_position);
-    assert_eq!(store.persisted_position(), AppliedPosition::default());
+    assert_eq!(store.persisted_position(), AppliedLogPosition::default());
     assert_eq!(store.unpersisted_backlog(), PersistBacklog::default());
-    let persisted =
-        PersistReport { applied: last.applied_position.clone(), block_count: 0, key_count: 0 };
+    let persisted = PersistReport {
+        applied_position: last.applied_position.clone(),
+        block_count: 0,
+        key_count: 0,
+    };
     assert_eq!(store.persist_blocks().unwrap(), PersistReport::default(), "no block waits");
     assert_eq!(store.persist().unwrap(), persisted);
     assert_eq!(store.persist().unwrap(), persisted, "nothing more to do");
@@ -164,23 +168,26 @@ fn persisting_blocks_advances_the_durable_applied_index_only_up_to_the_last_bloc
     let store = Store::open_with_options(dir.path(), options(8)).unwrap();
     let blocks = [chain.extend(), chain.extend()];
     let mut behind =
-        StateMachineStep { block: None, pool_changes: Vec::new(), ..blocks[1].clone() };
-    behind.applied_position.position = Some(LogPosition { term: 3, leader: 1, index: 21 });
+        StateMachineUpdate { block: None, pool_changes: Vec::new(), ..blocks[1].clone() };
+    behind.applied_position.position = Some(RaftLogPosition { term: 3, leader: 1, index: 21 });
     let pools = chain.pools.clone();
     for step in blocks.iter().chain([&behind]) {
         store.apply(step.clone());
     }
     let persisted = store.persist_blocks().unwrap();
-    assert_eq!((persisted.applied, persisted.block_count), (blocks[1].applied_position.clone(), 2));
+    assert_eq!(
+        (persisted.applied_position, persisted.block_count),
+        (blocks[1].applied_position.clone(), 2)
+    );
     assert_eq!(store.unpersisted_backlog(), PersistBacklog::default());
     assert_eq!(store.applied_position(), behind.applied_position);
     assert_eq!(store.pool_records().unwrap(), *pools.last().unwrap());
     assert_eq!(
-        store.persist_blocks().unwrap().applied,
+        store.persist_blocks().unwrap().applied_position,
         blocks[1].applied_position,
         "no block waits"
     );
-    assert_eq!(store.persist().unwrap().applied, behind.applied_position);
+    assert_eq!(store.persist().unwrap().applied_position, behind.applied_position);
 }
 
 #[test]

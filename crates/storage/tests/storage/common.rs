@@ -11,15 +11,15 @@ use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, Log, LogData, Signature, TxKind, U256, keccak256,
 };
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
-    CommittedBlock, LogPosition, MemoryState, PoolTransactionRecord, Receipt, SealedBlock,
+    Account, AccountChange, AccountDiff, AppliedLogPosition, ClusterGenesis, CommittedBlock,
+    MemoryState, PoolAdmissionId, PoolTransactionRecord, RaftLogPosition, Receipt, SealedBlock,
     SlotChange, StateDiff, StateReadError, StateReader, StoredPoolChange, Transaction,
 };
 use blockraft_storage::{
-    NodeIdentity, StateMachineStep, StorageError, Store, StoreOptions, init_datadir,
+    NodeIdentity, StateMachineUpdate, StorageError, Store, StoreOptions, init_datadir,
     state_transfer::{StagedGeneration, backup::BackupReader},
 };
-use blockraft_trie::{StreamingRootBuilder, assemble_state_root};
+use blockraft_trie::{StreamingSubtrieHasher, assemble_state_root};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -27,8 +27,8 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 pub const MAP_BYTES: usize = 1 << 30;
 pub const IDENTITY: NodeIdentity = NodeIdentity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
 
-pub fn options(history_blocks: u64) -> StoreOptions {
-    StoreOptions { history_blocks, map_bytes_max: MAP_BYTES, ..StoreOptions::default() }
+pub fn options(state_history_blocks: u64) -> StoreOptions {
+    StoreOptions { state_history_blocks, map_bytes_max: MAP_BYTES, ..StoreOptions::default() }
 }
 
 /// Builds a generation for `store` from the backup file or folder at `path`.
@@ -72,10 +72,10 @@ pub struct ModelChain {
     /// State after each block, from block 0.
     pub states: Vec<MemoryState>,
     /// The applied step of each block, from block 1.
-    pub steps: Vec<StateMachineStep>,
+    pub steps: Vec<StateMachineUpdate>,
     /// All blocks, from block 0.
     pub blocks: Vec<Arc<SealedBlock>>,
-    pub pool: BTreeMap<AdmissionId, PoolTransactionRecord>,
+    pub pool: BTreeMap<PoolAdmissionId, PoolTransactionRecord>,
     /// The pool after each block, from block 0.
     pub pools: Vec<Vec<PoolTransactionRecord>>,
     pub next_admission: u64,
@@ -121,12 +121,12 @@ impl ModelChain {
     }
 
     /// Adds a random block.
-    pub fn extend(&mut self) -> StateMachineStep {
+    pub fn extend(&mut self) -> StateMachineUpdate {
         let diff = self.random_diff();
         self.extend_with(diff)
     }
 
-    pub fn extend_with(&mut self, diff: StateDiff) -> StateMachineStep {
+    pub fn extend_with(&mut self, diff: StateDiff) -> StateMachineUpdate {
         let number = self.head() + 1;
         let is_large = self.has_large_blocks && number % 7 == 3;
         let count = self.rng.random_range(0..4) + if is_large { 40 } else { 0 };
@@ -169,11 +169,11 @@ impl ModelChain {
         let block = Arc::new(block);
         state.block_hashes.insert(number, block.hash());
         let pool_changes = self.random_pool_changes(number);
-        let step = StateMachineStep {
-            applied_position: AppliedPosition {
-                position: Some(LogPosition { term: 3, leader: 1, index: 10 * number }),
+        let step = StateMachineUpdate {
+            applied_position: AppliedLogPosition {
+                position: Some(RaftLogPosition { term: 3, leader: 1, index: 10 * number }),
                 membership: vec![1, 2, 3],
-                next_admission: AdmissionId(self.next_admission),
+                next_admission: PoolAdmissionId(self.next_admission),
             },
             block: Some(CommittedBlock {
                 block: block.clone(),
@@ -182,7 +182,7 @@ impl ModelChain {
             }),
             pool_changes,
             settings: None,
-            development: None,
+            dev_chain_state: None,
         };
         self.states.push(state);
         self.blocks.push(block);
@@ -194,28 +194,28 @@ impl ModelChain {
     fn random_pool_changes(&mut self, number: u64) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
         for _ in 0..self.rng.random_range(0..4) {
-            let id = AdmissionId(self.next_admission);
+            let admission_id = PoolAdmissionId(self.next_admission);
             self.next_admission += 1;
             let transaction = self.random_transaction();
             let record = PoolTransactionRecord {
-                id,
+                admission_id,
                 admitted_at_index: 10 * number - 1,
                 replaced_at_index: None,
                 transaction,
-                inherited_position: None,
+                inherited_queue_position: None,
             };
-            self.pool.insert(id, record.clone());
+            self.pool.insert(admission_id, record.clone());
             changes.push(StoredPoolChange::Put(record));
         }
-        let ids: Vec<AdmissionId> = self.pool.keys().copied().collect();
-        for id in ids {
+        let ids: Vec<PoolAdmissionId> = self.pool.keys().copied().collect();
+        for admission_id in ids {
             match self.rng.random_range(0..6) {
                 0 => {
-                    self.pool.remove(&id);
-                    changes.push(StoredPoolChange::Remove(id));
+                    self.pool.remove(&admission_id);
+                    changes.push(StoredPoolChange::Remove(admission_id));
                 }
                 1 => {
-                    let record = self.pool.get_mut(&id).unwrap();
+                    let record = self.pool.get_mut(&admission_id).unwrap();
                     record.replaced_at_index = Some(10 * number);
                     changes.push(StoredPoolChange::Put(record.clone()));
                 }
@@ -448,7 +448,7 @@ impl ModelChain {
 }
 
 fn state_root(state: &MemoryState) -> B256 {
-    let mut streams: Vec<_> = (0..=u8::MAX).map(StreamingRootBuilder::new).collect();
+    let mut streams: Vec<_> = (0..=u8::MAX).map(StreamingSubtrieHasher::new).collect();
     let accounts = state.accounts.iter().map(|entry| (keccak256(entry.0), entry));
     for (hashed, (address, account)) in accounts.collect::<BTreeMap<_, _>>() {
         let stream = &mut streams[usize::from(hashed[0])];
@@ -459,8 +459,10 @@ fn state_root(state: &MemoryState) -> B256 {
         }
         stream.add_account(hashed, account).unwrap();
     }
-    assemble_state_root(&streams.into_iter().map(StreamingRootBuilder::finish).collect::<Vec<_>>())
-        .unwrap()
+    assemble_state_root(
+        &streams.into_iter().map(StreamingSubtrieHasher::finish).collect::<Vec<_>>(),
+    )
+    .unwrap()
 }
 
 /// Runs the calling test again in a process of its own, because fail points are global. Returns

@@ -4,7 +4,7 @@
 //! Each test runs itself again in a child process, which aborts inside the store.
 
 use crate::common::{ModelChain, options, stage_backup_at};
-use blockraft_primitives::AppliedPosition;
+use blockraft_primitives::AppliedLogPosition;
 use blockraft_storage::{
     RaftLogRecord, StorageError, Store, state_transfer::backup::save_backup_to_file,
 };
@@ -114,14 +114,14 @@ fn save_backup_of_other_node(dir: &TempDir) -> PathBuf {
 
 /// Checks that a directory is consistent, is at an applied block and has the logged entries.
 /// Returns its position.
-fn check_consistent(chain: &ModelChain, datadir: &Path) -> AppliedPosition {
+fn check_consistent(chain: &ModelChain, datadir: &Path) -> AppliedLogPosition {
     let store = Store::open_with_options(datadir, options(HISTORY)).unwrap();
     let head = store.head().number;
     chain.check_store(&store, store.oldest_state_block());
     chain.check_flat_state(&store, head);
     assert_eq!(store.pool_records().unwrap(), chain.pools[head as usize]);
     let applied = if head == 0 {
-        AppliedPosition::default()
+        AppliedLogPosition::default()
     } else {
         chain.steps[head as usize - 1].applied_position.clone()
     };

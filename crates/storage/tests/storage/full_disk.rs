@@ -3,7 +3,7 @@
 
 use crate::common::{ModelChain, stage_backup_at};
 use blockraft_storage::{
-    MaintenanceStore, MdbxBaselineTables, RaftLogRecord, StorageError, Store, StoreOptions,
+    MaintenanceStore, MdbxBenchmarkTables, RaftLogRecord, StorageError, Store, StoreOptions,
     state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::report_skipped_test;
@@ -48,7 +48,7 @@ fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
     let datadir = disk.path().join("data");
     chain.init(&datadir);
     let options = StoreOptions {
-        history_blocks: u64::MAX,
+        state_history_blocks: u64::MAX,
         map_bytes_max: 1 << 28,
         ..StoreOptions::default()
     };
@@ -202,7 +202,7 @@ fn running_out_of_space_during_page_spill_is_treated_as_a_full_disk() {
     let Some(disk) = SmallDisk::mount(96) else {
         return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
-    let tables = MdbxBaselineTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
+    let tables = MdbxBenchmarkTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
     let filler = disk.path().join("filler");
     let spare = disk.path().join("spare");
     fs::write(&spare, vec![7; 21_000_000]).unwrap();

@@ -5,7 +5,7 @@ use crate::common::{IDENTITY, ModelChain, options, stage_backup_at};
 use blockraft_storage::{
     MaintenanceStore, StagingDataDir, Store, state_transfer::backup::save_backup_to_file,
 };
-use blockraft_test_support::ForeignFileCanaries;
+use blockraft_test_support::CanaryFiles;
 use std::{
     fs,
     os::unix::fs::symlink,
@@ -149,7 +149,7 @@ fn unrelated_files_survive_every_database_replacement() {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         for step in steps {
-            let foreign = ForeignFileCanaries::plant(dir.path());
+            let foreign = CanaryFiles::plant(dir.path());
             step(dir.path());
             drop(MaintenanceStore::open(dir.path(), options(8)).unwrap());
             drop(Store::open_with_options(dir.path(), options(8)).unwrap());

@@ -4,8 +4,8 @@ use crate::common::{ModelChain, options};
 use blockraft_storage::{
     SegmentSealPolicy, Store, StoreOptions,
     state_transfer::{
-        LocalDataReuse, StateTransferDonor, StateTransferError, StateTransferPart,
-        StateTransferRequest, StateTransferSource,
+        StateTransferDonor, StateTransferError, StateTransferPart, StateTransferRequest,
+        StateTransferReuseLevel, StateTransferSource,
     },
 };
 use tempfile::TempDir;
@@ -60,10 +60,10 @@ fn store_of(chain: &ModelChain, options: StoreOptions) -> (TempDir, Store) {
 fn run_state_transfer(
     store: &Store,
     donor: &Store,
-) -> (LocalDataReuse, Vec<StateTransferRequest>, bool) {
+) -> (StateTransferReuseLevel, Vec<StateTransferRequest>, bool) {
     let mut source = RecordingDonor { donor: donor.state_transfer_donor(), requests: Vec::new() };
     let head = store.head();
-    let plan = store.plan_download(&mut source, 0, LocalDataReuse::State).unwrap();
+    let plan = store.plan_download(&mut source, 0, StateTransferReuseLevel::State).unwrap();
     drop(store.start_planned_download(plan, &|| Ok(())).unwrap());
     let mut download = store.resume_download().unwrap().unwrap();
     let position = download.pull_from(&mut source, &mut |_| {}).unwrap();
@@ -74,7 +74,7 @@ fn run_state_transfer(
     }
     assert_eq!(store.head(), head, "nothing counts before the switch");
     store.install_generation(staged).unwrap();
-    (plan.reuse, source.requests, retired)
+    (plan.local_data_reuse, source.requests, retired)
 }
 
 #[test]
@@ -82,15 +82,15 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
     // Inputs: the last common block, the member's head and history, and the donor's history.
     // Expected: the reuse mode and the oldest state afterwards.
     for (common, local_head, local_history, donor_history, expected, oldest) in [
-        (40, 40, u64::MAX, 25, LocalDataReuse::State, 0),
-        (40, 40, u64::MAX, 20, LocalDataReuse::State, 0),
-        (33, 47, u64::MAX, 30, LocalDataReuse::State, 0),
-        (50, 70, u64::MAX, 30, LocalDataReuse::State, 0),
-        (0, 0, u64::MAX, 60, LocalDataReuse::State, 0),
-        (40, 40, u64::MAX, 19, LocalDataReuse::Blocks, 41),
-        (25, 50, 12, 10, LocalDataReuse::Blocks, 50),
-        (25, 50, 12, 50, LocalDataReuse::Blocks, 10),
-        (0, 0, u64::MAX, 20, LocalDataReuse::Nothing, 40),
+        (40, 40, u64::MAX, 25, StateTransferReuseLevel::State, 0),
+        (40, 40, u64::MAX, 20, StateTransferReuseLevel::State, 0),
+        (33, 47, u64::MAX, 30, StateTransferReuseLevel::State, 0),
+        (50, 70, u64::MAX, 30, StateTransferReuseLevel::State, 0),
+        (0, 0, u64::MAX, 60, StateTransferReuseLevel::State, 0),
+        (40, 40, u64::MAX, 19, StateTransferReuseLevel::Blocks, 41),
+        (25, 50, 12, 10, StateTransferReuseLevel::Blocks, 50),
+        (25, 50, 12, 50, StateTransferReuseLevel::Blocks, 10),
+        (0, 0, u64::MAX, 20, StateTransferReuseLevel::Nothing, 40),
     ] {
         println!(
             "common {common}, head {local_head}, histories {local_history} and {donor_history}"
@@ -103,14 +103,14 @@ fn state_sync_reuses_local_data_that_matches_the_peers_chain() {
         assert_eq!(reuse, expected);
         let pulls_state =
             requests.iter().any(|request| matches!(request, StateTransferRequest::State { .. }));
-        assert_eq!(pulls_state, reuse != LocalDataReuse::State);
+        assert_eq!(pulls_state, reuse != StateTransferReuseLevel::State);
         let first_fetched = requests.iter().find_map(|request| match request {
             StateTransferRequest::Blocks { from, .. } => Some(*from),
             _ => None,
         });
         let last_reused = if pulls_state { common.min(oldest) } else { common };
         assert_eq!(first_fetched, Some(last_reused + 1));
-        assert_eq!(retired, reuse == LocalDataReuse::Blocks && local_history == u64::MAX);
+        assert_eq!(retired, reuse == StateTransferReuseLevel::Blocks && local_history == u64::MAX);
 
         drop(store);
         let store = Store::open_with_options(dir.path(), options(local_history)).unwrap();
@@ -132,7 +132,10 @@ fn state_sync_retires_local_blocks_that_no_peer_has() {
         store_of(&remote_chain, StoreOptions { retained_blocks: 10, ..options(10) });
     let (dir, store) = store_of(&local_chain, options(u64::MAX));
     let (reuse, _, retired) = run_state_transfer(&store, &donor);
-    assert_eq!((reuse, retired, store.head_number()), (LocalDataReuse::Nothing, true, 340));
+    assert_eq!(
+        (reuse, retired, store.head_number()),
+        (StateTransferReuseLevel::Nothing, true, 340)
+    );
     local_chain.check_store(&Store::open(&dir.path().join("retired/chain-1")).unwrap(), 0);
 }
 
@@ -141,8 +144,9 @@ fn state_sync_interrupted_while_copying_local_data_leaves_no_partial_database() 
     let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(30));
     let local_chain = chain(20, 20, false);
     let (dir, store) = store_of(&local_chain, options(30));
-    let plan =
-        store.plan_download(&mut donor.state_transfer_donor(), 0, LocalDataReuse::State).unwrap();
+    let plan = store
+        .plan_download(&mut donor.state_transfer_donor(), 0, StateTransferReuseLevel::State)
+        .unwrap();
     let stop = || Err(StateTransferError::Unavailable("stopped".to_owned()));
     assert_eq!(store.start_planned_download(plan, &stop).unwrap_err().to_string(), "stopped");
     assert!(!dir.path().join("generation-1").exists());
@@ -166,7 +170,7 @@ fn state_sync_after_a_missed_unwind_retires_only_history_that_the_chain_still_ha
     ] {
         let (_dir, store) = store_of(&chain(common, 12, true), options(local_history));
         let plan = store
-            .plan_download(&mut donor.state_transfer_donor(), 0, LocalDataReuse::State)
+            .plan_download(&mut donor.state_transfer_donor(), 0, StateTransferReuseLevel::State)
             .unwrap();
         assert_eq!(plan.loses_oldest_blocks, expected.1 > 0, "{claim}");
         let (_, _, is_retired) = run_state_transfer(&store, donor);

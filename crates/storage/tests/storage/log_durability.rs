@@ -1,8 +1,8 @@
 //! The database on disk is never ahead of the log, and a log that ends before it is reported.
 
 use crate::common::{ModelChain, options};
-use blockraft_primitives::{AppliedPosition, LogPosition};
-use blockraft_storage::{MaintenanceStore, RaftLogRecord, StateMachineStep, Store};
+use blockraft_primitives::{AppliedLogPosition, RaftLogPosition};
+use blockraft_storage::{MaintenanceStore, RaftLogRecord, StateMachineUpdate, Store};
 use std::{fs, path::Path, thread};
 use tempfile::TempDir;
 
@@ -11,8 +11,8 @@ fn record(index: u64) -> RaftLogRecord {
 }
 
 fn apply(store: &Store, index: u64) {
-    let position = Some(LogPosition { term: 1, leader: 0, index });
-    store.apply(StateMachineStep::position_only(AppliedPosition {
+    let position = Some(RaftLogPosition { term: 1, leader: 0, index });
+    store.apply(StateMachineUpdate::applied_position_only(AppliedLogPosition {
         position,
         ..store.applied_position()
     }));
@@ -43,7 +43,7 @@ fn entry_reaches_the_database_only_after_the_log_is_flushed() {
         apply(&store, index);
         thread::scope(|scope| {
             scope.spawn(|| {
-                let persisted = store.persist().unwrap().applied.position.unwrap().index;
+                let persisted = store.persist().unwrap().applied_position.position.unwrap().index;
                 assert_eq!((persisted, log.bounds().unwrap().last), (index, Some(index)));
             });
             log.append(&[record(index)]).unwrap();

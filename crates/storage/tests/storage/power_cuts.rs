@@ -2,7 +2,7 @@
 
 use crate::common::{ModelChain, options};
 use blockraft_storage::{
-    PendingFile, RaftLogRecord, Store, create_dirs_durably, write_file_durably,
+    AtomicFileWriter, RaftLogRecord, Store, create_dirs_durably, write_file_durably,
 };
 use blockraft_test_support::PowerLossDisk;
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use std::{fs, path::Path};
 #[test]
 fn published_files_survive_a_power_cut_and_plain_writes_do_not() {
     let Some(disk) = PowerLossDisk::mount() else { return };
-    let pending = |path: &Path| PendingFile::create(path).unwrap().with_content(b"new").unwrap();
+    let pending =
+        |path: &Path| AtomicFileWriter::create(path).unwrap().with_content(b"new").unwrap();
     let writers: [&dyn Fn(&Path); 3] = [
         &|path| write_file_durably(path, b"new").unwrap(),
         &|path| pending(path).publish().unwrap(),

@@ -7,7 +7,7 @@ use blockraft_storage::{
     list_retired_generations, remove_retired_generation,
     state_transfer::backup::save_backup_to_file,
 };
-use blockraft_test_support::ForeignFileCanaries;
+use blockraft_test_support::CanaryFiles;
 use std::{
     fs,
     os::unix::fs::{MetadataExt, symlink},
@@ -89,7 +89,7 @@ fn archived_diverged_chains_count_towards_the_archive_limit_until_deleted() {
     for linked in [&[][..], &["log", "chain", "state-00"], &["retired"]] {
         let root = TempDir::new().unwrap();
         let (chain, datadir) = create_filled_datadir(root.path(), 2, linked);
-        let foreign = ForeignFileCanaries::plant(&datadir);
+        let foreign = CanaryFiles::plant(&datadir);
         for _ in 0..3 {
             open(&datadir).retire_chain("test").unwrap();
             install_backup(&datadir);
@@ -103,7 +103,7 @@ fn archived_diverged_chains_count_towards_the_archive_limit_until_deleted() {
         StagingDataDir::create(&datadir, &chain.genesis, &IDENTITY).unwrap().install().unwrap();
 
         let store = open(&datadir);
-        let later_foreign = ForeignFileCanaries::plant(&datadir);
+        let later_foreign = CanaryFiles::plant(&datadir);
         assert!(store.ensure_can_retire_chain().is_err());
         for retired in list_retired_generations(&datadir).unwrap() {
             assert_eq!(retired.chain_info().unwrap().block_hash, chain.blocks[4].hash());

@@ -4,8 +4,8 @@ use crate::common::{ModelChain, addresses, options, passes_in_own_process, topic
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::SealedBlock;
 use blockraft_storage::{
-    BlockRecord, BlockScrubCursor, DamageReport, EventLogMatcher, EventLogQuery,
-    IncludedTransaction, SearchOrder, SegmentSealPolicy, StateMachineStep, StorageError, Store,
+    BlockScrubCursor, BlockSearchOrder, DataCorruptionReport, EncodedBlockRecord, EventLogMatcher,
+    EventLogQuery, IncludedTransaction, SegmentSealPolicy, StateMachineUpdate, StorageError, Store,
     StoreOptions, TransactionSelector, compact_datadir,
 };
 use rand::Rng;
@@ -47,7 +47,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-fn scrub(store: &Store) -> Vec<DamageReport> {
+fn scrub(store: &Store) -> Vec<DataCorruptionReport> {
     let mut at = BlockScrubCursor::default();
     let mut damage = Vec::new();
     while store.scrub_blocks(&mut at, &mut damage).unwrap() {}
@@ -63,8 +63,8 @@ fn flip_bit(path: &Path, offset: u64) {
 
 fn repair_from_peer(store: &Store, peer: &Store) {
     let mut source = |blocks| {
-        let sent = BlockRecord::encode_all(&peer.block_records(blocks, 3000).unwrap());
-        BlockRecord::decode_all(&sent).unwrap()
+        let sent = EncodedBlockRecord::encode_all(&peer.block_records(blocks, 3000).unwrap());
+        EncodedBlockRecord::decode_all(&sent).unwrap()
     };
     store.repair_blocks(&mut source).unwrap();
     while store.maintain_blocks(SegmentSealPolicy::FullSegments).unwrap() {}
@@ -81,9 +81,9 @@ fn check_blocks(chain: &ModelChain, store: &Store, first: u64) {
             let found = store.blocks_with_account(address, 0..u64::MAX, order).unwrap();
             found.map(Result::unwrap).collect()
         };
-        let found = search(SearchOrder::Ascending);
+        let found = search(BlockSearchOrder::Ascending);
         assert!(found.is_sorted_by(|a, b| a < b));
-        assert!(found.iter().rev().eq(&search(SearchOrder::Descending)));
+        assert!(found.iter().rev().eq(&search(BlockSearchOrder::Descending)));
         for block in &chain.blocks[first as usize..] {
             let mut txs = block.transactions.iter();
             let is_party = txs.any(|tx| tx.signer() == address || tx.to() == Some(address));
@@ -99,7 +99,7 @@ fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError
         let expected: Vec<_> = indices
             .map(|at| IncludedTransaction::from_block(block, at, block.first_log_index(at)))
             .collect();
-        let excerpt = store.block_excerpt(block.number(), selector)?.unwrap();
+        let excerpt = store.partial_block(block.number(), selector)?.unwrap();
         assert_eq!(excerpt.transaction_count, block.transactions.len());
         assert_eq!(
             (&excerpt.header, excerpt.transactions),
@@ -163,7 +163,7 @@ fn chain_survives_segment_sealing_unwinds_and_restarts_in_any_order() {
             0 => {
                 let to = chain.head() - chain.rng.random_range(0..=chain.head().min(12));
                 store
-                    .unwind(to, StateMachineStep::position_only(store.applied_position()))
+                    .unwind(to, StateMachineUpdate::applied_position_only(store.applied_position()))
                     .unwrap();
                 chain.steps.truncate(to as usize);
                 chain.states.truncate(to as usize + 1);

@@ -5,7 +5,7 @@ use alloy_primitives::U256;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
 };
-use blockraft_storage::{MaintenanceStore, StateMachineStep, Store};
+use blockraft_storage::{MaintenanceStore, StateMachineUpdate, Store};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
 
@@ -29,7 +29,7 @@ fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
         if rng.random_ratio(1, 4) {
             let persisted = store.persist().unwrap();
             assert_eq!(persisted.block_count as u64, applied - durable);
-            assert_eq!(persisted.applied, store.applied_position());
+            assert_eq!(persisted.applied_position, store.applied_position());
             durable = applied;
         }
         if rng.random_ratio(1, 15) {
@@ -46,8 +46,8 @@ fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
     }
     let oldest = store.oldest_state_block();
     chain.check_store(&store, oldest);
-    for view in views.iter().filter(|view| view.number() >= oldest) {
-        chain.check_state(view, view.number());
+    for view in views.iter().filter(|view| view.block_number() >= oldest) {
+        chain.check_state(view, view.block_number());
     }
     store.persist().unwrap();
     let oldest = store.oldest_state_block();
@@ -134,10 +134,10 @@ fn frequently_changed_keys_are_readable_at_every_block() {
     check(BLOCKS);
     for to in [2047, 1024, 33, 32, 3] {
         let applied = store.applied_position();
-        store.unwind(to, StateMachineStep::position_only(applied)).unwrap();
+        store.unwind(to, StateMachineUpdate::applied_position_only(applied)).unwrap();
         check(to);
     }
-    store.unwind(0, StateMachineStep::position_only(store.applied_position())).unwrap();
+    store.unwind(0, StateMachineUpdate::applied_position_only(store.applied_position())).unwrap();
     drop(store);
     let maintenance = MaintenanceStore::open(dir.path(), options(u64::MAX)).unwrap();
     assert_eq!(
@@ -293,10 +293,10 @@ fn concurrent_readers_never_see_a_partly_applied_block() {
                     else {
                         continue;
                     };
-                    match chain.try_check_state(&view, view.number()) {
+                    match chain.try_check_state(&view, view.block_number()) {
                         Ok(()) => {}
                         Err(StateReadError::Pruned { oldest, .. }) => {
-                            assert!(oldest > view.number())
+                            assert!(oldest > view.block_number())
                         }
                         Err(error) => panic!("{error}"),
                     }

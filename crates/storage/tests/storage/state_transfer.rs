@@ -1,9 +1,11 @@
 //! Tests state transfers and backups: pulling in parts, resuming, saving to files, and installing.
 
 use crate::common::{IDENTITY, ModelChain, options, stage_backup_at};
-use blockraft_primitives::{AppliedPosition, LogPosition, SettingsChange, SettingsRecord};
+use blockraft_primitives::{
+    AppliedLogPosition, RaftLogPosition, SettingsChange, StoredClusterSettings,
+};
 use blockraft_storage::{
-    StateMachineStep, StorageError, Store, init_datadir,
+    StateMachineUpdate, StorageError, Store, init_datadir,
     state_transfer::{
         StateTransferDonor, StateTransferError, StateTransferPart, StateTransferPlan,
         StateTransferRequest, StateTransferSource,
@@ -101,19 +103,23 @@ impl StateTransferSource for FailingDonor<'_> {
 fn settings_are_persisted_and_included_in_snapshots() {
     let mut chain = ModelChain::new(5, 2);
     let (dir, store) = store_with(&mut chain, 2);
-    assert_eq!(store.settings().record(), &SettingsRecord::default(), "as in earlier releases");
+    assert_eq!(
+        store.settings().stored_form(),
+        &StoredClusterSettings::default(),
+        "as in earlier releases"
+    );
     let change =
         SettingsChange { from_block: Some(4), gas_limit: Some(50_000_000), ..Default::default() };
-    let record = SettingsRecord { index: 25, changes: vec![change], ..Default::default() };
+    let record = StoredClusterSettings { index: 25, changes: vec![change], ..Default::default() };
     let mut step =
-        StateMachineStep { block: None, pool_changes: Vec::new(), ..chain.steps[1].clone() };
-    step.applied_position.position = Some(LogPosition { term: 3, leader: 1, index: 25 });
+        StateMachineUpdate { block: None, pool_changes: Vec::new(), ..chain.steps[1].clone() };
+    step.applied_position.position = Some(RaftLogPosition { term: 3, leader: 1, index: 25 });
     step.settings = Some(Arc::new(record.clone()));
     store.apply(step);
     store.apply(chain.extend());
     let check = |store: &Store| {
         let settings = store.settings();
-        assert_eq!(settings.record(), &record);
+        assert_eq!(settings.stored_form(), &record);
         let genesis_limit = chain.genesis.block_gas_limit();
         assert_eq!(
             [3, 4].map(|block| settings.options_at(block).gas_limit),
@@ -165,7 +171,7 @@ fn state_transfer_includes_empty_blocks_not_yet_persisted() {
     let (_dir, store) = store_with(&mut chain, 0);
     let is_idle = (0..100).any(|_| {
         store.persist().unwrap();
-        store.apply(StateMachineStep { pool_changes: Vec::new(), ..chain.extend() });
+        store.apply(StateMachineUpdate { pool_changes: Vec::new(), ..chain.extend() });
         store.has_only_empty_blocks_queued()
     });
     assert!(is_idle);
@@ -278,7 +284,7 @@ fn a_damaged_backup_is_refused_and_changes_nothing() {
         fs::write(&file, bytes).unwrap();
         let result = restore(&other, &file);
         assert!(matches!(result, Err(StorageError::Corrupt { .. })), "{label}: {result:?}");
-        assert_eq!(other.applied_position(), AppliedPosition::default());
+        assert_eq!(other.applied_position(), AppliedLogPosition::default());
         assert_eq!(other.head(), chain.genesis.header);
     };
     for at in (0..whole.len()).step_by(whole.len() / 8) {

@@ -2,9 +2,10 @@
 
 use crate::common::{ModelChain, addresses, options};
 use blockraft_primitives::{
-    AdmissionId, AppliedPosition, LogPosition, StateReadError, StateReader, StoredPoolChange,
+    AppliedLogPosition, PoolAdmissionId, RaftLogPosition, StateReadError, StateReader,
+    StoredPoolChange,
 };
-use blockraft_storage::{StateMachineStep, StorageError, Store};
+use blockraft_storage::{StateMachineUpdate, StorageError, Store};
 use rand::Rng;
 
 const HISTORY: u64 = 20;
@@ -13,11 +14,12 @@ const HISTORY: u64 = 20;
 /// records.
 fn unwind_model(chain: &mut ModelChain, to: u64) -> Vec<StoredPoolChange> {
     let retained = chain.pools[to as usize].clone();
-    let removed = chain.pool.keys().filter(|id| retained.iter().all(|record| record.id != **id));
+    let removed =
+        chain.pool.keys().filter(|id| retained.iter().all(|record| record.admission_id != **id));
     let mut changes: Vec<StoredPoolChange> =
         removed.map(|id| StoredPoolChange::Remove(*id)).collect();
     changes.extend(retained.iter().cloned().map(StoredPoolChange::Put));
-    chain.pool = retained.into_iter().map(|record| (record.id, record)).collect();
+    chain.pool = retained.into_iter().map(|record| (record.admission_id, record)).collect();
     chain.steps.truncate(to as usize);
     let count = to as usize + 1;
     chain.states.truncate(count);
@@ -26,12 +28,12 @@ fn unwind_model(chain: &mut ModelChain, to: u64) -> Vec<StoredPoolChange> {
     changes
 }
 
-fn position(chain: &ModelChain, index: u64) -> AppliedPosition {
-    let position = Some(LogPosition { term: 4, leader: 1, index });
-    AppliedPosition {
+fn position(chain: &ModelChain, index: u64) -> AppliedLogPosition {
+    let position = Some(RaftLogPosition { term: 4, leader: 1, index });
+    AppliedLogPosition {
         position,
         membership: vec![9],
-        next_admission: AdmissionId(chain.next_admission),
+        next_admission: PoolAdmissionId(chain.next_admission),
     }
 }
 
@@ -61,7 +63,10 @@ fn unwind_removes_all_traces_of_the_unwound_blocks() {
         store
             .unwind(
                 to,
-                StateMachineStep { pool_changes, ..StateMachineStep::position_only(applied) },
+                StateMachineUpdate {
+                    pool_changes,
+                    ..StateMachineUpdate::applied_position_only(applied)
+                },
             )
             .unwrap();
         chain.check_state(&retained_view, to);
@@ -106,7 +111,8 @@ fn unwind_is_limited_to_retained_history() {
     }
     assert_eq!(store.oldest_state_block(), 7);
     for to in [6, 11] {
-        let refused = store.unwind(to, StateMachineStep::position_only(position(&chain, 1000)));
+        let refused =
+            store.unwind(to, StateMachineUpdate::applied_position_only(position(&chain, 1000)));
         assert!(
             matches!(refused, Err(StorageError::UnwindOutOfRange { oldest: 7, head: 10, .. })),
             "{refused:?}"

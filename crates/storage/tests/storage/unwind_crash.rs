@@ -1,8 +1,8 @@
 //! Tests a crash during an unwind.
 
 use crate::common::{ModelChain, options, passes_in_own_process};
-use blockraft_primitives::{AppliedPosition, LogPosition};
-use blockraft_storage::{StateMachineStep, StorageError, Store};
+use blockraft_primitives::{AppliedLogPosition, RaftLogPosition};
+use blockraft_storage::{StateMachineUpdate, StorageError, Store};
 
 #[test]
 fn opening_the_store_completes_an_interrupted_unwind() {
@@ -18,10 +18,10 @@ fn opening_the_store_completes_an_interrupted_unwind() {
             store.apply(chain.extend());
         }
         store.persist().unwrap();
-        let position = Some(LogPosition { term: 4, leader: 1, index: 500 });
-        let applied = AppliedPosition { position, ..AppliedPosition::default() };
+        let position = Some(RaftLogPosition { term: 4, leader: 1, index: 500 });
+        let applied = AppliedLogPosition { position, ..AppliedLogPosition::default() };
         fail::cfg(point, "return").unwrap();
-        let result = store.unwind(3, StateMachineStep::position_only(applied.clone()));
+        let result = store.unwind(3, StateMachineUpdate::applied_position_only(applied.clone()));
         assert!(matches!(result, Err(StorageError::Injected { .. })), "{point}: {result:?}");
         fail::remove(point);
         drop(store);

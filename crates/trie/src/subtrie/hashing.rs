@@ -2,9 +2,9 @@
 
 use super::{Subtrie, SubtrieTopNode};
 use crate::{
-    arena::{NodeHandle, NodeKind},
+    arena::{TrieNodeHandle, TrieNodeKind},
     leaf::TrieLeaf,
-    node_rlp::{self, NodeRef},
+    node_rlp::{self, TrieNodeRef},
 };
 use blockraft_keccak::KeccakBatcher;
 
@@ -14,15 +14,15 @@ const PREFETCH_BATCH_NODES: usize = 64;
 
 /// Reusable buffers for hashing trie nodes in [`Subtrie::hash_group`].
 #[derive(Debug)]
-pub(crate) struct NodeHashBuffers {
+pub(crate) struct TrieHashingBuffers {
     batch: KeccakBatcher,
-    leaves: Vec<DirtyNode>,
-    branches: Vec<DirtyNode>,
+    leaves: Vec<DirtyTrieNode>,
+    branches: Vec<DirtyTrieNode>,
     rlp: Vec<u8>,
     value: Vec<u8>,
 }
 
-impl NodeHashBuffers {
+impl TrieHashingBuffers {
     pub(crate) fn new() -> Self {
         Self {
             batch: KeccakBatcher::default(),
@@ -36,7 +36,7 @@ impl NodeHashBuffers {
 
 /// A trie node whose hash or inline RLP must be recomputed.
 #[derive(Clone, Copy, Debug)]
-struct DirtyNode {
+struct DirtyTrieNode {
     /// Index of the node's subtrie in the group being hashed.
     subtrie_index: u32,
     node: u32,
@@ -55,9 +55,9 @@ impl<L: TrieLeaf> Subtrie<L> {
     /// are hashed together because four messages of the same length cost little more than two.
     pub(crate) fn hash_group(
         subtries: &mut [&mut Self],
-        buffers: &mut NodeHashBuffers,
+        buffers: &mut TrieHashingBuffers,
     ) -> Vec<SubtrieTopNode> {
-        let NodeHashBuffers { batch, leaves, branches, rlp, value } = buffers;
+        let TrieHashingBuffers { batch, leaves, branches, rlp, value } = buffers;
         let layers = collect_dirty_layers(subtries, leaves, branches);
         for (tag, dirty_node) in leaves.iter().enumerate() {
             if tag.is_multiple_of(PREFETCH_BATCH_NODES) {
@@ -71,24 +71,24 @@ impl<L: TrieLeaf> Subtrie<L> {
             leaf.encode_value(&subtrie.side_table, value);
             node_rlp::encode_leaf(leaf.key(), usize::from(dirty_node.start), value, rlp);
             if rlp.len() < 32 {
-                subtrie.store_ref(dirty_node, &NodeRef::from_inline_rlp(rlp));
+                subtrie.store_ref(dirty_node, &TrieNodeRef::from_inline_rlp(rlp));
             } else {
                 batch.push(tag as u32, rlp, |tag, hash| {
                     let dirty_node = &leaves[tag as usize];
                     subtries[dirty_node.subtrie_index as usize]
-                        .store_ref(dirty_node, &NodeRef::from_hash(hash));
+                        .store_ref(dirty_node, &TrieNodeRef::from_hash(hash));
                 });
             }
         }
         batch.flush(|tag, hash| {
             let dirty_node = &leaves[tag as usize];
             subtries[dirty_node.subtrie_index as usize]
-                .store_ref(dirty_node, &NodeRef::from_hash(hash));
+                .store_ref(dirty_node, &TrieNodeRef::from_hash(hash));
         });
         for layer in layers.windows(2).rev() {
             let layer = &branches[layer[0]..layer[1]];
             let mut store = |subtries: &mut [&mut Self], tag: usize, node| {
-                let dirty_node: &DirtyNode = &layer[tag];
+                let dirty_node: &DirtyTrieNode = &layer[tag];
                 subtries[dirty_node.subtrie_index as usize]
                     .store_branch_ref(dirty_node, node, value);
             };
@@ -101,14 +101,14 @@ impl<L: TrieLeaf> Subtrie<L> {
                 }
                 subtries[dirty_node.subtrie_index as usize].encode_branch(dirty_node.node, rlp);
                 if rlp.len() < 32 {
-                    store(subtries, tag, NodeRef::from_inline_rlp(rlp));
+                    store(subtries, tag, TrieNodeRef::from_inline_rlp(rlp));
                 } else {
                     batch.push(tag as u32, rlp, |tag, hash| {
-                        store(subtries, tag as usize, NodeRef::from_hash(hash));
+                        store(subtries, tag as usize, TrieNodeRef::from_hash(hash));
                     });
                 }
             }
-            batch.flush(|tag, hash| store(subtries, tag as usize, NodeRef::from_hash(hash)));
+            batch.flush(|tag, hash| store(subtries, tag as usize, TrieNodeRef::from_hash(hash)));
         }
         Self::hash_roots(subtries, batch, rlp)
     }
@@ -123,30 +123,30 @@ impl<L: TrieLeaf> Subtrie<L> {
         let mut tops = vec![SubtrieTopNode::Empty; subtries.len()];
         let set_node = |top: &mut SubtrieTopNode, hash| {
             if let SubtrieTopNode::Branch { node, .. } = top {
-                *node = NodeRef::from_hash(hash);
+                *node = TrieNodeRef::from_hash(hash);
             }
         };
         for (index, subtrie) in subtries.iter_mut().enumerate() {
             subtrie.root_dirty = false;
             subtrie.dirty_estimate = 0;
             match subtrie.root.kind() {
-                NodeKind::Empty => {}
-                NodeKind::Leaf(leaf) => {
+                TrieNodeKind::Empty => {}
+                TrieNodeKind::Leaf(leaf) => {
                     let leaf = &subtrie.arena.leaves[leaf as usize];
                     let mut value = Vec::new();
                     leaf.encode_value(&subtrie.side_table, &mut value);
                     tops[index] = SubtrieTopNode::Leaf { key: *leaf.key(), value };
                 }
-                NodeKind::Stub(_) => unreachable!("a root is not evicted"),
-                NodeKind::Branch(root) => {
+                TrieNodeKind::Stub(_) => unreachable!("a root is not evicted"),
+                TrieNodeKind::Branch(root) => {
                     subtrie.encode_branch(root, rlp);
                     let depth = usize::from(subtrie.arena.branches[root as usize].depth);
                     let key = node_rlp::truncate_key(
-                        subtrie.any_key_below(NodeKind::Branch(root)),
+                        subtrie.any_key_below(TrieNodeKind::Branch(root)),
                         depth,
                     );
                     // A placeholder, unless the root is short.
-                    let node = NodeRef::from_inline_rlp(&rlp[..rlp.len().min(31)]);
+                    let node = TrieNodeRef::from_inline_rlp(&rlp[..rlp.len().min(31)]);
                     tops[index] = SubtrieTopNode::Branch { key, depth, node };
                     if rlp.len() >= 32 {
                         batch.push(index as u32, rlp, |tag, hash| {
@@ -164,8 +164,8 @@ impl<L: TrieLeaf> Subtrie<L> {
         &mut self,
         subtrie_index: u32,
         parent: u32,
-        leaves: &mut Vec<DirtyNode>,
-        branches: &mut Vec<DirtyNode>,
+        leaves: &mut Vec<DirtyTrieNode>,
+        branches: &mut Vec<DirtyTrieNode>,
     ) {
         let branch = &mut self.arena.branches[parent as usize];
         let mut dirty = std::mem::take(&mut branch.dirty_mask);
@@ -173,7 +173,7 @@ impl<L: TrieLeaf> Subtrie<L> {
             let digit = dirty.trailing_zeros() as usize;
             dirty &= dirty - 1;
             let position = branch.child_position(digit);
-            let dirty_node = |node| DirtyNode {
+            let dirty_node = |node| DirtyTrieNode {
                 subtrie_index,
                 node,
                 parent,
@@ -182,15 +182,15 @@ impl<L: TrieLeaf> Subtrie<L> {
                 position: position as u32,
             };
             match self.arena.children[position].kind() {
-                NodeKind::Leaf(index) => leaves.push(dirty_node(index)),
-                NodeKind::Branch(index) => branches.push(dirty_node(index)),
-                NodeKind::Stub(_) => unreachable!("a stub is not changed and does not move"),
-                NodeKind::Empty => unreachable!("a bit of the mask is a child"),
+                TrieNodeKind::Leaf(index) => leaves.push(dirty_node(index)),
+                TrieNodeKind::Branch(index) => branches.push(dirty_node(index)),
+                TrieNodeKind::Stub(_) => unreachable!("a stub is not changed and does not move"),
+                TrieNodeKind::Empty => unreachable!("a bit of the mask is a child"),
             }
         }
     }
 
-    fn store_ref(&mut self, dirty_node: &DirtyNode, node: &NodeRef) {
+    fn store_ref(&mut self, dirty_node: &DirtyTrieNode, node: &TrieNodeRef) {
         self.arena.child_refs[dirty_node.position as usize] = *node.bytes();
         let inline = &mut self.arena.branches[dirty_node.parent as usize].inline_mask;
         if node.is_inline() {
@@ -202,15 +202,20 @@ impl<L: TrieLeaf> Subtrie<L> {
 
     /// Stores in its parent the hash or inline RLP of a trie branch, or of the extension that leads
     /// to it.
-    fn store_branch_ref(&mut self, dirty_node: &DirtyNode, node: NodeRef, rlp: &mut Vec<u8>) {
+    fn store_branch_ref(
+        &mut self,
+        dirty_node: &DirtyTrieNode,
+        node: TrieNodeRef,
+        rlp: &mut Vec<u8>,
+    ) {
         let depth = usize::from(self.arena.branches[dirty_node.node as usize].depth);
         let start = usize::from(dirty_node.start);
         if depth == start {
             self.store_ref(dirty_node, &node);
         } else {
-            let key = self.any_key_below(NodeKind::Branch(dirty_node.node));
+            let key = self.any_key_below(TrieNodeKind::Branch(dirty_node.node));
             node_rlp::encode_extension(key, start, depth, &node, rlp);
-            self.store_ref(dirty_node, &NodeRef::from_rlp(rlp));
+            self.store_ref(dirty_node, &TrieNodeRef::from_rlp(rlp));
         }
     }
 
@@ -231,13 +236,13 @@ impl<L: TrieLeaf> Subtrie<L> {
 /// boundaries.
 fn collect_dirty_layers<L: TrieLeaf>(
     subtries: &mut [&mut Subtrie<L>],
-    leaves: &mut Vec<DirtyNode>,
-    branches: &mut Vec<DirtyNode>,
+    leaves: &mut Vec<DirtyTrieNode>,
+    branches: &mut Vec<DirtyTrieNode>,
 ) -> Vec<usize> {
     leaves.clear();
     branches.clear();
     for (index, subtrie) in subtries.iter_mut().enumerate() {
-        if let NodeKind::Branch(root) = subtrie.root.kind() {
+        if let TrieNodeKind::Branch(root) = subtrie.root.kind() {
             subtrie.collect_dirty_children(index as u32, root, leaves, branches);
         }
     }
@@ -262,8 +267,8 @@ fn collect_dirty_layers<L: TrieLeaf>(
 }
 
 /// Prefetches leaves into the CPU cache, like [`Subtrie::prefetch_paths`].
-fn prefetch_leaves<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], leaves: &[DirtyNode]) {
-    let touch = |seen, dirty_node: &DirtyNode| {
+fn prefetch_leaves<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], leaves: &[DirtyTrieNode]) {
+    let touch = |seen, dirty_node: &DirtyTrieNode| {
         let arena = &subtries[dirty_node.subtrie_index as usize].arena;
         seen ^ arena.leaves[dirty_node.node as usize].key().0[31]
     };
@@ -271,19 +276,19 @@ fn prefetch_leaves<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], leaves: &[DirtyNod
 }
 
 /// Prefetches the child handles of branches into the CPU cache, like [`Subtrie::prefetch_paths`].
-fn prefetch_children<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], branches: &[DirtyNode]) {
-    let touch = |seen, dirty_node: &DirtyNode| {
+fn prefetch_children<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], branches: &[DirtyTrieNode]) {
+    let touch = |seen, dirty_node: &DirtyTrieNode| {
         let arena = &subtries[dirty_node.subtrie_index as usize].arena;
         let branch = &arena.branches[dirty_node.node as usize];
         let child = arena.children[branch.run_start as usize + branch.child_count() / 2];
-        seen ^ u8::from(child == NodeHandle::EMPTY)
+        seen ^ u8::from(child == TrieNodeHandle::EMPTY)
     };
     std::hint::black_box(branches.iter().fold(0, touch));
 }
 
 /// Prefetches the child references of branches into the CPU cache, like
 /// [`Subtrie::prefetch_paths`].
-fn prefetch_child_refs<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], branches: &[DirtyNode]) {
+fn prefetch_child_refs<L: TrieLeaf>(subtries: &[&mut Subtrie<L>], branches: &[DirtyTrieNode]) {
     let mut seen = 0;
     for dirty_node in branches {
         let arena = &subtries[dirty_node.subtrie_index as usize].arena;

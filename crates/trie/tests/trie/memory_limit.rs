@@ -9,8 +9,8 @@ use blockraft_primitives::{
     Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff,
 };
 use blockraft_trie::{
-    BranchTableUpdate, BuiltSubtrie, StateTrie, TrieError, TrieMemoryBudget, TriePath, TrieSource,
-    TrieTick,
+    BuiltSubtrie, StateTrie, TrieBranchTableUpdate, TrieError, TrieLogicalTime, TrieMemoryBudget,
+    TrieNodeSource, TriePath,
 };
 use rand::{Rng, rngs::SmallRng};
 use std::{
@@ -61,7 +61,7 @@ impl MockDisk {
         }
     }
 
-    fn write(&self, update: BranchTableUpdate) {
+    fn write(&self, update: TrieBranchTableUpdate) {
         let mut table = self.table.write().unwrap();
         assert!(update.records.is_sorted_by(|a, b| a.0 < b.0));
         let below = table.range(update.prefix.clone()..).map(|(path, _)| path.clone());
@@ -110,7 +110,7 @@ impl MockDisk {
     }
 }
 
-impl TrieSource for MockDisk {
+impl TrieNodeSource for MockDisk {
     fn visit_accounts(
         &self,
         from: B256,
@@ -161,9 +161,9 @@ struct DiskBackedTrieModel {
     trie: StateTrie,
     disk: Arc<MockDisk>,
     /// The diffs that the disk lacks, each with the tick after it.
-    unpersisted: Vec<(StateDiff, TrieTick)>,
-    persisted: TrieTick,
-    flushed: [TrieTick; 256],
+    unpersisted: Vec<(StateDiff, TrieLogicalTime)>,
+    persisted: TrieLogicalTime,
+    flushed: [TrieLogicalTime; 256],
     /// The diffs that undo the last blocks.
     inverses: Vec<StateDiff>,
 }
@@ -177,8 +177,8 @@ impl DiskBackedTrieModel {
         let disk = Arc::new(MockDisk::default());
         disk.persist(genesis);
         let trie = disk.open(budget_bytes);
-        let persisted = TrieTick::LOADED;
-        let flushed = [TrieTick::LOADED; 256];
+        let persisted = TrieLogicalTime::INITIAL;
+        let flushed = [TrieLogicalTime::INITIAL; 256];
         let unpersisted = Vec::new();
         let inverses = Vec::new();
         Self { state, reference, trie, disk, unpersisted, persisted, flushed, inverses }
@@ -208,7 +208,7 @@ impl DiskBackedTrieModel {
         self.reference.update(diff);
         self.trie.try_update(diff).unwrap();
         assert_eq!(self.trie.root(), self.reference.root());
-        self.unpersisted.push((diff.clone(), self.trie.advance_clock()));
+        self.unpersisted.push((diff.clone(), self.trie.advance_logical_clock()));
         undo
     }
 
@@ -233,7 +233,7 @@ impl DiskBackedTrieModel {
 
     fn flush(&mut self, mut is_chosen: impl FnMut() -> bool) {
         self.persist(usize::MAX);
-        let tick = self.trie.advance_clock();
+        let tick = self.trie.advance_logical_clock();
         for prefix in (0..=u8::MAX).filter(|_| is_chosen()) {
             let since = std::mem::replace(&mut self.flushed[usize::from(prefix)], tick);
             self.disk.write(self.trie.branch_records_since(prefix, since));
@@ -251,8 +251,8 @@ impl DiskBackedTrieModel {
     fn crash(&mut self, budget_bytes: usize) {
         self.persist(usize::MAX);
         self.trie = self.disk.open(budget_bytes);
-        self.persisted = TrieTick::LOADED;
-        self.flushed = [TrieTick::LOADED; 256];
+        self.persisted = TrieLogicalTime::INITIAL;
+        self.flushed = [TrieLogicalTime::INITIAL; 256];
         assert_eq!(self.trie.root(), self.reference.root());
     }
 

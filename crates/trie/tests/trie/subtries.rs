@@ -4,7 +4,7 @@ use crate::common::{DiffProfile, expected_root, random_diff, seeded_rng};
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::{Account, MemoryState};
 use blockraft_trie::{
-    StateTrie, StreamingRootBuilder, SubtrieBuilder, TrieError, assemble_state_root,
+    StateTrie, StreamingSubtrieHasher, SubtrieBuilder, TrieError, assemble_state_root,
 };
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +67,7 @@ fn subtrie_roots_computed_from_sorted_leaves_match_the_in_memory_trie() {
     for (seed, count) in [(6, 0), (7, 2), (8, 1_000)] {
         let (state, mut trie) =
             random_state(seed, count, DiffProfile { accounts: 10_000, ..DiffProfile::default() });
-        let mut streams: Vec<_> = (0..=u8::MAX).map(StreamingRootBuilder::new).collect();
+        let mut streams: Vec<_> = (0..=u8::MAX).map(StreamingSubtrieHasher::new).collect();
         for (key, (account, slots)) in to_flat_state(&state) {
             let stream = &mut streams[usize::from(key[0])];
             slots.into_iter().for_each(|(slot, value)| stream.add_slot(slot, value).unwrap());
@@ -75,7 +75,7 @@ fn subtrie_roots_computed_from_sorted_leaves_match_the_in_memory_trie() {
             let twice = stream.add_account(key, &account);
             assert_eq!(twice, Err(TrieError::LeafOutOfOrder { prefix: key[0], key }));
         }
-        let roots: Vec<_> = streams.into_iter().map(StreamingRootBuilder::finish).collect();
+        let roots: Vec<_> = streams.into_iter().map(StreamingSubtrieHasher::finish).collect();
         assert_eq!(roots, trie.subtrie_roots());
     }
 }
@@ -93,7 +93,7 @@ fn streaming_trie_root_is_correct_when_its_input_exceeds_the_buffer() {
         let slots: Vec<_> = keys().into_iter().zip((1..).map(U256::from::<u64>)).collect();
         let in_partition = |key: B256| key & !B256::right_padding_from(&[0xff]);
         let accounts: BTreeSet<B256> = keys().into_iter().map(in_partition).collect();
-        let mut stream = StreamingRootBuilder::new(0);
+        let mut stream = StreamingSubtrieHasher::new(0);
         let mut builder = SubtrieBuilder::new(0);
         for (index, key) in accounts.into_iter().enumerate() {
             let slots = &slots[..if index == 30 { slots.len() } else { index % 3 }];

@@ -5,7 +5,7 @@
 
 use crate::reference_trie::reference_root;
 use alloy_primitives::{B256, Bytes, hex, keccak256};
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use blockraft_trie::RawValueTrie;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -45,7 +45,8 @@ fn arena_root(writes: &[(Vec<u8>, Vec<u8>)], every: usize) -> B256 {
 #[test]
 fn ethereum_trie_tests_produce_the_expected_roots() {
     let is_test = |name: &str| name.contains("/TrieTests/") && name.ends_with(".json");
-    let Some(files) = suite_packs::stream_suite_files("ethereum-tests.tar.zst", is_test) else {
+    let Some(files) = test_suite_archives::stream_suite_files("ethereum-tests.tar.zst", is_test)
+    else {
         return;
     };
     let files: Vec<_> = files.collect();

@@ -7,15 +7,15 @@ use super::{
     sender_queue::{SenderQueue, max_transaction_cost},
 };
 use crate::{
-    AdmissionRules, PoolError,
-    checks::{check_block_gas_limit, check_hardfork_rules, check_priority_fee},
+    PoolError, TxAdmissionRules,
+    stateless_validation::{check_block_gas_limit, check_hardfork_rules, check_priority_fee},
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
 use blockraft_primitives::{
-    Account, AdmissionBatch, AdmissionId, ClusterVersion, PoolTransactionRecord, StoredPoolChange,
-    Transaction, limits,
+    Account, ClusterVersion, PoolAdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
+    TxAdmissionBatch, limits,
 };
 
 /// Maximum distance of a pooled transaction's nonce from its sender's next one, under version 1 of
@@ -26,28 +26,28 @@ const NONCE_GAP_MAX_V1: u64 = 64;
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolAdmissionResult {
     /// The pool sequence number or the error of each transaction, in batch order.
-    pub verdicts: Vec<Result<AdmissionId, PoolError>>,
+    pub tx_results: Vec<Result<PoolAdmissionId, PoolError>>,
     /// The changes to the pool's records, for storage to write.
     pub changes: Vec<StoredPoolChange>,
     /// Transactions that became executable: new ones, and older ones that waited for them.
-    pub promoted: Vec<Transaction>,
+    pub promoted_transactions: Vec<Transaction>,
 }
 
 /// A transaction batch after the leader's check ahead of the Raft log, split into transactions to
 /// propose and refusals.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PrecheckedBatch {
+pub struct PrecheckedTxBatch {
     /// The transactions that passed the leader's check and are proposed to the Raft log, in order.
-    pub passed: Vec<Transaction>,
+    pub passed_transactions: Vec<Transaction>,
     /// For each transaction of the batch: its hash, and the refusal if it is not proposed.
     checked: Vec<(B256, Option<PoolError>)>,
 }
 
-impl PrecheckedBatch {
+impl PrecheckedTxBatch {
     /// Returns the number of transactions that the leader refused without proposing them to the
     /// Raft log.
     pub fn refused_count(&self) -> usize {
-        self.checked.len() - self.passed.len()
+        self.checked.len() - self.passed_transactions.len()
     }
 
     /// Merges the pool's results for the proposed transactions with the refusals that the leader
@@ -86,14 +86,14 @@ impl TransactionPool {
         &self,
         tx: &Transaction,
         account: Account,
-        rules: &AdmissionRules,
+        rules: &TxAdmissionRules,
     ) -> Result<(), PoolError> {
         self.check_not_pooled(tx)?;
         check_against_account(tx, account, rules)?;
         self.check_not_next_to_evict(tx)?;
         // Computing the length is slow, and a pool with room for a whole entry has room for any
         // transaction in one.
-        self.check_capacity(limits::ADMIT_ENTRY_BYTES_MAX)
+        self.check_capacity(limits::ADMISSION_BATCH_BYTES_MAX)
             .or_else(|_| self.check_capacity(tx.encode_2718_len()))
     }
 
@@ -105,11 +105,13 @@ impl TransactionPool {
         transactions: Vec<Transaction>,
         mut account_of: impl FnMut(Address) -> Account,
         mut is_contract: impl FnMut(&Account) -> bool,
-        rules: &AdmissionRules,
-    ) -> PrecheckedBatch {
+        rules: &TxAdmissionRules,
+    ) -> PrecheckedTxBatch {
         let len = transactions.len();
-        let mut prechecked =
-            PrecheckedBatch { passed: Vec::with_capacity(len), checked: Vec::with_capacity(len) };
+        let mut prechecked = PrecheckedTxBatch {
+            passed_transactions: Vec::with_capacity(len),
+            checked: Vec::with_capacity(len),
+        };
         for tx in transactions {
             let sender = tx.signer();
             let account = account_of(sender);
@@ -121,7 +123,7 @@ impl TransactionPool {
             }
             prechecked.checked.push((*tx.tx_hash(), verdict.err()));
             if prechecked.checked.last().is_some_and(|(_, refused)| refused.is_none()) {
-                prechecked.passed.push(tx);
+                prechecked.passed_transactions.push(tx);
             }
         }
         prechecked
@@ -132,9 +134,9 @@ impl TransactionPool {
     pub fn admit(
         &mut self,
         index: u64,
-        batch: &AdmissionBatch,
+        batch: &TxAdmissionBatch,
         mut account_of: impl FnMut(Address) -> Account,
-        rules: &AdmissionRules,
+        rules: &TxAdmissionRules,
     ) -> PoolAdmissionResult {
         let mut accounts = AddressMap::<Account>::default();
         for tx in &batch.transactions {
@@ -148,24 +150,24 @@ impl TransactionPool {
     pub fn admit_with_accounts(
         &mut self,
         index: u64,
-        batch: &AdmissionBatch,
+        batch: &TxAdmissionBatch,
         accounts: &AddressMap<Account>,
-        rules: &AdmissionRules,
+        rules: &TxAdmissionRules,
         workers: Option<&dyn PoolTaskRunner>,
     ) -> PoolAdmissionResult {
         let transactions = &batch.transactions;
         let mut result = PoolAdmissionResult {
-            verdicts: Vec::with_capacity(transactions.len()),
+            tx_results: Vec::with_capacity(transactions.len()),
             changes: Vec::with_capacity(transactions.len()),
-            promoted: Vec::with_capacity(transactions.len()),
+            promoted_transactions: Vec::with_capacity(transactions.len()),
         };
         if let Some(workers) = workers {
             self.admit_in_parallel(index, transactions, accounts, rules, workers, &mut result);
         }
-        for tx in &transactions[result.verdicts.len()..] {
+        for tx in &transactions[result.tx_results.len()..] {
             let verdict =
                 self.admit_transaction(index, tx, accounts[&tx.signer()], rules, &mut result);
-            result.verdicts.push(verdict);
+            result.tx_results.push(verdict);
         }
         result
     }
@@ -177,25 +179,26 @@ impl TransactionPool {
         index: u64,
         tx: &Transaction,
         account: Account,
-        rules: &AdmissionRules,
+        rules: &TxAdmissionRules,
         result: &mut PoolAdmissionResult,
-    ) -> Result<AdmissionId, PoolError> {
-        let id = self.next_id;
+    ) -> Result<PoolAdmissionId, PoolError> {
+        let admission_id = self.next_admission_id;
         let bytes = tx.encode_2718_len();
         let pooled = self.senders.get(&tx.signer());
         self.check_not_pooled(tx)?;
         check_sender(tx, account, pooled, rules)?;
         self.check_capacity(bytes)?;
         let old = pooled.and_then(|sender| sender.get(tx.nonce()));
-        let selection_position =
-            old.filter(|_| rules.version >= ClusterVersion::V2).map(|old| old.selection_position);
+        let selection_position = old
+            .filter(|_| rules.cluster_version >= ClusterVersion::V2)
+            .map(|old| old.selection_position);
         let transaction = tx.clone();
         let record = PoolTransactionRecord {
-            id,
+            admission_id,
             admitted_at_index: index,
             replaced_at_index: None,
             transaction,
-            inherited_position: selection_position,
+            inherited_queue_position: selection_position,
         };
         let replaced = self.insert_live(&record, account.nonce);
         if let Some(old) = &replaced {
@@ -205,8 +208,10 @@ impl TransactionPool {
         result.changes.push(StoredPoolChange::Put(record.clone()));
         self.insert_record(record, bytes);
         let sender = self.senders.get(&tx.signer()).expect("the transaction was inserted");
-        result.promoted.extend(sender.promoted_by(tx.nonce(), replaced.is_some()).cloned());
-        Ok(id)
+        result
+            .promoted_transactions
+            .extend(sender.promoted_by(tx.nonce(), replaced.is_some()).cloned());
+        Ok(admission_id)
     }
 
     pub(super) fn check_not_pooled(&self, tx: &Transaction) -> Result<(), PoolError> {
@@ -230,10 +235,10 @@ pub(super) fn check_sender(
     tx: &Transaction,
     account: Account,
     pooled: Option<&SenderQueue>,
-    rules: &AdmissionRules,
+    rules: &TxAdmissionRules,
 ) -> Result<(), PoolError> {
     check_against_account(tx, account, rules)?;
-    if rules.version < ClusterVersion::V2 {
+    if rules.cluster_version < ClusterVersion::V2 {
         check_nonce_gap(tx, pooled.map_or(account.nonce, |s| s.next_nonce))?;
     } else if let Some(sender) = pooled {
         check_self_authorizations(tx, sender)?;
@@ -246,7 +251,7 @@ pub(super) fn check_sender(
 fn check_against_account(
     tx: &Transaction,
     account: Account,
-    rules: &AdmissionRules,
+    rules: &TxAdmissionRules,
 ) -> Result<(), PoolError> {
     check_allowlists(tx, &rules.allowlists)?;
     check_block_gas_limit(tx, rules)?;
@@ -294,12 +299,12 @@ fn check_against_pooled(
     tx: &Transaction,
     balance: U256,
     sender: &SenderQueue,
-    rules: &AdmissionRules,
+    rules: &TxAdmissionRules,
 ) -> Result<(), PoolError> {
     let cost = max_transaction_cost(tx);
     let queued = sender.executable_cost;
     let is_blob = tx.is_eip4844();
-    if is_address_reserved(tx, sender, rules.version) {
+    if is_address_reserved(tx, sender, rules.cluster_version) {
         return Err(PoolError::AddressReserved);
     }
     let old = sender.get(tx.nonce());
@@ -323,7 +328,7 @@ fn check_against_pooled(
             limits::POOL_TX_PER_SENDER_MAX
         };
         // Transactions behind a gap must not keep out the one that closes it.
-        let closes_gap = rules.version >= ClusterVersion::V2
+        let closes_gap = rules.cluster_version >= ClusterVersion::V2
             && tx.nonce() == sender.next_nonce
             && sender.executable_count() < max;
         if pooled >= max && !closes_gap {
@@ -354,8 +359,8 @@ fn is_address_reserved(tx: &Transaction, sender: &SenderQueue, version: ClusterV
 }
 
 /// Returns whether `tx` pays enough to replace `old`.
-fn pays_enough_to_replace(tx: &Transaction, old: &Transaction, rules: &AdmissionRules) -> bool {
-    if !rules.chain.requires_price_bump {
+fn pays_enough_to_replace(tx: &Transaction, old: &Transaction, rules: &TxAdmissionRules) -> bool {
+    if !rules.chain_rules.requires_price_bump {
         return tx.max_fee_per_gas() > old.max_fee_per_gas();
     }
     let is_blob = tx.is_eip4844();

@@ -4,7 +4,7 @@ use super::{PoolRemovalReason, TransactionPool};
 use crate::PoolError;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, address};
-use blockraft_primitives::{AdmissionId, Allowlist, Allowlists, StoredPoolChange, Transaction};
+use blockraft_primitives::{Allowlist, Allowlists, PoolAdmissionId, StoredPoolChange, Transaction};
 
 /// The deterministic deployment proxy, through which `forge script` creates contracts.
 const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
@@ -16,7 +16,7 @@ impl TransactionPool {
     pub fn remove_unauthorized(&mut self, lists: &Allowlists) -> Vec<StoredPoolChange> {
         let denied =
             self.live_transactions().filter(|(_, tx)| check_allowlists(tx, lists).is_err());
-        let denied: Vec<AdmissionId> = denied.map(|(id, _)| id).collect();
+        let denied: Vec<PoolAdmissionId> = denied.map(|(id, _)| id).collect();
         let mut changes = Vec::with_capacity(denied.len());
         for id in denied {
             self.drop_transaction(id, PoolRemovalReason::NotAuthorized, &mut changes);
@@ -42,15 +42,15 @@ pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(
 mod tests {
     use super::*;
     use crate::{
-        AdmissionRules,
+        TxAdmissionRules,
         testing::{account, rules},
     };
     use PoolError::{DeploymentNotAllowed, SenderNotAuthorized};
     use alloy_consensus::TxEip1559;
     use alloy_primitives::TxKind;
-    use blockraft_primitives::AdmissionBatch;
+    use blockraft_primitives::TxAdmissionBatch;
     use blockraft_test_support::{
-        TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,
+        TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_value_transfer,
     };
 
     const LARGE_BALANCE: u64 = 1_000_000_000_000;
@@ -59,7 +59,7 @@ mod tests {
         Some(Allowlist::new(senders.iter().copied().map(test_sender_address)).unwrap())
     }
 
-    fn rules_with(senders: Option<Allowlist>, deployers: Option<Allowlist>) -> AdmissionRules {
+    fn rules_with(senders: Option<Allowlist>, deployers: Option<Allowlist>) -> TxAdmissionRules {
         let mut rules = rules();
         rules.allowlists = Allowlists { senders, deployers };
         rules
@@ -96,22 +96,22 @@ mod tests {
             let tx = send_to(1, 0, to);
             let mut pool = TransactionPool::new();
             assert_eq!(pool.precheck_transaction(&tx, account(0, LARGE_BALANCE), &rules), expected);
-            let batch = AdmissionBatch { transactions: vec![tx] };
+            let batch = TxAdmissionBatch { transactions: vec![tx] };
             let admitted = pool.admit(1, &batch, |_| account(0, LARGE_BALANCE), &rules);
-            assert_eq!(admitted.verdicts[0].clone().map(drop), expected, "{to:?}");
+            assert_eq!(admitted.tx_results[0].clone().map(drop), expected, "{to:?}");
         }
     }
 
     #[test]
     fn denied_transactions_leave_the_pool_and_do_not_return() {
         let transactions = vec![
-            unsigned_transfer(1, 0, 1_000),
-            unsigned_transfer(1, 5, 1_000),
+            unsigned_value_transfer(1, 0, 1_000),
+            unsigned_value_transfer(1, 5, 1_000),
             send_to(2, 0, TxKind::Create),
-            unsigned_transfer(2, 1, 1_000),
+            unsigned_value_transfer(2, 1, 1_000),
         ];
         let mut pool = TransactionPool::new();
-        let batch = AdmissionBatch { transactions: transactions.clone() };
+        let batch = TxAdmissionBatch { transactions: transactions.clone() };
         pool.admit(1, &batch, |_| account(0, LARGE_BALANCE), &rules());
 
         let rules = rules_with(list(&[2]), list(&[]));

@@ -4,7 +4,7 @@
 use super::TransactionPool;
 use alloy_consensus::{Transaction as _, crypto::secp256k1::recover_signer};
 use alloy_primitives::{Address, U256};
-use blockraft_primitives::{AdmissionId, Transaction};
+use blockraft_primitives::{PoolAdmissionId, Transaction};
 
 impl TransactionPool {
     /// Returns the nonce for an account's next transaction: the first that neither the state, nor
@@ -13,15 +13,15 @@ impl TransactionPool {
     /// sponsor cannot hold up the account.
     pub fn pending_nonce(&self, address: Address, state_nonce: u64, base_fee: u128) -> u64 {
         let sender = self.senders.get(&address);
-        let will_run = |id: AdmissionId| {
-            self.get_by_id(id).is_some_and(|tx| {
+        let will_run = |id: PoolAdmissionId| {
+            self.get_by_admission_id(id).is_some_and(|tx| {
                 let is_executable = self.next_nonce(tx.signer()) > Some(tx.nonce());
                 tx.signer() == address || (is_executable && tx.max_fee_per_gas() >= base_fee)
             })
         };
         let is_taken = |nonce: u64| {
             let carriers =
-                (address, nonce, AdmissionId(0))..=(address, nonce, AdmissionId(u64::MAX));
+                (address, nonce, PoolAdmissionId(0))..=(address, nonce, PoolAdmissionId(u64::MAX));
             sender.is_some_and(|sender| sender.get(nonce).is_some())
                 || self.authorizations.range(carriers).any(|(.., id)| will_run(*id))
         };

@@ -6,8 +6,8 @@ use super::{
 };
 use alloy_primitives::{Address, map::AddressMap};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, BlockEntry, StateDiff, StoredPoolChange,
-    Transaction, without_blob_sidecar,
+    Account, AccountChange, AccountDiff, BlockLogEntry, PoolAdmissionId, StateDiff,
+    StoredPoolChange, Transaction, without_blob_sidecar,
 };
 
 /// Minimum number of changed accounts for which the pool's index of executable transactions may be
@@ -16,11 +16,11 @@ const INDEX_REBUILD_ACCOUNT_COUNT_MIN: usize = 64;
 
 /// The result of removing a committed block's transactions from the pool.
 #[derive(Clone, Debug, PartialEq)]
-pub struct BlockInclusionResult {
+pub struct PoolBlockInclusionResult {
     /// The block's transactions, in block order.
     pub transactions: Vec<Transaction>,
     /// The changes to the pool's records, for storage to write.
-    pub changes: Vec<StoredPoolChange>,
+    pub pool_changes: Vec<StoredPoolChange>,
 }
 
 /// An inconsistency between a block and the pool: either its proposer has broken the protocol, or
@@ -33,7 +33,7 @@ pub enum BlockInclusionError {
         /// The block number.
         number: u64,
         /// The sequence number that the transaction got when it entered the pool.
-        id: AdmissionId,
+        id: PoolAdmissionId,
     },
     /// The block's diff does not advance the nonce of an included transaction.
     #[error("block {number} includes transaction {id} but does not advance its sender's nonce")]
@@ -41,7 +41,7 @@ pub enum BlockInclusionError {
         /// The block number.
         number: u64,
         /// The sequence number that the transaction got when it entered the pool.
-        id: AdmissionId,
+        id: PoolAdmissionId,
     },
 }
 
@@ -51,14 +51,14 @@ impl TransactionPool {
     pub fn include_block(
         &mut self,
         index: u64,
-        entry: &BlockEntry,
-    ) -> Result<BlockInclusionResult, BlockInclusionError> {
+        entry: &BlockLogEntry,
+    ) -> Result<PoolBlockInclusionResult, BlockInclusionError> {
         self.check_block(entry)?;
         Ok(self.include_checked_block(index, entry, None))
     }
 
     /// Returns the error that [`Self::include_block`] would fail with, without changing anything.
-    pub fn check_block(&self, entry: &BlockEntry) -> Result<(), BlockInclusionError> {
+    pub fn check_block(&self, entry: &BlockLogEntry) -> Result<(), BlockInclusionError> {
         let mut nonces = AddressMap::default();
         nonces.reserve(entry.transactions.len());
         nonces.extend(entry.diff.accounts.iter().filter_map(|diff| match diff.change {
@@ -86,12 +86,12 @@ impl TransactionPool {
     pub fn include_checked_block(
         &mut self,
         index: u64,
-        entry: &BlockEntry,
+        entry: &BlockLogEntry,
         workers: Option<&dyn PoolTaskRunner>,
-    ) -> BlockInclusionResult {
+    ) -> PoolBlockInclusionResult {
         let ids = &entry.transactions;
         let mut transactions: Vec<Transaction> = Vec::with_capacity(ids.len());
-        let mut changes = Vec::with_capacity(ids.len() + entry.dropped.len());
+        let mut pool_changes = Vec::with_capacity(ids.len() + entry.dropped_transactions.len());
         for &id in ids {
             let tx = match self.remove_record(id) {
                 Some(record) if record.transaction.is_eip4844() => {
@@ -105,18 +105,18 @@ impl TransactionPool {
                 }
             };
             transactions.push(tx);
-            changes.push(StoredPoolChange::Remove(id));
+            pool_changes.push(StoredPoolChange::Remove(id));
         }
-        for dropped in &entry.dropped {
+        for dropped in &entry.dropped_transactions {
             self.drop_transaction(
-                dropped.id,
+                dropped.admission_id,
                 PoolRemovalReason::Dropped(dropped.reason),
-                &mut changes,
+                &mut pool_changes,
             );
         }
-        self.update_senders(index, &entry.diff, workers, &mut changes);
-        self.prune_retired(entry.pool_index, &mut changes);
-        BlockInclusionResult { transactions, changes }
+        self.update_senders(index, &entry.diff, workers, &mut pool_changes);
+        self.prune_retired(entry.pool_log_index, &mut pool_changes);
+        PoolBlockInclusionResult { transactions, pool_changes }
     }
 
     /// Updates the pooled transactions of every sender whose account `diff` changes.
@@ -155,7 +155,7 @@ impl TransactionPool {
     /// stale.
     pub(super) fn drop_transaction(
         &mut self,
-        id: AdmissionId,
+        id: PoolAdmissionId,
         reason: PoolRemovalReason,
         changes: &mut Vec<StoredPoolChange>,
     ) {

@@ -5,7 +5,7 @@ use super::{
     sender_partitions::SenderQueues,
     sender_queue::{SenderQueue, SenderQueueEntry, SenderQueueHead, SenderQueueSummary},
 };
-use crate::AdmissionRules;
+use crate::TxAdmissionRules;
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::{
@@ -13,7 +13,7 @@ use alloy_primitives::{
     map::{AddressMap, AddressSet},
 };
 use blockraft_primitives::{
-    AdmissionId, ChainSpec, DevelopmentControls, Transaction, TxSelectionOrder,
+    ChainSpec, DevelopmentControls, PoolAdmissionId, Transaction, TxSelectionOrder,
 };
 use std::{
     cmp::Reverse,
@@ -30,15 +30,15 @@ const SAMPLE_SENDER_COUNT: usize = 8;
 
 /// An index of each sender's first executable transaction, by age and by fee.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TxSelectionIndex {
+pub(super) struct ExecutableTxIndex {
     /// The sender and fee cap of each sender's first executable transaction, oldest first.
-    by_age: BTreeMap<AdmissionId, (Address, u128)>,
+    by_age: BTreeMap<PoolAdmissionId, (Address, u128)>,
     /// The sender of each first executable transaction, ordered by fee cap and pool sequence
     /// number.
-    pub(super) by_fee: BTreeMap<(u128, AdmissionId), Address>,
+    pub(super) by_fee: BTreeMap<(u128, PoolAdmissionId), Address>,
 }
 
-impl TxSelectionIndex {
+impl ExecutableTxIndex {
     fn new(senders: &SenderQueues) -> Self {
         let heads = senders.iter().filter_map(|(address, it)| Some((*address, it.summary().head?)));
         let heads: Vec<_> = heads.collect();
@@ -73,7 +73,7 @@ impl TxSelectionIndex {
 
 /// The order in which executable transactions are selected for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BlockCandidateOrder {
+pub enum CandidateTxOrder {
     /// Selects the transaction that entered the pool earliest first. A replacement keeps the
     /// position of the transaction that it replaced.
     Age,
@@ -89,7 +89,7 @@ pub enum BlockCandidateOrder {
     FeeCap,
 }
 
-impl BlockCandidateOrder {
+impl CandidateTxOrder {
     /// Returns the order of selecting transactions for a block that a chain's rules and its
     /// development settings prescribe.
     pub fn for_chain(spec: &ChainSpec, controls: &DevelopmentControls) -> Self {
@@ -138,8 +138,8 @@ impl InFlightNonces {
 }
 
 impl TransactionPool {
-    pub(super) fn selection_index(&self) -> &TxSelectionIndex {
-        self.selection_index.get_or_init(|| TxSelectionIndex::new(&self.senders))
+    pub(super) fn selection_index(&self) -> &ExecutableTxIndex {
+        self.selection_index.get_or_init(|| ExecutableTxIndex::new(&self.senders))
     }
 
     /// Returns whether the pool has an executable transaction that pays this base fee.
@@ -158,8 +158,10 @@ impl TransactionPool {
     /// Returns whether a sender waits for nothing but a base fee below `base_fee`, and empty blocks
     /// can take it that low.
     pub fn waits_for_base_fee(&self, in_flight: &InFlightNonces, base_fee: u128) -> bool {
-        let reachable =
-            self.selection_index().by_fee.range((MIN_PROTOCOL_BASE_FEE.into(), AdmissionId(0))..);
+        let reachable = self
+            .selection_index()
+            .by_fee
+            .range((MIN_PROTOCOL_BASE_FEE.into(), PoolAdmissionId(0))..);
         let mut waiting = reachable.take_while(|((fee_cap, _), _)| *fee_cap < base_fee);
         waiting.any(|(_, sender)| in_flight.next_nonce(*sender).is_none())
     }
@@ -169,26 +171,26 @@ impl TransactionPool {
     pub fn invalidated_by_hardfork(
         &self,
         in_flight: &InFlightNonces,
-        rules: &AdmissionRules,
-    ) -> Vec<(AdmissionId, Transaction)> {
+        rules: &TxAdmissionRules,
+    ) -> Vec<(PoolAdmissionId, Transaction)> {
         let waits = |tx: &Transaction| in_flight.next_nonce(tx.signer()) <= Some(tx.nonce());
         let live = self.records().filter(|record| record.replaced_at_index.is_none());
         live.filter(|record| waits(&record.transaction) && !rules.still_allows(&record.transaction))
-            .map(|record| (record.id, record.transaction.clone()))
+            .map(|record| (record.admission_id, record.transaction.clone()))
             .collect()
     }
 
     /// Returns the candidate transactions for the next block when no block is pending; see
-    /// [`Self::block_candidates_after`].
+    /// [`Self::candidates_after_in_flight`].
     pub fn block_candidates(
         &self,
         base_fee: u128,
         count_max: usize,
         gas_max: u64,
-    ) -> Vec<(AdmissionId, Transaction)> {
-        self.block_candidates_after(
+    ) -> Vec<(PoolAdmissionId, Transaction)> {
+        self.candidates_after_in_flight(
             &InFlightNonces::default(),
-            BlockCandidateOrder::Age,
+            CandidateTxOrder::Age,
             base_fee,
             count_max,
             gas_max,
@@ -203,27 +205,27 @@ impl TransactionPool {
     ///
     /// By age, the cost grows with the transactions returned and the senders skipped, not with the
     /// size of the pool.
-    pub fn block_candidates_after(
+    pub fn candidates_after_in_flight(
         &self,
         in_flight: &InFlightNonces,
-        priority: BlockCandidateOrder,
+        priority: CandidateTxOrder,
         base_fee: u128,
         count_max: usize,
         gas_max: u64,
-    ) -> Vec<(AdmissionId, Transaction)> {
+    ) -> Vec<(PoolAdmissionId, Transaction)> {
         let mut heads = self.selection_index().by_age.iter().peekable();
         let mut cursors = BTreeMap::<TxSelectionRank, SenderQueueCursor<'_>>::new();
         let rank = |cursor: &SenderQueueCursor<'_>| -> TxSelectionRank {
             let SenderQueueEntry { id, selection_position, transaction: tx, .. } = cursor.current;
             let ready_at = cursor.unblocked_at.max(*id);
             match priority {
-                BlockCandidateOrder::Age => (0, Reverse(*selection_position)),
-                BlockCandidateOrder::Tip => (
+                CandidateTxOrder::Age => (0, Reverse(*selection_position)),
+                CandidateTxOrder::Tip => (
                     tx.effective_tip_per_gas(base_fee as u64).unwrap_or(0),
                     Reverse(*selection_position),
                 ),
-                BlockCandidateOrder::FirstExecutable => (0, Reverse(ready_at)),
-                BlockCandidateOrder::FeeCap => (tx.max_fee_per_gas(), Reverse(ready_at)),
+                CandidateTxOrder::FirstExecutable => (0, Reverse(ready_at)),
+                CandidateTxOrder::FeeCap => (tx.max_fee_per_gas(), Reverse(ready_at)),
             }
         };
         let mut chosen = Vec::new();
@@ -232,7 +234,7 @@ impl TransactionPool {
             // In age order, add a sender to `cursors` only once its first transaction is older than
             // the best cursor's.
             while let Some(&(selection_position, (sender, fee_cap))) = heads.peek()
-                && (priority != BlockCandidateOrder::Age
+                && (priority != CandidateTxOrder::Age
                     || cursors.last_key_value().is_none_or(|(_, cursor)| {
                         *selection_position < cursor.current.selection_position
                     }))
@@ -266,21 +268,21 @@ impl TransactionPool {
 
 /// A transaction's sort key: its fee, then its position among equal fees. The greatest is selected
 /// first. No two senders have the same position.
-type TxSelectionRank = (u128, Reverse<AdmissionId>);
+type TxSelectionRank = (u128, Reverse<PoolAdmissionId>);
 
 /// A cursor over one sender's executable pool transactions, in nonce order.
 struct SenderQueueCursor<'a> {
     current: &'a SenderQueueEntry,
     /// The latest pool entry order among the sender's transactions that the cursor has passed.
     /// Until that admission, the current transaction was behind a gap.
-    unblocked_at: AdmissionId,
+    unblocked_at: PoolAdmissionId,
     remaining: vec_deque::Iter<'a, SenderQueueEntry>,
 }
 
 impl<'a> SenderQueueCursor<'a> {
     fn new(sender: &'a SenderQueue, in_flight_nonce: Option<u64>) -> Option<Self> {
         let nonce = in_flight_nonce.unwrap_or(0).max(sender.state_nonce);
-        Self::from_range(nonce, AdmissionId(0), sender.entries_from(nonce))
+        Self::from_range(nonce, PoolAdmissionId(0), sender.entries_from(nonce))
     }
 
     fn advance(self) -> Option<Self> {
@@ -293,7 +295,7 @@ impl<'a> SenderQueueCursor<'a> {
 
     fn from_range(
         nonce: u64,
-        unblocked_at: AdmissionId,
+        unblocked_at: PoolAdmissionId,
         mut remaining: vec_deque::Iter<'a, SenderQueueEntry>,
     ) -> Option<Self> {
         let current = remaining.find(|entry| entry.nonce >= nonce)?;

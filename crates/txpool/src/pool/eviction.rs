@@ -8,7 +8,7 @@
 use super::{PoolRemovalReason, TransactionPool};
 use crate::PoolError;
 use alloy_consensus::Transaction as _;
-use blockraft_primitives::{AdmissionId, StoredPoolChange, Transaction, limits};
+use blockraft_primitives::{PoolAdmissionId, StoredPoolChange, Transaction, limits};
 
 /// Bounds on a pool's transactions: their number, their bytes, and the number behind nonce gaps.
 #[derive(Clone, Copy, Debug)]
@@ -104,12 +104,12 @@ impl TransactionPool {
     }
 
     /// Returns the pooled transactions behind nonce gaps, oldest first.
-    pub(super) fn gapped_ids(&self) -> impl Iterator<Item = AdmissionId> {
+    pub(super) fn gapped_ids(&self) -> impl Iterator<Item = PoolAdmissionId> {
         let is_gapped =
             |tx: &Transaction| self.next_nonce(tx.signer()).is_some_and(|next| tx.nonce() > next);
         let live = self.records().filter(|record| record.replaced_at_index.is_none());
         let gapped = live.filter(move |record| is_gapped(&record.transaction));
-        gapped.map(|record| record.id).take(self.gapped_count())
+        gapped.map(|record| record.admission_id).take(self.gapped_count())
     }
 
     fn gapped_count(&self) -> usize {
@@ -123,7 +123,7 @@ impl TransactionPool {
             || self.size_bytes - self.retired_bytes > capacity.bytes
     }
 
-    fn cheapest_sender_last_id(&self) -> Option<AdmissionId> {
+    fn cheapest_sender_last_id(&self) -> Option<PoolAdmissionId> {
         let sender = self.senders.get(self.selection_index().by_fee.values().next()?)?;
         sender.entries.back().map(|entry| entry.id)
     }
@@ -132,12 +132,12 @@ impl TransactionPool {
     /// proposed block may contain it.
     pub(super) fn evict(
         &mut self,
-        id: AdmissionId,
+        id: PoolAdmissionId,
         index: u64,
         reason: PoolRemovalReason,
         changes: &mut Vec<StoredPoolChange>,
     ) {
-        let tx = self.get_by_id(id).expect("it was found in the pool").clone();
+        let tx = self.get_by_admission_id(id).expect("it was found in the pool").clone();
         self.remove_live(&tx);
         changes.push(self.retire_record(id, index, reason));
     }

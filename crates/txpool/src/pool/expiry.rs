@@ -5,7 +5,7 @@
 
 use super::{PoolRemovalReason, TransactionPool};
 use blockraft_primitives::{
-    AdmissionId, MonotonicMillis, StoredPoolChange, limits::POOL_GAPPED_TX_LIFETIME_MS,
+    MonotonicMillis, PoolAdmissionId, StoredPoolChange, limits::POOL_GAPPED_TX_LIFETIME_MS,
 };
 use std::collections::VecDeque;
 
@@ -19,13 +19,17 @@ const ADMISSION_SAMPLE_INTERVAL_MS: u64 = 60_000;
 #[derive(Clone, Debug, Default)]
 pub struct PoolExpiryTracker {
     /// Samples of the time and the pool's next sequence number, oldest first.
-    samples: VecDeque<(MonotonicMillis, AdmissionId)>,
+    samples: VecDeque<(MonotonicMillis, PoolAdmissionId)>,
 }
 
 impl PoolExpiryTracker {
     /// Samples the pool's next sequence number if a sample is due. Returns an id below which all
     /// transactions were admitted a lifetime ago, at most once for each sample.
-    pub fn advance(&mut self, now: MonotonicMillis, next_id: AdmissionId) -> Option<AdmissionId> {
+    pub fn advance(
+        &mut self,
+        now: MonotonicMillis,
+        next_id: PoolAdmissionId,
+    ) -> Option<PoolAdmissionId> {
         if self
             .samples
             .back()
@@ -33,7 +37,7 @@ impl PoolExpiryTracker {
         {
             self.samples.push_back((now, next_id));
         }
-        let is_old = |(at, _): &mut (MonotonicMillis, AdmissionId)| {
+        let is_old = |(at, _): &mut (MonotonicMillis, PoolAdmissionId)| {
             now >= at.plus_millis(POOL_GAPPED_TX_LIFETIME_MS)
         };
         std::iter::from_fn(|| self.samples.pop_front_if(is_old)).last().map(|(_, id)| id)
@@ -43,13 +47,17 @@ impl PoolExpiryTracker {
 impl TransactionPool {
     /// Returns whether a transaction with a pool sequence number under `below` is behind a nonce
     /// gap, so that an `ExpireTransactions` entry would remove it.
-    pub fn has_expired_transactions(&self, below: AdmissionId) -> bool {
+    pub fn has_expired_transactions(&self, below: PoolAdmissionId) -> bool {
         self.gapped_ids().next().is_some_and(|id| id < below)
     }
 
     /// Applies the `ExpireTransactions` entry at log index `index`: retires the transactions behind
     /// nonce gaps whose ids are below `below`.
-    pub fn expire_gapped(&mut self, index: u64, below: AdmissionId) -> Vec<StoredPoolChange> {
+    pub fn expire_nonce_gapped(
+        &mut self,
+        index: u64,
+        below: PoolAdmissionId,
+    ) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
         for id in self.gapped_ids().take_while(|id| *id < below).collect::<Vec<_>>() {
             self.evict(id, index, PoolRemovalReason::Expired, &mut changes);
@@ -75,8 +83,8 @@ mod tests {
             (life + 1, 9, None),
             (2 * life, 10, Some(8)),
         ] {
-            let got = times.advance(MonotonicMillis(now), AdmissionId(next_id));
-            assert_eq!(got, expired.map(AdmissionId), "at {now}");
+            let got = times.advance(MonotonicMillis(now), PoolAdmissionId(next_id));
+            assert_eq!(got, expired.map(PoolAdmissionId), "at {now}");
         }
     }
 }

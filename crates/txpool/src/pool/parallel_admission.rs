@@ -11,19 +11,19 @@ use super::{
     sender_partitions::SenderQueuePartition,
     sender_queue::{SenderQueue, SenderQueueEntry, SenderQueueSummary},
 };
-use crate::AdmissionRules;
+use crate::TxAdmissionRules;
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, map::AddressMap};
 use blockraft_primitives::{
-    Account, AdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
+    Account, PoolAdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
 };
 
 /// A transaction that is in its sender's queue, and not yet in the pool's indexes.
 struct OptimisticPoolInsertion {
     record: PoolTransactionRecord,
     bytes: usize,
-    authorizations: Vec<(Address, u64, AdmissionId)>,
+    authorizations: Vec<(Address, u64, PoolAdmissionId)>,
     before: SenderQueueSummary,
     after: SenderQueueSummary,
 }
@@ -36,22 +36,22 @@ impl TransactionPool {
         index: u64,
         transactions: &[Transaction],
         accounts: &AddressMap<Account>,
-        rules: &AdmissionRules,
+        rules: &TxAdmissionRules,
         workers: &dyn PoolTaskRunner,
         result: &mut PoolAdmissionResult,
     ) {
-        let first_id = self.next_id.0;
+        let first_id = self.next_admission_id.0;
         let signers = transactions.iter().map(|tx| tx.signer());
         let insertions = self.senders.edit_in_parallel(workers, signers, |partition, position| {
-            let id = AdmissionId(first_id + position as u64);
+            let admission_id = PoolAdmissionId(first_id + position as u64);
             let transaction = transactions[position].clone();
             let account = accounts[&transaction.signer()];
             let record = PoolTransactionRecord {
-                id,
+                admission_id,
                 admitted_at_index: index,
                 replaced_at_index: None,
                 transaction,
-                inherited_position: None,
+                inherited_queue_position: None,
             };
             insert_optimistically(partition, record, account, rules)
         });
@@ -88,13 +88,13 @@ impl TransactionPool {
     ) {
         let OptimisticPoolInsertion { record, bytes, authorizations, before, after } = insertion;
         let tx = &record.transaction;
-        self.ids_by_hash.insert(*tx.tx_hash(), record.id);
+        self.ids_by_hash.insert(*tx.tx_hash(), record.admission_id);
         self.authorizations.extend(authorizations);
         self.reindex_sender(tx.signer(), before, after);
         if after.executable_count > before.executable_count {
-            result.promoted.push(tx.clone());
+            result.promoted_transactions.push(tx.clone());
         }
-        result.verdicts.push(Ok(record.id));
+        result.tx_results.push(Ok(record.admission_id));
         result.changes.push(StoredPoolChange::Put(record.clone()));
         self.insert_record(record, bytes);
     }
@@ -106,7 +106,7 @@ fn insert_optimistically(
     partition: &mut SenderQueuePartition,
     record: PoolTransactionRecord,
     account: Account,
-    rules: &AdmissionRules,
+    rules: &TxAdmissionRules,
 ) -> Option<OptimisticPoolInsertion> {
     let tx = &record.transaction;
     let pooled = partition.get(&tx.signer());

@@ -4,20 +4,20 @@ use super::{
     SenderPoolContent,
     authorization_nonces::{authorized_nonces, sender_nonce_after},
 };
-use crate::checks::max_blob_cost;
+use crate::stateless_validation::max_blob_cost;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{AdmissionId, PoolTransactionRecord, Transaction};
+use blockraft_primitives::{PoolAdmissionId, PoolTransactionRecord, Transaction};
 use std::collections::{VecDeque, vec_deque};
 
 /// A pooled transaction in its sender's nonce-ordered queue. It repeats the fields that the indexes
 /// need, because reading the transaction is usually a cache miss.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct SenderQueueEntry {
-    pub(super) id: AdmissionId,
+    pub(super) id: PoolAdmissionId,
     /// The transaction's position in the order of selection for blocks: its pool sequence number,
     /// or the position of the transaction that it replaced.
-    pub(super) selection_position: AdmissionId,
+    pub(super) selection_position: PoolAdmissionId,
     pub(super) transaction: Transaction,
     pub(super) hash: B256,
     pub(super) nonce: u64,
@@ -57,8 +57,8 @@ pub(super) struct SenderQueueSummary {
 /// A sender's next transaction: the one whose nonce equals the state nonce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SenderQueueHead {
-    pub(super) id: AdmissionId,
-    pub(super) selection_position: AdmissionId,
+    pub(super) id: PoolAdmissionId,
+    pub(super) selection_position: PoolAdmissionId,
     pub(super) fee_cap: u128,
 }
 
@@ -76,8 +76,8 @@ impl SenderQueueEntry {
         let transaction = record.transaction.clone();
         let authorized = authorized_nonces(&transaction);
         Self {
-            id: record.id,
-            selection_position: record.inherited_position.unwrap_or(record.id),
+            id: record.admission_id,
+            selection_position: record.inherited_queue_position.unwrap_or(record.admission_id),
             hash: *transaction.tx_hash(),
             nonce: transaction.nonce(),
             fee_cap: transaction.max_fee_per_gas(),
@@ -89,7 +89,7 @@ impl SenderQueueEntry {
     }
 
     /// Returns the transaction's keys in the pool's index of authorizations.
-    pub(super) fn authorizations(&self) -> impl Iterator<Item = (Address, u64, AdmissionId)> {
+    pub(super) fn authorizations(&self) -> impl Iterator<Item = (Address, u64, PoolAdmissionId)> {
         self.authorized_nonces.iter().map(|(authority, nonce)| (*authority, *nonce, self.id))
     }
 }

@@ -8,20 +8,21 @@ use alloy_consensus::{
 };
 use alloy_primitives::U256;
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AdmissionBatch, BlockEntry, ClusterVersion, DroppedTransaction,
-    StateDiff, TransactionDropReason, limits,
+    AccountChange, AccountDiff, BlockLogEntry, ClusterVersion, DroppedTransaction, StateDiff,
+    TransactionDropReason, TxAdmissionBatch, limits,
 };
 use blockraft_test_support::{
-    TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_transfer,
+    TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_value_transfer,
 };
 
+mod capacity;
 mod model;
 mod wallet_patterns;
 
 const LARGE_BALANCE: u64 = 1_000_000_000_000;
 
-fn id(id: u64) -> AdmissionId {
-    AdmissionId(id)
+fn id(id: u64) -> PoolAdmissionId {
+    PoolAdmissionId(id)
 }
 
 /// A pool under test, with the account state and the log index of the last entry.
@@ -40,55 +41,67 @@ impl PoolFixture {
         Self { accounts, version: ClusterVersion::LATEST, ..Self::default() }
     }
 
-    fn admit(&mut self, transactions: &[Transaction]) -> Vec<Result<AdmissionId, PoolError>> {
-        self.apply(transactions).verdicts
+    fn admit(&mut self, transactions: &[Transaction]) -> Vec<Result<PoolAdmissionId, PoolError>> {
+        self.apply(transactions).tx_results
     }
 
     fn apply(&mut self, transactions: &[Transaction]) -> PoolAdmissionResult {
         self.index += 1;
-        let batch = AdmissionBatch { transactions: transactions.to_vec() };
+        let batch = TxAdmissionBatch { transactions: transactions.to_vec() };
         let accounts = &self.accounts;
         let account_of = |a| accounts.get(&a).copied().unwrap_or_default();
         let mut rules = rules();
-        rules.version = self.version;
+        rules.cluster_version = self.version;
         self.pool.admit(self.index, &batch, account_of, &rules)
     }
 
-    fn admit_one(&mut self, tx: &Transaction) -> Result<AdmissionId, PoolError> {
+    fn admit_one(&mut self, tx: &Transaction) -> Result<PoolAdmissionId, PoolError> {
         self.admit(std::slice::from_ref(tx)).remove(0)
     }
 
     /// Returns a block entry with these transactions. It advances each sender's nonce and sets the
     /// given `balances`.
-    fn entry(&self, ids: &[u64], dropped: &[u64], balances: &[(u64, u64)]) -> BlockEntry {
+    fn entry(
+        &self,
+        ids: &[u64],
+        dropped_transactions: &[u64],
+        balances: &[(u64, u64)],
+    ) -> BlockLogEntry {
         let mut accounts = BTreeMap::new();
         for (s, balance) in balances {
             let nonce = self.accounts.get(&test_sender_address(*s)).map_or(0, |a| a.nonce);
             accounts.insert(test_sender_address(*s), account(nonce, *balance));
         }
         for &i in ids {
-            let tx = self.pool.get_by_id(id(i)).expect("the block names what the pool holds");
+            let tx =
+                self.pool.get_by_admission_id(id(i)).expect("the block names what the pool holds");
             let before = self.accounts.get(&tx.signer()).copied().unwrap_or_default();
             let entry = accounts.entry(tx.signer()).or_insert(before);
             entry.nonce = entry.nonce.max(tx.nonce() + 1);
         }
-        let dropped = dropped
+        let dropped_transactions = dropped_transactions
             .iter()
-            .map(|i| DroppedTransaction { id: id(*i), reason: TransactionDropReason::Poison })
+            .map(|i| DroppedTransaction {
+                admission_id: id(*i),
+                reason: TransactionDropReason::Poison,
+            })
             .collect();
-        BlockEntry {
+        BlockLogEntry {
             header: Header::default(),
             transactions: ids.iter().copied().map(id).collect(),
-            dropped,
+            dropped_transactions,
             receipts: Vec::new(),
             diff: diff_of(&accounts).into(),
-            pool_index: self.index,
+            pool_log_index: self.index,
             legacy_subtrie_roots: Default::default(),
             access_list: None,
         }
     }
 
-    fn include(&mut self, entry: &BlockEntry) -> Result<BlockInclusionResult, BlockInclusionError> {
+    fn include(
+        &mut self,
+        entry: &BlockLogEntry,
+    ) -> Result<PoolBlockInclusionResult, BlockInclusionError> {
         let included = self.pool.include_block(self.index + 1, entry)?;
         self.index += 1;
         for change in &entry.diff.accounts {
@@ -114,17 +127,17 @@ fn diff_of(accounts: &BTreeMap<Address, Account>) -> StateDiff {
     StateDiff { accounts: accounts.iter().map(set).collect(), codes: Vec::new() }
 }
 
-fn ids_of(candidates: &[(AdmissionId, Transaction)]) -> Vec<u64> {
+fn ids_of(candidates: &[(PoolAdmissionId, Transaction)]) -> Vec<u64> {
     candidates.iter().map(|(id, _)| id.0).collect()
 }
 
 #[test]
 fn admitted_transaction_is_retrievable_and_a_block_candidate() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-    let tx = unsigned_transfer(0, 0, 10);
+    let tx = unsigned_value_transfer(0, 0, 10);
     assert_eq!(fixture.admit_one(&tx), Ok(id(0)));
     assert_eq!(fixture.pool.get_by_hash(tx.tx_hash()), Some((id(0), &tx)));
-    assert_eq!(fixture.pool.get_by_id(id(0)), Some(&tx));
+    assert_eq!(fixture.pool.get_by_admission_id(id(0)), Some(&tx));
     assert_eq!(fixture.pool.next_nonce(test_sender_address(0)), Some(1));
     assert_eq!(fixture.pool.next_nonce(test_sender_address(1)), None);
     assert_eq!(fixture.pool.executable_and_queued_counts(), (1, 0));
@@ -147,16 +160,16 @@ fn pool_rejections_state_the_cause() {
         ..TxEip1559::default()
     };
     let verdicts = fixture.admit(&[
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(0, 0, 9),
-        unsigned_transfer(0, 65, 1),
-        unsigned_transfer(0, 66, 1),
-        unsigned_transfer(0, 1, 1),
-        unsigned_transfer(0, 2, 30),
-        unsigned_transfer(0, 0, 30),
-        unsigned_transfer(1, 0, 10),
-        unsigned_transfer(2, 4, 10),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(0, 0, 9),
+        unsigned_value_transfer(0, 65, 1),
+        unsigned_value_transfer(0, 66, 1),
+        unsigned_value_transfer(0, 1, 1),
+        unsigned_value_transfer(0, 2, 30),
+        unsigned_value_transfer(0, 0, 30),
+        unsigned_value_transfer(1, 0, 10),
+        unsigned_value_transfer(2, 4, 10),
         unsigned_transaction(2, gas),
     ]);
     let queued = U256::from(231_000);
@@ -194,9 +207,9 @@ fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
     let mut fixture = PoolFixture::new(&[(0, 210_000 * 3)]);
     // The sender can pay for either transaction, but not for both.
     let verdicts = fixture.admit(&[
-        unsigned_transfer(0, 1, 20),
-        unsigned_transfer(0, 0, 20),
-        unsigned_transfer(0, 2, 1),
+        unsigned_value_transfer(0, 1, 20),
+        unsigned_value_transfer(0, 0, 20),
+        unsigned_value_transfer(0, 2, 1),
     ]);
     let balance = U256::from(630_000);
     let queued = U256::from(840_000);
@@ -207,8 +220,9 @@ fn queued_transactions_do_not_prevent_filling_a_nonce_gap() {
 #[test]
 fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-    let [first, second, third, fifth] = [0, 1, 2, 4].map(|nonce| unsigned_transfer(0, nonce, 10));
-    let replacement = unsigned_transfer(0, 1, 20);
+    let [first, second, third, fifth] =
+        [0, 1, 2, 4].map(|nonce| unsigned_value_transfer(0, nonce, 10));
+    let replacement = unsigned_value_transfer(0, 1, 20);
     let rows = [
         (vec![third.clone(), second.clone(), fifth], vec![]),
         (vec![first.clone()], vec![first, second, third]),
@@ -216,8 +230,8 @@ fn queued_transactions_become_pending_when_the_nonce_gap_is_filled() {
     ];
     for (sent, promoted) in rows {
         let admitted = fixture.apply(&sent);
-        assert!(admitted.verdicts.iter().all(Result::is_ok), "{:?}", admitted.verdicts);
-        assert_eq!(admitted.promoted, promoted);
+        assert!(admitted.tx_results.iter().all(Result::is_ok), "{:?}", admitted.tx_results);
+        assert_eq!(admitted.promoted_transactions, promoted);
     }
 }
 
@@ -226,7 +240,7 @@ fn pool_prevalidation_rejects_a_used_nonce_but_accepts_any_future_nonce() {
     let fixture = PoolFixture::new(&[]);
     let early = |nonce| {
         fixture.pool.precheck_transaction(
-            &unsigned_transfer(0, nonce, 10),
+            &unsigned_value_transfer(0, nonce, 10),
             account(3, LARGE_BALANCE),
             &rules(),
         )
@@ -241,13 +255,13 @@ fn prevalidated_transaction_batch_returns_results_in_submission_order() {
     let fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
     let account_of = |a| fixture.accounts.get(&a).copied().unwrap_or_default();
     let batch = vec![
-        unsigned_transfer(1, 0, 10),
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(1, 1, 10),
-        unsigned_transfer(0, 1, 1),
+        unsigned_value_transfer(1, 0, 10),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(1, 1, 10),
+        unsigned_value_transfer(0, 1, 1),
     ];
     let prechecked = fixture.pool.precheck_batch(batch.clone(), account_of, |_| false, &rules());
-    assert_eq!(prechecked.passed, [batch[1].clone(), batch[3].clone()]);
+    assert_eq!(prechecked.passed_transactions, [batch[1].clone(), batch[3].clone()]);
     let funds = || Err(PoolError::Funds { balance: U256::ZERO, cost: U256::from(210_000) });
     assert_eq!(
         prechecked.merge_verdicts(vec![Ok(()), Err(PoolError::PoolFull)], |_| false),
@@ -276,8 +290,11 @@ fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
 fn sender_cannot_mix_blob_and_non_blob_transactions() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
     fixture.admit_one(&blob(0, 0, 10, 1)).unwrap();
-    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 1, 10)), Err(PoolError::AddressReserved));
-    fixture.admit_one(&unsigned_transfer(1, 0, 10)).unwrap();
+    assert_eq!(
+        fixture.admit_one(&unsigned_value_transfer(0, 1, 10)),
+        Err(PoolError::AddressReserved)
+    );
+    fixture.admit_one(&unsigned_value_transfer(1, 0, 10)).unwrap();
     assert_eq!(fixture.admit_one(&blob(1, 1, 10, 1)), Err(PoolError::AddressReserved));
 }
 
@@ -321,12 +338,12 @@ fn sender_with_contract_code_is_rejected() {
     let code_hash = alloy_primitives::B256::repeat_byte(1);
     let account_of = |_| Account { code_hash, ..account(0, LARGE_BALANCE) };
     let precheck = |is_contract: bool| {
-        let batch = vec![unsigned_transfer(0, 0, 10)];
+        let batch = vec![unsigned_value_transfer(0, 0, 10)];
         let is_contract = move |_: &Account| is_contract;
         fixture.pool.precheck_batch(batch, account_of, is_contract, &rules())
     };
     // A delegation (EIP-7702) is code too.
-    assert_eq!(precheck(false).passed.len(), 1);
+    assert_eq!(precheck(false).passed_transactions.len(), 1);
     let refused =
         precheck(true).merge_verdicts(Vec::new(), |_| false).remove(0).unwrap_err().to_string();
     assert_eq!(
@@ -365,39 +382,39 @@ fn replacement_must_bump_both_fees_by_ten_percent() {
 #[test]
 fn replaced_transaction_is_retained_while_a_block_can_reference_it() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
-    let old = unsigned_transfer(0, 0, 10);
-    let new = unsigned_transfer(0, 0, 11);
-    let other = unsigned_transfer(1, 0, 10);
+    let old = unsigned_value_transfer(0, 0, 10);
+    let new = unsigned_value_transfer(0, 0, 11);
+    let other = unsigned_value_transfer(1, 0, 10);
     fixture.admit(&[old.clone(), other]);
     let cut_before = fixture.entry(&[1], &[], &[]);
     assert_eq!(fixture.admit_one(&new), Ok(id(2)));
     assert_eq!(fixture.pool.get_by_hash(old.tx_hash()), None);
-    assert_eq!(fixture.pool.get_by_id(id(0)), Some(&old));
+    assert_eq!(fixture.pool.get_by_admission_id(id(0)), Some(&old));
     assert_eq!(fixture.candidate_ids(1, 9), [2, 1]);
     assert_eq!(fixture.pool.executable_and_queued_counts(), (2, 0));
 
     let included = fixture.include(&cut_before).unwrap();
-    assert_eq!(included.changes, [StoredPoolChange::Remove(id(1))]);
-    assert_eq!(fixture.pool.get_by_id(id(0)), Some(&old));
+    assert_eq!(included.pool_changes, [StoredPoolChange::Remove(id(1))]);
+    assert_eq!(fixture.pool.get_by_admission_id(id(0)), Some(&old));
 
     let cut_after = fixture.entry(&[], &[], &[]);
     let included = fixture.include(&cut_after).unwrap();
-    assert_eq!(included.changes, [StoredPoolChange::Remove(id(0))]);
-    assert_eq!(fixture.pool.get_by_id(id(0)), None);
+    assert_eq!(included.pool_changes, [StoredPoolChange::Remove(id(0))]);
+    assert_eq!(fixture.pool.get_by_admission_id(id(0)), None);
     assert_eq!(fixture.candidate_ids(1, 9), [2]);
 }
 
 #[test]
 fn block_built_before_a_replacement_includes_the_original_transaction() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-    let old = unsigned_transfer(0, 0, 10);
+    let old = unsigned_value_transfer(0, 0, 10);
     fixture.admit_one(&old).unwrap();
     let cut_before = fixture.entry(&[0], &[], &[]);
-    fixture.admit_one(&unsigned_transfer(0, 0, 11)).unwrap();
+    fixture.admit_one(&unsigned_value_transfer(0, 0, 11)).unwrap();
     let included = fixture.include(&cut_before).unwrap();
     assert_eq!(included.transactions, [old]);
     assert_eq!(
-        included.changes,
+        included.pool_changes,
         [StoredPoolChange::Remove(id(0)), StoredPoolChange::Remove(id(1))]
     );
     assert!(fixture.pool.is_empty());
@@ -407,16 +424,16 @@ fn block_built_before_a_replacement_includes_the_original_transaction() {
 #[test]
 fn pool_changes_include_every_record_to_persist() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-    let batch = AdmissionBatch {
-        transactions: vec![unsigned_transfer(0, 0, 10), unsigned_transfer(0, 0, 20)],
+    let batch = TxAdmissionBatch {
+        transactions: vec![unsigned_value_transfer(0, 0, 10), unsigned_value_transfer(0, 0, 20)],
     };
     let admitted = fixture.pool.admit(7, &batch, |_| account(0, LARGE_BALANCE), &rules());
     let record = |i: u64, replaced_at_index| PoolTransactionRecord {
-        id: id(i),
+        admission_id: id(i),
         admitted_at_index: 7,
         replaced_at_index,
         transaction: batch.transactions[i as usize].clone(),
-        inherited_position: (i == 1).then_some(id(0)),
+        inherited_queue_position: (i == 1).then_some(id(0)),
     };
     let expected = [
         StoredPoolChange::Put(record(0, None)),
@@ -424,18 +441,18 @@ fn pool_changes_include_every_record_to_persist() {
         StoredPoolChange::Put(record(1, None)),
     ];
     assert_eq!(admitted.changes, expected);
-    assert_eq!(admitted.verdicts, [Ok(id(0)), Ok(id(1))]);
+    assert_eq!(admitted.tx_results, [Ok(id(0)), Ok(id(1))]);
 }
 
 #[test]
 fn pool_selects_transactions_for_a_block_in_arrival_and_nonce_order() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
     fixture.admit(&[
-        unsigned_transfer(0, 1, 10), // 0: behind a gap, which 2 closes
-        unsigned_transfer(1, 0, 10), // 1
-        unsigned_transfer(0, 0, 10), // 2
-        unsigned_transfer(1, 1, 10), // 3
-        unsigned_transfer(0, 3, 10), // 4: behind a gap
+        unsigned_value_transfer(0, 1, 10), // 0: behind a gap, which 2 closes
+        unsigned_value_transfer(1, 0, 10), // 1
+        unsigned_value_transfer(0, 0, 10), // 2
+        unsigned_value_transfer(1, 1, 10), // 3
+        unsigned_value_transfer(0, 3, 10), // 4: behind a gap
     ]);
     assert_eq!(fixture.pool.executable_and_queued_counts(), (4, 1));
     assert_eq!(fixture.candidate_ids(1, 9), [1, 2, 0, 3]);
@@ -443,8 +460,8 @@ fn pool_selects_transactions_for_a_block_in_arrival_and_nonce_order() {
     assert_eq!(fixture.pool.next_nonce(test_sender_address(0)), Some(2));
     let content = fixture.pool.content();
     let expected = SenderPoolContent {
-        executable: vec![unsigned_transfer(0, 0, 10), unsigned_transfer(0, 1, 10)],
-        queued: vec![unsigned_transfer(0, 3, 10)],
+        executable: vec![unsigned_value_transfer(0, 0, 10), unsigned_value_transfer(0, 1, 10)],
+        queued: vec![unsigned_value_transfer(0, 3, 10)],
     };
     assert_eq!(content[&test_sender_address(0)], expected);
     assert_eq!(fixture.pool.content_from(test_sender_address(0)), expected);
@@ -458,10 +475,10 @@ fn pool_selects_transactions_for_a_block_in_arrival_and_nonce_order() {
 fn underpriced_transaction_is_skipped_with_later_nonces_of_its_sender() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
     fixture.admit(&[
-        unsigned_transfer(0, 0, 5),
-        unsigned_transfer(0, 1, 50),
-        unsigned_transfer(1, 0, 50),
-        unsigned_transfer(1, 1, 5),
+        unsigned_value_transfer(0, 0, 5),
+        unsigned_value_transfer(0, 1, 50),
+        unsigned_value_transfer(1, 0, 50),
+        unsigned_value_transfer(1, 1, 5),
     ]);
     assert_eq!(fixture.candidate_ids(6, 9), [2]);
     assert_eq!(fixture.candidate_ids(5, 9), [0, 1, 2, 3]);
@@ -487,25 +504,26 @@ fn pool_bounds_transactions_selected_for_a_block_by_minimum_gas_not_declared_gas
 #[test]
 fn in_flight_transactions_are_not_selected_again() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
-    let batch: Vec<_> =
-        (0..4).flat_map(|n| [unsigned_transfer(0, n, 10), unsigned_transfer(1, n, 10)]).collect();
+    let batch: Vec<_> = (0..4)
+        .flat_map(|n| [unsigned_value_transfer(0, n, 10), unsigned_value_transfer(1, n, 10)])
+        .collect();
     fixture.admit(&batch);
     let first = fixture.pool.block_candidates(1, 3, BLOCK_GAS_LIMIT);
     assert_eq!(ids_of(&first), [0, 1, 2]);
     let mut in_flight = InFlightNonces::new();
     in_flight.add_included(first.iter().map(|(_, tx)| tx));
-    let second = fixture.pool.block_candidates_after(
+    let second = fixture.pool.candidates_after_in_flight(
         &in_flight,
-        BlockCandidateOrder::Age,
+        CandidateTxOrder::Age,
         1,
         3,
         BLOCK_GAS_LIMIT,
     );
     assert_eq!(ids_of(&second), [3, 4, 5]);
     in_flight.add_included(second.iter().map(|(_, tx)| tx));
-    let third = fixture.pool.block_candidates_after(
+    let third = fixture.pool.candidates_after_in_flight(
         &in_flight,
-        BlockCandidateOrder::Age,
+        CandidateTxOrder::Age,
         1,
         9,
         BLOCK_GAS_LIMIT,
@@ -523,9 +541,9 @@ fn in_flight_transactions_are_not_selected_again() {
 fn externally_consumed_nonce_makes_pooled_transactions_stale() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
     fixture.admit(&[
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(0, 1, 10),
-        unsigned_transfer(0, 2, 10),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(0, 1, 10),
+        unsigned_value_transfer(0, 2, 10),
     ]);
     // An EIP-7702 authorization raises the nonce without a transaction of the account's own.
     let mut entry = fixture.entry(&[], &[], &[]);
@@ -533,7 +551,7 @@ fn externally_consumed_nonce_makes_pooled_transactions_stale() {
         diff_of(&BTreeMap::from([(test_sender_address(0), account(2, LARGE_BALANCE))])).into();
     let included = fixture.include(&entry).unwrap();
     assert_eq!(
-        included.changes,
+        included.pool_changes,
         [StoredPoolChange::Remove(id(0)), StoredPoolChange::Remove(id(1))]
     );
     assert_eq!(fixture.candidate_ids(1, 9), [2]);
@@ -544,49 +562,55 @@ fn externally_consumed_nonce_makes_pooled_transactions_stale() {
 fn unaffordable_transactions_are_evicted() {
     let mut fixture = PoolFixture::new(&[(0, 21_000 * 30)]);
     fixture.admit(&[
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(0, 1, 5),
-        unsigned_transfer(0, 2, 10),
-        unsigned_transfer(0, 3, 1),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(0, 1, 5),
+        unsigned_value_transfer(0, 2, 10),
+        unsigned_value_transfer(0, 3, 1),
     ]);
     let cut_before = fixture.entry(&[1, 2], &[], &[]);
     let entry = fixture.entry(&[0], &[], &[(0, 21_000 * 5)]);
     let included = fixture.include(&entry).unwrap();
     let retired = PoolTransactionRecord {
-        id: id(2),
+        admission_id: id(2),
         admitted_at_index: 1,
         replaced_at_index: Some(2),
-        transaction: unsigned_transfer(0, 2, 10),
-        inherited_position: None,
+        transaction: unsigned_value_transfer(0, 2, 10),
+        inherited_queue_position: None,
     };
-    assert_eq!(included.changes, [StoredPoolChange::Remove(id(0)), StoredPoolChange::Put(retired)]);
+    assert_eq!(
+        included.pool_changes,
+        [StoredPoolChange::Remove(id(0)), StoredPoolChange::Put(retired)]
+    );
     assert_eq!(fixture.candidate_ids(1, 9), [1]);
     assert_eq!(fixture.pool.executable_and_queued_counts(), (1, 1));
-    assert_eq!(fixture.pool.get_by_hash(unsigned_transfer(0, 2, 10).tx_hash()), None);
+    assert_eq!(fixture.pool.get_by_hash(unsigned_value_transfer(0, 2, 10).tx_hash()), None);
 
     // The block in flight funds the sender and still includes the transaction.
     let included = fixture.include(&cut_before).unwrap();
-    assert_eq!(included.transactions, [unsigned_transfer(0, 1, 5), unsigned_transfer(0, 2, 10)]);
+    assert_eq!(
+        included.transactions,
+        [unsigned_value_transfer(0, 1, 5), unsigned_value_transfer(0, 2, 10)]
+    );
     assert_eq!(fixture.candidate_ids(1, 9), [3]);
 }
 
 #[test]
 fn dropped_transaction_leaves_a_nonce_gap() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-    fixture.admit(&[unsigned_transfer(0, 0, 10), unsigned_transfer(0, 1, 10)]);
+    fixture.admit(&[unsigned_value_transfer(0, 0, 10), unsigned_value_transfer(0, 1, 10)]);
     let entry = fixture.entry(&[], &[0, 77], &[]);
     let included = fixture.include(&entry).unwrap();
-    assert_eq!(included.changes, [StoredPoolChange::Remove(id(0))]);
+    assert_eq!(included.pool_changes, [StoredPoolChange::Remove(id(0))]);
     assert_eq!(fixture.candidate_ids(1, 9), [0u64; 0]);
     assert_eq!(fixture.pool.executable_and_queued_counts(), (0, 1));
-    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 0, 20)), Ok(id(2)));
+    assert_eq!(fixture.admit_one(&unsigned_value_transfer(0, 0, 20)), Ok(id(2)));
     assert_eq!(fixture.candidate_ids(1, 9), [2, 1]);
 }
 
 #[test]
 fn block_inconsistent_with_the_pool_leaves_it_unchanged() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
-    fixture.admit(&[unsigned_transfer(0, 0, 10), unsigned_transfer(1, 0, 10)]);
+    fixture.admit(&[unsigned_value_transfer(0, 0, 10), unsigned_value_transfer(1, 0, 10)]);
     let before = fixture.pool.clone();
     let mut unknown = fixture.entry(&[0, 1], &[], &[]);
     unknown.transactions[1] = id(9);
@@ -603,115 +627,4 @@ fn block_inconsistent_with_the_pool_leaves_it_unchanged() {
         Err(BlockInclusionError::NonceNotAdvanced { number: 0, id: id(1) })
     );
     assert_eq!(fixture.pool, before);
-}
-
-#[test]
-fn pool_count_limits_are_enforced() {
-    let mut fixture = PoolFixture::new(&[(0, u64::MAX)]);
-    let count_max = limits::POOL_TX_PER_SENDER_MAX as u64;
-    let batch: Vec<_> = (0..count_max).map(|n| unsigned_transfer(0, n, 10)).collect();
-    assert!(fixture.admit(&batch).iter().all(Result::is_ok));
-    assert_eq!(
-        fixture.admit_one(&unsigned_transfer(0, count_max, 10)),
-        Err(PoolError::AccountLimit { pooled: count_max })
-    );
-    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 5, 20)), Ok(id(count_max)));
-
-    let left = limits::POOL_TX_COUNT_MAX as u64 - count_max - 1;
-    fixture
-        .accounts
-        .extend((1..=left + 1).map(|s| (test_sender_address(s), account(0, LARGE_BALANCE))));
-    let batch: Vec<_> = (1..=left).map(|s| unsigned_transfer(s, 0, 10)).collect();
-    assert!(fixture.admit(&batch).iter().all(Result::is_ok));
-    assert_eq!(fixture.pool.len(), limits::POOL_TX_COUNT_MAX);
-    assert_eq!(fixture.admit_one(&unsigned_transfer(left + 1, 0, 10)), Err(PoolError::PoolFull));
-    assert_eq!(fixture.admit_one(&unsigned_transfer(0, 6, 20)), Err(PoolError::PoolFull));
-    assert_eq!(fixture.pool.block_candidates(1, 20_000, u64::MAX).len(), 20_000);
-}
-
-#[test]
-fn pool_byte_limit_is_enforced() {
-    let mut fixture = PoolFixture::new(&[(0, u64::MAX)]);
-    let big = |nonce| {
-        let input = vec![0; 120_000].into();
-        unsigned_transaction(
-            0,
-            TxEip1559 {
-                chain_id: TEST_CHAIN_ID,
-                nonce,
-                gas_limit: 1,
-                input,
-                ..TxEip1559::default()
-            },
-        )
-    };
-    let fits = (limits::POOL_BYTES_MAX / big(1000).encode_2718_len()) as u64;
-    let refused = (0..fits + 10).find(|n| fixture.admit_one(&big(*n)).is_err());
-    assert_eq!(refused, Some(fits));
-    assert!(fixture.pool.size_bytes() <= limits::POOL_BYTES_MAX);
-    assert_eq!(fixture.admit_one(&big(fits)), Err(PoolError::PoolFull));
-}
-
-/// Fills the pool with transactions from `next` as long as a leader would propose them, evicting
-/// when eviction is due.
-fn fill(fixture: &mut PoolFixture, mut next: impl FnMut(u64) -> Transaction) {
-    for n in 0..limits::POOL_TX_COUNT_MAX as u64 + 10_000 {
-        let tx = next(n);
-        let account = fixture.accounts[&tx.signer()];
-        if fixture.pool.precheck_transaction(&tx, account, &rules()).is_err() {
-            return;
-        }
-        fixture.admit_one(&tx).unwrap();
-        if fixture.pool.needs_eviction() {
-            let applied = fixture.index;
-            fixture.index += 1;
-            fixture.pool.evict_to_low_watermark(fixture.index, applied);
-        }
-    }
-}
-
-#[test]
-fn nonce_gapped_transactions_cannot_exhaust_the_pool() {
-    let per_sender = 64;
-    let senders = (limits::POOL_TX_COUNT_MAX as u64 + 10_000).div_ceil(per_sender);
-    let balances: Vec<_> = (0..=senders).map(|s| (s, LARGE_BALANCE)).collect();
-    let mut fixture = PoolFixture::new(&balances);
-    // Nonce 0 never comes.
-    fill(&mut fixture, |n| unsigned_transfer(n / per_sender, 1 + n % per_sender, 1_000));
-    let (executable, queued) = fixture.pool.executable_and_queued_counts();
-    assert!(executable == 0 && queued <= limits::POOL_GAPPED_TX_COUNT_MAX, "{queued}");
-    // The oldest transactions were evicted.
-    assert_eq!(fixture.pool.content_from(test_sender_address(0)), SenderPoolContent::default());
-    assert_eq!(
-        fixture.pool.content_from(test_sender_address(senders - 2)).queued.len() as u64,
-        per_sender
-    );
-    assert!(fixture.admit_one(&unsigned_transfer(senders, 0, 1)).is_ok());
-}
-
-#[test]
-fn one_low_fee_account_cannot_exhaust_the_pool() {
-    let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]);
-    let large = |nonce, fee| {
-        let input = vec![0; 120_000].into();
-        let tx = TxEip1559 {
-            chain_id: TEST_CHAIN_ID,
-            nonce,
-            gas_limit: 2_000_000,
-            max_fee_per_gas: fee,
-            max_priority_fee_per_gas: fee,
-            input,
-            ..TxEip1559::default()
-        };
-        unsigned_transaction(0, tx)
-    };
-    fill(&mut fixture, |nonce| large(nonce, 1));
-    let mut offer = |tx: &Transaction| {
-        let account = fixture.accounts[&tx.signer()];
-        fixture.pool.precheck_transaction(tx, account, &rules())?;
-        fixture.admit_one(tx)
-    };
-    assert_eq!(offer(&unsigned_transfer(1, 0, 1)), Err(PoolError::PoolFull), "it pays no more");
-    assert!(offer(&unsigned_transfer(1, 0, 2)).is_ok());
-    assert!(offer(&large(0, 2)).is_ok(), "the sender replaces the first");
 }

@@ -9,7 +9,7 @@ mod raw_transactions;
 mod rlp;
 mod transactions;
 
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use serde_json::{Map, Value};
 
 /// The tests by name in those files of `ethereum-tests` whose path contains `folder`; prints a
@@ -28,7 +28,7 @@ fn tests_in(folder: &str) -> Option<Map<String, Value>> {
 fn files_in(pack: &str, folder: &str, ending: &str) -> Option<Vec<(String, String)>> {
     let folder = folder.to_owned();
     let ending = ending.to_owned();
-    let files = suite_packs::stream_suite_files(pack, move |path| {
+    let files = test_suite_archives::stream_suite_files(pack, move |path| {
         path.contains(&folder) && path.ends_with(&ending)
     })?;
     Some(files.map(|(path, bytes)| (path, String::from_utf8(bytes).unwrap())).collect())

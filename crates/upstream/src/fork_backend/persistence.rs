@@ -4,7 +4,7 @@
 
 use crate::{
     ForkBackend, ForkOriginBlock, LoggedBaseValueReader, UpstreamClient,
-    value_cache::{UpstreamValueCache, origin_block_tag},
+    state_cache::{UpstreamValueCache, origin_block_tag},
 };
 use blockraft_primitives::{ForkBaseValue, StateReadError, limits::NO_LEADER_TIMEOUT_MS};
 use std::{sync::Arc, time::Duration};
@@ -76,7 +76,7 @@ impl ForkBackend {
 
     /// Stops writing this backend's upstream values to the Raft log, and switches the logging task
     /// to the backend that replaces it.
-    pub fn switch_logging_to(&self, successor: BaseValueLogQueue) {
+    pub fn switch_replication_to(&self, successor: BaseValueLogQueue) {
         // Without a receiver the node is stopping.
         let _ = self.successor_sender().lock().take().map(|sender| sender.send(successor));
     }
@@ -97,7 +97,7 @@ impl ForkBackend {
 
     /// Waits until every upstream value that this member has read is in an applied Raft log entry.
     /// Returns at once on a temporary fork.
-    pub async fn wait_until_logged(&self) -> Result<(), StateReadError> {
+    pub async fn wait_until_replicated(&self) -> Result<(), StateReadError> {
         let Some(mut progress) = self.log_progress().map(watch::Sender::subscribe) else {
             return Ok(());
         };
@@ -116,10 +116,10 @@ impl ForkBackend {
         }
     }
 
-    /// Blocks the thread until [`Self::wait_until_logged`] has ended.
-    pub fn block_until_logged(&self) -> Result<(), StateReadError> {
+    /// Blocks the thread until [`Self::wait_until_replicated`] has ended.
+    pub fn block_until_replicated(&self) -> Result<(), StateReadError> {
         let _runtime = self.runtime().enter();
-        block_in_place(|| futures::executor::block_on(self.wait_until_logged()))
+        block_in_place(|| futures::executor::block_on(self.wait_until_replicated()))
     }
 }
 
@@ -127,7 +127,7 @@ impl BaseValueLogQueue {
     /// Passes values to `log` as they are fetched, and never returns. Values that are still missing
     /// from the log afterwards are retried. The second argument of `log` must be the last value of
     /// each entry, see [`ForkBackend::matches_origin_tag`].
-    pub async fn run_logging<F: Future<Output = ()> + Send>(
+    pub async fn replicate_values<F: Future<Output = ()> + Send>(
         mut self,
         log: impl Fn(Vec<ForkBaseValue>, ForkBaseValue) -> F + Send + Sync,
     ) {

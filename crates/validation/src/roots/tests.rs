@@ -56,11 +56,11 @@ fn hashing_some_receipts_early_yields_the_same_root() {
     let receipts: Vec<Receipt> = (0..40).map(receipt).collect();
     let expected = receipts_root_and_bloom(&transactions, &receipts);
     for ends in [vec![1], vec![5, 17, 40], vec![33]] {
-        let mut hashed = HashedReceipts::default();
+        let mut hashed = ReceiptsRootPrefix::default();
         let mut first = 0;
         for end in ends {
             let tx_types: Vec<u8> = transactions[first..end].iter().map(|tx| tx.ty()).collect();
-            let next = HashedReceipts::new(&tx_types, first, &receipts[first..end]);
+            let next = ReceiptsRootPrefix::new(&tx_types, first, &receipts[first..end]);
             hashed = hashed.concat(next);
             first = end;
         }

@@ -1,11 +1,11 @@
 //! Runs one block with the serial executor and the engine alternately, and reports differences.
 
 use super::{
+    block_pack_reader::BlockWithPreState,
     cluster_client::ReplayClusterClient,
-    pack_reader::BlockWithPreState,
     report::{
-        BlockReplayFailure, BlockReplayReport, ClusterStageTimings, ExecutorShareReport,
-        RepetitionTimings,
+        BlockExecutionTimings, BlockReplayFailure, BlockReplayReport, ClusterStageTimings,
+        ExecutorWorkloadReport,
     },
 };
 use alloy_consensus::Header;
@@ -16,14 +16,16 @@ use alloy_primitives::keccak256;
 use blockraft_api::BlockReplayResult;
 use blockraft_execution::{
     BlockExecutionInput, CodeCache, ExecutedBlock, ExecutionError, ExecutionOptions,
-    HeaderMismatch, ParallelBlockResult, RevmBaselineState, decode_tx_outcomes, encode_tx_outcomes,
-    evm_env, execute_block, execute_block_parallel, execute_block_share,
+    HeaderMismatch, ParallelExecutionResult, RevmBaselineState, decode_tx_outcomes,
+    encode_tx_outcomes, evm_env, execute_block, execute_block_parallel, execute_tx_subset,
 };
 use blockraft_node::{
-    AvailableWorker, ExecutionFeedback, ExecutionPlanner, PartitionMap, PlacementMode,
-    PlannerOptions, gas_used_per_transaction,
+    AvailableExecutorNode, BlockExecutionFeedback, ExecutionPlanner, ExecutionPlannerOptions,
+    PartitionOwnerMap, TxPlacementMode, gas_used_per_transaction,
 };
-use blockraft_primitives::{ChainSpec, ClusterVersion, PoaClientVariant, Receipt, Transaction};
+use blockraft_primitives::{
+    ChainSpec, ClusterVersion, PoaClientDeviationSet, Receipt, Transaction,
+};
 use blockraft_upstream::ExecutionWitnessState;
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
@@ -55,10 +57,10 @@ pub(super) struct BlockReplayer {
 }
 
 /// The result and duration of one execution of a block by the parallel engine.
-struct EngineRunOutcome {
-    result: ParallelBlockResult<ExecutedBlock>,
+struct TimedParallelExecution {
+    result: ParallelExecutionResult<ExecutedBlock>,
     remote_outcome_count: usize,
-    shares: Vec<ExecutorShareReport>,
+    shares: Vec<ExecutorWorkloadReport>,
     seconds: f64,
 }
 
@@ -158,18 +160,19 @@ impl BlockReplayer {
                         let gas_used =
                             gas_used_per_transaction(&serial.receipts).enumerate().collect();
                         let writes = run.result.written_locations;
-                        let feedback = ExecutionFeedback { gas_used, writes, ..Default::default() };
-                        self.lock_planner().learn_from_block(&block.transactions, &feedback);
+                        let feedback =
+                            BlockExecutionFeedback { gas_used, writes, ..Default::default() };
+                        self.lock_planner().update_predictions(&block.transactions, &feedback);
                     }
                     (
                         run.seconds,
                         run.remote_outcome_count - run.result.valid_remote_outcome_count,
-                        run.result.executed_again,
+                        run.result.reexecuted_tx_count,
                     )
                 }
             };
             if round > 0 {
-                report.times.push(RepetitionTimings {
+                report.times.push(BlockExecutionTimings {
                     baseline_seconds,
                     serial_seconds,
                     engine_seconds,
@@ -200,7 +203,7 @@ impl BlockReplayer {
 
     /// Returns the client-specific variant of the Clique, IBFT or QBFT rules under which a block's
     /// execution matches its header. Returns `None` if the default variant matches, or none does.
-    fn find_client_variant(&self, block: &BlockWithPreState) -> Option<PoaClientVariant> {
+    fn find_client_variant(&self, block: &BlockWithPreState) -> Option<PoaClientDeviationSet> {
         let matches_header = |spec: &ChainSpec| {
             Self::execute_reference(spec, block).is_ok_and(|(header, serial)| {
                 block
@@ -249,7 +252,7 @@ impl BlockReplayer {
         &self,
         input: &BlockExecutionInput<'_>,
         block: &BlockWithPreState,
-    ) -> Result<EngineRunOutcome, ExecutionError> {
+    ) -> Result<TimedParallelExecution, ExecutionError> {
         let mut shares = Vec::new();
         let mut responses = Vec::new();
         let mut slowest = 0.0_f64;
@@ -257,21 +260,17 @@ impl BlockReplayer {
             let (plan_seconds, planned) = measure_seconds(|| self.assign_transactions(input));
             for (executor, share) in planned.iter().enumerate() {
                 let (seconds, response) = measure_seconds(|| {
-                    let outcomes = execute_block_share(
-                        input,
-                        &block.pre_state,
-                        share,
-                        self.execution_options(),
-                    );
+                    let outcomes =
+                        execute_tx_subset(input, &block.pre_state, share, self.execution_options());
                     outcomes.map(|outcomes| encode_tx_outcomes(&outcomes))
                 });
                 responses.push(response?);
                 slowest = slowest.max(plan_seconds + seconds);
-                shares.push(ExecutorShareReport {
+                shares.push(ExecutorWorkloadReport {
                     executor,
                     transactions: share.len(),
                     seconds: Some(seconds),
-                    ..ExecutorShareReport::default()
+                    ..ExecutorWorkloadReport::default()
                 });
             }
             // The leader runs the remaining transactions while it commits.
@@ -287,7 +286,7 @@ impl BlockReplayer {
             let record_writes = self.executor_count > 1;
             let options = ExecutionOptions {
                 threads,
-                remote_outcomes: remote_outcome_count,
+                remote_tx_outcomes: remote_outcome_count,
                 record_writes,
                 ..self.execution_options()
             };
@@ -295,13 +294,18 @@ impl BlockReplayer {
         });
         let (remote_outcome_count, result) = result?;
         if shares.is_empty() {
-            shares.push(ExecutorShareReport {
+            shares.push(ExecutorWorkloadReport {
                 transactions: block.transactions.len(),
                 seconds: Some(seconds),
-                ..ExecutorShareReport::default()
+                ..ExecutorWorkloadReport::default()
             });
         }
-        Ok(EngineRunOutcome { result, remote_outcome_count, shares, seconds: slowest + seconds })
+        Ok(TimedParallelExecution {
+            result,
+            remote_outcome_count,
+            shares,
+            seconds: slowest + seconds,
+        })
     }
 
     fn execution_options(&self) -> ExecutionOptions {
@@ -318,19 +322,20 @@ impl BlockReplayer {
     /// Returns the transactions of each executor, as a cluster would plan the block.
     fn assign_transactions(&self, input: &BlockExecutionInput<'_>) -> Vec<Vec<usize>> {
         let nodes = Vec::from_iter(0..self.executor_count as u64);
-        let workers = &Vec::from_iter(nodes.iter().copied().map(AvailableWorker::at_local_speed));
-        let partition_map = &PartitionMap::split_evenly(&nodes);
-        let options = PlannerOptions {
+        let workers =
+            &Vec::from_iter(nodes.iter().copied().map(AvailableExecutorNode::at_local_speed));
+        let partition_map = &PartitionOwnerMap::split_evenly(&nodes);
+        let options = ExecutionPlannerOptions {
             partition_map,
             workers,
             threads: 1,
-            mode: PlacementMode::Balanced,
-            version: ClusterVersion::LATEST,
+            tx_placement: TxPlacementMode::Balanced,
+            cluster_version: ClusterVersion::LATEST,
         };
         let plan = self.lock_planner().plan(input.transactions, input.header.beneficiary, options);
         let mut planned = vec![Vec::new(); self.executor_count];
-        for share in plan.into_iter().flat_map(|plan| plan.shares) {
-            planned[share.node as usize].extend(share.indices);
+        for share in plan.into_iter().flat_map(|plan| plan.tx_assignments) {
+            planned[share.node as usize].extend(share.tx_indices);
         }
         planned.iter_mut().for_each(|indices| indices.sort_unstable());
         planned
@@ -394,10 +399,10 @@ fn check_cluster_result(
     }
 }
 
-fn cluster_share_reports(run: &BlockReplayResult) -> Vec<ExecutorShareReport> {
+fn cluster_share_reports(run: &BlockReplayResult) -> Vec<ExecutorWorkloadReport> {
     let parts = run.parts.iter().enumerate();
     parts
-        .map(|(executor, part)| ExecutorShareReport {
+        .map(|(executor, part)| ExecutorWorkloadReport {
             executor,
             transactions: part.transactions.len(),
             seconds: None,

@@ -5,7 +5,7 @@ use alloy_hardforks::{EthereumHardfork, ForkCondition};
 use alloy_primitives::{Address, address};
 use anyhow::Context;
 use blockraft_primitives::{
-    ChainSpec, ClusterGenesis, Hardfork, ReplicatedSettings, SettingsRecord,
+    ChainSpec, ClusterGenesis, Hardfork, ReplicatedSettings, StoredClusterSettings,
 };
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ pub(super) fn with_hardfork_overrides(
 /// Builds the chain spec of a chain configuration, including its BlockRaFT options.
 pub(super) fn chain_spec_from_config(config: ChainConfig) -> anyhow::Result<ChainSpec> {
     let genesis = ClusterGenesis::new(Genesis { config, ..Genesis::default() })?;
-    Ok(ReplicatedSettings::new(&genesis, SettingsRecord::default())?.spec().as_ref().clone())
+    Ok(ReplicatedSettings::new(&genesis, StoredClusterSettings::default())?.spec().as_ref().clone())
 }
 
 #[cfg(test)]

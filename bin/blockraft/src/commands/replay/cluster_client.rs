@@ -1,10 +1,10 @@
 //! Runs blocks on the members of a development chain, which get each block with the state that it
 //! reads.
 
-use super::{chain_config, pack_reader::BlockWithPreState};
+use super::{block_pack_reader::BlockWithPreState, chain_config};
 use crate::{
     commands::node::create_runtime,
-    system::{output, ports},
+    system::{ports, terminal_output},
 };
 use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
@@ -12,7 +12,7 @@ use alloy_primitives::{Address, B256, Bytes, keccak256};
 use anyhow::{Context, bail};
 use blockraft_api::{BlockReplayInput, BlockReplayResult};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, MemoryState, PoaClientVariant, SlotChange, StateDiff,
+    AccountChange, AccountDiff, MemoryState, PoaClientDeviationSet, SlotChange, StateDiff,
     encode_stored_transactions,
 };
 use blockraft_upstream::{UpstreamClient, UpstreamError, UpstreamOptions};
@@ -112,7 +112,7 @@ impl ReplayClusterClient {
         let url = leader.and_then(|node| node["rpc"].as_str()).context(
             "the devnet for the replay did not start: use an existing cluster with --cluster",
         )?;
-        output::print_progress(&format!("node {} leads, at {url}", banner["leader"]));
+        terminal_output::print_progress(&format!("node {} leads, at {url}", banner["leader"]));
         Ok(Self { _devnet: Some(devnet), ..Self::connect(url, config)? })
     }
 
@@ -121,7 +121,7 @@ impl ReplayClusterClient {
         &self,
         block: &BlockWithPreState,
         header: &Header,
-        variant: Option<&PoaClientVariant>,
+        variant: Option<&PoaClientDeviationSet>,
     ) -> anyhow::Result<B256> {
         let state = block.pre_state.known_state();
         let ancestor_numbers = (0..header.number).rev().take(256);

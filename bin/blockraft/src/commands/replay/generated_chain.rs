@@ -1,14 +1,14 @@
-//! A generated chain whose blocks hold the [workload](crate::commands::workload) of value
+//! A generated chain whose blocks hold the [workload](crate::commands::synthetic_workload) of value
 //! transfers, token transfers and swaps.
 
 use super::{
-    pack_reader::BlockWithPreState,
-    pack_writer,
+    block_pack_reader::BlockWithPreState,
+    block_pack_writer,
     pre_state::{BlockPreState, PreStateRecorder},
 };
 use crate::commands::{
     init::{DEV_GENESIS, activate_hardforks_up_to, add_default_blob_limits},
-    workload::{
+    synthetic_workload::{
         ETHER, GWEI, UnsignedUserTransaction, WorkloadGenerator, keyless_address_from_number,
     },
 };
@@ -70,7 +70,7 @@ impl<'a> GeneratedChain<'a> {
                 "{} is not empty: choose a new directory with --pack",
                 pack_dir.display()
             );
-            pack_writer::save_chain_config(pack_dir, spec.config())?;
+            block_pack_writer::save_chain_config(pack_dir, spec.config())?;
         }
         let mut state = MemoryState::default();
         state.apply(&genesis.to_state_diff());
@@ -99,7 +99,7 @@ impl<'a> GeneratedChain<'a> {
         self.append_block(&built);
         if let Some(pack) = self.pack_dir {
             let block = to_rpc_block(&built.header, &transactions);
-            pack_writer::save_block_folder(
+            block_pack_writer::save_block_folder(
                 &pack.join(built.header.number.to_string()),
                 &block,
                 &reads,

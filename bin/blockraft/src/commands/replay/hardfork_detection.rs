@@ -1,7 +1,7 @@
 //! Extends a chain's hardfork schedule with the hardforks that the upstream has activated since
 //! this release.
 
-use crate::system::output;
+use crate::system::terminal_output;
 use alloy_eips::eip7840::BlobParams;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U64;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 
 // A new hardfork must be detected as Amsterdam is, here and for the last block of a pack.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 /// Copies hardforks that an earlier run detected from the configuration saved with the recorded
 /// blocks into `config`, where it lacks them.
@@ -42,7 +42,10 @@ pub(super) async fn add_upstream_hardforks(
         upstream.call(UpstreamCall::new("eth_config", json!([])), UpstreamRetryPolicy::Brief).await;
     let served = upstream.decode_result(served).unwrap_or(Value::Null);
     let rules = DetectedHardforkRules::detect(config.chain_id, time, &last, &served);
-    rules.unknown_hardfork_warning().iter().for_each(|warning| output::print_progress(warning));
+    rules
+        .unknown_hardfork_warning()
+        .iter()
+        .for_each(|warning| terminal_output::print_progress(warning));
     let mut new_amsterdam_time = None;
     if has_amsterdam_header(&last) && config.osaka_time.is_some() {
         let first = first_amsterdam_time(upstream, blocks, time).await?;
@@ -50,7 +53,7 @@ pub(super) async fn add_upstream_hardforks(
             .filter(|first| config.amsterdam_time.is_none_or(|activation| *first < activation));
     }
     if let Some(time) = new_amsterdam_time {
-        output::print_progress(&format!(
+        terminal_output::print_progress(&format!(
             "blocks from timestamp {time} on have Amsterdam headers, so they are replayed under Amsterdam's rules"
         ));
         config.amsterdam_time = Some(time);

@@ -3,7 +3,7 @@
 use super::{
     WARM_STATE_CAVEAT,
     block_replayer::BlockReplayer,
-    report::{BlockReplayReport, ClusterStageTimings, GasThroughput, ReplayTotals},
+    report::{BlockReplayReport, BlockReplayTotals, ClusterStageTimings, GasThroughput},
     text_report,
 };
 use std::{env::consts, fs, time::SystemTime};
@@ -16,7 +16,7 @@ const PLOT_COLOURS: [&str; 6] = ["#2f6fb3", "#e08a1e", "#3f9b6b", "#a05bb8", "#c
 
 /// The chain, machine and time of a replay, as shown in the HTML report.
 #[derive(Debug)]
-pub(super) struct ReplayEnvironment {
+pub(super) struct BlockReplayEnvironment {
     is_generated: bool,
     chain_id: u64,
     /// A phrase that says where the block engine ran, such as "on a cluster".
@@ -35,7 +35,7 @@ enum BarChartLayout {
     Grouped,
 }
 
-impl ReplayEnvironment {
+impl BlockReplayEnvironment {
     /// Captures the chain, the machine and the current time for the report of a replay that has
     /// just ended.
     pub(super) fn capture(replayer: &BlockReplayer, is_generated: bool) -> Self {
@@ -68,9 +68,9 @@ impl ReplayEnvironment {
 
 /// Renders the complete HTML report of a replay.
 pub(super) fn render_html_report(
-    environment: &ReplayEnvironment,
+    environment: &BlockReplayEnvironment,
     reports: &[BlockReplayReport],
-    total: &ReplayTotals,
+    total: &BlockReplayTotals,
 ) -> String {
     let failures: String = reports
         .iter()
@@ -107,8 +107,8 @@ pub(super) fn render_html_report(
 
 /// Renders the totals of the successfully replayed blocks as HTML, with an explanation of each
 /// throughput figure.
-fn render_totals(total: &ReplayTotals) -> String {
-    let ReplayTotals { transactions, gas_used, conflicts, executed_again, .. } = total;
+fn render_totals(total: &BlockReplayTotals) -> String {
+    let BlockReplayTotals { transactions, gas_used, conflicts, executed_again, .. } = total;
     let counts = format!(
         "<p>{transactions} transactions, {:.2} Mgas. {conflicts} outcomes had read state that an earlier transaction then changed, \
          and {executed_again} transactions ran a second time.</p>",

@@ -1,6 +1,6 @@
 //! The replay report: per-block results and the summary.
 
-use super::{pack_reader::BlockWithPreState, pre_state::BlockPreState};
+use super::{block_pack_reader::BlockWithPreState, pre_state::BlockPreState};
 use alloy_primitives::B256;
 use blockraft_execution::{ExecutionError, HeaderMismatch};
 use serde::Serialize;
@@ -43,7 +43,7 @@ pub(super) struct BlockReplayFailure {
 /// Execution times of one repetition of a block: the revm baseline, the serial executor and the
 /// parallel engine.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RepetitionTimings {
+pub(super) struct BlockExecutionTimings {
     pub(super) baseline_seconds: f64,
     pub(super) serial_seconds: f64,
     pub(super) engine_seconds: f64,
@@ -52,7 +52,7 @@ pub(super) struct RepetitionTimings {
 /// The transactions of a block that one executor ran, and the time that it took.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ExecutorShareReport {
+pub(super) struct ExecutorWorkloadReport {
     pub(super) executor: usize,
     pub(super) transactions: usize,
     /// Duration of a simulated executor's last repetition, in seconds.
@@ -94,7 +94,7 @@ pub(super) struct BlockReplayReport {
     /// Whether an execution witness has confirmed the header's state root.
     pub(super) state_root_checked: bool,
     #[serde(skip)]
-    pub(super) times: Vec<RepetitionTimings>,
+    pub(super) times: Vec<BlockExecutionTimings>,
     #[serde(flatten)]
     pub(super) speed: Option<GasThroughput>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -107,7 +107,7 @@ pub(super) struct BlockReplayReport {
     pub(super) conflicts: usize,
     /// Number of transactions per repetition that were re-executed.
     pub(super) executed_again: usize,
-    pub(super) shares: Vec<ExecutorShareReport>,
+    pub(super) shares: Vec<ExecutorWorkloadReport>,
 }
 
 /// Gas throughput of a replay, computed from the median times of the repetitions.
@@ -127,7 +127,7 @@ pub(super) struct GasThroughput {
 /// Totals over all replayed blocks whose results matched their headers.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ReplayTotals {
+pub(super) struct BlockReplayTotals {
     pub(super) transactions: usize,
     pub(super) gas_used: u64,
     /// Time of the revm baseline in each repetition.
@@ -269,7 +269,7 @@ impl BlockReplayReport {
 
 impl GasThroughput {
     /// Computes the throughput, or returns `None` if there are no repetitions or no gas was used.
-    fn from_timings(gas: u64, times: &[RepetitionTimings]) -> Option<Self> {
+    fn from_timings(gas: u64, times: &[BlockExecutionTimings]) -> Option<Self> {
         if gas == 0 || times.is_empty() {
             return None;
         }
@@ -277,7 +277,7 @@ impl GasThroughput {
             values.sort_by(f64::total_cmp);
             values[values.len() / 2]
         };
-        let speed = |seconds: fn(&RepetitionTimings) -> f64| {
+        let speed = |seconds: fn(&BlockExecutionTimings) -> f64| {
             gas as f64 / 1e6 / median(times.iter().map(seconds).collect())
         };
         let baseline = speed(|t| t.baseline_seconds);
@@ -293,7 +293,7 @@ impl GasThroughput {
     }
 }
 
-impl ReplayTotals {
+impl BlockReplayTotals {
     pub(super) fn from_reports(
         reports: &[BlockReplayReport],
         executors: usize,
@@ -301,8 +301,8 @@ impl ReplayTotals {
     ) -> Self {
         let passed: Vec<&BlockReplayReport> =
             reports.iter().filter(|report| report.status == BlockReplayStatus::Passed).collect();
-        let rounds: Vec<RepetitionTimings> = (0..repeats)
-            .map(|round| RepetitionTimings {
+        let rounds: Vec<BlockExecutionTimings> = (0..repeats)
+            .map(|round| BlockExecutionTimings {
                 baseline_seconds: passed
                     .iter()
                     .map(|report| report.times[round].baseline_seconds)
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn replay_speedup_equals_the_ratio_of_the_reported_gas_throughputs() {
         let times = [(1.0, 0.5), (1.0, 4.0), (8.0, 4.0)].map(|(serial_seconds, engine_seconds)| {
-            RepetitionTimings { baseline_seconds: 2.0, serial_seconds, engine_seconds }
+            BlockExecutionTimings { baseline_seconds: 2.0, serial_seconds, engine_seconds }
         });
         let speed = GasThroughput::from_timings(8_000_000, &times).unwrap();
         assert_eq!([speed.engine_mgas_per_second, speed.serial_mgas_per_second], [2.0, 8.0]);

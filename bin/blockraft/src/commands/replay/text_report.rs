@@ -2,9 +2,9 @@
 //! are printed as blocks complete.
 
 use super::report::{
-    BlockReplayReport, BlockReplayStatus, ClusterStageTimings, GasThroughput, ReplayTotals,
+    BlockReplayReport, BlockReplayStatus, BlockReplayTotals, ClusterStageTimings, GasThroughput,
 };
-use crate::system::output;
+use crate::system::terminal_output;
 
 /// The heading and the width of each column, except the last one with the executors' shares.
 const REPORT_COLUMNS: [(&str, usize); 10] = [
@@ -29,7 +29,7 @@ pub(super) fn format_table_headings() -> String {
 pub(super) fn format_block_row(report: &BlockReplayReport) -> String {
     let name = match report.block {
         Some(number) => number.to_string(),
-        None => output::escape_for_terminal(&report.path.to_string_lossy()),
+        None => terminal_output::escape_for_terminal(&report.path.to_string_lossy()),
     };
     if let Some(error) = &report.error {
         return format!("{}{name}: {error}", if report.block.is_some() { "block " } else { "" });
@@ -45,7 +45,10 @@ pub(super) fn format_block_row(report: &BlockReplayReport) -> String {
 }
 
 /// Returns the row of the totals, and the notes below the table.
-pub(super) fn format_table_footer(total: &ReplayTotals, reports: &[BlockReplayReport]) -> String {
+pub(super) fn format_table_footer(
+    total: &BlockReplayTotals,
+    reports: &[BlockReplayReport],
+) -> String {
     let cells = block_size_cells("total".to_owned(), total.transactions, total.gas_used)
         .into_iter()
         .chain(throughput_cells(total.speed));

@@ -6,7 +6,7 @@ use alloy_primitives::B256;
 use blockraft_node::import::{DataDirChainImporter, ImportParallelism, InMemoryChainImporter};
 use blockraft_primitives::{ClusterGenesis, StateReader};
 use blockraft_storage::{NodeIdentity, Store};
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use std::{collections::BTreeMap, path::Path};
 
 /// One in every `SAMPLE_INTERVAL` tests is run, starting at index `SAMPLE_OFFSET`.
@@ -33,8 +33,8 @@ fn on_disk_and_in_memory_block_test_runners_choose_the_same_canonical_chain() {
 /// Returns all blockchain tests of the `ethereum/tests` suite, by name.
 fn block_tests() -> Option<BTreeMap<String, BlockchainTestFixture>> {
     let is_test = |name: &str| name.contains("/BlockchainTests/") && name.ends_with(".json");
-    let files = suite_packs::stream_suite_files("ethereum-tests.tar.zst", is_test)?;
-    let parse = |(_, text): suite_packs::TestSuiteFile| {
+    let files = test_suite_archives::stream_suite_files("ethereum-tests.tar.zst", is_test)?;
+    let parse = |(_, text): test_suite_archives::TestSuiteFile| {
         serde_json::from_slice::<BTreeMap<_, _>>(&text).ok()
     };
     Some(files.filter_map(parse).flatten().collect())

@@ -8,7 +8,7 @@ use crate::{
     development::fork::ForkedChain,
 };
 use anyhow::{Context, ensure};
-use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
+use blockraft_api::{ForkOpener, ForkTarget, RpcBackendError, async_trait};
 use blockraft_upstream::{EndpointUrl, ForkBackend, UpstreamClient};
 use std::{net::SocketAddr, sync::Arc};
 
@@ -39,7 +39,7 @@ impl AnvilForkOpener {
         current_backend: Option<ForkBackend>,
     ) -> anyhow::Result<(String, Option<ForkBackend>)> {
         let mut fork = None;
-        if let Some(ForkTarget { url, number }) = target {
+        if let Some(ForkTarget { url, block_number }) = target {
             let matches_url = |upstream: &Arc<UpstreamClient>| {
                 url.as_ref().is_none_or(|url| {
                     url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url))
@@ -51,7 +51,8 @@ impl AnvilForkOpener {
                     self.connect(&url.context("this chain is no fork yet: give `jsonRpcUrl`")?)?
                 }
             };
-            fork = Some(ForkedChain::open_for_reset(&self.args.fork, upstream, number).await?);
+            fork =
+                Some(ForkedChain::open_for_reset(&self.args.fork, upstream, block_number).await?);
         }
         let mut json = Vec::new();
         genesis::build_anvil_genesis(&self.args, &self.accounts, None, fork.as_ref())
@@ -67,11 +68,11 @@ impl ForkOpener for AnvilForkOpener {
         &self,
         target: Option<ForkTarget>,
         current_backend: Option<ForkBackend>,
-    ) -> Result<(String, Option<ForkBackend>), BackendError> {
+    ) -> Result<(String, Option<ForkBackend>), RpcBackendError> {
         self.open_chain(target, current_backend).await.map_err(Into::into)
     }
 
-    fn upstream_client(&self, url: &str) -> Result<Arc<UpstreamClient>, BackendError> {
+    fn upstream_client(&self, url: &str) -> Result<Arc<UpstreamClient>, RpcBackendError> {
         self.connect(url).map_err(Into::into)
     }
 }

@@ -3,11 +3,11 @@
 
 use crate::{
     cli::AnvilArgs,
-    system::{output, output_file},
+    system::{output_file, terminal_output},
 };
 use anyhow::Context;
 use blockraft_primitives::decode_text;
-use blockraft_rpc::{IndexedStateDump, StateFileHandle};
+use blockraft_rpc::{IndexedStateDump, StateDumpHandle};
 use flate2::read::GzDecoder;
 use std::{
     fs::{self, File, OpenOptions},
@@ -59,7 +59,7 @@ impl AnvilStateFile {
     /// so that this file is not overwritten.
     pub(super) async fn load(
         self,
-        states: &StateFileHandle,
+        states: &StateDumpHandle,
         dump_path: &mut Option<PathBuf>,
     ) -> anyhow::Result<()> {
         let Self { path, state } = self;
@@ -69,7 +69,7 @@ impl AnvilStateFile {
             |dump_path: &&mut PathBuf| dump_path.canonicalize().ok() == path.canonicalize().ok();
         if let Some(dump_path) = dump_path.as_mut().filter(is_same).filter(|_| !is_complete) {
             dump_path.set_extension("blockraft.json");
-            output::print_progress(&format!(
+            terminal_output::print_progress(&format!(
                 "{} contains history that this node cannot preserve, so it will not be overwritten: the state is saved to {}",
                 path.display(),
                 dump_path.display()
@@ -139,7 +139,7 @@ fn check_writable(file: &Path) -> anyhow::Result<()> {
 /// Saves the state at intervals while it changes, and a last time when `stop` receives a message.
 /// Blocking.
 pub(super) fn save_state_periodically(
-    states: &StateFileHandle,
+    states: &StateDumpHandle,
     file: &Path,
     interval: Duration,
     stop: &Receiver<()>,
@@ -162,7 +162,7 @@ pub(super) fn save_state_periodically(
         if version != saved_version {
             match save() {
                 Ok(()) => saved_version = version,
-                Err(error) => output::print_progress(&format!("{error:#}")),
+                Err(error) => terminal_output::print_progress(&format!("{error:#}")),
             }
         }
     }

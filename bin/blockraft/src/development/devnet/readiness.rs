@@ -1,14 +1,14 @@
 //! Waits until the nodes of a devnet serve clients.
 
-use super::plan::DevnetLaunchPlan;
+use super::cluster_config::DevnetLaunchPlan;
 use crate::{
     commands::status,
     development::open_chain,
-    system::{output, ports::locally_reachable_address, rpc_client::RpcEndpoint},
+    system::{ports::locally_reachable_address, rpc_client::RpcEndpoint, terminal_output},
 };
 use anyhow::ensure;
 use blockraft_api::{BlockraftApiClient, ClusterStatus};
-use blockraft_node::DistributionPolicy;
+use blockraft_node::ExecutionDistributionPolicy;
 use blockraft_primitives::NodeId;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -42,14 +42,14 @@ pub(super) async fn wait_for_cluster_ready(
         // `--nodes` leaves out the highest ids, so lowering it helps only if this id is above those
         // of all members.
         let is_above_members = members.iter().all(|id| *id < node.id);
-        output::print_warning(&format!(
+        terminal_output::print_warning(&format!(
             "node {0} is not a member of the cluster and serves no current chain: {1}add it with \
              `blockraft member add {0}={2}/{3} --datadir {4}`",
             node.id,
             if is_above_members { "lower --nodes, or " } else { "stop it, or " },
             node.raft_addr,
             locally_reachable_address(node.rpc_addr),
-            output::shell_quote(&plan.root_dir)
+            terminal_output::shell_quote(&plan.root_dir)
         ));
     }
     // The leader may have probed a node before it was up. The cluster serves either way.
@@ -121,7 +121,7 @@ async fn check_block_time_and_await_partitions(
             client.cluster_report(None).await?.block_time_ms,
         );
     }
-    while plan.distribution == DistributionPolicy::Always
+    while plan.distribution == ExecutionDistributionPolicy::Always
         && let Some(map) = client.cluster_report(None).await?.partition_map
         && !members.iter().all(|id| map.owners.contains(id))
     {

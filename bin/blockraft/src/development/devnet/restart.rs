@@ -1,10 +1,10 @@
 //! `blockraft devnet restart`: this process becomes a stopped member of a running devnet.
 
-use super::plan::node_config_path;
+use super::cluster_config::node_config_path;
 use crate::{
     cli::DevnetRestartArgs,
-    commands::devnet_socket::{self, DevnetRequest, MemberCommandLine},
-    system::output,
+    commands::devnet_control_socket::{self, DevnetRequest, MemberCommandLine},
+    system::terminal_output,
 };
 use anyhow::{Context, ensure};
 use std::{
@@ -20,7 +20,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn run(args: &DevnetRestartArgs) -> anyhow::Result<ExitCode> {
     let DevnetRestartArgs { id, datadir } = args;
     let request = DevnetRequest::Restart(*id);
-    let response = devnet_socket::send_devnet_request::<MemberCommandLine>(
+    let response = devnet_control_socket::send_devnet_request::<MemberCommandLine>(
         datadir,
         &request,
         RESPONSE_TIMEOUT,
@@ -34,13 +34,13 @@ pub(super) fn run(args: &DevnetRestartArgs) -> anyhow::Result<ExitCode> {
         }
         None => {
             let config = node_config_path(&datadir.join(format!("node-{id}")));
-            let root = output::shell_quote(datadir);
+            let root = terminal_output::shell_quote(datadir);
             ensure!(
                 config.exists(),
                 "no devnet is running on {root}: check --datadir, or start all nodes with \
                  `blockraft devnet --datadir {root}`"
             );
-            output::print_warning(&format!(
+            terminal_output::print_warning(&format!(
                 "no devnet is running on {root}: node {id} starts from its node.toml, without the \
                  devnet's keys and upstreams"
             ));

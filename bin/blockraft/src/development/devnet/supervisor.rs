@@ -1,22 +1,23 @@
 //! The processes of a devnet's members: starts them, reports their exits, and stops them.
 //!
 //! The members that the devnet starts are its child processes. A restarted member is a child of the
-//! user's shell, and the devnet tracks it through [its socket](crate::commands::devnet_socket).
+//! user's shell, and the devnet tracks it through
+//! [its socket](crate::commands::devnet_control_socket).
 
-use super::plan::{DevnetLaunchPlan, DevnetNodePlan, node_config_path};
+use super::cluster_config::{DevnetLaunchPlan, DevnetNodePlan, node_config_path};
 use crate::{
     commands::{
-        devnet_member::member_restart_command,
-        devnet_socket::{
-            self, AttachResponse, DEVNET_SOCKET_NAME, DevnetRequest, MemberCommandLine,
+        devnet_control_socket::{
+            self, DEVNET_SOCKET_NAME, DevnetAttachResponse, DevnetRequest, MemberCommandLine,
         },
+        devnet_member::member_restart_command,
     },
-    development::activity_printer,
-    system::{output, ports::locally_reachable_address},
+    development::tx_block_printer,
+    system::{ports::locally_reachable_address, terminal_output},
 };
 use anyhow::{Context, ensure};
-use blockraft_api::ActivityLogLine;
-use blockraft_node::operator::UnixSocketPath;
+use blockraft_api::DevConsoleLine;
+use blockraft_node::operator_api::UnixSocketPath;
 use blockraft_primitives::NodeId;
 use nix::{
     sys::signal::{Signal, kill},
@@ -69,7 +70,7 @@ pub(super) struct DevnetSupervisor<'a> {
     prints_activity: bool,
     /// The printer of the members' output lines. It is set after the banner, and earlier lines are
     /// dropped.
-    terminal_printer: Arc<OnceLock<mpsc::Sender<ActivityLogLine>>>,
+    terminal_printer: Arc<OnceLock<mpsc::Sender<DevConsoleLine>>>,
 }
 
 struct MemberProcess {
@@ -120,7 +121,7 @@ impl<'a> DevnetSupervisor<'a> {
     /// send `console.log` and revert reasons.
     pub(super) fn new(plan: &'a DevnetLaunchPlan, prints_activity: bool) -> Self {
         let listener = bind_devnet_socket(&plan.root_dir).inspect_err(|error| {
-            output::print_warning(&format!(
+            terminal_output::print_warning(&format!(
                 "cannot create {}: {error}; members that you start again will outlive this devnet",
                 plan.root_dir.join(DEVNET_SOCKET_NAME).display()
             ));
@@ -169,7 +170,7 @@ impl<'a> DevnetSupervisor<'a> {
     /// Reports each node that stops. Completes when all have stopped and none was started again.
     pub(super) async fn watch_until_all_stopped(&mut self) -> anyhow::Error {
         if self.prints_activity
-            && let Some(printer) = activity_printer::spawn_terminal_printer()
+            && let Some(printer) = tx_block_printer::spawn_terminal_printer()
         {
             self.terminal_printer.get_or_init(|| printer);
         }
@@ -181,7 +182,7 @@ impl<'a> DevnetSupervisor<'a> {
                     None => self.plan.manual_start_command(node),
                 };
                 let id = node.id;
-                output::print_progress(&format!(
+                terminal_output::print_progress(&format!(
                     "node {id} stopped ({exit}); start it again with: {command}"
                 ));
             }
@@ -193,7 +194,7 @@ impl<'a> DevnetSupervisor<'a> {
         anyhow::anyhow!(
             "all nodes have stopped; their logs: {}; continue the chain with --datadir {}",
             self.plan.log_paths(),
-            output::shell_quote(&self.plan.root_dir)
+            terminal_output::shell_quote(&self.plan.root_dir)
         )
     }
 
@@ -211,7 +212,7 @@ impl<'a> DevnetSupervisor<'a> {
         let deadline = Instant::now() + GRACEFUL_STOP_TIMEOUT;
         for process in &mut self.processes {
             if !process.wait_for_exit(deadline).await {
-                output::print_progress("killing a node that did not shut down in time");
+                terminal_output::print_progress("killing a node that did not shut down in time");
                 process.send_signal(Signal::SIGKILL);
                 process.wait_for_exit(Instant::now() + PROCESS_EXIT_TIMEOUT).await;
             }
@@ -251,14 +252,16 @@ impl<'a> DevnetSupervisor<'a> {
             let pid = process.pid;
             if seen.insert(id) && !process.is_announced {
                 process.is_announced = true;
-                output::print_progress(&format!("node {id} is starting again (pid {pid})"));
+                terminal_output::print_progress(&format!(
+                    "node {id} is starting again (pid {pid})"
+                ));
             }
         }
     }
 
     /// Responds to a request, and watches the process that sent it.
     async fn serve_connection(&mut self, stream: UnixStream) -> anyhow::Result<()> {
-        devnet_socket::check_peer_is_same_user(&stream)?;
+        devnet_control_socket::check_peer_is_same_user(&stream)?;
         // A process in another pid namespace has pid 0 here, which would signal the whole group.
         let pid = stream.peer_cred()?.pid().filter(|pid| *pid > 0).map(i32::cast_unsigned);
         let mut connection = BufReader::new(stream).lines();
@@ -277,7 +280,7 @@ impl<'a> DevnetSupervisor<'a> {
             DevnetRequest::Attach(_) => {
                 let has_test_key = self.plan.test_key.is_some();
                 let attachment =
-                    AttachResponse { has_test_key, prints_activity: self.prints_activity };
+                    DevnetAttachResponse { has_test_key, prints_activity: self.prints_activity };
                 respond(&mut connection, Ok(attachment)).await?;
             }
         }
@@ -321,8 +324,9 @@ async fn respond<T: Serialize + Send>(
     connection: &mut MemberSocketConnection,
     response: anyhow::Result<T>,
 ) -> anyhow::Result<()> {
-    let line =
-        devnet_socket::encode_json_line(&response.as_ref().map_err(|error| format!("{error:#}")));
+    let line = devnet_control_socket::encode_json_line(
+        &response.as_ref().map_err(|error| format!("{error:#}")),
+    );
     timeout(REQUEST_TIMEOUT, connection.get_mut().write_all(&line)).await??;
     response.map(drop)
 }
@@ -330,7 +334,7 @@ async fn respond<T: Serialize + Send>(
 /// Relays a member's output lines to the terminal until its connection is closed.
 async fn relay_activity(
     mut connection: MemberSocketConnection,
-    terminal: Arc<OnceLock<mpsc::Sender<ActivityLogLine>>>,
+    terminal: Arc<OnceLock<mpsc::Sender<DevConsoleLine>>>,
 ) {
     while let Ok(Some(line)) = connection.next_line().await {
         if let Some(terminal) = terminal.get()

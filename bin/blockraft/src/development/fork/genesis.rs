@@ -3,7 +3,7 @@
 
 use super::{
     ForkedChain,
-    upstream_rules::{ARB_SYS_ADDRESS, ARB_SYS_STUB_CODE, UpstreamChainFamily},
+    upstream_chain_config::{ARB_SYS_ADDRESS, ARB_SYS_STUB_CODE, UpstreamChainFamily},
 };
 use crate::{
     accounts::{self, DevAccount},
@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 // A new hard fork may add system contracts, or header fields that `copy_header_to_genesis` must
 // copy.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 /// The system contracts that every block calls, each with the hardfork that introduces it. The ring
 /// buffers (EIP-4788, EIP-2935) come first, then the request queues.
@@ -72,7 +72,7 @@ impl ForkedChain {
             // Later hardforks inherit Osaka's entry unless they have their own.
             if self.hardfork >= Hardfork::Osaka {
                 for hardfork in
-                    Hardfork::all_required().filter(|hardfork| *hardfork > Hardfork::Osaka)
+                    Hardfork::all_non_optional().filter(|hardfork| *hardfork > Hardfork::Osaka)
                 {
                     schedule.remove(hardfork.name());
                 }

@@ -8,7 +8,7 @@ use crate::{
 };
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use anyhow::{Context, ensure};
-use blockraft_api::{BackendError, ForkOpener, ForkTarget, async_trait};
+use blockraft_api::{ForkOpener, ForkTarget, RpcBackendError, async_trait};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock, Hardfork};
 use blockraft_upstream::{ForkBackend, ForkBlockSelector, UpstreamClient};
 use std::sync::Arc;
@@ -22,18 +22,18 @@ const UPSTREAM_CHANGE_ERROR: &str =
 /// Builds the genesis of a persistent fork that is reset to another block. It depends on no flag,
 /// so all members build equivalent ones.
 #[derive(Debug)]
-pub(super) struct PersistentForkOpener {
+pub(super) struct ForkResetGenesisBuilder {
     /// The genesis that this node started with.
     pub(super) genesis: ClusterGenesis,
 }
 
-impl PersistentForkOpener {
+impl ForkResetGenesisBuilder {
     async fn open_chain(
         &self,
         target: Option<ForkTarget>,
         current_backend: Option<ForkBackend>,
     ) -> anyhow::Result<(String, ForkBackend)> {
-        let (ForkTarget { url, number }, current_backend) = target
+        let (ForkTarget { url, block_number }, current_backend) = target
             .zip(current_backend)
             .context("a persistent fork cannot be reset to a chain that is not a fork")?;
         let upstream = current_backend.upstream();
@@ -44,7 +44,8 @@ impl PersistentForkOpener {
         let trusted = upstream.options().trusts_chain_id.then_some(expected);
         let open = |block| ForkedChain::open(upstream.clone(), block, trusted, None);
         let fork =
-            open(number.map_or(ForkBlockSelector::BelowHead(0), ForkBlockSelector::Number)).await?;
+            open(block_number.map_or(ForkBlockSelector::BelowHead(0), ForkBlockSelector::Number))
+                .await?;
         let got = fork.backend.origin().chain_id;
         ensure!(got == expected, "the upstream now has chain id {got}, not {expected}");
         let template = self.reconstruct_template(
@@ -84,7 +85,7 @@ impl PersistentForkOpener {
                 && fork.activation_in_config(&detected)
                     != fork.activation_in_config(&genesis.config)
         };
-        let has_explicit_hardfork = Hardfork::all_required().any(differs);
+        let has_explicit_hardfork = Hardfork::all_non_optional().any(differs);
         Ok(ForkGenesisTemplate {
             signers: accounts::derive_accounts(
                 DEV_MNEMONIC,
@@ -102,17 +103,17 @@ impl PersistentForkOpener {
 }
 
 #[async_trait]
-impl ForkOpener for PersistentForkOpener {
+impl ForkOpener for ForkResetGenesisBuilder {
     async fn open(
         &self,
         target: Option<ForkTarget>,
         current_backend: Option<ForkBackend>,
-    ) -> Result<(String, Option<ForkBackend>), BackendError> {
+    ) -> Result<(String, Option<ForkBackend>), RpcBackendError> {
         let (genesis, base) = self.open_chain(target, current_backend).await?;
         Ok((genesis, Some(base)))
     }
 
-    fn upstream_client(&self, _: &str) -> Result<Arc<UpstreamClient>, BackendError> {
+    fn upstream_client(&self, _: &str) -> Result<Arc<UpstreamClient>, RpcBackendError> {
         Err(UPSTREAM_CHANGE_ERROR.into())
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     DevnetStartupBanner, StartupBanner, account_lines, describe_block_source, suggested_transfer,
 };
-use crate::{accounts::DEV_MNEMONIC, system::output::shell_quote, version::VERSION};
+use crate::{accounts::DEV_MNEMONIC, system::terminal_output::shell_quote, version::VERSION};
 
 const SHOWN_ACCOUNT_COUNT_MAX: usize = 3;
 const NODE_LINE_COUNT_MAX: usize = 5;

@@ -8,7 +8,7 @@ use super::harness::{
     rpc_call, run_on_datadir, send_signal, signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
-use blockraft_primitives::limits::{DEVELOPMENT_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
+use blockraft_primitives::limits::{DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
 use blockraft_test_support::{ChildProcessGuard, http_get};
 use jsonrpsee::{
     core::client::ClientT, http_client::HttpClient, rpc_params, ws_client::WsClientBuilder,
@@ -104,7 +104,7 @@ async fn start_forwarder(members: &[&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
-    tokio::spawn(blockraft_rpc::run_forwarder(listener, addresses));
+    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, addresses));
     url
 }
 
@@ -347,8 +347,9 @@ async fn shared_rpc_endpoint_adopts_the_request_size_limit_of_its_chain() {
     for url in [&net.nodes[0].url, net.cluster_url.as_ref().unwrap()] {
         eventually("a refusal names the limit", OPERATION_TIMEOUT, async || {
             let (_, refusal) =
-                send_raw_http(url, &headers_with_length(DEVELOPMENT_MESSAGE_BYTES_MAX + 1)).await?;
-            refusal.contains(&DEVELOPMENT_MESSAGE_BYTES_MAX.to_string()).then_some(())
+                send_raw_http(url, &headers_with_length(DEVELOPMENT_RPC_MESSAGE_BYTES_MAX + 1))
+                    .await?;
+            refusal.contains(&DEVELOPMENT_RPC_MESSAGE_BYTES_MAX.to_string()).then_some(())
         })
         .await;
         let long = raw_post_request("", "", "eth_chainId", RPC_REQUEST_BYTES_MAX as usize + 1);

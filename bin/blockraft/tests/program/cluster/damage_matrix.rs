@@ -9,7 +9,7 @@
 mod damage_cases;
 mod fixture;
 
-use blockraft_test_support::ForeignFileCanaries;
+use blockraft_test_support::CanaryFiles;
 use damage_cases::{DamageCase, DamageKind, copy_tree, link_to_volume, list_files};
 use fixture::{DamageFixture, FixtureNode, restore_backup, run_command_on_path};
 use std::{
@@ -116,7 +116,7 @@ fn check_damaged_directory(
     for name in ["log", "chain", "state-00"] {
         link_to_volume(&restored, name);
     }
-    let foreign = [&data, &restored].map(|folder| ForeignFileCanaries::plant(folder));
+    let foreign = [&data, &restored].map(|folder| CanaryFiles::plant(folder));
     let originals = case.apply(&data, &scratch.join("originals"));
     let before = list_files(&data);
 
@@ -153,7 +153,7 @@ fn check_damaged_directory(
     let node = fixture.start_node(&data).map_err(after)?;
     fixture.expect_all_results(&node).and_then(|()| FixtureNode::stop(node)).map_err(after)?;
     run_command_on_path(&["db", "scrub", "--datadir"], &data).map_err(after)?;
-    foreign.iter().try_for_each(ForeignFileCanaries::verify_intact)
+    foreign.iter().try_for_each(CanaryFiles::verify_intact)
 }
 
 /// Verifies and restores a damaged backup, and adds to it if it is a folder. A node runs over
@@ -166,7 +166,7 @@ fn check_damaged_backup(
 ) -> Result<(), String> {
     let backups = scratch.join("backups");
     copy_tree(&fixture.backups(), &backups);
-    let foreign = ForeignFileCanaries::plant(&backups);
+    let foreign = CanaryFiles::plant(&backups);
     let originals = case.apply(&backups, &scratch.join("originals"));
     let backup = backups.join(case.file.iter().next().unwrap());
     let verify = || run_command_on_path(&["snapshot", "verify"], &backup);

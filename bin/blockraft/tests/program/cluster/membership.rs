@@ -9,7 +9,7 @@ use crate::cluster::{
     },
 };
 use alloy_primitives::{Address, B256};
-use blockraft_node::operator::OperatorRequestError;
+use blockraft_node::operator_api::OperatorRequestError;
 use blockraft_test_support::WAIT_TIMEOUT;
 use serde_json::{Value, json};
 use std::{

@@ -346,7 +346,7 @@ fn observe_data_directory(folder: &Path) -> Value {
     let datadir = folder.join("data");
     let (cluster_id, settings) = {
         let store = blockraft_storage::Store::open(&datadir).unwrap();
-        (store.identity().cluster_id, format!("{:?}", store.settings().record()))
+        (store.identity().cluster_id, format!("{:?}", store.settings().stored_form()))
     };
     let mut survey = run_on_datadir(&datadir, &["recover"]).unwrap();
     // Each attempt of `recover` begins a new term.

@@ -7,7 +7,7 @@ use crate::cluster::harness::{
 };
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use std::{
     env, fs,
@@ -38,7 +38,7 @@ pub(super) fn release_binary(commit: &str) -> Option<PathBuf> {
         assert!(program.is_file(), "BLOCKRAFT_PREVIOUS: {} does not exist", program.display());
         return Some(program);
     }
-    let program = suite_packs::test_cache_path(&format!("releases/blockraft-{commit}"))
+    let program = test_suite_archives::test_cache_path(&format!("releases/blockraft-{commit}"))
         .filter(|path| path.is_file());
     if program.is_none() {
         let build = format!("tests/compat/build-release.sh {commit}");

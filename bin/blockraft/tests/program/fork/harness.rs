@@ -36,7 +36,7 @@ pub(super) struct DevNode {
 }
 
 impl DevNode {
-    /// Starts `blockraft` with the arguments in `member_command_line`, using `folder` as working
+    /// Starts `blockraft` with the arguments in `command_line`, using `folder` as working
     /// and home directory. Returns the process's full output as the error if it fails to start.
     pub(super) fn try_start(folder: &TempDir, command_line: &str) -> Result<Self, String> {
         let port = reserve_ports(1);

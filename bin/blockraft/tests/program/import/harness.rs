@@ -1,6 +1,6 @@
 //! Unpacks the public test chains, and runs `blockraft import` and `blockraft export`.
 
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -37,7 +37,9 @@ pub(crate) fn post_merge_chain(target: &Path) -> Option<PublicChain> {
 /// Unpacks one folder of a test pack, and returns its path. If the pack is not on this machine,
 /// reports the skip and returns `None`.
 fn unpack_folder(pack: &str, folder: &str, target: &Path) -> Option<PathBuf> {
-    suite_packs::unpack_suite_files(pack, target, |name| Path::new(name).starts_with(folder))?;
+    test_suite_archives::unpack_suite_files(pack, target, |name| {
+        Path::new(name).starts_with(folder)
+    })?;
     Some(target.join(folder))
 }
 

@@ -4,7 +4,7 @@
 use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity};
 use crate::cluster::harness::{parse_quantity, run_on_datadir};
 use alloy_primitives::B256;
-use blockraft_rpc::{BlockParamLocation, DeclaredMethod, ForkRoute, declared_methods};
+use blockraft_rpc::{BlockParamLocation, DeclaredRpcMethod, ForkRpcRouting, declared_rpc_methods};
 use blockraft_test_support::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -67,15 +67,15 @@ impl CounterChain {
         node.transact(&json!({ "to": self.counter, "value": "0x1" }));
     }
 
-    fn methods_with_block_param(&self) -> impl Iterator<Item = DeclaredMethod> {
-        declared_methods().filter(|method| {
+    fn methods_with_block_param(&self) -> impl Iterator<Item = DeclaredRpcMethod> {
+        declared_rpc_methods().filter(|method| {
             method.declaration.block_param != BlockParamLocation::None
                 && (self.is_anvil || !ANVIL_ONLY_METHODS.contains(&method.name))
         })
     }
 
     /// Returns the parameters of a method, with `block` at the position given by its declaration.
-    fn params_at_block(&self, method: &DeclaredMethod, block: Value) -> Value {
+    fn params_at_block(&self, method: &DeclaredRpcMethod, block: Value) -> Value {
         let counter = &self.counter;
         let call = json!({ "to": self.counter, "gas": "0x80000" });
         let tracer = json!({ "tracer": "callTracer" });
@@ -135,7 +135,7 @@ impl CounterChain {
     }
 
     /// Calls a method at `block`. For `eth_newFilter`, returns the logs of the new filter.
-    fn query(&self, node: &RunningNode, method: &DeclaredMethod, block: Value) -> RpcOutcome {
+    fn query(&self, node: &RunningNode, method: &DeclaredRpcMethod, block: Value) -> RpcOutcome {
         let result = node.try_call(method.name, self.params_at_block(method, block))?;
         if method.name == "eth_newFilter" {
             return node.try_call("eth_getFilterLogs", json!([result]));
@@ -154,7 +154,7 @@ impl CounterChain {
     fn check_pending(
         &self,
         node: &RunningNode,
-        is_exempt: impl Fn(&DeclaredMethod, &RpcOutcome) -> bool,
+        is_exempt: impl Fn(&DeclaredRpcMethod, &RpcOutcome) -> bool,
     ) -> Vec<String> {
         let number = node.head_number() + 1;
         let parent = node.block("latest");
@@ -172,7 +172,7 @@ impl CounterChain {
     fn compare_pending(
         &self,
         outcomes: &PendingOutcomes,
-        is_exempt: impl Fn(&DeclaredMethod, &RpcOutcome) -> bool,
+        is_exempt: impl Fn(&DeclaredRpcMethod, &RpcOutcome) -> bool,
     ) -> Vec<String> {
         let PendingOutcomes { parent, pending, latest, next } = outcomes;
         let mut failures = Vec::new();
@@ -230,7 +230,7 @@ impl CounterChain {
         node: &RunningNode,
         source: &RunningNode,
         number: u64,
-        is_acceptable: impl Fn(&DeclaredMethod, &RpcOutcome, &RpcOutcome) -> bool,
+        is_acceptable: impl Fn(&DeclaredRpcMethod, &RpcOutcome, &RpcOutcome) -> bool,
     ) -> Vec<String> {
         let tags =
             BLOCK_TAGS.into_iter().filter(|tag| node.block(tag)["number"] == hex_quantity(number));
@@ -239,7 +239,7 @@ impl CounterChain {
         let mut failures = Vec::new();
         for method in self.methods_with_block_param() {
             let mut block_ids = Vec::new();
-            if method.declaration.fork_route == ForkRoute::EncodedBlock {
+            if method.declaration.fork_route == ForkRpcRouting::EncodedBlock {
                 block_ids.push(source.call("debug_getRawBlock", json!([hash])));
             } else {
                 if takes_block_number(&method) {
@@ -264,14 +264,14 @@ impl CounterChain {
     }
 }
 
-fn takes_block_number(method: &DeclaredMethod) -> bool {
+fn takes_block_number(method: &DeclaredRpcMethod) -> bool {
     let by_hash = ["debug_intermediateRoots", "debug_storageRangeAt", "testing_buildBlockV1"];
     !method.name.contains("Hash")
         && !by_hash.contains(&method.name)
-        && method.declaration.fork_route != ForkRoute::EncodedBlock
+        && method.declaration.fork_route != ForkRpcRouting::EncodedBlock
 }
 
-fn takes_block_hash(method: &DeclaredMethod) -> bool {
+fn takes_block_hash(method: &DeclaredRpcMethod) -> bool {
     let by_number = ["eth_feeHistory", "ots_getBlockDetails", "ots_getBlockTransactions"];
     !method.name.contains("Number")
         && !by_number.contains(&method.name)
@@ -315,7 +315,7 @@ fn fails_with(outcome: &RpcOutcome, texts: &[&str]) -> bool {
     outcome.as_ref().is_err_and(|error| texts.iter().any(|text| error.contains(text)))
 }
 
-fn is_same_result(_: &DeclaredMethod, got: &RpcOutcome, expected: &RpcOutcome) -> bool {
+fn is_same_result(_: &DeclaredRpcMethod, got: &RpcOutcome, expected: &RpcOutcome) -> bool {
     got.is_ok() && got == expected
 }
 
@@ -350,9 +350,9 @@ fn pending_names_the_next_block_on_a_fork() {
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
         let fork = RunningNode::start(chain.home.path(), &command_line);
         let is_documented =
-            |method: &DeclaredMethod, got: &RpcOutcome| match method.declaration.fork_route {
-                ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
-                ForkRoute::StateEnumeration => fails_with(got, &["a fork cannot list"]),
+            |method: &DeclaredRpcMethod, got: &RpcOutcome| match method.declaration.fork_route {
+                ForkRpcRouting::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
+                ForkRpcRouting::StateEnumeration => fails_with(got, &["a fork cannot list"]),
                 _ => false,
             };
         // The head is first the forked block, and then a block above it.
@@ -392,8 +392,9 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
         let fork = RunningNode::start(chain.home.path(), &command_line);
         // Otterscan's results are composed from other methods, and agree in the common fields.
-        let agrees = |method: &DeclaredMethod, got: &RpcOutcome, expected: &RpcOutcome| {
-            let is_composed = matches!(method.declaration.fork_route, ForkRoute::OtterscanBlock(_));
+        let agrees = |method: &DeclaredRpcMethod, got: &RpcOutcome, expected: &RpcOutcome| {
+            let is_composed =
+                matches!(method.declaration.fork_route, ForkRpcRouting::OtterscanBlock(_));
             is_same_result(method, got, expected)
                 || (is_composed && is_equal_except_sealed_fields(got, expected))
         };
@@ -403,7 +404,7 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
                 // The result has a state root, which is not Ethereum's on a fork.
                 "eth_simulateV1" => is_equal_except_sealed_fields(got, expected),
                 "testing_buildBlockV1" => got.is_ok(),
-                _ if method.declaration.fork_route == ForkRoute::StateEnumeration => {
+                _ if method.declaration.fork_route == ForkRpcRouting::StateEnumeration => {
                     fails_with(got, &["a fork cannot list"])
                 }
                 _ => agrees(method, got, expected),
@@ -419,8 +420,8 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
         chain.increment_counter(&fork);
         failures.extend(chain.compare_block_ids(&fork, &fork, 4, |method, got, expected| {
             match method.declaration.fork_route {
-                ForkRoute::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
-                ForkRoute::StateEnumeration => fails_with(got, &["a fork cannot list"]),
+                ForkRpcRouting::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
+                ForkRpcRouting::StateEnumeration => fails_with(got, &["a fork cannot list"]),
                 _ => is_same_result(method, got, expected),
             }
         }));
@@ -444,7 +445,7 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
         });
         follower
     };
-    let agrees = |method: &DeclaredMethod, got: &RpcOutcome, expected: &RpcOutcome| {
+    let agrees = |method: &DeclaredRpcMethod, got: &RpcOutcome, expected: &RpcOutcome| {
         is_same_result(method, got, expected) || is_missing_test_method(got)
     };
     let mut follower = follow("");

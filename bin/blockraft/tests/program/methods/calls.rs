@@ -9,7 +9,7 @@ use alloy_eips::eip7702::Authorization;
 use alloy_primitives::{B256, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_rpc::{BlockParamLocation, declared_methods};
+use blockraft_rpc::{BlockParamLocation, declared_rpc_methods};
 use serde_json::{Value, json};
 use std::fs;
 
@@ -36,7 +36,7 @@ fn call_methods() -> Vec<&'static str> {
         types.contains("TransactionArgs") || types.contains("simulate::SimulatePayload")
     };
     let methods =
-        declared_methods().filter(|it| it.declaration.block_param != BlockParamLocation::None);
+        declared_rpc_methods().filter(|it| it.declaration.block_param != BlockParamLocation::None);
     methods.filter(|it| takes_request(it.params_type)).map(|it| it.name).collect()
 }
 

@@ -26,7 +26,7 @@ impl Deref for RunningNode {
 }
 
 impl RunningNode {
-    /// Starts `blockraft` with the arguments in `member_command_line`, with `home` as working and
+    /// Starts `blockraft` with the arguments in `command_line`, with `home` as working and
     /// home directory.
     pub(super) fn start(home: &Path, command_line: &str) -> Self {
         Self::start_with_env(home, command_line, &[])

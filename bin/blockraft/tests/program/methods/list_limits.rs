@@ -2,7 +2,7 @@
 
 use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures};
 use alloy_primitives::B256;
-use blockraft_rpc::{DeclaredMethod, MethodAccess, declared_methods};
+use blockraft_rpc::{DeclaredRpcMethod, RpcMethodCredential, declared_rpc_methods};
 use serde_json::json;
 
 /// The number of items in an oversized list. Each takes two to four bytes of JSON.
@@ -76,10 +76,12 @@ pub(super) fn list_templates(method: &str) -> Vec<(String, &'static str)> {
 }
 
 /// Returns the methods of the public port that have a list in their parameters.
-pub(super) fn methods_with_lists() -> impl Iterator<Item = DeclaredMethod> {
-    declared_methods().filter(|method| {
-        matches!(method.declaration.access, MethodAccess::Public | MethodAccess::TestKey)
-            && LIST_TYPE_MARKERS.iter().any(|name| method.params_type.contains(name))
+pub(super) fn methods_with_lists() -> impl Iterator<Item = DeclaredRpcMethod> {
+    declared_rpc_methods().filter(|method| {
+        matches!(
+            method.declaration.access,
+            RpcMethodCredential::Public | RpcMethodCredential::TestKey
+        ) && LIST_TYPE_MARKERS.iter().any(|name| method.params_type.contains(name))
     })
 }
 
@@ -118,10 +120,10 @@ fn flood_of_items_is_refused_by_every_method_with_a_list() {
 fn declared_list_limit_admits_its_count_and_refuses_one_more() {
     let home = tempfile::tempdir().unwrap();
     let node = RunningNode::start(home.path(), "anvil");
-    for method in declared_methods() {
+    for method in declared_rpc_methods() {
         // A limit on all lists together is above that on each of them.
         for (limit, (template, _)) in
-            method.declaration.list_limits.iter().take(2).zip(list_templates(method.name))
+            method.declaration.param_list_limits.iter().take(2).zip(list_templates(method.name))
         {
             for count in [limit.count_max, limit.count_max + 1] {
                 // Items that do not decode keep the method from running.

@@ -10,11 +10,11 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::limits::{
     RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALUE_COUNT_BASE, RPC_SIMULATED_CALL_COUNT_MAX,
 };
-use blockraft_rpc::{MethodAccess, declared_methods};
+use blockraft_rpc::{RpcMethodCredential, declared_rpc_methods};
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The weights of a JSON item, array and object towards a parameter's size limit, as in
-/// `crates/rpc/src/methods/list_limits.rs`.
+/// `crates/rpc/src/methods/param_array_limits.rs`.
 type JsonWeights = [usize; 3];
 const TYPED_WEIGHTS: JsonWeights = [1, 2, 3];
 const SINGLE_VALUE_WEIGHTS: JsonWeights = [2, 4, 14];
@@ -168,12 +168,14 @@ fn list_in_place_of_any_type_of_parameter_takes_bounded_memory() {
     let (_upstream, mut fork) = start_fork(home.path());
     let params = format!("[[{}]]", longest_admitted_list(COSTLIEST_ITEM, TYPED_WEIGHTS));
     let mut tried = BTreeSet::new();
-    for method in declared_methods() {
+    for method in declared_rpc_methods() {
         let types = method.params_type.replace("FreeFormParam<serde_json::value::Value>", "");
         assert!(!types.contains("value::Value"), "{} needs `FreeForm`", method.name);
         let first_type = types.split(',').next().unwrap().to_owned();
-        let is_served =
-            matches!(method.declaration.access, MethodAccess::Public | MethodAccess::TestKey);
+        let is_served = matches!(
+            method.declaration.access,
+            RpcMethodCredential::Public | RpcMethodCredential::TestKey
+        );
         if is_served && tried.insert(first_type) {
             fork.measure_call(method.name, &params);
         }

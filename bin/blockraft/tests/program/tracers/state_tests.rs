@@ -9,7 +9,7 @@ use alloy_consensus::TxLegacy;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_primitives::Hardfork;
-use blockraft_test_support::suite_packs;
+use blockraft_test_support::test_suite_archives;
 use rand::{Rng, rngs::SmallRng, seq::IteratorRandom};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -42,17 +42,18 @@ fn tracers_agree_on_public_state_tests_on_every_hardfork() {
         let is_drawn = keccak256(format!("{salt}{name}"))[0].is_multiple_of(SAMPLE_INTERVAL);
         name.contains("/state_tests/") && name.ends_with(".json") && is_drawn
     };
-    let Some(files) = suite_packs::stream_suite_files("eest-state.tar.zst", is_sampled) else {
+    let Some(files) = test_suite_archives::stream_suite_files("eest-state.tar.zst", is_sampled)
+    else {
         return;
     };
     let files = files.filter(|(_, content)| content.len() <= FILE_BYTES_MAX);
     let mut cases: Vec<_> = files
         .filter_map(|(name, content)| StateTestCase::choose_from_file(name, &content, &mut rng))
         .collect();
-    for (case, hardfork) in cases.iter_mut().zip(Hardfork::all_required().cycle()) {
+    for (case, hardfork) in cases.iter_mut().zip(Hardfork::all_non_optional().cycle()) {
         case.hardforks[1] = Some(hardfork);
     }
-    for hardfork in Hardfork::all_required() {
+    for hardfork in Hardfork::all_non_optional() {
         let chain = TracedNode::start(hardfork, BTreeMap::new());
         let matching_cases = cases.iter().filter(|case| case.hardforks.contains(&Some(hardfork)));
         let traced_count = matching_cases.filter(|case| case.check_traces(&chain)).count();

@@ -6,9 +6,9 @@ use crate::{
         balance_reads::BalanceReadTracker,
         create_collision::{self, storage_prevents_creation},
         database::{DatabaseError, to_account_info},
+        execution_timeout::TxExecutionTimer,
         instructions::InstrumentedDatabase,
         value_transfer::{ValueTransferResult, ValueTransferRules},
-        watchdog::TxTimer,
     },
     state::cached_state::CachedBlockState,
 };
@@ -26,7 +26,7 @@ use std::fmt;
 /// revm's database for a block that runs serially.
 pub(super) struct SerialRunnerDatabase<'a> {
     pub(super) state: CachedBlockState<'a>,
-    pub(super) timer: TxTimer,
+    pub(super) timer: TxExecutionTimer,
     /// The block access list being built; `None` before Amsterdam.
     pub(super) access_list: Option<BlockAccessListBuilder>,
     /// The error of the first failed state read. It is kept here because alloy-evm converts errors
@@ -51,7 +51,7 @@ impl<'a> SerialRunnerDatabase<'a> {
     pub(super) fn new(
         state: CachedBlockState<'a>,
         hardfork: SpecId,
-        timer: TxTimer,
+        timer: TxExecutionTimer,
         tx_count: usize,
     ) -> Self {
         let access_list = (hardfork >= SpecId::AMSTERDAM)
@@ -65,7 +65,7 @@ impl<'a> SerialRunnerDatabase<'a> {
     pub(super) fn start_step(&mut self, step: u64) {
         self.timer.restart();
         if let Some(bal) = &mut self.access_list {
-            bal.start_step(step);
+            bal.set_block_access_index(step);
         }
     }
 
@@ -143,7 +143,7 @@ impl Database for SerialRunnerDatabase<'_> {
 }
 
 impl InstrumentedDatabase for SerialRunnerDatabase<'_> {
-    fn timer(&self) -> &TxTimer {
+    fn timer(&self) -> &TxExecutionTimer {
         &self.timer
     }
 

@@ -2,9 +2,10 @@
 //!
 //! Solidity locates a mapping entry by hashing 64 bytes: the key and the mapping's slot number.
 //! Contracts read the same entry several times, and adjacent transactions call the same contracts.
-//! Each thread caches the most recent hashes and some [predicted](crate::evm::prefetch) ones, few
-//! enough to stay in the L1 cache. A larger second-level cache serves calls with the same input,
-//! which hash the same hundreds of keys and cannot run in parallel if they write the same slots.
+//! Each thread caches the most recent hashes and some
+//! [predicted](crate::evm::keccak_ecrecover_precomputation) ones, few enough to stay in the L1
+//! cache. A larger second-level cache serves calls with the same input, which hash the same
+//! hundreds of keys and cannot run in parallel if they write the same slots.
 
 use super::{BlockInstructionContext, InstrumentedDatabase};
 use crate::rwset::FIBONACCI_HASH_MULTIPLIER;
@@ -21,7 +22,7 @@ use std::cell::RefCell;
 
 /// The 64 bytes that Solidity hashes to locate a mapping entry: the key and the mapping's slot
 /// number.
-pub(crate) type MappingPreimage = [u8; 64];
+pub(crate) type MappingSlotPreimage = [u8; 64];
 
 /// Size of a thread's first-level cache of keccak256 results, a power of two.
 const FIRST_LEVEL_CACHE_LEN: usize = 64;
@@ -35,11 +36,11 @@ const SECOND_LEVEL_SET_COUNT: usize = 2048;
 const RECORDED_MISSES_MAX: usize = 16;
 
 struct MappingKeccakCache {
-    first_level: Box<[(MappingPreimage, B256)]>,
+    first_level: Box<[(MappingSlotPreimage, B256)]>,
     /// The second-level cache of keccak256 results, in two-way sets. The newer entry of each set
     /// comes first.
-    second_level: Box<[[(MappingPreimage, B256); 2]]>,
-    misses: Vec<MappingPreimage>,
+    second_level: Box<[[(MappingSlotPreimage, B256); 2]]>,
+    misses: Vec<MappingSlotPreimage>,
 }
 
 thread_local! {
@@ -52,7 +53,7 @@ thread_local! {
 
 /// Inserts the predicted keccak256 hashes of Solidity mapping entries into this thread's cache.
 pub(crate) fn cache_predicted_hashes<'a>(
-    hashes: impl Iterator<Item = (&'a MappingPreimage, B256)>,
+    hashes: impl Iterator<Item = (&'a MappingSlotPreimage, B256)>,
 ) {
     KECCAK_CACHE.with_borrow_mut(|cache| {
         hashes.for_each(|(preimage, hash)| {
@@ -62,7 +63,7 @@ pub(crate) fn cache_predicted_hashes<'a>(
 }
 
 /// Calls `on_miss` with each recorded miss of this thread's keccak256 cache since the last call.
-pub(crate) fn drain_cache_misses(on_miss: impl FnMut(&MappingPreimage)) {
+pub(crate) fn drain_cache_misses(on_miss: impl FnMut(&MappingSlotPreimage)) {
     KECCAK_CACHE.with_borrow_mut(|cache| {
         cache.misses.iter().for_each(on_miss);
         cache.misses.clear();
@@ -90,7 +91,7 @@ pub(crate) fn keccak_with_cache<DB: InstrumentedDatabase>(
     }
     let hash = {
         let message = interpreter.memory.slice_len(offset, len);
-        let preimage = <&MappingPreimage>::try_from(&*message);
+        let preimage = <&MappingSlotPreimage>::try_from(&*message);
         preimage.map_or_else(|_| keccak256_single(&*message), hash_preimage_cached)
     };
     let [_] = interpreter.stack.popn().expect("two were seen above");
@@ -99,7 +100,7 @@ pub(crate) fn keccak_with_cache<DB: InstrumentedDatabase>(
 }
 
 /// Returns the hash of a mapping entry's preimage, from this thread's cache if possible.
-pub(crate) fn hash_preimage_cached(preimage: &MappingPreimage) -> B256 {
+pub(crate) fn hash_preimage_cached(preimage: &MappingSlotPreimage) -> B256 {
     KECCAK_CACHE.with_borrow_mut(|cache| {
         let position = cache_position(preimage);
         let (cached_preimage, hash) = &mut cache.first_level[position % FIRST_LEVEL_CACHE_LEN];
@@ -122,25 +123,25 @@ pub(crate) fn hash_preimage_cached(preimage: &MappingPreimage) -> B256 {
 }
 
 /// Returns the initial value of a cache entry: the all-zero key and its hash.
-fn initial_cache_entry() -> (MappingPreimage, B256) {
-    ([0; _], keccak256_single([0; size_of::<MappingPreimage>()]))
+fn initial_cache_entry() -> (MappingSlotPreimage, B256) {
+    ([0; _], keccak256_single([0; size_of::<MappingSlotPreimage>()]))
 }
 
 /// Compares two preimages word by word, which avoids a call of `memcmp`.
-fn preimages_equal(left: &MappingPreimage, right: &MappingPreimage) -> bool {
+fn preimages_equal(left: &MappingSlotPreimage, right: &MappingSlotPreimage) -> bool {
     preimage_words(left)
         .zip(preimage_words(right))
         .fold(0, |differs, (left, right)| differs | (left ^ right))
         == 0
 }
 
-fn preimage_words(preimage: &MappingPreimage) -> impl Iterator<Item = u64> {
+fn preimage_words(preimage: &MappingSlotPreimage) -> impl Iterator<Item = u64> {
     preimage.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word))
 }
 
 /// Returns the cache position of a preimage, which the caller reduces modulo the cache's length.
 /// Most preimages differ in an address or in a small number.
-fn cache_position(preimage: &MappingPreimage) -> usize {
+fn cache_position(preimage: &MappingSlotPreimage) -> usize {
     let mixed = preimage_words(preimage).fold(0_u64, |mixed, word| mixed.rotate_left(9) ^ word);
     (mixed.wrapping_mul(FIBONACCI_HASH_MULTIPLIER) >> 40) as usize
 }
@@ -153,12 +154,13 @@ mod tests {
     #[test]
     fn keccak_cache_distinguishes_colliding_and_similar_preimages() {
         let preimage = |number: usize| {
-            let mut preimage = [0; size_of::<MappingPreimage>()];
-            preimage[number % size_of::<MappingPreimage>()] =
-                (number / size_of::<MappingPreimage>()) as u8;
+            let mut preimage = [0; size_of::<MappingSlotPreimage>()];
+            preimage[number % size_of::<MappingSlotPreimage>()] =
+                (number / size_of::<MappingSlotPreimage>()) as u8;
             preimage
         };
-        let keys: Vec<MappingPreimage> = (0..4 * SECOND_LEVEL_SET_COUNT).map(preimage).collect();
+        let keys: Vec<MappingSlotPreimage> =
+            (0..4 * SECOND_LEVEL_SET_COUNT).map(preimage).collect();
         // Windows that overlap, so that keys are found in either place of a pair, and in none.
         for preimage in
             keys.windows(SECOND_LEVEL_SET_COUNT).step_by(SECOND_LEVEL_SET_COUNT / 4).flatten()
@@ -169,14 +171,14 @@ mod tests {
 
     #[test]
     fn keccak_cache_holds_two_preimages_that_map_to_the_same_bucket() {
-        let preimage = |number: u64| -> MappingPreimage {
+        let preimage = |number: u64| -> MappingSlotPreimage {
             std::array::from_fn(|at| number.to_be_bytes().get(at).copied().unwrap_or(1))
         };
         let place = cache_position(&preimage(0)) % SECOND_LEVEL_SET_COUNT;
         let keys = (0..)
             .map(preimage)
             .filter(|preimage| cache_position(preimage) % SECOND_LEVEL_SET_COUNT == place);
-        let keys: Vec<MappingPreimage> = keys.take(2).collect();
+        let keys: Vec<MappingSlotPreimage> = keys.take(2).collect();
         keys.iter()
             .for_each(|preimage| assert_eq!(hash_preimage_cached(preimage), keccak256(preimage)));
         // A recomputed hash would not have the mark.

@@ -4,8 +4,8 @@
 use super::new_instrumented_evm;
 use crate::{
     evm::{
-        block_instructions::new_base_evm, database::ParentBlock,
-        recording_database::ReadRecordingDatabase, watchdog::TxTimer,
+        database::ParentBlock, execution_timeout::TxExecutionTimer, opcode_overrides::new_base_evm,
+        recording_database::ReadRecordingDatabase,
     },
     state::cached_state::CachedBlockState,
 };
@@ -102,7 +102,8 @@ fn custom_instructions_match_revm_on_random_contracts() {
         };
         let parent = ParentBlock::from_child_header(&Header::default());
         let state = RefCell::new(CachedBlockState::new(&state, parent, None, 1));
-        let database = || ReadRecordingDatabase::new(&state, SpecId::default(), TxTimer::default());
+        let database =
+            || ReadRecordingDatabase::new(&state, SpecId::default(), TxExecutionTimer::default());
         let mut env: EvmEnv = EvmEnv::default();
         env.block_env.gas_limit = 30_000_000;
         env.block_env.difficulty = U256::ZERO;

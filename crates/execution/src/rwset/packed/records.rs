@@ -8,7 +8,7 @@ use blockraft_primitives::{Account, AccountChange};
 
 /// A transaction's read and write of one account or slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PackedAccessRecord<'a> {
+pub(crate) enum PackedStateAccess<'a> {
     Account(PackedAccountRecord<'a>),
     /// A storage slot of the account in the preceding account record.
     Slot(PackedSlotRecord<'a>),
@@ -350,7 +350,7 @@ impl PackedReadWriteSet {
     /// Decodes a packed read/write set received from another member. Returns `None` if the bytes
     /// are malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut records = PackedRecordCursor(bytes.get(SET_HEADER_LEN..)?);
+        let mut records = ReadWriteSetCursor(bytes.get(SET_HEADER_LEN..)?);
         while !records.0.is_empty() {
             let account = records.next_account().filter(PackedAccountRecord::is_well_formed)?;
             while let Some(slot) = records.next_slot() {
@@ -366,14 +366,14 @@ impl PackedReadWriteSet {
     /// Returns the read/write set's account and slot records, in the order of the transaction's
     /// reads.
     #[inline]
-    pub(crate) fn records(&self) -> PackedRecordCursor<'_> {
-        PackedRecordCursor(&self.0[SET_HEADER_LEN..])
+    pub(crate) fn records(&self) -> ReadWriteSetCursor<'_> {
+        ReadWriteSetCursor(&self.0[SET_HEADER_LEN..])
     }
 
     /// Returns whether the set has a relaxed read of the sender ([`StateRead::Sender`]).
     pub(crate) fn has_sender_read(&self) -> bool {
         self.records().any(
-            |record| matches!(record, PackedAccessRecord::Account(account) if account.is_sender()),
+            |record| matches!(record, PackedStateAccess::Account(account) if account.is_sender()),
         )
     }
 
@@ -399,9 +399,9 @@ impl PackedReadWriteSet {
 
 /// A cursor over the remaining records of a packed read/write set. Reading an account and then its
 /// slots is faster than using the iterator.
-pub(crate) struct PackedRecordCursor<'a>(&'a [u8]);
+pub(crate) struct ReadWriteSetCursor<'a>(&'a [u8]);
 
-impl<'a> PackedRecordCursor<'a> {
+impl<'a> ReadWriteSetCursor<'a> {
     /// Consumes and returns the next record if it is an account record.
     #[inline]
     pub(crate) fn next_account(&mut self) -> Option<PackedAccountRecord<'a>> {
@@ -433,11 +433,11 @@ impl<'a> PackedRecordCursor<'a> {
     }
 }
 
-impl<'a> Iterator for PackedRecordCursor<'a> {
-    type Item = PackedAccessRecord<'a>;
+impl<'a> Iterator for ReadWriteSetCursor<'a> {
+    type Item = PackedStateAccess<'a>;
 
-    fn next(&mut self) -> Option<PackedAccessRecord<'a>> {
-        let account = self.next_account().map(PackedAccessRecord::Account);
-        account.or_else(|| self.next_slot().map(PackedAccessRecord::Slot))
+    fn next(&mut self) -> Option<PackedStateAccess<'a>> {
+        let account = self.next_account().map(PackedStateAccess::Account);
+        account.or_else(|| self.next_slot().map(PackedStateAccess::Slot))
     }
 }

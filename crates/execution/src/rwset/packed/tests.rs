@@ -46,11 +46,11 @@ fn packed_read_write_set_stores_each_write_with_the_read_of_the_same_account_or_
     let reservation = TxGasReservation { gas_limit: 7, blob_gas: 8 };
     let rwset = ReadWriteSetPacker::new(MINER).pack(reservation, &reads, &[2], &mut writes);
     let decoded = rwset.records().map(|record| match record {
-        PackedAccessRecord::Account(account) => {
+        PackedStateAccess::Account(account) => {
             let account_write = (account.change(), account.balance_delta());
             (*account.address(), account.read(), account.is_intra_block_read(), Ok(account_write))
         }
-        PackedAccessRecord::Slot(slot) => {
+        PackedStateAccess::Slot(slot) => {
             let read = StateRead::Slot(TOKEN, slot.slot(), slot.old_value());
             (TOKEN, Some(read), slot.is_intra_block_read(), Err(slot.new_value()))
         }
@@ -100,7 +100,7 @@ fn packed_read_write_set_is_independent_of_write_order() {
             )
         };
         let rwset = pack(&accounts);
-        let is_written = |record: PackedAccessRecord<'_>| matches!(record, PackedAccessRecord::Slot(slot) if slot.new_value().is_some());
+        let is_written = |record: PackedStateAccess<'_>| matches!(record, PackedStateAccess::Slot(slot) if slot.new_value().is_some());
         let written = rwset.records().filter(|record| is_written(*record)).count() as u64;
         assert_eq!(written, count * count);
         accounts.reverse();

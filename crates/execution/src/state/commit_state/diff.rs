@@ -1,6 +1,6 @@
 //! Converts the committed changes into the block's state diff.
 
-use super::{CommittedBlockState, changes::BlockStateChanges, read_parent_slot};
+use super::{CommittedBlockState, block_changes::BlockStateChanges, read_parent_slot};
 use crate::{
     evm::{code_cache::load_bytecode, database::DatabaseError},
     state::diff_sorting::sort_account_diffs,

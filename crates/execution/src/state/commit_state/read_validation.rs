@@ -2,14 +2,14 @@
 //! pass over the records, because nearly every outcome is valid.
 
 use super::{
-    CommittedBlockState, FEE_RECIPIENT_POSITION, changes::BlockStateChanges,
-    position_index::HashIndexProbe,
+    CommittedBlockState, FEE_RECIPIENT_POSITION, block_changes::BlockStateChanges,
+    list_hash_index::HashIndexProbe,
 };
 use crate::{
     evm::database::DatabaseError,
     rwset::{
         StateRead,
-        packed::{PackedAccountRecord, PackedReadWriteSet, PackedRecordCursor, PackedSlotRecord},
+        packed::{PackedAccountRecord, PackedReadWriteSet, PackedSlotRecord, ReadWriteSetCursor},
     },
 };
 use alloy_primitives::{Address, U256};
@@ -46,7 +46,7 @@ impl CommittedBlockState<'_> {
     fn commit_records(
         &self,
         changes: &mut BlockStateChanges,
-        mut records: PackedRecordCursor<'_>,
+        mut records: ReadWriteSetCursor<'_>,
     ) -> Result<bool, DatabaseError> {
         while let Some(account) = records.next_account() {
             let probe = changes.find_account(account.address());
@@ -71,7 +71,7 @@ impl CommittedBlockState<'_> {
         changes: &mut BlockStateChanges,
         probe: HashIndexProbe,
         account: &PackedAccountRecord<'_>,
-        records: &mut PackedRecordCursor<'_>,
+        records: &mut ReadWriteSetCursor<'_>,
     ) -> Result<bool, DatabaseError> {
         if !self.is_account_valid(changes, account, true)? {
             return Ok(false);
@@ -104,7 +104,7 @@ impl CommittedBlockState<'_> {
         changes: &mut BlockStateChanges,
         position: usize,
         account: &PackedAccountRecord<'_>,
-        records: &mut PackedRecordCursor<'_>,
+        records: &mut ReadWriteSetCursor<'_>,
     ) -> Result<bool, DatabaseError> {
         if position == FEE_RECIPIENT_POSITION {
             self.settle_tips(changes)?;

@@ -5,8 +5,8 @@ use crate::{
     rules::gas::GasUsed,
     rwset::{
         StateRead, TxReceiptData, analyze_bytecode,
-        outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
         packed::{PackedReadWriteSet, ReadWriteSetPacker},
+        tx_outcome::{SpeculativeTxOutcome, UnpackedTxOutcome},
     },
 };
 use alloy_consensus::Header;

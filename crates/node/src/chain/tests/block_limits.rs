@@ -2,10 +2,11 @@
 
 use super::*;
 use crate::{
-    chain::block_capacity::BlockCapacityEstimator, observe::block_execution::BlockExecutionRecord,
-    sharing::distributor::ExecutionCostSamples,
+    chain::block_capacity_estimate::BlockCapacityEstimator,
+    observe::execution_attribution::BlockExecutionRecord,
+    sharing::execution_distributor::ExecutionCostSamples,
 };
-use blockraft_api::BuilderExecutionReason;
+use blockraft_api::TxLocalExecutionReason;
 use blockraft_execution::{BlockAttributes, BlockBuildInput, BlockExecutionInput};
 use blockraft_replica::{BlockBuildPlan, TxSelectionLimit};
 use std::time::Duration;
@@ -33,7 +34,10 @@ fn block_is_truncated_to_the_log_entry_size_limit() {
     while world.chain.pool.read().executable_and_queued_counts().0 > 0 {
         let proposal = world.build();
         assert_eq!(
-            (proposal.block_entry.transactions.len(), proposal.block_entry.dropped.len()),
+            (
+                proposal.block_entry.transactions.len(),
+                proposal.block_entry.dropped_transactions.len()
+            ),
             (0, 1)
         );
         assert_eq!(proposal.block.dropped_transactions.len(), 1);
@@ -68,7 +72,7 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
     let plan = BlockBuildPlan::new(&*world.chain, &order, TxSelectionLimit::FULL_BLOCK).unwrap();
     for (gas_limit, time_max, local_reason, shared_count, included_count) in [
         (60_000_000, Some(HOUR), None, 6, 6),
-        (60_000_000, Some(HOUR), Some(BuilderExecutionReason::NoGain), 6, 20),
+        (60_000_000, Some(HOUR), Some(TxLocalExecutionReason::NoGain), 6, 20),
         (60_000_000, None, None, 20, 20),
         (1_000_000, Some(HOUR), None, 3, 20),
     ] {
@@ -79,8 +83,11 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
             use_exact_gas_limit: true,
             ..plan.execution_input().attributes.clone()
         };
-        let input =
-            BlockBuildInput { attributes, candidates: &candidates, ..plan.execution_input() };
+        let input = BlockBuildInput {
+            attributes,
+            candidate_transactions: &candidates,
+            ..plan.execution_input()
+        };
         let row = format!("{gas_limit} gas, {time_max:?}, {local_reason:?}");
         let distribute = |block: &BlockExecutionInput<'_>| {
             assert_eq!(block.transactions.len(), shared_count, "{row}");

@@ -8,9 +8,9 @@ use super::{
 use crate::chain::ReplicatedChain;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
-    AccountEdit, AdmissionBatch, DevelopmentCommand as Command, DevelopmentCommandOutcome,
-    DevelopmentControlChange, DevelopmentEntry, LogEntry, SettingsEntry, SettingsEntryContent,
-    StateReader,
+    AccountEdit, DevCommandLogEntry, DevelopmentCommand as Command, DevelopmentCommandOutcome,
+    DevelopmentControlChange, LogEntry, SettingsEntryContent, SettingsLogEntry, StateReader,
+    TxAdmissionBatch,
 };
 use blockraft_replica::AppliedEntryResult;
 use blockraft_storage::{SegmentSealPolicy, Store, StoreOptions};
@@ -40,7 +40,7 @@ impl TwoMemberTestCluster {
     fn enable_development_mode(&mut self) {
         let mut options = self.follower.store.genesis().replicated_options();
         options.development = true;
-        let entry = SettingsEntry { after: 0, content: SettingsEntryContent::Genesis(options) };
+        let entry = SettingsLogEntry { after: 0, content: SettingsEntryContent::Genesis(options) };
         let outcome = self.apply(&LogEntry::Settings(Box::new(entry)).encode());
         assert!(outcome.is_accepted());
     }
@@ -56,7 +56,7 @@ impl TwoMemberTestCluster {
 
     fn apply_command(&mut self, command: Command) -> DevelopmentCommandOutcome {
         let now_ms = 1000 * self.world.chain.store.head().timestamp;
-        let entry = LogEntry::Development(Box::new(DevelopmentEntry { now_ms, command }));
+        let entry = LogEntry::Development(Box::new(DevCommandLogEntry { now_ms, command }));
         match self.apply(&entry.encode()) {
             AppliedEntryResult::Development(reply) => reply.outcome,
             other => unreachable!("{other:?}"),
@@ -77,7 +77,7 @@ impl TwoMemberTestCluster {
         }
         let count = world.rng.random_range(0..8);
         let transactions = (0..count).map(|_| world.random_transaction()).collect();
-        self.apply(&AdmissionBatch { transactions }.encode_entry());
+        self.apply(&TxAdmissionBatch { transactions }.encode_entry());
     }
 
     /// Builds and applies a block. Occasionally a state edit is applied first, so that the block is
@@ -243,7 +243,8 @@ fn revert_beyond_the_leaders_history_is_rejected_regardless_of_follower_pruning(
     let mut cluster = TwoMemberTestCluster::new(dir.path(), &[("shanghai", 0)], 34);
     let path = dir.path().join("pruning");
     drop(ChainTestHarness::new(&path, &[("shanghai", 0)], 34));
-    let options = StoreOptions { history_blocks: 2, retained_blocks: 2, ..StoreOptions::default() };
+    let options =
+        StoreOptions { state_history_blocks: 2, retained_blocks: 2, ..StoreOptions::default() };
     let store = Store::open_with_options(&path, options).unwrap();
     cluster.follower =
         crate::chain::open_chain(store.clone(), Default::default(), usize::MAX).unwrap().0;

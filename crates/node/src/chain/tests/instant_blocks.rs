@@ -3,7 +3,7 @@
 use super::*;
 use crate::error::NodeError;
 use alloy_consensus::Transaction as _;
-use blockraft_primitives::{InstantBlockEntry, LogEntry};
+use blockraft_primitives::{InstantMiningLogEntry, LogEntry};
 use blockraft_replica::{ChainView, ReplicaError};
 
 fn transfers(world: &mut ChainTestHarness, count: usize) -> Vec<Transaction> {
@@ -13,19 +13,19 @@ fn transfers(world: &mut ChainTestHarness, count: usize) -> Vec<Transaction> {
 fn build_instant_block(
     world: &ChainTestHarness,
     batch: &[Transaction],
-) -> Result<InstantBlockEntry, NodeError> {
+) -> Result<InstantMiningLogEntry, NodeError> {
     let order = BlockBuildRequest {
-        instant_batch: Some(batch.to_vec()),
+        instant_mining_batch: Some(batch.to_vec()),
         ..build_order_on(&world.chain, &[], 1)
     };
     let mut block = *world.builder.build(&order)?.0.block_entry;
     block.transactions.clear();
-    Ok(InstantBlockEntry { batch: AdmissionBatch { transactions: batch.to_vec() }, block })
+    Ok(InstantMiningLogEntry { tx_batch: TxAdmissionBatch { transactions: batch.to_vec() }, block })
 }
 
 fn apply_instant_block(
     world: &mut ChainTestHarness,
-    entry: InstantBlockEntry,
+    entry: InstantMiningLogEntry,
 ) -> AppliedEntryResult {
     let position = world.next_position();
     world
@@ -58,7 +58,7 @@ fn automined_block_matches_the_block_built_from_the_pool() {
     let position = pooled.next_position();
     pooled
         .chain
-        .apply_log_entry(position, &AdmissionBatch { transactions: batch }.encode_entry())
+        .apply_log_entry(position, &TxAdmissionBatch { transactions: batch }.encode_entry())
         .unwrap();
     let proposal = pooled.build();
     pooled.apply_block(&proposal.encoded_entry);
@@ -71,11 +71,11 @@ fn automined_block_matches_the_block_built_from_the_pool() {
 
 #[test]
 fn transactions_of_a_rejected_automined_block_enter_the_pool() {
-    let edits: [fn(&mut InstantBlockEntry); 4] = [
+    let edits: [fn(&mut InstantMiningLogEntry); 4] = [
         |entry| entry.block.header.state_root = B256::ZERO,
         |entry| entry.block.header.parent_hash = B256::ZERO,
         |entry| entry.block.receipts.truncate(1),
-        |entry| entry.batch.transactions.reverse(),
+        |entry| entry.tx_batch.transactions.reverse(),
     ];
     for (row, edit) in edits.into_iter().enumerate() {
         let dir = tempfile::tempdir().unwrap();
@@ -110,7 +110,7 @@ fn automine_does_not_bypass_the_pool_for_batches_with_nonce_gaps_or_duplicates()
     assert!(needs_pool(&world, &[batch[0].clone(), batch[0].clone()]), "a nonce twice");
 
     let position = world.next_position();
-    let gapped = AdmissionBatch { transactions: vec![batch[1].clone()] };
+    let gapped = TxAdmissionBatch { transactions: vec![batch[1].clone()] };
     world.chain.apply_log_entry(position, &gapped.encode_entry()).unwrap();
     assert_eq!(batch[0].nonce(), 0);
     assert!(needs_pool(&world, &batch[..1]), "it closes a gap in the pool");

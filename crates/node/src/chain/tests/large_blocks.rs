@@ -23,7 +23,7 @@ fn payments(world: &mut ChainTestHarness) -> Bytes {
         let tx = TxEnvelope::from(tx.into_signed(Signature::test_signature()));
         Arc::new(Recovered::new_unchecked(tx, world.keys[from].address()))
     };
-    AdmissionBatch { transactions: (0..RECIPIENT_COUNT).map(transfer).collect() }.encode_entry()
+    TxAdmissionBatch { transactions: (0..RECIPIENT_COUNT).map(transfer).collect() }.encode_entry()
 }
 
 #[test]

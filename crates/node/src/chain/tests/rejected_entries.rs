@@ -2,10 +2,10 @@
 
 use super::*;
 use blockraft_primitives::{
-    AdmissionId, BlockEntry, ClusterVersion, LogEntry, SettingsChange, SettingsEntry,
-    SettingsEntryContent,
+    BlockLogEntry, ClusterVersion, LogEntry, PoolAdmissionId, SettingsChange, SettingsEntryContent,
+    SettingsLogEntry,
 };
-use blockraft_replica::{EntryRejection, InvalidBlockReason};
+use blockraft_replica::{InvalidBlockReason, LogEntryRejection};
 
 fn is_accepted(world: &mut ChainTestHarness, entry: &[u8]) -> bool {
     let position = world.next_position();
@@ -13,8 +13,8 @@ fn is_accepted(world: &mut ChainTestHarness, entry: &[u8]) -> bool {
 }
 
 fn apply_settings(world: &mut ChainTestHarness, content: SettingsEntryContent) {
-    let after = world.chain.store.settings().record().index;
-    let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content }));
+    let after = world.chain.store.settings().stored_form().index;
+    let entry = LogEntry::Settings(Box::new(SettingsLogEntry { after, content }));
     assert!(is_accepted(world, &entry.encode()));
 }
 
@@ -35,7 +35,7 @@ fn block_violating_settings_or_hardfork_rules_is_rejected() {
     world.apply_block(&first.encoded_entry);
 
     let proposal = world.build();
-    let edits: [fn(&mut BlockEntry); 8] = [
+    let edits: [fn(&mut BlockLogEntry); 8] = [
         |block| block.header.timestamp -= 2,
         |block| block.header.gas_limit -= 1,
         |block| block.header.base_fee_per_gas = Some(1),
@@ -43,14 +43,14 @@ fn block_violating_settings_or_hardfork_rules_is_rejected() {
         |block| block.header.excess_blob_gas = Some(1 << 17),
         |block| block.header.parent_beacon_block_root = None,
         |block| block.header.requests_hash = Some(B256::ZERO),
-        |block| block.transactions.push(AdmissionId(1 << 20)),
+        |block| block.transactions.push(PoolAdmissionId(1 << 20)),
     ];
     for (row, edit) in edits.into_iter().enumerate() {
-        let mut block = BlockEntry::clone(&proposal.block_entry);
+        let mut block = BlockLogEntry::clone(&proposal.block_entry);
         edit(&mut block);
         let position = world.next_position();
         let result = world.chain.apply_log_entry(position, &block.encode_entry()).unwrap();
-        let AppliedEntryResult::Rejected(EntryRejection::InvalidBlock { fault, .. }) = result
+        let AppliedEntryResult::Rejected(LogEntryRejection::InvalidBlock { fault, .. }) = result
         else {
             panic!("row {row}: {result:?}")
         };
@@ -73,7 +73,7 @@ fn block_whose_diff_mismatches_its_state_root_is_rejected() {
     let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.admit_random_transactions();
     let proposal = world.build();
-    let edits: [fn(&mut BlockEntry); 2] = [
+    let edits: [fn(&mut BlockLogEntry); 2] = [
         |block| block.header.state_root = B256::ZERO,
         |block| {
             block.header.extra_data = Default::default();
@@ -81,7 +81,7 @@ fn block_whose_diff_mismatches_its_state_root_is_rejected() {
         },
     ];
     for edit in edits {
-        let mut block = BlockEntry::clone(&proposal.block_entry);
+        let mut block = BlockLogEntry::clone(&proposal.block_entry);
         edit(&mut block);
         assert!(!is_accepted(&mut world, &block.encode_entry()));
         assert_eq!(*world.chain.divergence.subscribe().borrow(), None);
@@ -95,7 +95,7 @@ fn legacy_subtrie_roots_in_a_raft_block_entry_are_ignored_on_apply() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     world.admit_random_transactions();
-    let mut block = BlockEntry::clone(&world.build().block_entry);
+    let mut block = BlockLogEntry::clone(&world.build().block_entry);
     world.chain.trie.abandon_block(block.header.hash_slow()).unwrap();
     block.legacy_subtrie_roots = Bytes::from_static(b"written by an earlier release");
     world.apply_block(&block.encode_entry());

@@ -1,25 +1,25 @@
 //! The state trie at the head, with the changes of this node's unapplied blocks on top, because a
 //! block's root must be known before the block is proposed.
 //!
-//! While a root is computed, the trie is checked out as a [`TrieLease`], so that earlier blocks can
-//! be applied meanwhile. All other users wait until it is returned. Uncommitted changes are
-//! reverted before the trie is used for anything else.
+//! While a root is computed, the trie is checked out as a [`ExclusiveTrieGuard`], so that earlier
+//! blocks can be applied meanwhile. All other users wait until it is returned. Uncommitted changes
+//! are reverted before the trie is used for anything else.
 
 use super::{
     historical_trie::HistoricalTrieCache,
     lazy_thread_pool::LazyThreadPool,
     maintenance::TrieMaintenance,
     open::open_state_trie,
-    undo::{compute_undo_diff, diff_wipes_storage},
+    reverse_diff::{compute_undo_diff, diff_wipes_storage},
 };
 use crate::error::NodeError;
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::{
     BlockDiffLayer, LayeredState, StateDiff, StateDiffIndex, StateReadError,
-    limits::ENGINE_PAYLOAD_KEY_COUNT_MAX,
+    limits::ENGINE_PAYLOAD_STATE_KEYS_MAX,
 };
-use blockraft_replica::{UnappliedBlock, unapplied_above_head};
+use blockraft_replica::{UnappliedBlock, unapplied_blocks_above_head};
 use blockraft_storage::Store;
 use blockraft_trie::{StateTrie, SubtrieRoot};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -35,8 +35,8 @@ pub(crate) struct HeadStateTrie {
     /// The trie's memory limit.
     memory_bytes_max: usize,
     /// The trie and its state. This lock is acquired before the pool's.
-    slot: Mutex<HeadTrieCell>,
-    /// Signals that the trie was returned after exclusive use by a [`TrieLease`].
+    slot: Mutex<HeadStateTrieHolder>,
+    /// Signals that the trie was returned after exclusive use by a [`ExclusiveTrieGuard`].
     lease_returned: Condvar,
     /// Tries of earlier blocks, for proofs.
     pub(super) historical_tries: HistoricalTrieCache,
@@ -45,8 +45,8 @@ pub(crate) struct HeadStateTrie {
 
 /// Holds the trie, and records how its content relates to the head.
 #[derive(Debug)]
-pub(crate) struct HeadTrieCell {
-    content: TrieCellContent,
+pub(crate) struct HeadStateTrieHolder {
+    content: HeadTrieAvailability,
     /// The diffs of the unapplied blocks that the trie holds on top of the head, oldest first.
     unapplied_changes: VecDeque<UnappliedBlockDiff>,
     maintenance: TrieMaintenance,
@@ -56,10 +56,10 @@ pub(crate) struct HeadTrieCell {
 }
 
 #[derive(Debug)]
-enum TrieCellContent {
+enum HeadTrieAvailability {
     Available(StateTrie),
-    /// The trie is checked out by a [`TrieLease`]. Holds the number of keys that it had written or
-    /// proved by then.
+    /// The trie is checked out by a [`ExclusiveTrieGuard`]. Holds the number of keys that it had
+    /// written or proved by then.
     Leased(u64),
     /// The trie's content is unknown after a failure.
     Invalidated,
@@ -86,11 +86,11 @@ struct UnappliedBlockDiff {
     diff: Arc<StateDiff>,
 }
 
-impl HeadTrieCell {
+impl HeadStateTrieHolder {
     /// Wraps a trie that holds the head's state.
     fn new(trie: StateTrie, maintenance: TrieMaintenance) -> Self {
         Self {
-            content: TrieCellContent::Available(trie),
+            content: HeadTrieAvailability::Available(trie),
             unapplied_changes: VecDeque::new(),
             maintenance,
             postponed_count: 0,
@@ -100,9 +100,9 @@ impl HeadTrieCell {
     /// Returns the trie. The caller must have waited for any lease to end.
     pub(crate) fn trie(&mut self) -> Result<&mut StateTrie, NodeError> {
         match &mut self.content {
-            TrieCellContent::Available(trie) => Ok(trie),
-            TrieCellContent::Leased(_) => unreachable!("a lease is waited for"),
-            TrieCellContent::Invalidated => Err(NodeError::TriePoisoned),
+            HeadTrieAvailability::Available(trie) => Ok(trie),
+            HeadTrieAvailability::Leased(_) => unreachable!("a lease is waited for"),
+            HeadTrieAvailability::Invalidated => Err(NodeError::TriePoisoned),
         }
     }
 
@@ -112,7 +112,7 @@ impl HeadTrieCell {
         &mut self,
     ) -> Result<(&mut StateTrie, &mut TrieMaintenance), NodeError> {
         self.trie()?;
-        let TrieCellContent::Available(trie) = &mut self.content else {
+        let HeadTrieAvailability::Available(trie) = &mut self.content else {
             unreachable!("it was just there")
         };
         Ok((trie, &mut self.maintenance))
@@ -120,17 +120,17 @@ impl HeadTrieCell {
 
     fn is_maintenance_due(&self, head: u64) -> bool {
         match &self.content {
-            TrieCellContent::Available(trie) => {
+            HeadTrieAvailability::Available(trie) => {
                 self.maintenance.is_due(trie.touched_key_count(), head)
             }
-            TrieCellContent::Leased(keys) => self.maintenance.is_due(*keys, head),
-            TrieCellContent::Invalidated => false,
+            HeadTrieAvailability::Leased(keys) => self.maintenance.is_due(*keys, head),
+            HeadTrieAvailability::Invalidated => false,
         }
     }
 
     /// Marks the trie's content as unknown.
     pub(crate) fn invalidate(&mut self) {
-        self.content = TrieCellContent::Invalidated;
+        self.content = HeadTrieAvailability::Invalidated;
     }
 
     /// Records that an unapplied block's changes were written to the trie.
@@ -148,18 +148,18 @@ impl HeadTrieCell {
 }
 
 /// Exclusive use of the trie, which holds the state after some unapplied blocks. Dropping the lease
-/// returns the trie to its [`HeadTrieCell`].
-pub(crate) struct TrieLease<'a> {
+/// returns the trie to its [`HeadStateTrieHolder`].
+pub(crate) struct ExclusiveTrieGuard<'a> {
     owner: &'a HeadStateTrie,
     trie: StateTrie,
     /// The state changes written to the trie since it was checked out.
     written: Option<UnappliedBlockDiff>,
-    /// Whether the trie's content matches the bookkeeping of its [`HeadTrieCell`]. If not, the trie
-    /// is discarded when the lease ends.
+    /// Whether the trie's content matches the bookkeeping of its [`HeadStateTrieHolder`]. If not,
+    /// the trie is discarded when the lease ends.
     is_consistent: bool,
 }
 
-impl TrieLease<'_> {
+impl ExclusiveTrieGuard<'_> {
     /// Writes the changes of one more block and returns the root. [`Self::finish_with_block`] must
     /// follow, or the trie is discarded.
     pub(crate) fn update(&mut self, diff: &StateDiff) -> Result<B256, NodeError> {
@@ -181,14 +181,14 @@ impl TrieLease<'_> {
     }
 }
 
-impl Drop for TrieLease<'_> {
+impl Drop for ExclusiveTrieGuard<'_> {
     fn drop(&mut self) {
         let mut cell = self.owner.slot.lock();
         cell.unapplied_changes.extend(self.written.take());
         cell.content = if self.is_consistent {
-            TrieCellContent::Available(std::mem::take(&mut self.trie))
+            HeadTrieAvailability::Available(std::mem::take(&mut self.trie))
         } else {
-            TrieCellContent::Invalidated
+            HeadTrieAvailability::Invalidated
         };
         self.owner.lease_returned.notify_all();
     }
@@ -213,16 +213,16 @@ impl HeadStateTrie {
             store,
             workers,
             memory_bytes_max,
-            slot: Mutex::new(HeadTrieCell::new(trie, maintenance)),
+            slot: Mutex::new(HeadStateTrieHolder::new(trie, maintenance)),
             lease_returned: Condvar::new(),
             historical_tries: HistoricalTrieCache::default(),
             scrub_pool: LazyThreadPool::default(),
         })
     }
 
-    /// Locks the trie, waiting for any [`TrieLease`] to end. The store's head does not change while
-    /// the lock is held.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, HeadTrieCell> {
+    /// Locks the trie, waiting for any [`ExclusiveTrieGuard`] to end. The store's head does not
+    /// change while the lock is held.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, HeadStateTrieHolder> {
         let mut cell = self.slot.lock();
         self.wait_for_lease_end(&mut cell);
         cell
@@ -230,11 +230,13 @@ impl HeadStateTrie {
 
     /// Returns whether [`Self::lock`] would return at once.
     pub(crate) fn is_idle(&self) -> bool {
-        self.slot.try_lock().is_some_and(|cell| !matches!(cell.content, TrieCellContent::Leased(_)))
+        self.slot
+            .try_lock()
+            .is_some_and(|cell| !matches!(cell.content, HeadTrieAvailability::Leased(_)))
     }
 
-    fn wait_for_lease_end(&self, cell: &mut MutexGuard<'_, HeadTrieCell>) {
-        while matches!(cell.content, TrieCellContent::Leased(_)) {
+    fn wait_for_lease_end(&self, cell: &mut MutexGuard<'_, HeadStateTrieHolder>) {
+        while matches!(cell.content, HeadTrieAvailability::Leased(_)) {
             self.lease_returned.wait(cell);
         }
     }
@@ -245,7 +247,7 @@ impl HeadStateTrie {
     pub(crate) fn apply_block(
         &self,
         block: TrieBlockUpdate<'_>,
-    ) -> Result<MutexGuard<'_, HeadTrieCell>, NodeError> {
+    ) -> Result<MutexGuard<'_, HeadStateTrieHolder>, NodeError> {
         let mut cell = self.slot.lock();
         if cell.unapplied_changes.pop_front_if(|unapplied| unapplied.hash == block.hash).is_some() {
             return Ok(cell);
@@ -265,7 +267,7 @@ impl HeadStateTrie {
     /// block is the block's fault. The trie then stays at the parent.
     fn reopen_and_reapply(
         &self,
-        cell: &mut HeadTrieCell,
+        cell: &mut HeadStateTrieHolder,
         block: &TrieBlockUpdate<'_>,
     ) -> Result<(), NodeError> {
         self.reopen(cell)?;
@@ -282,7 +284,7 @@ impl HeadStateTrie {
 
     fn push_and_verify(
         &self,
-        cell: &mut HeadTrieCell,
+        cell: &mut HeadStateTrieHolder,
         block: &TrieBlockUpdate<'_>,
     ) -> Result<(), NodeError> {
         self.revert_unapplied_blocks(cell)?;
@@ -302,7 +304,7 @@ impl HeadStateTrie {
     /// memory.
     pub(crate) fn maintain_after_block(&self) -> Result<(), NodeError> {
         let mut cell = self.slot.lock();
-        let leased = matches!(cell.content, TrieCellContent::Leased(_));
+        let leased = matches!(cell.content, HeadTrieAvailability::Leased(_));
         if !cell.is_maintenance_due(self.store.head_number()) {
             return Ok(());
         }
@@ -316,14 +318,14 @@ impl HeadStateTrie {
     }
 
     /// Runs the trie's flushes and evictions that are due.
-    pub(super) fn run_maintenance(&self, cell: &mut HeadTrieCell) -> Result<(), NodeError> {
+    pub(super) fn run_maintenance(&self, cell: &mut HeadStateTrieHolder) -> Result<(), NodeError> {
         let block = self.last_block(cell);
         let (trie, maintenance) = cell.trie_and_maintenance()?;
         maintenance.run(trie, &self.store, block)
     }
 
     /// Returns the number and hash of the last block in the trie.
-    fn last_block(&self, cell: &HeadTrieCell) -> (u64, B256) {
+    fn last_block(&self, cell: &HeadStateTrieHolder) -> (u64, B256) {
         let head = self.store.head();
         let hash =
             cell.unapplied_changes.back().map_or_else(|| head.hash(), |unapplied| unapplied.hash);
@@ -336,22 +338,24 @@ impl HeadStateTrie {
         &self,
         blocks: &[Arc<UnappliedBlock>],
         parent: B256,
-    ) -> Result<TrieLease<'_>, NodeError> {
+    ) -> Result<ExclusiveTrieGuard<'_>, NodeError> {
         let mut cell = self.lock();
-        let blocks = unapplied_above_head(blocks, &self.store.head(), parent)?;
+        let blocks = unapplied_blocks_above_head(blocks, &self.store.head(), parent)?;
         let common = cell.common_prefix_len(blocks);
         self.revert_to(&mut cell, common)?;
         // The trie holds no unapplied blocks if it had to be reopened.
         let missing = &blocks[cell.unapplied_changes.len()..];
-        let leased = TrieCellContent::Leased(cell.trie()?.touched_key_count());
-        let TrieCellContent::Available(trie) = std::mem::replace(&mut cell.content, leased) else {
+        let leased = HeadTrieAvailability::Leased(cell.trie()?.touched_key_count());
+        let HeadTrieAvailability::Available(trie) = std::mem::replace(&mut cell.content, leased)
+        else {
             unreachable!("it was just there")
         };
         for block in missing {
             cell.record_unapplied_block(block.header.hash(), block.diff.clone());
         }
         drop(cell);
-        let mut lease = TrieLease { owner: self, trie, written: None, is_consistent: false };
+        let mut lease =
+            ExclusiveTrieGuard { owner: self, trie, written: None, is_consistent: false };
         for block in missing {
             self.workers.install(|| lease.trie.try_update(&block.diff))?;
         }
@@ -368,7 +372,7 @@ impl HeadStateTrie {
     }
 
     /// Persists all applied blocks and reloads the trie from disk.
-    pub(crate) fn reopen(&self, cell: &mut HeadTrieCell) -> Result<(), NodeError> {
+    pub(crate) fn reopen(&self, cell: &mut HeadStateTrieHolder) -> Result<(), NodeError> {
         // Free the old trie before loading the new one.
         cell.invalidate();
         self.historical_tries.clear();
@@ -378,7 +382,7 @@ impl HeadStateTrie {
         metrics::counter!("blockraft_trie_reopens_total").increment(1);
         let (trie, maintenance) =
             self.workers.install(|| open_state_trie(&self.store, self.memory_bytes_max))?;
-        *cell = HeadTrieCell::new(trie, maintenance);
+        *cell = HeadStateTrieHolder::new(trie, maintenance);
         Ok(())
     }
 
@@ -387,7 +391,7 @@ impl HeadStateTrie {
     /// trie must then be reopened after the store's unwind.
     pub(crate) fn unwind(
         &self,
-        cell: &mut HeadTrieCell,
+        cell: &mut HeadStateTrieHolder,
         target: &Header,
     ) -> Result<bool, NodeError> {
         self.revert_unapplied_blocks(cell)?;
@@ -395,7 +399,8 @@ impl HeadStateTrie {
             return Ok(true);
         }
         let within_limit = self.memory_bytes_max / UNWOUND_KEY_BYTES;
-        let key_count_max = within_limit.clamp(UNWOUND_KEY_COUNT_MIN, ENGINE_PAYLOAD_KEY_COUNT_MAX);
+        let key_count_max =
+            within_limit.clamp(UNWOUND_KEY_COUNT_MIN, ENGINE_PAYLOAD_STATE_KEYS_MAX);
         let unwind_diff = match self.store.reverse_diff_since(target.number, key_count_max) {
             Err(StateReadError::Pruned { .. }) => return Ok(false),
             unwind_diff => unwind_diff?,
@@ -433,7 +438,7 @@ impl HeadStateTrie {
     /// it already holds are kept.
     pub(crate) fn advance_to<'a>(
         &self,
-        cell: &mut HeadTrieCell,
+        cell: &mut HeadStateTrieHolder,
         blocks: impl Iterator<Item = (B256, &'a StateDiff)> + Clone,
     ) -> Result<(), NodeError> {
         let pairs = cell.unapplied_changes.iter().zip(blocks.clone());
@@ -447,13 +452,20 @@ impl HeadStateTrie {
     }
 
     /// Reverts all uncommitted changes in the trie.
-    pub(crate) fn revert_unapplied_blocks(&self, cell: &mut HeadTrieCell) -> Result<(), NodeError> {
+    pub(crate) fn revert_unapplied_blocks(
+        &self,
+        cell: &mut HeadStateTrieHolder,
+    ) -> Result<(), NodeError> {
         self.revert_to(cell, 0)
     }
 
     /// Reverts the uncommitted changes in the trie except those of the first `retained_count`
     /// blocks. If the trie must be reopened, all are reverted.
-    fn revert_to(&self, cell: &mut HeadTrieCell, retained_count: usize) -> Result<(), NodeError> {
+    fn revert_to(
+        &self,
+        cell: &mut HeadStateTrieHolder,
+        retained_count: usize,
+    ) -> Result<(), NodeError> {
         if cell.unapplied_changes.len() <= retained_count {
             return Ok(());
         }
@@ -469,7 +481,7 @@ impl HeadStateTrie {
     /// trie.
     fn undo_diffs(
         &self,
-        cell: &mut HeadTrieCell,
+        cell: &mut HeadStateTrieHolder,
         reverted: &VecDeque<UnappliedBlockDiff>,
     ) -> Result<(), NodeError> {
         let head = self.store.head().number;
@@ -505,7 +517,7 @@ impl HeadStateTrie {
     /// maintenance after it.
     pub(crate) fn is_ready_to_apply(&self, diff: &Arc<StateDiff>) -> bool {
         self.slot.try_lock().is_some_and(|cell| {
-            matches!(cell.content, TrieCellContent::Available(_))
+            matches!(cell.content, HeadTrieAvailability::Available(_))
                 && cell.unapplied_changes.front().is_some_and(|next| Arc::ptr_eq(&next.diff, diff))
                 && !cell.is_maintenance_due(self.store.head_number() + 1)
         })

@@ -2,8 +2,8 @@
 //! production does not wait for them.
 
 use super::{
-    head_trie::HeadStateTrie, historical_trie::HistoricalTrie,
-    stored_source::request_cancelled_error,
+    database_node_source::request_cancelled_error, head_trie::HeadStateTrie,
+    historical_trie::HistoricalTrie,
 };
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
@@ -84,7 +84,7 @@ impl HeadStateTrie {
             }
             let mut historical =
                 last.unwrap_or_else(|| HistoricalTrie::new(block.hash(), unwind_count));
-            let version = table.version();
+            let version = table.write_counter();
             let opened = pool.install(|| historical.open(&trie_store, block, version, is_stopped));
             *self.historical_tries.last_trie.lock() = Some(historical);
             let (mut trie, source) = opened?;

@@ -2,8 +2,8 @@
 //! from the trie table and the keys that differ between the table and the block.
 
 use super::{
+    database_node_source::{StoredTrieSource, request_cancelled_error},
     lazy_thread_pool::LazyThreadPool,
-    stored_source::{StoredTrieSource, request_cancelled_error},
 };
 use crate::error::NodeError;
 use alloy_consensus::Header;
@@ -132,5 +132,5 @@ pub(crate) fn verify_historical_state_root(store: &Store, number: u64) -> Result
     let trie_store = store.trie_store();
     let table = trie_store.lock();
     let mut historical = HistoricalTrie::new(block.hash(), store.unwind_count());
-    historical.open(&trie_store, &block, table.version(), &Arc::default()).map(drop)
+    historical.open(&trie_store, &block, table.write_counter(), &Arc::default()).map(drop)
 }

@@ -5,11 +5,11 @@
 //! a crash has half a round to catch up on. Above seven eighths of the limit, partitions are
 //! evicted round-robin. The caller waits for the disk only if that is not enough.
 
-use super::stored_source::to_trie_table_write;
+use super::database_node_source::to_trie_table_write;
 use crate::error::NodeError;
 use alloy_primitives::B256;
 use blockraft_storage::{StorageError, Store, TrieStore, TrieWriteKind};
-use blockraft_trie::{StateTrie, TrieTick};
+use blockraft_trie::{StateTrie, TrieLogicalTime};
 use std::{collections::VecDeque, time::Duration};
 
 /// Number of changed state keys after which one more trie partition is flushed to disk. A full
@@ -35,9 +35,9 @@ pub(crate) struct TrieMaintenance {
     /// The trie's memory limit.
     memory_bytes_max: usize,
     /// The trie's logical timestamps for the blocks that were not on disk yet, oldest first.
-    unpersisted_ticks: VecDeque<TrieTickAtBlock>,
+    unpersisted_ticks: VecDeque<TrieClockAtBlock>,
     /// The trie's logical timestamp up to which the flat state on disk has all changes.
-    persisted_tick: TrieTick,
+    persisted_tick: TrieLogicalTime,
     /// The number of keys that the trie had written or proved when its memory was last measured.
     keys_at_last_measurement: Option<u64>,
     /// The number of keys that the trie had written or proved, and its block number, at the last
@@ -52,8 +52,8 @@ pub(crate) struct TrieMaintenance {
 
 /// A block, and the tick of the trie's logical clock at which the trie held that block's state.
 #[derive(Clone, Copy, Debug)]
-struct TrieTickAtBlock {
-    tick: TrieTick,
+struct TrieClockAtBlock {
+    tick: TrieLogicalTime,
     number: u64,
     hash: B256,
 }
@@ -65,7 +65,7 @@ impl TrieMaintenance {
             trie_store,
             memory_bytes_max,
             unpersisted_ticks: VecDeque::new(),
-            persisted_tick: TrieTick::LOADED,
+            persisted_tick: TrieLogicalTime::INITIAL,
             keys_at_last_measurement: None,
             flushed_at: (0, number),
             keys_at_last_full_flush: 0,
@@ -151,9 +151,9 @@ impl TrieMaintenance {
             .map_or(0, |due| due.min(256))
     }
 
-    fn record_block_tick(&mut self, trie: &mut StateTrie, block: (u64, B256)) -> TrieTickAtBlock {
+    fn record_block_tick(&mut self, trie: &mut StateTrie, block: (u64, B256)) -> TrieClockAtBlock {
         let (number, hash) = block;
-        let now = TrieTickAtBlock { tick: trie.advance_clock(), number, hash };
+        let now = TrieClockAtBlock { tick: trie.advance_logical_clock(), number, hash };
         self.unpersisted_ticks.retain(|block_tick| block_tick.number < number);
         self.unpersisted_ticks.push_back(now);
         now
@@ -178,16 +178,18 @@ impl TrieMaintenance {
 
     /// Returns, for each partition, the logical timestamp up to which the trie table has its
     /// changes.
-    fn flushed_ticks(&self) -> [TrieTick; 256] {
-        self.trie_store.written_flush_tags().map(|tag| tag.map_or(TrieTick::LOADED, TrieTick))
+    fn flushed_ticks(&self) -> [TrieLogicalTime; 256] {
+        self.trie_store
+            .written_flush_tags()
+            .map(|tag| tag.map_or(TrieLogicalTime::INITIAL, TrieLogicalTime))
     }
 
     fn queue_partition_flush(
         &self,
         trie: &mut StateTrie,
         prefix: u8,
-        since: TrieTick,
-        now: TrieTickAtBlock,
+        since: TrieLogicalTime,
+        now: TrieClockAtBlock,
     ) {
         let kind = TrieWriteKind::Flushed(now.number, now.hash);
         self.trie_store.queue_flush(
@@ -198,7 +200,7 @@ impl TrieMaintenance {
 
     /// Queues a flush of a trie partition unless one is already queued. A flush that was replaced
     /// after every block would never be written.
-    fn flush_unless_queued(&self, trie: &mut StateTrie, prefix: u8, now: TrieTickAtBlock) {
+    fn flush_unless_queued(&self, trie: &mut StateTrie, prefix: u8, now: TrieClockAtBlock) {
         if self.trie_store.queued_flush_block(prefix).is_none_or(|queued| queued > now.number) {
             self.queue_partition_flush(
                 trie,
@@ -213,7 +215,7 @@ impl TrieMaintenance {
         &mut self,
         trie: &mut StateTrie,
         store: &Store,
-        now: TrieTickAtBlock,
+        now: TrieClockAtBlock,
     ) -> Result<(), NodeError> {
         let bytes_max = self.memory_bytes_max;
         let target_bytes = bytes_max - bytes_max / 8;
@@ -244,7 +246,7 @@ impl TrieMaintenance {
     fn evict(
         &self,
         trie: &mut StateTrie,
-        now: TrieTickAtBlock,
+        now: TrieClockAtBlock,
         mut bytes: usize,
         target_bytes: usize,
     ) -> usize {

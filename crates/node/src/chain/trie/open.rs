@@ -2,12 +2,12 @@
 //! Partitions without a usable table are built from the flat state.
 
 use super::{
+    database_node_source::{StoredTrieSource, TrieRecordWriter},
     maintenance::TrieMaintenance,
-    stored_source::{StoredTrieSource, TrieRecordWriter},
 };
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_consensus::{Header, Sealed};
-use blockraft_primitives::PartitionSet;
+use blockraft_primitives::AccountPartitionSet;
 use blockraft_storage::{Store, TrieStore, TrieTableLock, memory_limit_bytes};
 use blockraft_trie::{StateTrie, TrieMemoryBudget};
 use rayon::prelude::*;
@@ -44,7 +44,7 @@ pub(crate) fn open_state_trie(
     let table = trie_store.lock();
     table.clear_flush_queue();
     let budget_bytes = memory_bytes_max / 2;
-    let mut suspect = PartitionSet::EMPTY;
+    let mut suspect = AccountPartitionSet::EMPTY;
     loop {
         let mut trie = load_all_partitions(&trie_store, &table, &head, budget_bytes, &suspect)?;
         let number = head.number;
@@ -53,14 +53,14 @@ pub(crate) fn open_state_trie(
         if got == expected {
             return Ok((trie, TrieMaintenance::new(trie_store.clone(), number, memory_bytes_max)));
         }
-        if suspect == PartitionSet::ALL {
+        if suspect == AccountPartitionSet::ALL {
             return Err(NodeError::StateRootMismatch { number, got, expected });
         }
-        let damaged: PartitionSet = (0..=u8::MAX)
+        let damaged: AccountPartitionSet = (0..=u8::MAX)
             .filter(|prefix| !trie_store.is_partition_intact(*prefix).unwrap_or(false))
             .collect();
         let is_explained = suspect.is_empty() && !damaged.is_empty();
-        suspect = if is_explained { damaged } else { PartitionSet::ALL };
+        suspect = if is_explained { damaged } else { AccountPartitionSet::ALL };
         tracing::warn!(
             partitions = suspect.len(),
             "the on-disk state trie does not match the state root; rebuilding its \
@@ -80,7 +80,7 @@ fn load_all_partitions(
     table: &TrieTableLock<'_>,
     head: &Sealed<Header>,
     budget_bytes: usize,
-    suspect: &PartitionSet,
+    suspect: &AccountPartitionSet,
 ) -> Result<StateTrie, NodeError> {
     let mut stale = trie_store.stale_keys(head.number, STALE_KEY_COUNT_MAX, &|| false)?;
     suspect.iter().for_each(|prefix| stale[usize::from(prefix)] = None);

@@ -3,12 +3,12 @@
 use super::{
     head_trie::HeadStateTrie,
     historical_reads::CancellationCheck,
-    undo::{account_diff_wipes_storage, compute_undo_diff},
+    reverse_diff::{account_diff_wipes_storage, compute_undo_diff},
 };
 use crate::error::NodeError;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
-    AccountProof, PartitionSet, StateDiff, StateReadError, StateReader,
+    AccountPartitionSet, AccountProof, StateDiff, StateReadError, StateReader,
     limits::RPC_PROOF_UNWIND_KEY_COUNT_MAX,
 };
 use blockraft_trie::{BuiltSubtrie, StateTrie, TrieError, WitnessKeys};
@@ -132,8 +132,8 @@ fn read_with_temporary_diffs<T>(
 fn partitions_that_lose_storage(
     head_state: &impl StateReader,
     diff: &StateDiff,
-) -> Result<PartitionSet, StateReadError> {
-    let mut partitions = PartitionSet::EMPTY;
+) -> Result<AccountPartitionSet, StateReadError> {
+    let mut partitions = AccountPartitionSet::EMPTY;
     for account in &diff.accounts {
         if account_diff_wipes_storage(head_state, account)? {
             partitions.insert(keccak256(account.address)[0]);

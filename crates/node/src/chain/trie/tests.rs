@@ -1,14 +1,14 @@
 //! Compares the head's trie on a real store with a complete in-memory trie, across evictions,
 //! flushes, unwinds, crashes and damage. Costs are counted in records read.
 
-use super::{HeadStateTrie, TrieBlockUpdate, stored_source::StoredTrieSource};
+use super::{HeadStateTrie, TrieBlockUpdate, database_node_source::StoredTrieSource};
 use alloy_consensus::{Header, Sealable};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, ClusterGenesis, CommittedBlock, SealedBlock, SlotChange,
     StateDiff, fixture_network_config,
 };
-use blockraft_storage::{NodeIdentity, StateMachineStep, Store, StoreOptions};
+use blockraft_storage::{NodeIdentity, StateMachineUpdate, Store, StoreOptions};
 use blockraft_trie::{BuiltSubtrie, StateTrie, TrieMemoryBudget};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, fs, ops::Range, os::unix::fs::FileExt, sync::Arc};
@@ -26,7 +26,7 @@ struct HeadTrieFixture {
 }
 
 impl HeadTrieFixture {
-    fn new(memory_bytes_max: usize, history_blocks: u64) -> Self {
+    fn new(memory_bytes_max: usize, state_history_blocks: u64) -> Self {
         let mut config = serde_json::to_value(fixture_network_config("Paris", 7).unwrap()).unwrap();
         config["blockraft"] = serde_json::json!({ "shards": 2 });
         let file = serde_json::json!({ "config": config, "gasLimit": "0x3938700", "difficulty": "0x0", "alloc": {} });
@@ -34,7 +34,7 @@ impl HeadTrieFixture {
         let dir = tempfile::tempdir().unwrap();
         let identity = NodeIdentity { cluster_id: B256::ZERO, node_id: 1 };
         blockraft_storage::init_datadir(dir.path(), &genesis, &identity).unwrap();
-        let options = StoreOptions { history_blocks, ..StoreOptions::default() };
+        let options = StoreOptions { state_history_blocks, ..StoreOptions::default() };
         let reference_tries = vec![StateTrie::new()];
         let mut fixture = Self { head: None, reference_tries, options, memory_bytes_max, dir };
         fixture.crash_and_reopen();
@@ -94,9 +94,9 @@ impl HeadTrieFixture {
             withdrawals: None,
         });
         let block = Some(CommittedBlock { block, diff: Arc::new(diff), access_list: None });
-        self.store().apply(StateMachineStep {
+        self.store().apply(StateMachineUpdate {
             block,
-            ..StateMachineStep::position_only(self.store().applied_position())
+            ..StateMachineUpdate::applied_position_only(self.store().applied_position())
         });
         drop(slot);
         self.head().maintain_after_block().unwrap();
@@ -108,7 +108,7 @@ impl HeadTrieFixture {
         let mut slot = self.head().lock();
         assert!(self.head().unwind(&mut slot, &target).unwrap(), "the trie is not reopened");
         self.store()
-            .unwind(to, StateMachineStep::position_only(self.store().applied_position()))
+            .unwind(to, StateMachineUpdate::applied_position_only(self.store().applied_position()))
             .unwrap();
     }
 

@@ -1,7 +1,7 @@
 //! TCP listeners and streams for tests: simulated on a simulator's thread, and real on any other.
 
 use crate::{
-    runtime::system,
+    runtime_abstraction::system,
     tests::sim::{
         executor::is_simulated,
         network::{SimTcpListener, SimTcpSocket},

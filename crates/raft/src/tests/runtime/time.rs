@@ -1,7 +1,7 @@
 //! The clock and timers for tests: simulated on a simulator's thread, and real on any other.
 
 use crate::{
-    runtime::system,
+    runtime_abstraction::system,
     tests::sim::executor::{self, SimTimer, is_simulated},
 };
 use futures::{FutureExt, future::Either};

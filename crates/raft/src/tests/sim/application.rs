@@ -8,11 +8,11 @@ use super::{
     rng,
 };
 use crate::{
-    ApplyResponse, CommittedEntry, CommittedPayload, PeerHandlerError, RaftApplication,
-    StateMachineError,
+    CommittedEntry, CommittedEntryPayload, PeerHandlerError, RaftApplication, StateMachineError,
+    StateMachineResponse,
     codec::{decode_postcard, encode_postcard},
 };
-use blockraft_primitives::{AppliedPosition, NodeId};
+use blockraft_primitives::{AppliedLogPosition, NodeId};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ struct SimStateStore {
 
 #[derive(Clone, Default)]
 pub(super) struct SimAppliedState {
-    pub(super) applied: AppliedPosition,
+    pub(super) applied: AppliedLogPosition,
     /// The applied entries, by log index.
     pub(super) items: Vec<SimAppliedEntry>,
 }
@@ -120,23 +120,28 @@ impl SimStateMachine {
 }
 
 impl RaftApplication for SimStateMachine {
-    fn applied_position(&self) -> AppliedPosition {
+    fn applied_position(&self) -> AppliedLogPosition {
         self.0.lock().live.applied.clone()
     }
 
-    fn apply(&self, entries: Vec<CommittedEntry>) -> Result<Vec<ApplyResponse>, StateMachineError> {
+    fn apply(
+        &self,
+        entries: Vec<CommittedEntry>,
+    ) -> Result<Vec<StateMachineResponse>, StateMachineError> {
         let SimStateStore { live, durable, .. } = &mut *self.0.lock();
-        let responses = entries.iter().map(|_| ApplyResponse::default()).collect();
+        let responses = entries.iter().map(|_| StateMachineResponse::default()).collect();
         for CommittedEntry { position, payload } in entries {
             assert_eq!(position.index, live.items.len() as u64, "entries are contiguous");
             let mut item = SimAppliedEntry { term: position.term, write: None };
             match payload {
-                CommittedPayload::Blank => {}
-                CommittedPayload::Membership(bytes) => {
+                CommittedEntryPayload::Blank => {}
+                CommittedEntryPayload::Membership(bytes) => {
                     history::check_membership(decode_postcard(&bytes).unwrap());
                     live.applied.membership = bytes;
                 }
-                CommittedPayload::ApplicationData(mut bytes) => item.write = Some(bytes.get_u64()),
+                CommittedEntryPayload::ApplicationData(mut bytes) => {
+                    item.write = Some(bytes.get_u64())
+                }
             }
             history::check_entry(live.items.len(), item);
             live.applied.position = Some(position);
@@ -153,7 +158,7 @@ impl RaftApplication for SimStateMachine {
         entry.get_u64().is_multiple_of(2)
     }
 
-    fn persisted_position(&self) -> AppliedPosition {
+    fn persisted_position(&self) -> AppliedLogPosition {
         self.0.lock().durable.applied.clone()
     }
 

@@ -7,8 +7,8 @@ use super::{
     executor::{self, now},
     history, network, process, rng,
 };
-use crate::{LogDevice, MemberAddresses, RaftConfig, RaftNode, runtime::sleep};
-use blockraft_primitives::{NodeId, node_number};
+use crate::{MemberAddresses, RaftConfig, RaftLogDevice, RaftNode, runtime_abstraction::sleep};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::{
     cell::{RefCell, RefMut},
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ pub(super) struct RaftSimCluster {
     /// The machines that the operator wants as voters. Leaders work towards it.
     pub(super) desired_voters: RefCell<BTreeSet<SimHostId>>,
     /// The wiped machines that are catching up under their old id, for
-    /// [`Mutant::OldIdLeadsInReplay`].
+    /// [`RaftMutant::OldIdLeadsInReplay`].
     pub(super) catch_up_targets: Arc<process::CatchUpTargets>,
     machines: BTreeMap<SimHostId, RefCell<SimMachine>>,
 }
@@ -87,7 +87,7 @@ impl RaftSimCluster {
         let members = cluster
             .desired_voter_ids()
             .into_iter()
-            .map(|id| (id, member_addresses(node_number(id))));
+            .map(|id| (id, member_addresses(node_number_from_raft_id(id))));
         cluster.raft(1).unwrap().initialize(members.collect()).await.unwrap();
         cluster.wait_for_convergence().await;
         cluster
@@ -103,7 +103,7 @@ impl RaftSimCluster {
 
     /// The machine that was elected last.
     pub(super) fn leader(&self) -> SimHostId {
-        node_number(history::last_leader().unwrap().1)
+        node_number_from_raft_id(history::last_leader().unwrap().1)
     }
 
     pub(super) fn hosts(&self) -> Vec<SimHostId> {

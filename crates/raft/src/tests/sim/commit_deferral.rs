@@ -1,7 +1,7 @@
 //! Tests of when followers learn that an entry is committed.
 
 use super::{cluster::RaftSimCluster, network, run_simulation};
-use crate::{RaftConfig, runtime::sleep};
+use crate::{RaftConfig, runtime_abstraction::sleep};
 use bytes::Bytes;
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! Simulated disks: their latency, and a log that guarantees only what the contract of
-//! [`LogDevice`] requires.
+//! [`RaftLogDevice`] requires.
 
 use super::{
     SimHostId,
     executor::{self, now},
     history, rng,
 };
-use crate::{LogDevice, tests::in_memory};
+use crate::{RaftLogDevice, tests::in_memory};
 use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use parking_lot::Mutex;
 use std::{
@@ -171,7 +171,7 @@ impl SimLogDevice {
     }
 }
 
-impl LogDevice for SimLogDevice {
+impl RaftLogDevice for SimLogDevice {
     fn append(&self, records: &[RaftLogRecord]) -> Result<(), StorageError> {
         let committed = self.read_committed();
         self.write(|log| {

@@ -6,7 +6,7 @@ use super::{
     executor::{self, now},
     history, network, rng, run_simulation,
 };
-use crate::{RaftConfig, runtime::sleep};
+use crate::{RaftConfig, runtime_abstraction::sleep};
 use std::{rc::Rc, time::Duration};
 
 const LONG_FAULT_DURATION: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use super::{
     executor::{self, SimTimer, now},
     history, network, rng, state_transfer,
 };
-use crate::{RaftConfig, runtime::sleep};
+use crate::{RaftConfig, runtime_abstraction::sleep};
 use std::{rc::Rc, time::Duration};
 
 /// The duration of the phase in which new faults are injected.
@@ -56,7 +56,7 @@ pub(super) async fn run_fault_schedule(mutant: Option<RaftMutant>) {
         snapshot_entry_interval: rng::pick(&[10, 40, 10_000]),
         log_entries_retained: rng::pick(&[0, 4, 20]),
         append_entry_count_max: rng::pick(&[2, 8, 256]),
-        log_hold_lifetime_ms: 1500,
+        log_retention_lease_ms: 1500,
         ..RaftConfig::default()
     };
     state_transfer::set_verification_time(Duration::from_millis(rng::pick(&[0, 200, 3000])));

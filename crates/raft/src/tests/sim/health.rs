@@ -7,7 +7,7 @@ use super::{
     disk::{self, RaftWorkerKind},
     history, network, rng, run_simulation,
 };
-use crate::{LeadershipTransferError, RaftConfig, WorkerStall, runtime::sleep};
+use crate::{LeadershipTransferError, RaftConfig, StalledRaftWorker, runtime_abstraction::sleep};
 use std::{rc::Rc, time::Duration};
 
 const LONG_FAULT_DURATION: Duration = Duration::from_secs(60);
@@ -43,8 +43,8 @@ async fn check_replaced_within(cluster: &RaftSimCluster, leader: SimHostId, seco
     assert_eq!(history::last_leader(), successor);
 }
 
-fn reported_stall(cluster: &RaftSimCluster, host: SimHostId) -> Option<WorkerStall> {
-    cluster.raft(host).unwrap().status().borrow().stall
+fn reported_stall(cluster: &RaftSimCluster, host: SimHostId) -> Option<StalledRaftWorker> {
+    cluster.raft(host).unwrap().status().borrow().stalled_worker
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn leader_with_hung_log_io_transfers_leadership() {
     check(|cluster, leader, _| async move {
         disk::hang(leader, RaftWorkerKind::LogWriter, LONG_FAULT_DURATION);
         check_replaced_within(&cluster, leader, 5).await;
-        assert_eq!(reported_stall(&cluster, leader), Some(WorkerStall::LogWriter));
+        assert_eq!(reported_stall(&cluster, leader), Some(StalledRaftWorker::LogWriter));
     });
 }
 
@@ -61,7 +61,7 @@ fn leader_with_a_hung_state_machine_transfers_leadership() {
     check(|cluster, leader, _| async move {
         disk::hang(leader, RaftWorkerKind::StateMachine, LONG_FAULT_DURATION);
         check_replaced_within(&cluster, leader, 7).await;
-        assert_eq!(reported_stall(&cluster, leader), Some(WorkerStall::StateMachine));
+        assert_eq!(reported_stall(&cluster, leader), Some(StalledRaftWorker::StateMachine));
     });
 }
 
@@ -83,7 +83,7 @@ fn follower_with_a_hung_disk_reports_it_and_is_not_made_leader() {
         let before = history::last_leader();
         disk::hang(follower, RaftWorkerKind::LogWriter, Duration::from_secs(6));
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(reported_stall(&cluster, follower), Some(WorkerStall::LogWriter));
+        assert_eq!(reported_stall(&cluster, follower), Some(StalledRaftWorker::LogWriter));
         let id = cluster.machine(follower).id.unwrap();
         let refused = cluster.raft(leader).unwrap().transfer_leadership(Some(id)).await;
         assert_eq!(refused, Err(LeadershipTransferError::Unresponsive(id)));

@@ -7,7 +7,7 @@
 use super::{
     RaftMutant, SimHostId, cluster::RaftSimCluster, history, network, rng, run_simulation,
 };
-use crate::{LogDevice, RaftConfig, RaftStatus, runtime::sleep};
+use crate::{RaftConfig, RaftLogDevice, RaftStatus, runtime_abstraction::sleep};
 use std::{rc::Rc, time::Duration};
 
 const SEED_COUNT: u64 = 12;
@@ -95,7 +95,7 @@ pub(super) async fn rolled_back_disk(mutant: Option<RaftMutant>) {
     }
     cluster
         .wait_until("the stray is outvoted", || {
-            status(&cluster, diverged).contradicted_by.len() == 2
+            status(&cluster, diverged).conflicting_voters.len() == 2
         })
         .await;
     cluster.wipe(diverged, Duration::ZERO);

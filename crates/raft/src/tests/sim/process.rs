@@ -9,23 +9,25 @@ use super::{
     state_transfer::SimStateReceiver,
 };
 use crate::{
-    MembershipChangeError, PeerHandlerError, PeerRequestHandler, PeerStateRelation, PeerTransport,
-    PeerTransportConfig, ProposeError, RaftApplication, RaftNode, RaftStatus, TaskSpawner,
-    TrafficPlane, needs_new_raft_id,
+    MembershipChangeError, PeerHandlerError, PeerRequestHandler, PeerStateComparison,
+    PeerTrafficClass, PeerTransport, PeerTransportConfig, ProposeError, RaftApplication, RaftNode,
+    RaftStatus, TaskSpawner, needs_new_raft_id,
     network::{
         APPEND_REQUEST_KIND, LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
         decode_append_request, encode_append_request,
     },
-    runtime::{sleep, timeout},
+    runtime_abstraction::{sleep, timeout},
     skip_lost_log_entries,
     tests::harness::{EchoHandler, TEST_CLUSTER_ID},
     types::{LogId, to_log_id},
 };
 use blockraft_membership::{
-    AutomaticMembershipChange, NodeIntroduction, RejoinDecision, decide_rejoin,
+    AutomaticMembershipChange, NodeDiscoveryInfo, RejoinDecision, decide_rejoin,
     has_learner_caught_up, next_membership_change,
 };
-use blockraft_primitives::{AppliedPosition, NodeId, generate_raft_id, node_number};
+use blockraft_primitives::{
+    AppliedLogPosition, NodeId, generate_raft_id, node_number_from_raft_id,
+};
 use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -48,7 +50,7 @@ pub(super) async fn run(cluster: Rc<RaftSimCluster>, host: SimHostId) {
             Some(RaftMutant::OldIdWithoutLog | RaftMutant::OldIdLeadsInReplay)
         );
         let applied = match cluster.mutant {
-            Some(RaftMutant::ShortenedLogKeepsId) => AppliedPosition::default(),
+            Some(RaftMutant::ShortenedLogKeepsId) => AppliedLogPosition::default(),
             _ => machine.state_machine.applied_position(),
         };
         let is_valid =
@@ -141,8 +143,9 @@ async fn reconcile_membership(raft: RaftNode, cluster: Rc<RaftSimCluster>) {
         sleep(rng::millis(50..=300)).await;
         let status = raft.status().borrow().clone();
         // The simulated application compares no states, so log ids alone decide a quarantine.
-        let relations = status.members.iter().map(|member| (member.id, PeerStateRelation::Unknown));
-        raft.set_state_relations(relations.collect());
+        let relations =
+            status.members.iter().map(|member| (member.id, PeerStateComparison::Unknown));
+        raft.set_peer_state_comparisons(relations.collect());
         if status.is_leader() {
             // The result is ignored, because the next iteration reads the new status.
             let _ = timeout(
@@ -171,14 +174,14 @@ async fn step_towards_membership(
         None => {}
     }
     for id in roster.iter().copied() {
-        let host = node_number(id);
-        let found = NodeIntroduction { id, ..NodeIntroduction::default() };
+        let host = node_number_from_raft_id(id);
+        let found = NodeDiscoveryInfo { id, ..NodeDiscoveryInfo::default() };
         if let RejoinDecision::AddLearner { replaces } = decide_rejoin(&view, host, &found) {
             return raft.add_learner(id, member_addresses(host), replaces).await;
         }
         if let Some(learner) = status.members.iter().find(|it| it.id == id && !it.is_voter) {
             // The operator promotes only new machines.
-            let is_new = view.voters().all(|voter| node_number(voter) != host);
+            let is_new = view.voters().all(|voter| node_number_from_raft_id(voter) != host);
             return if is_new && has_learner_caught_up(&view, learner) {
                 raft.promote_learner(id, BTreeSet::new()).await
             } else {
@@ -192,10 +195,10 @@ async fn step_towards_membership(
     }
 }
 
-/// Wraps Raft's request handler to plant mutants. For [`Mutant::OldIdLeadsInReplay`], a machine
-/// neither gives nor gets votes before it has its log again. For [`Mutant::HoldsIgnored`], holds do
-/// not arrive. For [`Mutant::ContradictionSpliced`], appends are rewritten to follow the applied
-/// entries.
+/// Wraps Raft's request handler to plant mutants. For [`RaftMutant::OldIdLeadsInReplay`], a machine
+/// neither gives nor gets votes before it has its log again. For [`RaftMutant::HoldsIgnored`],
+/// holds do not arrive. For [`RaftMutant::ContradictionSpliced`], appends are rewritten to follow
+/// the applied entries.
 struct MutantHandler {
     raft: Arc<dyn PeerRequestHandler>,
     catch_up_targets: Arc<CatchUpTargets>,
@@ -207,20 +210,20 @@ impl PeerRequestHandler for MutantHandler {
     fn handle(
         &self,
         peer: NodeId,
-        plane: TrafficPlane,
+        plane: PeerTrafficClass,
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
-        if self.ignores_holds && (plane, kind) == (TrafficPlane::Snapshot, LOG_HOLD_KIND) {
+        if self.ignores_holds && (plane, kind) == (PeerTrafficClass::Snapshot, LOG_HOLD_KIND) {
             return async { Ok(Bytes::new()) }.boxed();
         }
-        let is_vote = plane == TrafficPlane::Control
+        let is_vote = plane == PeerTrafficClass::Control
             && matches!(kind, VOTE_REQUEST_KIND | PRE_VOTE_REQUEST_KIND);
         let replays = |host| self.catch_up_targets.lock().contains_key(&host);
-        if is_vote && (replays(executor::host()) || replays(node_number(peer))) {
+        if is_vote && (replays(executor::host()) || replays(node_number_from_raft_id(peer))) {
             return async { Err(PeerHandlerError("the log is not complete".to_owned())) }.boxed();
         }
-        let is_append = matches!(plane, TrafficPlane::Control | TrafficPlane::Replication)
+        let is_append = matches!(plane, PeerTrafficClass::Control | PeerTrafficClass::Replication)
             && kind == APPEND_REQUEST_KIND;
         let applied =
             self.splice_target.as_ref().and_then(|ledger| ledger.applied_position().position);

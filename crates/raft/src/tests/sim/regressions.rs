@@ -2,7 +2,7 @@
 //! because every code change alters its run.
 
 use super::{cluster::RaftSimCluster, network, rng, run_simulation, state_transfer};
-use crate::{RaftConfig, runtime::sleep};
+use crate::{RaftConfig, runtime_abstraction::sleep};
 use bytes::Bytes;
 use std::{rc::Rc, time::Duration};
 
@@ -20,7 +20,7 @@ async fn cluster_in_state_transfer(check_time: Duration) -> Rc<RaftSimCluster> {
     let config = RaftConfig {
         snapshot_entry_interval: 5,
         log_entries_retained: 0,
-        log_hold_lifetime_ms: 1500,
+        log_retention_lease_ms: 1500,
         ..RaftConfig::default()
     };
     let cluster = RaftSimCluster::bootstrap(3, config, None).await;

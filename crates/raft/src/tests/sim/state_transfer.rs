@@ -7,12 +7,12 @@ use super::{
     rng,
 };
 use crate::{
-    PeerTransport, PulledState, StateTransferHandle,
+    DownloadedStateSnapshot, PeerTransport, StateTransferHandle,
     codec::{decode_postcard, encode_postcard},
     pull_state_from,
-    runtime::{sleep, timeout},
+    runtime_abstraction::{sleep, timeout},
 };
-use blockraft_primitives::{AppliedPosition, LogPosition, NodeId, node_number};
+use blockraft_primitives::{AppliedLogPosition, NodeId, RaftLogPosition, node_number_from_raft_id};
 use serde::de::DeserializeOwned;
 use std::{cell::Cell, sync::Arc, time::Duration};
 
@@ -45,7 +45,7 @@ impl SimStateReceiver {
     }
 
     async fn try_transfer_from(&self, donor: NodeId) -> Option<()> {
-        let applied: AppliedPosition = self.request(donor, StatePullRequest::Position).await?;
+        let applied: AppliedLogPosition = self.request(donor, StatePullRequest::Position).await?;
         let position = applied.position.filter(|at| self.transfer.is_position_usable(*at))?;
         let kind = if self.state_machine.downloaded_len() > 0 {
             "transfer resumed"
@@ -54,9 +54,9 @@ impl SimStateReceiver {
         };
         history::record_event(
             kind,
-            format_args!("up to {} from n{}", position.index, node_number(donor)),
+            format_args!("up to {} from n{}", position.index, node_number_from_raft_id(donor)),
         );
-        self.state_machine.set_donor(Some(node_number(donor)));
+        self.state_machine.set_donor(Some(node_number_from_raft_id(donor)));
         tokio::select! {
             biased;
             never = self.renew_log_hold(position) => never,
@@ -64,14 +64,21 @@ impl SimStateReceiver {
         }
     }
 
-    async fn renew_log_hold(&self, position: LogPosition) -> Option<()> {
+    async fn renew_log_hold(&self, position: RaftLogPosition) -> Option<()> {
         loop {
-            let _ = timeout(HOLD_RENEWAL_INTERVAL, self.transfer.renew_log_hold(position)).await;
+            let _ =
+                timeout(HOLD_RENEWAL_INTERVAL, self.transfer.renew_log_retention_lease(position))
+                    .await;
             sleep(HOLD_RENEWAL_INTERVAL).await;
         }
     }
 
-    async fn fetch(&self, donor: NodeId, applied: AppliedPosition, len: usize) -> Option<()> {
+    async fn fetch(
+        &self,
+        donor: NodeId,
+        applied_position: AppliedLogPosition,
+        len: usize,
+    ) -> Option<()> {
         while self.state_machine.downloaded_len() < len {
             let range: Vec<SimAppliedEntry> = self
                 .request(donor, StatePullRequest::Items(self.state_machine.downloaded_len()))
@@ -80,7 +87,7 @@ impl SimStateReceiver {
         }
         sleep(CHECK_TIME.get()).await;
         let state = SimAppliedState {
-            applied: applied.clone(),
+            applied: applied_position.clone(),
             items: self.state_machine.downloaded_prefix(len),
         };
         let ledger = Arc::clone(&self.state_machine);
@@ -88,7 +95,10 @@ impl SimStateReceiver {
             ledger.install(state);
             Ok(())
         });
-        self.transfer.deliver_pulled_state(PulledState { applied, install }).await.then_some(())
+        self.transfer
+            .deliver_pulled_state(DownloadedStateSnapshot { applied_position, install })
+            .await
+            .then_some(())
     }
 
     async fn request<T: DeserializeOwned>(

@@ -5,7 +5,7 @@
 //! then a control line of JSON, followed by a body. The lines carry the ids and cursors with which
 //! the forwarder continues on another member, so it never interprets calls.
 
-use crate::context::retry::request_stamp::RequestStamp;
+use crate::context::proxy_retry::idempotency_key::RequestStamp;
 use alloy_primitives::U128;
 use blockraft_api::HeadHistoryCursor;
 use http::HeaderName;

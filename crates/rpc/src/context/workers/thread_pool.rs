@@ -1,6 +1,6 @@
 //! A bounded pool of threads, whose jobs are time-sliced and can be cancelled.
 
-use super::permits::TrackedSemaphore;
+use super::semaphore::TrackedSemaphore;
 use crate::error::{RpcError, RpcResult, UNAVAILABLE_CODE};
 use blockraft_primitives::limits::{RPC_CONCURRENT_CALL_COUNT_MAX, RPC_WORKER_QUEUE_TIMEOUT_MS};
 use parking_lot::{Mutex, MutexGuard};
@@ -40,29 +40,29 @@ pub(super) struct WorkerPool {
 
 /// Signals running work to stop, or to yield its thread.
 #[derive(Clone, Debug)]
-pub(crate) struct CancelToken(Option<Arc<JobControl>>);
+pub(crate) struct CancelToken(Option<Arc<RpcCancellationState>>);
 
 #[derive(Debug)]
-struct JobControl {
+struct RpcCancellationState {
     signal: AtomicU8,
     /// Interrupts the job's blocking waits when `signal` becomes [`SIGNAL_STOP`].
     stopped: CancellationToken,
     pool: Arc<WorkerPool>,
     /// The job's permit to run; `None` while it waits for its next time slice.
     thread_permit: Mutex<Option<OwnedSemaphorePermit>>,
-    clock: Mutex<JobClock>,
+    clock: Mutex<RpcJobTimer>,
 }
 
 /// The running time of a job, counted in time slices.
 #[derive(Debug, Default)]
-struct JobClock {
+struct RpcJobTimer {
     running_time: Duration,
     /// The running time at which the job fails, and its error, if the job has replaced its default
     /// limit.
     deadline: Option<(Duration, RpcError)>,
 }
 
-impl JobClock {
+impl RpcJobTimer {
     /// Counts a time slice, and fails if the job's time is over.
     fn tick(&mut self, default_ms: u64, default_error: fn() -> RpcError) -> RpcResult<()> {
         self.running_time += TIME_SLICE;
@@ -156,7 +156,7 @@ impl CancelToken {
     }
 }
 
-impl JobControl {
+impl RpcCancellationState {
     /// Yields to other jobs, and returns when `wait` has ended and this job has a thread permit
     /// again.
     fn yield_during<T>(&self, wait: impl FnOnce() -> T) -> T {
@@ -221,7 +221,7 @@ impl WorkerPool {
             async { (self.start_permits.acquire().await, self.thread_permits.acquire().await) };
         let (start_permit, thread_permit) =
             timeout(queue_timeout, acquire_permits).await.map_err(|_| read_timeout_error())?;
-        let job = Arc::new(JobControl {
+        let job = Arc::new(RpcCancellationState {
             signal: AtomicU8::new(SIGNAL_CONTINUE),
             stopped: CancellationToken::new(),
             pool: self.clone(),
@@ -257,7 +257,7 @@ impl WorkerPool {
 }
 
 /// Cancels a worker job when the future that waits for its result is dropped.
-struct CancelOnDropGuard(Arc<JobControl>);
+struct CancelOnDropGuard(Arc<RpcCancellationState>);
 
 impl Drop for CancelOnDropGuard {
     fn drop(&mut self) {
@@ -271,7 +271,7 @@ impl Drop for CancelOnDropGuard {
 type BoxedJob<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
 
 /// Releases a job's thread permit on drop, even if the job panics.
-struct ThreadPermitGuard<'a>(&'a JobControl);
+struct ThreadPermitGuard<'a>(&'a RpcCancellationState);
 
 impl Drop for ThreadPermitGuard<'_> {
     fn drop(&mut self) {
@@ -321,7 +321,7 @@ mod tests {
     fn explicit_deadline_overrides_the_default_timeout() {
         for slices in [1, 9] {
             let deadline = Some((TIME_SLICE * slices, RpcError::server("late")));
-            let mut clock = JobClock { deadline, ..JobClock::default() };
+            let mut clock = RpcJobTimer { deadline, ..RpcJobTimer::default() };
             let error = (0..99).find_map(|_| clock.tick(100, read_timeout_error).err()).unwrap();
             assert_eq!(
                 (clock.running_time, error.code_and_message().1),

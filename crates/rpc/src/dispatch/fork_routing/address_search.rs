@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     error::RpcResult,
-    methods::{declaration::OtterscanSearchDirection, registry::to_raw_json},
+    methods::{method_metadata::OtterscanSearchDirection, registry::to_raw_json},
 };
 use alloy_primitives::Address;
 use blockraft_api::Quantity;

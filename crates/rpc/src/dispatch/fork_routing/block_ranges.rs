@@ -5,7 +5,7 @@
 use super::{ForkRoutingLayer, ForkRoutingResult, InnerRpcService};
 use crate::{
     error::{RpcError, RpcResult},
-    methods::{declaration::BlockRangeQuery, registry::to_raw_json},
+    methods::{method_metadata::BlockRangeQuery, registry::to_raw_json},
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64};

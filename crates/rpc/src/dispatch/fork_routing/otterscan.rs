@@ -7,7 +7,7 @@ use super::{
 use crate::{
     error::RpcResult,
     methods::{
-        declaration::{OtterscanBlockQuery, OtterscanTraceQuery},
+        method_metadata::{OtterscanBlockQuery, OtterscanTraceQuery},
         otterscan,
         registry::to_raw_json,
     },

@@ -2,11 +2,11 @@
 //! transactions pass through the pool.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::RpcResult,
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::Transaction as _;
@@ -33,7 +33,7 @@ struct RetainedBlobTxs {
 
 pub(super) fn register(module: &mut MethodRegistry) {
     module.add_with_service(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "anvil_getBlobByHash",
         LOCAL_READ,
         |blobs: &Arc<RecentBlobCache>, api, (hash,): (B256,)| {
@@ -46,7 +46,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         },
     );
     module.add_with_service(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "anvil_getBlobsByTransactionHash",
         LOCAL_READ,
         |blobs: &Arc<RecentBlobCache>, api, (hash,): (B256,)| {

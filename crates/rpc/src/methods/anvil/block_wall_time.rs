@@ -2,11 +2,11 @@
 //! regardless of its timestamp.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::RpcResult,
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_primitives::B256;
@@ -27,7 +27,7 @@ struct ObservedHead {
 
 pub(super) fn register(module: &mut MethodRegistry) {
     module.add_with_service(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         "anvil_getLastBlockWallTime",
         LOCAL_READ,
         |time: &Arc<HeadWallTimeRecorder>, api, ()| time.observe_head(api),

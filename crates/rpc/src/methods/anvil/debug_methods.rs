@@ -1,18 +1,18 @@
 //! The `debug_` and `trace_` methods that anvil has and geth lacks.
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, ForkRoute, LOCAL_READ, MINED_TX_READ, block_read_at_param,
-            read_with_block_param,
-        },
         eth::{
             block_access_list::{block_access_list_rlp, get_block_access_list as get_access_list},
             reexecution::state_inside_block,
         },
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::{
+            BlockParamLocation, ForkRpcRouting, LOCAL_READ, MINED_TX_READ, block_read_at_param,
+            read_with_block_param,
+        },
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         trace::inspect_block,
     },
 };
@@ -27,44 +27,44 @@ use revm_inspectors::opcode::OpcodeGasInspector;
 
 pub(super) fn register(module: &mut MethodRegistry) {
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "debug_getRawTransactions",
         block_read_at_param(0),
         raw_transactions,
     );
-    module.add(MethodRunMode::Read, "debug_dbGet", LOCAL_READ, db_get);
+    module.add(RpcMethodThreadPolicy::Read, "debug_dbGet", LOCAL_READ, db_get);
     let alias_of = |standard| {
-        read_with_block_param(BlockParamLocation::Index(0), ForkRoute::BlockAlias(standard))
+        read_with_block_param(BlockParamLocation::Index(0), ForkRpcRouting::BlockAlias(standard))
     };
     let names = ["eth_getBlockAccessListByBlockHash", "eth_getBlockAccessListByBlockNumber"];
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         names,
         alias_of("eth_getBlockAccessList"),
         get_access_list,
     );
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "eth_getBlockAccessListRaw",
         alias_of("debug_getRawBlockAccessList"),
         |api, (id,): (BlockId,)| block_access_list_rlp(api, id),
     );
     // There is no garbage collector to run, as in anvil.
-    module.add(MethodRunMode::Inline, "debug_freeOSMemory", LOCAL_READ, |_, ()| Ok(()));
+    module.add(RpcMethodThreadPolicy::Inline, "debug_freeOSMemory", LOCAL_READ, |_, ()| Ok(()));
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "debug_accountInfoAt",
         block_read_at_param(0),
         account_info_at,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_transactionOpcodeGas",
         MINED_TX_READ,
         transaction_opcode_gas,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_blockOpcodeGas",
         block_read_at_param(0),
         block_opcode_gas,
@@ -83,7 +83,8 @@ fn db_get(api: &RpcApi, (key,): (Bytes,)) -> RpcResult<Option<Bytes>> {
     let hash = key.strip_prefix(b"c").and_then(|hash| B256::try_from(hash).ok());
     let hash =
         hash.ok_or_else(|| RpcError::invalid_argument(0, "expected 0x63 and a code hash"))?;
-    let edits = api.store.development_state().edits_on_block(api.store.head_number()).cloned();
+    let edits =
+        api.store.development_state().account_edits_at_block(api.store.head_number()).cloned();
     match edits.and_then(|edits| edits.diff_index.code(&hash).cloned()) {
         Some(code) => Ok(Some(code)),
         None => Ok(api.store.code_by_hash(&hash)?),

@@ -1,6 +1,6 @@
 //! Rewrites parameters that only anvil accepts into their standard form.
 
-use crate::methods::list_limits::JsonMemoryWeights;
+use crate::methods::param_array_limits::JsonDecodeMemoryCosts;
 use alloy_primitives::U64;
 use serde_json::{
     Value, json,
@@ -27,7 +27,7 @@ const PARAM_REWRITES: [(&str, usize, ParamRewriteFn); 9] = [
 /// Returns the standard form of a call's parameters; `None` if they need no change.
 pub(super) fn normalize_params(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
     let &(_, index, rewrite) = PARAM_REWRITES.iter().find(|(name, ..)| *name == method)?;
-    if JsonMemoryWeights::FREE_FORM.is_too_dense(params.get()) {
+    if JsonDecodeMemoryCosts::FREE_FORM.is_too_dense(params.get()) {
         return None;
     }
     let mut params: Vec<Value> = serde_json::from_str(params.get()).ok()?;

@@ -1,20 +1,22 @@
 //! anvil's variants of the methods that fill, sign and submit transactions.
 
-use super::{DEFAULT_TIP_WEI, estimate::estimate_gas, suggested_gas_price};
+use super::{DEFAULT_TIP_WEI, gas_estimation::estimate_gas, suggested_gas_price};
 use crate::{
-    context::{api::RpcApi, convert, workers::CancelToken},
+    context::{json_conversion, shared_state::RpcApi, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcErrorKind, RpcResult},
     methods::{
-        declaration::{NODE_SIGNED_SUBMISSION, TX_SUBMISSION},
         eth::{
             call_simulation::AMSTERDAM_TX_GAS_LIMIT_MAX,
-            submission::{
+            send_transaction::{
                 SEND_RAW_TRANSACTION_METHOD, SEND_RAW_TRANSACTION_SYNC_METHOD,
                 wait_for_receipt_with_timeout,
             },
         },
+        method_metadata::{NODE_SIGNED_SUBMISSION, TX_SUBMISSION},
         params::IgnoredParam,
-        registry::{DeclarationSource::Replacement, MethodRegistry, MethodRunMode},
+        registry::{
+            MethodRegistry, RpcMethodDeclarationSource::Replacement, RpcMethodThreadPolicy,
+        },
         transaction_args::TransactionArgs,
         wallet::{refuse_known_transaction, sign_transaction},
     },
@@ -33,7 +35,7 @@ use std::sync::Arc;
 /// Registers anvil's transaction methods that need no test key.
 pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "eth_fillTransaction",
         Replacement,
         fill_transaction,
@@ -147,7 +149,8 @@ fn fill_transaction(
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     let raw = Bytes::from(tx.encoded_2718());
-    let tx = convert::to_rpc_pool_transaction(&Arc::new(Recovered::new_unchecked(tx, from)));
+    let tx =
+        json_conversion::to_rpc_pool_transaction(&Arc::new(Recovered::new_unchecked(tx, from)));
     Ok(json!({ "raw": raw, "tx": tx }))
 }
 

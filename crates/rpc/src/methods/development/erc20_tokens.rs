@@ -2,14 +2,14 @@
 //! executing the token's getters.
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::TEST_COMMAND,
         eth::{
             call_simulation::{CallSimulation, DynInspector},
             state_overrides::StateOverrides,
         },
+        method_metadata::TEST_COMMAND,
         registry::MethodRegistry,
     },
 };

@@ -1,9 +1,9 @@
 //! Test methods that change the origin of a fork.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
-    methods::{declaration::TEST_COMMAND, params::FreeFormParam, registry::MethodRegistry},
+    methods::{method_metadata::TEST_COMMAND, params::FreeFormParam, registry::MethodRegistry},
 };
 use alloy_primitives::U64;
 use blockraft_api::{ForkOpener, ForkTarget};
@@ -52,16 +52,16 @@ pub(crate) async fn reset_chain(
     let is_persistent = base.as_ref().is_some_and(ForkBackend::is_persistent);
     let keeps_origin = match (&target, &base) {
         // viem's plain `reset()` sends `forking` without fields.
-        (None | Some(ForkTarget { url: None, number: None }), _)
+        (None | Some(ForkTarget { url: None, block_number: None }), _)
             if base.is_none() || is_persistent =>
         {
             true
         }
-        (Some(ForkTarget { url, number }), Some(base)) => {
+        (Some(ForkTarget { url, block_number }), Some(base)) => {
             let is_current_url = |url: &String| {
                 url.parse().is_ok_and(|url| base.upstream().urls().any(|known| *known == url))
             };
-            *number == Some(base.origin().number)
+            *block_number == Some(base.origin().number)
                 && !base.is_origin_reorged()
                 && url.as_ref().is_none_or(is_current_url)
         }
@@ -115,7 +115,7 @@ fn parse_fork_target(options: &Value) -> RpcResult<Option<ForkTarget>> {
     })?;
     Ok(Some(ForkTarget {
         url: forking.json_rpc_url,
-        number: forking.block_number.map(|number| number.to()),
+        block_number: forking.block_number.map(|number| number.to()),
     }))
 }
 
@@ -125,8 +125,9 @@ mod tests {
 
     #[test]
     fn reset_accepts_the_fork_parameters_of_each_client() {
-        let fork =
-            |url: Option<&str>, number| Some(ForkTarget { url: url.map(str::to_owned), number });
+        let fork = |url: Option<&str>, block_number| {
+            Some(ForkTarget { url: url.map(str::to_owned), block_number })
+        };
         for (options, expected) in [
             (json!(null), None),
             (json!({}), fork(None, None)),

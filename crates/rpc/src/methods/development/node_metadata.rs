@@ -1,12 +1,12 @@
 //! Test methods that describe the node, and those that are no-ops here.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{LOCAL_READ, TEST_COMMAND},
+        method_metadata::{LOCAL_READ, TEST_COMMAND},
         params::IgnoredParam,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_primitives::{U256, keccak256};
@@ -14,21 +14,21 @@ use alloy_rpc_types_anvil::{ForkedNetwork, Metadata, NodeEnvironment, NodeForkCo
 use blockraft_api::Quantity;
 
 pub(super) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::Read, "anvil_nodeInfo", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Read, "anvil_nodeInfo", LOCAL_READ, |api, ()| {
         node_info(api, u128::from(api.next_base_fee().unwrap_or(0)) + api.suggested_tip()?)
     });
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         ["anvil_metadata", "hardhat_metadata"],
         LOCAL_READ,
         |api, ()| metadata(api),
     );
     // Only the operator configures the node's logging.
     let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
-    module.add(MethodRunMode::Inline, names, TEST_COMMAND, |_, _: (bool,)| Ok(()));
+    module.add(RpcMethodThreadPolicy::Inline, names, TEST_COMMAND, |_, _: (bool,)| Ok(()));
     for name in ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"] {
         module.add(
-            MethodRunMode::Inline,
+            RpcMethodThreadPolicy::Inline,
             name,
             TEST_COMMAND,
             move |_, _: (IgnoredParam,)| -> RpcResult<()> {
@@ -38,10 +38,19 @@ pub(super) fn register(module: &mut MethodRegistry) {
         );
     }
     let names = ["anvil_setChainId", "hardhat_setChainId"];
-    module.add(MethodRunMode::Inline, names, TEST_COMMAND, |api, (Quantity(id),): (Quantity,)| {
-        let text = "the chain id is part of the genesis: start the node with --chain-id";
-        if id == api.chain_spec().chain_id { Ok(()) } else { Err(RpcError::invalid_params(text)) }
-    });
+    module.add(
+        RpcMethodThreadPolicy::Inline,
+        names,
+        TEST_COMMAND,
+        |api, (Quantity(id),): (Quantity,)| {
+            let text = "the chain id is part of the genesis: start the node with --chain-id";
+            if id == api.chain_spec().chain_id {
+                Ok(())
+            } else {
+                Err(RpcError::invalid_params(text))
+            }
+        },
+    );
 }
 
 /// Returns the result of `anvil_nodeInfo`, with this suggested gas price.

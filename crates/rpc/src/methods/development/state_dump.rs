@@ -1,11 +1,11 @@
 //! Writes the accounts and blocks of the chain in anvil's format, for `anvil_dumpState` and for
 //! state files.
 
-use super::saved_state::{
+use super::state_dump_format::{
     SavedAccount, SavedBlock, SavedForkOrigin, SavedTransaction, SavedTxInfo, SavedTxOutcome,
 };
 use crate::{
-    context::{api::RpcApi, convert},
+    context::{json_conversion, shared_state::RpcApi},
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -14,8 +14,8 @@ use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, ForkBaseValue, MemoryState, SealedBlock,
     StateDiff, StateReadError, StateReader,
     limits::{
-        DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_MESSAGE_BYTES_MAX,
-        DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
+        DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
+        DEVELOPMENT_STATE_DUMP_BYTES_MAX,
     },
 };
 use flate2::{Compression, write::GzEncoder};
@@ -54,8 +54,8 @@ impl Write for SizeLimitedGzipWriter {
         self.json_bytes += len as u64;
         // Hex encoding doubles the size in the response.
         let response_bytes = 2 * self.gzip.get_ref().len();
-        if self.json_bytes > DEVELOPMENT_DUMP_BYTES_MAX
-            || response_bytes > DEVELOPMENT_MESSAGE_BYTES_MAX as usize
+        if self.json_bytes > DEVELOPMENT_STATE_DUMP_BYTES_MAX
+            || response_bytes > DEVELOPMENT_RPC_MESSAGE_BYTES_MAX as usize
         {
             let text = "the state is too large for a response: `blockraft anvil --dump-state FILE` has no limit";
             return Err(io::Error::other(text));
@@ -75,7 +75,7 @@ pub(super) fn write_state_json(api: &RpcApi, out: &mut dyn Write) -> io::Result<
     if let Some(edits) = api
         .store
         .development_state()
-        .edits_on_block(head.number)
+        .account_edits_at_block(head.number)
         .filter(|_| api.fork_backend().is_some())
     {
         include_cleared_values(&mut state, &edits.merged_diff());
@@ -256,7 +256,7 @@ fn saved_outcome(block: &SealedBlock, index: usize) -> SavedTxOutcome {
     let derived = derived.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
     SavedTxOutcome {
         info: SavedTxInfo { transaction_index: index, from: tx.signer(), derived },
-        receipt: convert::to_consensus_receipt(block, index),
+        receipt: json_conversion::to_consensus_receipt(block, index),
         block_hash: block.hash(),
         block_number: block.number(),
     }

@@ -1,7 +1,7 @@
 //! Saving and loading for the program's own state files, which have no limit of size or time.
 
-use super::{state_dump, state_index::IndexedStateDump, state_load};
-use crate::context::api::RpcApi;
+use super::{state_dump, state_dump_index::IndexedStateDump, state_load};
+use crate::context::shared_state::RpcApi;
 use futures::future::BoxFuture;
 use std::{
     fmt,
@@ -11,9 +11,9 @@ use std::{
 
 /// A handle that saves and loads the state of a development chain in anvil's format.
 #[derive(Clone)]
-pub struct StateFileHandle(Arc<RpcApi>);
+pub struct StateDumpHandle(Arc<RpcApi>);
 
-impl StateFileHandle {
+impl StateDumpHandle {
     pub(crate) fn new(api: Arc<RpcApi>) -> Self {
         Self(api)
     }
@@ -37,8 +37,8 @@ impl StateFileHandle {
     }
 }
 
-impl fmt::Debug for StateFileHandle {
+impl fmt::Debug for StateDumpHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateFileHandle").finish_non_exhaustive()
+        f.debug_struct("StateDumpHandle").finish_non_exhaustive()
     }
 }

@@ -3,22 +3,22 @@
 
 use super::{
     Outcome,
-    saved_state::{SavedAccount, SavedForkOrigin},
-    state_index::IndexedStateDump,
+    state_dump_format::{SavedAccount, SavedForkOrigin},
+    state_dump_index::IndexedStateDump,
 };
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::params::DeferredParams,
 };
 use alloy_primitives::{Address, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_api::DevelopmentError;
 use blockraft_primitives::{
-    Account, AccountEdit, DevelopmentCommand as Command, DevelopmentControlChange, SavedStateBlock,
+    Account, AccountEdit, DevelopmentCommand as Command, DevelopmentControlChange, StateDumpBlock,
     StateReadError, StateReader,
     limits::{
-        DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_EDIT_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
-        OVERLAY_BLOCK_COUNT_MAX,
+        ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
+        DEVELOPMENT_STATE_DUMP_BYTES_MAX, UNPERSISTED_BLOCK_COUNT_MAX,
     },
 };
 use flate2::read::GzDecoder;
@@ -48,10 +48,12 @@ fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
     let invalid = |error| RpcError::invalid_argument(0, error);
     if dump.starts_with(&GZIP_MAGIC) {
         let mut json = Vec::new();
-        let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_DUMP_BYTES_MAX + 1);
-        if limited.read_to_end(&mut json).map_err(invalid)? as u64 > DEVELOPMENT_DUMP_BYTES_MAX {
+        let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_STATE_DUMP_BYTES_MAX + 1);
+        if limited.read_to_end(&mut json).map_err(invalid)? as u64
+            > DEVELOPMENT_STATE_DUMP_BYTES_MAX
+        {
             let text = format!(
-                "the state takes more than {DEVELOPMENT_DUMP_BYTES_MAX} bytes: `blockraft anvil --load-state FILE` has no limit"
+                "the state takes more than {DEVELOPMENT_STATE_DUMP_BYTES_MAX} bytes: `blockraft anvil --load-state FILE` has no limit"
             );
             return Err(RpcError::invalid_argument(0, text));
         }
@@ -196,14 +198,14 @@ impl SavedBlockLoader {
 
     /// Reads the next consecutive blocks of the state dump, as many as fit into a log entry, and
     /// counts their transactions. Blocking.
-    fn read_block_batch(&mut self) -> (Vec<SavedStateBlock>, usize) {
-        let mut blocks = Vec::<SavedStateBlock>::new();
+    fn read_block_batch(&mut self) -> (Vec<StateDumpBlock>, usize) {
+        let mut blocks = Vec::<StateDumpBlock>::new();
         let mut count = 0;
         let mut bytes = 0;
         while let Some(&number) = self.state.index.block_ranges.keys().next()
             && blocks.last().is_none_or(|last| last.header.number + 1 == number)
-            && bytes <= DEVELOPMENT_EDIT_BYTES
-            && blocks.len() < OVERLAY_BLOCK_COUNT_MAX / 2
+            && bytes <= ACCOUNT_EDIT_ENTRY_TARGET_BYTES
+            && blocks.len() < UNPERSISTED_BLOCK_COUNT_MAX / 2
         {
             let (block, transaction_count) = match self.state.read_block(number) {
                 Ok(read) => read,
@@ -258,7 +260,7 @@ fn batched_account_edits(
         for edit in account_edits(view.as_ref(), address, account)? {
             bytes += edit_size_bytes(&edit);
             batch.push(edit);
-            if bytes > DEVELOPMENT_EDIT_BYTES {
+            if bytes > ACCOUNT_EDIT_ENTRY_TARGET_BYTES {
                 batches.push(take(&mut batch));
                 bytes = 0;
             }
@@ -294,7 +296,7 @@ fn account_edits(
         code: Some(code),
         ..blank.clone()
     };
-    let chunks = slots.chunks(DEVELOPMENT_EDIT_BYTES / EDIT_RECORD_BYTES);
+    let chunks = slots.chunks(ACCOUNT_EDIT_ENTRY_TARGET_BYTES / EDIT_RECORD_BYTES);
     let slots = chunks.map(|slots| AccountEdit { storage: slots.to_vec(), ..blank.clone() });
     Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
 }
@@ -316,7 +318,7 @@ fn edit_size_bytes(edit: &AccountEdit) -> usize {
     edit.code.as_ref().map_or(0, |code| code.len()) + EDIT_RECORD_BYTES * (1 + edit.storage.len())
 }
 
-fn block_size_bytes(block: &SavedStateBlock) -> usize {
+fn block_size_bytes(block: &StateDumpBlock) -> usize {
     let edits = block.edits.iter().map(edit_size_bytes).sum::<usize>();
     block.transactions.len() + block.receipts.len() + edits
 }

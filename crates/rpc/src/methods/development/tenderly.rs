@@ -2,19 +2,19 @@
 
 use super::OneOrMoreAddresses;
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{
-            MethodAccess, MethodDeclaration, TEST_COMMAND, TEST_READ, state_read_at_param,
-        },
         eth::{
             call::invalid_call_error,
             call_simulation::{CallSimulation, EthCallParams},
         },
+        method_metadata::{
+            RpcMethodCredential, RpcMethodProperties, TEST_COMMAND, TEST_READ, state_read_at_param,
+        },
         otterscan,
         params::FreeTextParam,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         trace::trace_call,
     },
 };
@@ -38,7 +38,8 @@ const MARKER_TX_ADDRESS: Address = address!("0xffffffffffffffffffffffff74656e646
 static TOKEN_ADDITION_LOCK: Mutex<()> = Mutex::const_new(());
 
 pub(super) fn register(module: &mut MethodRegistry) {
-    let simulation = MethodDeclaration { access: MethodAccess::TestKey, ..state_read_at_param(1) };
+    let simulation =
+        RpcMethodProperties { access: RpcMethodCredential::TestKey, ..state_read_at_param(1) };
     register_account_methods(module);
     register_token_methods(module);
     module.add_async(
@@ -57,13 +58,13 @@ pub(super) fn register(module: &mut MethodRegistry) {
             Ok(time)
         },
     );
-    module.add(MethodRunMode::Read, "evm_getLatest", TEST_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Read, "evm_getLatest", TEST_READ, |api, ()| {
         let head = api.store.head();
         let last = api.store.block(head.number)?.and_then(|block| Some(*block.transactions.last()?.tx_hash()));
         Ok(json!({ "blockNumber": U64::from(head.number), "blockHash": head.hash(), "transactionHash": last }))
     });
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "tenderly_simulateTransaction",
         simulation,
         simulate_transaction,

@@ -1,14 +1,14 @@
 //! Blobs of the pool, for consensus clients that have only seen their hashes.
 
 use super::hardfork::EngineHardfork;
-use crate::{context::api::RpcApi, error::RpcResult};
+use crate::{context::shared_state::RpcApi, error::RpcResult};
 use alloy_consensus::TxEnvelope;
 use alloy_eips::{
     eip4844::{BlobAndProofV1, BlobAndProofV2, BlobCellsAndProofsV1},
     eip7594::{BlobCellMask, BlobTransactionSidecarVariant},
 };
 use alloy_primitives::B256;
-use blockraft_api::EngineError;
+use blockraft_api::EngineApiError;
 use blockraft_primitives::limits::ENGINE_BLOBS_COUNT_MAX;
 
 /// `engine_getBlobsV1`: returns blobs with pre-Osaka proofs in request order, with `null` for each
@@ -21,7 +21,7 @@ pub(super) fn get_blobs_v1(
     let hardfork = EngineHardfork::active_at(&api.chain_spec(), api.store.head().timestamp);
     if hardfork >= EngineHardfork::Osaka {
         let detail = format!("getBlobsV1 is not for blocks of {hardfork}");
-        return Err(EngineError::UnsupportedHardfork(detail).into());
+        return Err(EngineApiError::UnsupportedHardfork(detail).into());
     }
     let mut found = vec![None; hashes.len()];
     for_each_pooled_sidecar(api, |sidecar| {
@@ -83,15 +83,17 @@ pub(super) fn get_blobs_v4(
     });
     match failure {
         None => Ok(found),
-        Some(detail) => Err(EngineError::Internal(detail).into()),
+        Some(detail) => Err(EngineApiError::Internal(detail).into()),
     }
 }
 
-fn check_blob_count(hashes: &[B256]) -> Result<(), EngineError> {
+fn check_blob_count(hashes: &[B256]) -> Result<(), EngineApiError> {
     if hashes.len() > ENGINE_BLOBS_COUNT_MAX {
         let count = hashes.len();
         let max = ENGINE_BLOBS_COUNT_MAX;
-        return Err(EngineError::RequestTooLarge(format!("{count} blobs, at most {max} at once")));
+        return Err(EngineApiError::RequestTooLarge(format!(
+            "{count} blobs, at most {max} at once"
+        )));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ pub(super) enum EngineHardfork {
 
 // A new hardfork that changes the Engine API needs a variant here, and method versions in
 // `version_rules.rs`.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 impl fmt::Display for EngineHardfork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -29,7 +29,7 @@ impl EngineHardfork {
     pub(super) fn active_at(spec: &ChainSpec, timestamp: u64) -> Self {
         let is_active =
             |hardfork: &Hardfork| spec.hardfork_condition(*hardfork).active_at_timestamp(timestamp);
-        match Hardfork::all_required().rfind(is_active) {
+        match Hardfork::all_non_optional().rfind(is_active) {
             Some(Hardfork::Amsterdam) => Self::Amsterdam,
             Some(Hardfork::Osaka) => Self::Osaka,
             Some(Hardfork::Prague) => Self::Prague,

@@ -2,20 +2,20 @@
 
 use super::{
     blobs,
+    engine_handle::EngineTaskHandle,
     hardfork::EngineHardfork,
     payload::{NewPayloadExtraParams, PayloadParam, decode_access_list, encode_payload},
     payload_bodies, reth_extensions,
-    task_handle::EngineTaskHandle,
     version_rules::{check_get_payload, check_new_payload, check_payload_attributes},
 };
 use crate::{
-    config::EngineConfig,
-    context::api::RpcApi,
+    config::EngineApiServerConfig,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{ENGINE_COMMAND, ENGINE_READ},
+        method_metadata::{ENGINE_COMMAND, ENGINE_READ},
         params::{DeferredParams, IgnoredParam},
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_eips::eip7594::BlobCellMask;
@@ -24,7 +24,7 @@ use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadAttributes, PayloadId, PayloadStatus,
     PayloadStatusEnum,
 };
-use blockraft_api::{EngineCall, Quantity};
+use blockraft_api::{EngineApiCall, Quantity};
 use blockraft_primitives::{PayloadBuildAttributes, SealedBlock};
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
@@ -67,14 +67,14 @@ struct ClientVersion(Value);
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
 
 /// Registers the Engine API's methods and the node services that they use.
-pub(crate) fn register(module: &mut MethodRegistry, config: &EngineConfig) {
-    module.provide_service(EngineTaskHandle(config.calls.clone()));
+pub(crate) fn register(module: &mut MethodRegistry, config: &EngineApiServerConfig) {
+    module.provide_service(EngineTaskHandle(config.call_sender.clone()));
     // The specification requires a two-letter code that no other client uses.
     module.provide_service(ClientVersion(json!([{
         "code": "BR",
         "name": "BlockRaFT",
         "version": concat!("v", env!("CARGO_PKG_VERSION")),
-        "commit": config.commit,
+        "commit": config.git_commit,
     }])));
     register_methods(module);
 }
@@ -82,38 +82,38 @@ pub(crate) fn register(module: &mut MethodRegistry, config: &EngineConfig) {
 /// Registers the Engine API's methods without the node services that they use.
 pub(crate) fn register_methods(module: &mut MethodRegistry) {
     module.add(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         "engine_exchangeCapabilities",
         ENGINE_READ,
         |_, _: (Vec<String>,)| Ok(ENGINE_CAPABILITIES),
     );
     module.add_with_service(
-        MethodRunMode::Inline,
+        RpcMethodThreadPolicy::Inline,
         "engine_getClientVersionV1",
         ENGINE_READ,
         |version: &ClientVersion, _, _: (IgnoredParam,)| Ok(version.0.clone()),
     );
     register_engine_task_methods(module);
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "engine_getBlobsV1",
         ENGINE_READ,
         |api, (hashes,): (Vec<B256>,)| blobs::get_blobs_v1(api, &hashes),
     );
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "engine_getBlobsV2",
         ENGINE_READ,
         |api, (hashes,): (Vec<B256>,)| blobs::get_blobs_v2(api, &hashes),
     );
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "engine_getBlobsV3",
         ENGINE_READ,
         |api, (hashes,): (Vec<B256>,)| blobs::get_blobs_v3(api, &hashes),
     );
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "engine_getBlobsV4",
         ENGINE_READ,
         |api, (hashes, cells): (Vec<B256>, B128)| {
@@ -165,11 +165,14 @@ fn register_body_methods<T: Serialize + 'static>(
     [by_hash, by_range]: [&'static str; 2],
     to_body: fn(&RpcApi, &SealedBlock) -> RpcResult<T>,
 ) {
-    module.add(MethodRunMode::Read, by_hash, ENGINE_READ, move |api, (hashes,): (Vec<B256>,)| {
-        payload_bodies::bodies_by_hash(api, &hashes, to_body)
-    });
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
+        by_hash,
+        ENGINE_READ,
+        move |api, (hashes,): (Vec<B256>,)| payload_bodies::bodies_by_hash(api, &hashes, to_body),
+    );
+    module.add(
+        RpcMethodThreadPolicy::Read,
         by_range,
         ENGINE_READ,
         move |api, (start, count): (Quantity, Quantity)| {
@@ -207,7 +210,9 @@ async fn new_payload(
             return Ok(PayloadStatus::from_status(status));
         }
     };
-    engine.request(|responder| EngineCall::NewPayload { hash, block, access_list, responder }).await
+    engine
+        .request(|responder| EngineApiCall::NewPayload { hash, block, access_list, responder })
+        .await
 }
 
 /// Serves `engine_forkchoiceUpdated`. The head is updated even if the payload attributes are
@@ -238,7 +243,7 @@ async fn forkchoice_updated(
         })
     });
     let updated = engine
-        .request(|responder| EngineCall::ForkchoiceUpdated { state, payload_request, responder })
+        .request(|responder| EngineApiCall::ForkchoiceUpdated { state, payload_request, responder })
         .await?;
     if updated.is_valid() {
         attributes_check?;
@@ -252,7 +257,7 @@ async fn get_payload(
     version: u8,
     (id,): (PayloadId,),
 ) -> RpcResult<Box<RawValue>> {
-    let built = engine.request(|responder| EngineCall::GetPayload { id, responder }).await?;
+    let built = engine.request(|responder| EngineApiCall::GetPayload { id, responder }).await?;
     let hardfork = EngineHardfork::active_at(&api.chain_spec(), built.block.header.timestamp);
     check_get_payload(version, hardfork)?;
     encode_payload(&built, version, hardfork).map_err(RpcError::internal)

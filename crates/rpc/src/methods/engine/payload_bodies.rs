@@ -1,10 +1,10 @@
 //! Payload bodies, for consensus clients that store only payload headers.
 
-use crate::{context::api::RpcApi, error::RpcResult};
+use crate::{context::shared_state::RpcApi, error::RpcResult};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::B256;
 use alloy_rpc_types_engine::{ExecutionPayloadBodyV1, ExecutionPayloadBodyV2};
-use blockraft_api::EngineError;
+use blockraft_api::EngineApiError;
 use blockraft_primitives::{SealedBlock, limits::ENGINE_BODIES_COUNT_MAX};
 use blockraft_storage::StorageError;
 
@@ -35,7 +35,7 @@ pub(super) fn bodies_by_range<T>(
 ) -> RpcResult<Vec<Option<T>>> {
     if start == 0 || count == 0 {
         let detail = format!("invalid start or count, start: {start} count: {count}");
-        return Err(EngineError::InvalidParams(detail).into());
+        return Err(EngineApiError::InvalidParams(detail).into());
     }
     check_body_count(count)?;
     let last = (start.saturating_add(count - 1)).min(api.store.head_number());
@@ -54,10 +54,10 @@ fn body_by_number<T>(
     }
 }
 
-fn check_body_count(count: u64) -> Result<(), EngineError> {
+fn check_body_count(count: u64) -> Result<(), EngineApiError> {
     if count > ENGINE_BODIES_COUNT_MAX {
         let detail = format!("{count} bodies, at most {ENGINE_BODIES_COUNT_MAX} at once");
-        return Err(EngineError::RequestTooLarge(detail));
+        return Err(EngineApiError::RequestTooLarge(detail));
     }
     Ok(())
 }

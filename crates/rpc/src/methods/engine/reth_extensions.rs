@@ -2,14 +2,14 @@
 //! `ExecutionData`, and no versions.
 
 use super::{
+    engine_handle::EngineTaskHandle,
     payload::{InvalidPayloadError, PayloadParam, decode_access_list},
-    task_handle::EngineTaskHandle,
 };
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
-        declaration::ENGINE_COMMAND,
+        method_metadata::ENGINE_COMMAND,
         params::{DeferredParams, RpcParam},
         registry::MethodRegistry,
     },
@@ -20,7 +20,7 @@ use alloy_primitives::{B256, Bytes, keccak256};
 use alloy_rpc_types_engine::{
     ExecutionPayloadSidecar, ForkchoiceState, PayloadStatus, PayloadStatusEnum,
 };
-use blockraft_api::EngineCall;
+use blockraft_api::EngineApiCall;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -82,7 +82,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         ENGINE_COMMAND,
         |_, engine: EngineTaskHandle, (state,): (ForkchoiceState,)| async move {
             engine
-                .request(|responder| EngineCall::ForkchoiceUpdated {
+                .request(|responder| EngineApiCall::ForkchoiceUpdated {
                     state,
                     payload_request: None,
                     responder,
@@ -110,7 +110,12 @@ async fn new_payload(
         Ok((hash, block, access_list)) => {
             let block = Box::new(block);
             engine
-                .request(|responder| EngineCall::NewPayload { hash, block, access_list, responder })
+                .request(|responder| EngineApiCall::NewPayload {
+                    hash,
+                    block,
+                    access_list,
+                    responder,
+                })
                 .await?
         }
         Err(error) => PayloadStatus::from_status(PayloadStatusEnum::Invalid {

@@ -7,7 +7,7 @@ use super::{
 };
 use alloy_primitives::Bytes;
 use alloy_rpc_types_engine::PayloadAttributes;
-use blockraft_api::EngineError;
+use blockraft_api::EngineApiError;
 
 /// Checks the shape of `engine_newPayloadV<version>`'s arguments.
 pub(super) fn check_new_payload(
@@ -15,7 +15,7 @@ pub(super) fn check_new_payload(
     hardfork: EngineHardfork,
     payload: &PayloadParam,
     extra_params: &NewPayloadExtraParams,
-) -> Result<(), EngineError> {
+) -> Result<(), EngineApiError> {
     if version == 2 && hardfork >= EngineHardfork::Cancun {
         return Err(unsupported_hardfork_error("newPayloadV2", hardfork));
     }
@@ -38,7 +38,7 @@ pub(super) fn check_new_payload(
     for (field, is_present, is_required) in fields {
         if is_present != is_required {
             let problem = if is_present { "unexpected" } else { "missing" };
-            return Err(EngineError::InvalidParams(format!("{problem} {field}")));
+            return Err(EngineApiError::InvalidParams(format!("{problem} {field}")));
         }
     }
     let is_supported = match version {
@@ -54,16 +54,16 @@ pub(super) fn check_new_payload(
 }
 
 /// Checks that execution requests have one non-empty entry per type, in ascending order (EIP-7685).
-fn check_execution_requests(requests: &[Bytes]) -> Result<(), EngineError> {
+fn check_execution_requests(requests: &[Bytes]) -> Result<(), EngineApiError> {
     let mut last = None;
     for request in requests {
         let [request_type, _, ..] = request[..] else {
             let detail = format!("empty execution request {request}");
-            return Err(EngineError::InvalidParams(detail));
+            return Err(EngineApiError::InvalidParams(detail));
         };
         if last.is_some_and(|last| last >= request_type) {
             let detail = format!("execution request of type {request_type} is out of order");
-            return Err(EngineError::InvalidParams(detail));
+            return Err(EngineApiError::InvalidParams(detail));
         }
         last = Some(request_type);
     }
@@ -75,7 +75,7 @@ pub(super) fn check_payload_attributes(
     version: u8,
     hardfork: EngineHardfork,
     attributes: &PayloadAttributes,
-) -> Result<(), EngineError> {
+) -> Result<(), EngineApiError> {
     let withdrawals = match version {
         1 => false,
         2 => hardfork >= EngineHardfork::Shanghai,
@@ -91,7 +91,7 @@ pub(super) fn check_payload_attributes(
         // V1 and V2 report an unsupported hardfork in preference to a wrong field from Cancun on.
         if is_present != is_required && (version >= 3 || hardfork < EngineHardfork::Cancun) {
             let problem = if is_present { "unexpected" } else { "missing" };
-            return Err(EngineError::InvalidAttributes(format!("{problem} {field}")));
+            return Err(EngineApiError::InvalidAttributes(format!("{problem} {field}")));
         }
     }
     let is_supported = match version {
@@ -108,7 +108,10 @@ pub(super) fn check_payload_attributes(
 }
 
 /// Checks that `engine_getPayloadV<version>` may return a block of this hardfork.
-pub(super) fn check_get_payload(version: u8, hardfork: EngineHardfork) -> Result<(), EngineError> {
+pub(super) fn check_get_payload(
+    version: u8,
+    hardfork: EngineHardfork,
+) -> Result<(), EngineApiError> {
     let is_supported = match version {
         1 => hardfork == EngineHardfork::Paris,
         2 => hardfork <= EngineHardfork::Shanghai,
@@ -124,8 +127,8 @@ pub(super) fn check_get_payload(version: u8, hardfork: EngineHardfork) -> Result
     }
 }
 
-fn unsupported_hardfork_error(method: &str, hardfork: EngineHardfork) -> EngineError {
-    EngineError::UnsupportedHardfork(format!("{method} is not for blocks of {hardfork}"))
+fn unsupported_hardfork_error(method: &str, hardfork: EngineHardfork) -> EngineApiError {
+    EngineApiError::UnsupportedHardfork(format!("{method} is not for blocks of {hardfork}"))
 }
 
 #[cfg(test)]
@@ -155,12 +158,12 @@ mod tests {
         (payload, extra_params)
     }
 
-    fn error_code(result: Result<(), EngineError>) -> i32 {
+    fn error_code(result: Result<(), EngineApiError>) -> i32 {
         match result {
             Ok(()) => 0,
-            Err(EngineError::InvalidParams(_)) => -32602,
-            Err(EngineError::InvalidAttributes(_)) => -38003,
-            Err(EngineError::UnsupportedHardfork(_)) => -38005,
+            Err(EngineApiError::InvalidParams(_)) => -32602,
+            Err(EngineApiError::InvalidAttributes(_)) => -38003,
+            Err(EngineApiError::UnsupportedHardfork(_)) => -38005,
             Err(error) => panic!("{error}"),
         }
     }

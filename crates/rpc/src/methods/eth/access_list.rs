@@ -1,15 +1,15 @@
 //! `eth_createAccessList`: generates the access list of a call (EIP-2930).
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::state_read_at_param,
         eth::{
             call::invalid_call_error,
             call_simulation::{CallSimulation, DynInspector, EthCallParams},
         },
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::state_read_at_param,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_primitives::U256;
@@ -24,7 +24,7 @@ const ACCESS_LIST_RUN_COUNT_MAX: usize = 16;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "eth_createAccessList",
         state_read_at_param(1),
         create_access_list,

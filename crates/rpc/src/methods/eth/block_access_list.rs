@@ -1,11 +1,11 @@
 //! Block access lists: the reads and writes of each step of a block (EIP-7928).
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::{PRUNED_HISTORY_CODE, RESOURCE_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
-        declaration::block_read_at_param,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::block_read_at_param,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_eips::{
@@ -18,13 +18,13 @@ use serde::Serialize;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "eth_getBlockAccessList",
         block_read_at_param(0),
         get_block_access_list,
     );
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "debug_getRawBlockAccessList",
         block_read_at_param(0),
         get_raw_block_access_list,

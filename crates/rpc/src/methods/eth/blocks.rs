@@ -1,12 +1,12 @@
 //! Methods for blocks and headers. An unknown block yields `null`, never an error.
 
 use crate::{
-    context::{api::RpcApi, convert},
+    context::{json_conversion, shared_state::RpcApi},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{MethodDeclaration, ResponseSizeLimit, block_read_at_param},
+        method_metadata::{ResponseSizeLimit, RpcMethodProperties, block_read_at_param},
         params,
-        registry::{MethodRegistry, MethodRunMode, to_raw_json},
+        registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
     },
 };
 use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718};
@@ -19,18 +19,18 @@ use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    let whole_block = MethodDeclaration {
+    let whole_block = RpcMethodProperties {
         response_limit: ResponseSizeLimit::WholeBlock,
         ..block_read_at_param(0)
     };
-    let short_read = MethodRunMode::ShortReadIf(is_short_block_read);
-    let block_read = MethodRunMode::BulkRead(is_short_or_cached_block_read);
+    let short_read = RpcMethodThreadPolicy::ShortReadIf(is_short_block_read);
+    let block_read = RpcMethodThreadPolicy::BulkRead(is_short_or_cached_block_read);
     module.add(block_read, "eth_getBlockByNumber", whole_block, get_block_by_number);
     module.add(block_read, "eth_getBlockByHash", whole_block, get_block_by_hash);
     module.add(short_read, "eth_getHeaderByNumber", block_read_at_param(0), get_header_by_number);
     module.add(short_read, "eth_getHeaderByHash", block_read_at_param(0), get_header_by_hash);
     module.add(
-        MethodRunMode::BulkRead(is_short_block_read),
+        RpcMethodThreadPolicy::BulkRead(is_short_block_read),
         "eth_getBlockReceipts",
         whole_block,
         get_block_receipts,
@@ -38,13 +38,28 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     let names = ["eth_getBlockTransactionCountByNumber", "eth_getBlockTransactionCountByHash"];
     module.add(short_read, names, block_read_at_param(0), get_block_transaction_count);
     let names = ["eth_getUncleCountByBlockNumber", "eth_getUncleCountByBlockHash"];
-    module.add(MethodRunMode::LONG_BULK_READ, names, block_read_at_param(0), get_uncle_count);
-    let names = ["eth_getUncleByBlockNumberAndIndex", "eth_getUncleByBlockHashAndIndex"];
-    module.add(MethodRunMode::LONG_BULK_READ, names, block_read_at_param(0), get_uncle);
-    module.add(MethodRunMode::Read, "debug_getRawHeader", block_read_at_param(0), get_raw_header);
-    module.add(MethodRunMode::LONG_BULK_READ, "debug_getRawBlock", whole_block, get_raw_block);
     module.add(
-        MethodRunMode::LONG_BULK_READ,
+        RpcMethodThreadPolicy::LONG_BULK_READ,
+        names,
+        block_read_at_param(0),
+        get_uncle_count,
+    );
+    let names = ["eth_getUncleByBlockNumberAndIndex", "eth_getUncleByBlockHashAndIndex"];
+    module.add(RpcMethodThreadPolicy::LONG_BULK_READ, names, block_read_at_param(0), get_uncle);
+    module.add(
+        RpcMethodThreadPolicy::Read,
+        "debug_getRawHeader",
+        block_read_at_param(0),
+        get_raw_header,
+    );
+    module.add(
+        RpcMethodThreadPolicy::LONG_BULK_READ,
+        "debug_getRawBlock",
+        whole_block,
+        get_raw_block,
+    );
+    module.add(
+        RpcMethodThreadPolicy::LONG_BULK_READ,
         "debug_getRawReceipts",
         whole_block,
         get_raw_receipts,
@@ -103,14 +118,14 @@ fn sealed_block_response(
 ) -> RpcResult<Option<BlockResponse>> {
     let Some(block) = api.block(id)? else { return Ok(None) };
     if full {
-        return Ok(Some(BlockResponse::Full(convert::to_rpc_block(&block, true).into())));
+        return Ok(Some(BlockResponse::Full(json_conversion::to_rpc_block(&block, true).into())));
     }
     if let Some((hash, json)) = &*api.block_json_cache.lock()
         && *hash == block.hash()
     {
         return Ok(Some(BlockResponse::WithHashes(json.clone())));
     }
-    let json = to_raw_json(&convert::to_rpc_block(&block, false))?;
+    let json = to_raw_json(&json_conversion::to_rpc_block(&block, false))?;
     *api.block_json_cache.lock() = Some((block.hash(), json.clone()));
     Ok(Some(BlockResponse::WithHashes(json)))
 }
@@ -124,7 +139,7 @@ fn get_header_by_number(api: &RpcApi, (tag,): (BlockNumberOrTag,)) -> RpcResult<
         return Ok(Some(header));
     }
     api.header(tag.into())?
-        .map(|header| to_json_value(&convert::to_rpc_header(&header)))
+        .map(|header| to_json_value(&json_conversion::to_rpc_header(&header)))
         .transpose()
 }
 
@@ -133,7 +148,7 @@ const BLOCK_BODY_FIELDS: [&str; 4] = ["transactions", "uncles", "withdrawals", "
 
 fn get_header_by_hash(api: &RpcApi, (hash,): (B256,)) -> RpcResult<Option<Value>> {
     api.header(hash.into())?
-        .map(|header| to_json_value(&convert::to_rpc_header(&header)))
+        .map(|header| to_json_value(&json_conversion::to_rpc_header(&header)))
         .transpose()
 }
 
@@ -142,7 +157,7 @@ fn get_block_receipts(
     (id,): (BlockId,),
 ) -> RpcResult<Option<Vec<TransactionReceipt>>> {
     let Some(block) = api.block(id)? else { return Ok(None) };
-    let mut receipts = convert::to_rpc_receipts(&api.chain_spec(), &block);
+    let mut receipts = json_conversion::to_rpc_receipts(&api.chain_spec(), &block);
     if id.is_pending() {
         receipts.iter_mut().for_each(|receipt| receipt.block_hash = None);
     }
@@ -156,7 +171,7 @@ fn get_block_transaction_count(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Opt
     let Some(number) = api.resolve_block_id(id)? else { return Ok(None) };
     Ok(api
         .store
-        .block_excerpt(number, TransactionSelector::Nothing)?
+        .partial_block(number, TransactionSelector::Nothing)?
         .map(|it| U64::from(it.transaction_count)))
 }
 
@@ -173,14 +188,14 @@ fn get_uncle(api: &RpcApi, (id, Quantity(index)): (BlockId, Quantity)) -> RpcRes
     }
     let Some(block) = api.block(id)? else { return Ok(None) };
     let ommer = usize::try_from(index).ok().and_then(|index| block.ommers.get(index));
-    ommer.map(|ommer| to_json_value(&convert::to_rpc_ommer(ommer))).transpose()
+    ommer.map(|ommer| to_json_value(&json_conversion::to_rpc_ommer(ommer))).transpose()
 }
 
 /// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless
 /// `RpcRules::seals_pending_block` is set.
 fn pending_block_json(api: &RpcApi, full: bool) -> RpcResult<Value> {
     let block = &api.pending_block()?;
-    let mut value = to_json_value(&convert::to_rpc_block(block, false))?;
+    let mut value = to_json_value(&json_conversion::to_rpc_block(block, false))?;
     if let Some(fields) = value.as_object_mut() {
         if api.rules.seals_pending_block {
             fields.insert("hash".to_owned(), to_json_value(&block.header.inner().hash_slow())?);
@@ -190,7 +205,7 @@ fn pending_block_json(api: &RpcApi, full: bool) -> RpcResult<Value> {
         if full {
             let indices = 0..block.transactions.len();
             let pending: Vec<_> = indices
-                .map(|index| convert::to_rpc_pending_block_transaction(block, index))
+                .map(|index| json_conversion::to_rpc_pending_block_transaction(block, index))
                 .collect();
             fields.insert("transactions".to_owned(), to_json_value(&pending)?);
         }
@@ -211,7 +226,9 @@ fn get_raw_block(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Bytes> {
 fn get_raw_receipts(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Vec<Bytes>> {
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let indices = 0..block.receipts.len();
-    Ok(indices.map(|i| convert::to_consensus_receipt(&block, i).encoded_2718().into()).collect())
+    Ok(indices
+        .map(|i| json_conversion::to_consensus_receipt(&block, i).encoded_2718().into())
+        .collect())
 }
 
 fn to_json_value(value: &impl Serialize) -> RpcResult<Value> {

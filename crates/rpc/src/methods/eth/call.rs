@@ -1,24 +1,29 @@
 //! `eth_call`: executes a call on the state of a block, without creating a transaction.
 
 use crate::{
-    context::{api::RpcApi, fork_reads, workers::CancelToken},
+    context::{forked_state_reads, shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
-        console::{ConsoleLogInspector, format_reverted_call},
-        declaration::state_read_at_param,
+        console_log::{ConsoleLogInspector, format_reverted_call},
         eth::call_simulation::{CallSimulation, EthCallParams},
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::state_read_at_param,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_primitives::Bytes;
-use blockraft_api::ActivityLogKind;
+use blockraft_api::DevConsoleLineKind;
 use revm::context::{
     TxEnv,
     result::{ExecutionResult, InvalidTransaction},
 };
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add_cancellable(MethodRunMode::EvmCall, "eth_call", state_read_at_param(1), eth_call);
+    module.add_cancellable(
+        RpcMethodThreadPolicy::EvmCall,
+        "eth_call",
+        state_read_at_param(1),
+        eth_call,
+    );
 }
 
 fn eth_call(
@@ -38,11 +43,11 @@ fn eth_call(
     } else {
         simulation.run(tx.clone())
     };
-    if api.activity_sender.is_some() && !fork_reads::has_guessed_base_value() {
+    if api.activity_sender.is_some() && !forked_state_reads::has_guessed_base_value() {
         api.print_console_logs(inspectors.0.into_lines());
         if let Ok(Ok(ExecutionResult::Revert { output, .. })) = &outcome {
             let text = format_reverted_call("eth_call", &tx, output);
-            api.print_activity([ActivityLogKind::RevertedCall.line_with_text(text)]);
+            api.print_activity([DevConsoleLineKind::RevertedCall.line_with_text(text)]);
         }
     }
     match outcome? {

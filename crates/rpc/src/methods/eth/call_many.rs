@@ -2,17 +2,19 @@
 //! with it.
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult, revert_message},
     methods::{
-        declaration::{BlockParamLocation, ForkRoute, MethodDeclaration, read_with_block_param},
         eth::{
             call_simulation::CallSimulation, reexecution::state_inside_block,
             state_overrides::StateOverrides,
         },
-        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
+        method_metadata::{
+            BlockParamLocation, ForkRpcRouting, RpcMethodProperties, read_with_block_param,
+        },
+        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
         params::{IgnoredParam, LazyParamList},
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         transaction_args::TransactionArgs,
     },
 };
@@ -27,16 +29,16 @@ use revm::context::{TxEnv, result::ExecutionResult};
 pub(crate) type CallBundleList = LazyParamList<Bundle<TransactionArgs>>;
 
 /// The routing properties and list limits of an RPC method that takes a [`CallBundleList`] and a
-/// [`StateUpdateContext`].
-pub(crate) const CALL_BUNDLES_DECLARATION: MethodDeclaration = MethodDeclaration {
-    list_limits: &[total_call_count_limit(&[
+/// [`StateContext`].
+pub(crate) const CALL_BUNDLES_DECLARATION: RpcMethodProperties = RpcMethodProperties {
+    param_list_limits: &[total_call_count_limit(&[
         JsonPathStep::Index(0),
         JsonPathStep::Each,
         JsonPathStep::Field("transactions"),
     ])],
     ..read_with_block_param(
         BlockParamLocation::Field(1, "blockNumber"),
-        ForkRoute::StateOrTxIndex(1, "transactionIndex"),
+        ForkRpcRouting::StateOrTxIndex(1, "transactionIndex"),
     )
 };
 
@@ -46,7 +48,7 @@ pub(crate) const fn total_call_count_limit(path: &'static [JsonPathStep]) -> Par
         item_name: "calls",
         count_max: RPC_SIMULATED_CALL_COUNT_MAX,
         path,
-        scope: ListLimitScope::AllLists,
+        scope: JsonArrayLimitScope::AllLists,
         error: |count| {
             let text = format!("too many calls: {count} > {RPC_SIMULATED_CALL_COUNT_MAX}");
             RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text)
@@ -56,7 +58,7 @@ pub(crate) const fn total_call_count_limit(path: &'static [JsonPathStep]) -> Par
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "eth_callMany",
         CALL_BUNDLES_DECLARATION,
         call_many,

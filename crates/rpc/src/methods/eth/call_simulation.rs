@@ -2,10 +2,10 @@
 
 use crate::{
     context::{
-        api::RpcApi,
         call_database::CallDatabase,
-        fork_reads::attach_current_trial,
-        rpc_rules::CallRules,
+        forked_state_reads::attach_current_trial,
+        geth_anvil_dialect::EthCallRules,
+        shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcErrorKind, RpcResult},
@@ -64,13 +64,13 @@ pub(crate) struct CallSimulation<'a> {
     /// The opcode at which the last EVM execution halted, if it is undefined in the active
     /// hardfork.
     unknown_opcode: Option<u8>,
-    call_rules: CallRules,
+    call_rules: EthCallRules,
     cancel: &'a CancelToken,
 }
 
 /// The outcome of running a transaction. The inner error is for a transaction that no block could
 /// include, which each method reports in its own way. The outer error ends the request.
-pub(crate) type SimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
+pub(crate) type CallSimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
 
 /// A type-erased inspector for a [`CallSimulation`].
 pub(crate) type DynInspector<'a> =
@@ -316,14 +316,14 @@ impl<'a> CallSimulation<'a> {
     }
 
     /// Runs a transaction without committing its state changes.
-    pub(crate) fn run(&mut self, tx: TxEnv) -> SimulationResult<ExecutionResult> {
+    pub(crate) fn run(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
         Ok(self
             .run_with_inspector(tx, &mut self.cancel_inspector())?
             .map(|executed| executed.result))
     }
 
     /// Runs a transaction and commits its state changes.
-    pub(crate) fn run_and_commit(&mut self, tx: TxEnv) -> SimulationResult<ExecutionResult> {
+    pub(crate) fn run_and_commit(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
         Ok(self.run_with_inspector(tx, &mut self.cancel_inspector())?.map(|executed| {
             self.state.commit(executed.state);
             executed.result
@@ -339,7 +339,7 @@ impl<'a> CallSimulation<'a> {
         &mut self,
         tx: TxEnv,
         inspector: &mut I,
-    ) -> SimulationResult<ResultAndState>
+    ) -> CallSimulationResult<ResultAndState>
     where
         I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
     {
@@ -356,7 +356,7 @@ impl<'a> CallSimulation<'a> {
         Ok(outcome)
     }
 
-    fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> SimulationResult<ResultAndState>
+    fn transact<I>(&mut self, tx: TxEnv, inspector: &mut I) -> CallSimulationResult<ResultAndState>
     where
         I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
     {

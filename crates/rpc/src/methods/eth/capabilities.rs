@@ -1,18 +1,18 @@
 //! `eth_capabilities`: describes the data that this node can serve, for request routers.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     error::RpcResult,
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_primitives::{B256, U64};
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::Inline, "eth_capabilities", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_capabilities", LOCAL_READ, |api, ()| {
         eth_capabilities(api)
     });
 }

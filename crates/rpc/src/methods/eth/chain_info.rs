@@ -2,40 +2,44 @@
 //! node.
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_primitives::U64;
-use blockraft_api::SyncRange;
+use blockraft_api::SyncBlockRange;
 use serde::Serialize;
 use serde_json::json;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::Inline, "eth_chainId", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_chainId", LOCAL_READ, |api, ()| {
         Ok(U64::from(api.chain_spec().chain_id))
     });
-    module.add(MethodRunMode::Inline, "eth_blockNumber", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_blockNumber", LOCAL_READ, |api, ()| {
         Ok(U64::from(api.store.stable_head_number()))
     });
-    module.add(MethodRunMode::Inline, "eth_syncing", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_syncing", LOCAL_READ, |api, ()| {
         Ok(SyncProgress::current(api).map_or_else(|| json!(false), |progress| json!(progress)))
     });
     // Clients hold their own keys, except for the accounts of a development chain.
-    module.add(MethodRunMode::Inline, "eth_accounts", LOCAL_READ, |api, ()| Ok(api.accounts()));
-    module.add(MethodRunMode::Inline, "eth_coinbase", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_accounts", LOCAL_READ, |api, ()| {
+        Ok(api.accounts())
+    });
+    module.add(RpcMethodThreadPolicy::Inline, "eth_coinbase", LOCAL_READ, |api, ()| {
         Ok(api.next_block_options().fee_recipient)
     });
     // Libraries that read `false` never wait for a receipt.
-    module.add(MethodRunMode::Inline, "eth_mining", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_mining", LOCAL_READ, |api, ()| {
         let is_driven =
             api.store.genesis().options.engine || api.backend.follow_backend().is_some();
         Ok(!is_driven && api.cluster_status.borrow().leader.is_some())
     });
     // eth/68, the last version of the wire protocol whose receipts and headers match this node's.
-    module.add(MethodRunMode::Inline, "eth_protocolVersion", LOCAL_READ, |_, ()| Ok(U64::from(68)));
+    module.add(RpcMethodThreadPolicy::Inline, "eth_protocolVersion", LOCAL_READ, |_, ()| {
+        Ok(U64::from(68))
+    });
 }
 
 /// The result of `eth_syncing` while this node may lack blocks.
@@ -54,7 +58,7 @@ impl SyncProgress {
         let current = api.store.head_number();
         let cluster = api.cluster_status();
         let upstream = cluster.follow.filter(|follow| follow.highest_block > current);
-        let upstream = upstream.map(|follow| SyncRange {
+        let upstream = upstream.map(|follow| SyncBlockRange {
             starting_block: follow.starting_block.min(current),
             highest_block: follow.highest_block,
         });

@@ -1,10 +1,10 @@
 //! `eth_config`: the current, next and last scheduled hardfork (EIP-7910).
 
 use crate::{
-    context::api::RpcApi,
+    context::shared_state::RpcApi,
     methods::{
-        declaration::LOCAL_READ,
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::LOCAL_READ,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::Header;
@@ -48,7 +48,9 @@ struct HardforkBlobParams {
 }
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(MethodRunMode::Inline, "eth_config", LOCAL_READ, |api, ()| Ok(eth_config(api)));
+    module.add(RpcMethodThreadPolicy::Inline, "eth_config", LOCAL_READ, |api, ()| {
+        Ok(eth_config(api))
+    });
 }
 
 fn eth_config(api: &RpcApi) -> EthConfigResponse {
@@ -99,7 +101,7 @@ fn hardfork_config_at(api: &RpcApi, time: u64) -> HardforkConfig {
 }
 
 // A new hardfork may add system contracts.
-const _: () = Hardfork::Amsterdam.assert_newest();
+const _: () = Hardfork::Amsterdam.assert_is_newest_supported();
 
 fn system_contracts(spec: &ChainSpec, time: u64) -> BTreeMap<String, Address> {
     let mut contracts = Vec::new();

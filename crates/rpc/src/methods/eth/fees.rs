@@ -2,18 +2,18 @@
 
 use crate::{
     context::{
-        api::RpcApi,
+        shared_state::RpcApi,
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, BlockRangeQuery, FollowerRoute, ForkRoute, LOCAL_READ,
-            MethodDeclaration, read_with_block_param,
+        method_metadata::{
+            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, LOCAL_READ, RpcMethodProperties,
+            UpstreamRpcRouting, read_with_block_param,
         },
-        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
+        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
         params,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -47,7 +47,7 @@ const REWARD_PERCENTILE_LIMIT: ParamListLimit = ParamListLimit {
     item_name: "percentiles",
     count_max: RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX,
     path: &[JsonPathStep::Index(2)],
-    scope: ListLimitScope::EachList,
+    scope: JsonArrayLimitScope::EachList,
     error: |_| {
         RpcError::server(format!(
             "invalid reward percentile: over the query limit {RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX}"
@@ -57,16 +57,16 @@ const REWARD_PERCENTILE_LIMIT: ParamListLimit = ParamListLimit {
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let suggestion =
-        MethodDeclaration { follower_route: FollowerRoute::FeeSuggestion, ..LOCAL_READ };
-    let history = MethodDeclaration {
-        list_limits: &[REWARD_PERCENTILE_LIMIT],
+        RpcMethodProperties { follower_route: UpstreamRpcRouting::FeeSuggestion, ..LOCAL_READ };
+    let history = RpcMethodProperties {
+        param_list_limits: &[REWARD_PERCENTILE_LIMIT],
         ..read_with_block_param(
             BlockParamLocation::Index(1),
-            ForkRoute::SplitRange(BlockRangeQuery::FeeHistory),
+            ForkRpcRouting::SplitRange(BlockRangeQuery::FeeHistory),
         )
     };
-    let short_if_cached = MethodRunMode::ShortReadIf(|api, _| {
-        let head = api.store.shared_head().hash();
+    let short_if_cached = RpcMethodThreadPolicy::ShortReadIf(|api, _| {
+        let head = api.store.head_arc().hash();
         api.finality().is_none()
             || api.suggested_tip_cache.lock().is_some_and(|(hash, _)| hash == head)
     });
@@ -77,14 +77,14 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     module.add(short_if_cached, "eth_maxPriorityFeePerGas", suggestion, |api, ()| {
         Ok(U256::from(api.suggested_tip()?))
     });
-    module.add(MethodRunMode::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
         Ok(api.next_base_fee().map(U256::from))
     });
-    module.add(MethodRunMode::Inline, "eth_blobBaseFee", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_blobBaseFee", LOCAL_READ, |api, ()| {
         Ok(U256::from(api.blob_base_fee()))
     });
     module.add_cancellable(
-        MethodRunMode::ShortReadIf(is_short_fee_history),
+        RpcMethodThreadPolicy::ShortReadIf(is_short_fee_history),
         "eth_feeHistory",
         history,
         fee_history,
@@ -99,7 +99,7 @@ impl RpcApi {
         if self.is_gasless() {
             return Ok(0);
         }
-        let head = self.store.shared_head();
+        let head = self.store.head_arc();
         let tip_min = self.next_block_options().min_priority_fee;
         if self.finality().is_none() {
             return Ok(DEFAULT_TIP_WEI.max(tip_min.into()));

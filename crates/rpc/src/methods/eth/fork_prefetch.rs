@@ -2,7 +2,7 @@
 //! block building need not wait.
 
 use crate::{
-    context::{api::RpcApi, fork_reads::TrialScope},
+    context::{forked_state_reads::ForkPrefetchScope, shared_state::RpcApi},
     methods::eth::call_simulation::CallSimulation,
 };
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::SignerRecoverable};
@@ -10,7 +10,9 @@ use alloy_eips::{BlockId, Decodable2718};
 use alloy_primitives::{Address, Bytes};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_primitives::{StateReadError, impersonated_sender};
-use blockraft_upstream::{ForkBackend, TrialRunStateReader, UpstreamCallBudget, UpstreamStateKey};
+use blockraft_upstream::{
+    ForkBackend, SpeculativeForkStateReader, UpstreamCallBudget, UpstreamStateKey,
+};
 use futures::future::join_all;
 use std::sync::Arc;
 
@@ -50,7 +52,7 @@ impl RpcApi {
             )
         );
         trials.into_iter().try_fold(senders?, |(), trial| trial)?;
-        base.wait_until_logged().await
+        base.wait_until_replicated().await
     }
 
     /// Executes a transaction on the head's state to find and fetch the fork's upstream values that
@@ -75,23 +77,23 @@ impl RpcApi {
             let api = self.clone();
             let request = request.clone();
             self.workers.run_call(move |cancel| {
-                let _scope = TrialScope::enter(trial);
+                let _scope = ForkPrefetchScope::enter(trial);
                 let mut simulation =
                     CallSimulation::at_block(&api, BlockId::latest(), (None, None), cancel)?;
                 simulation.build_tx_env(request).map(|tx| drop(simulation.run(tx)))
             })
         };
-        let trial = TrialRunStateReader::new(base);
+        let trial = SpeculativeForkStateReader::new(base);
         loop {
             // Whether the transaction succeeds does not matter here.
             let _ = run(trial.clone()).await;
             let missing = trial.take_missing_keys();
-            match base.fetch_guessed(&missing).await {
+            match base.fetch_speculated_keys(&missing).await {
                 Ok(()) if missing.is_empty() => return Ok(()),
                 Ok(()) => {}
                 Err(error) if UpstreamCallBudget::is_exhausted() => return Err(error),
                 Err(error) => {
-                    base.defer_sender(sender, missing, &error);
+                    base.defer_sender_transactions(sender, missing, &error);
                     return Ok(());
                 }
             }

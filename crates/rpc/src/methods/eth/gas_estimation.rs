@@ -1,21 +1,21 @@
 //! `eth_estimateGas`: geth's binary search for the lowest gas limit that a call succeeds with.
 
 use crate::{
-    context::{api::RpcApi, fork_reads, workers::CancelToken},
+    context::{forked_state_reads, shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
-        console::{ConsoleLogInspector, format_reverted_call},
-        declaration::state_read_at_param,
+        console_log::{ConsoleLogInspector, format_reverted_call},
         eth::call_simulation::{
             AMSTERDAM_TX_GAS_LIMIT_MAX, CallSimulation, EthCallParams, request_fee_cap,
         },
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::state_read_at_param,
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
 use alloy_primitives::{TxKind, U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_api::ActivityLogKind;
+use blockraft_api::DevConsoleLineKind;
 use revm::{
     context::{
         TxEnv,
@@ -33,7 +33,7 @@ const CALL_STIPEND_GAS: u64 = 2_300;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "eth_estimateGas",
         state_read_at_param(1),
         estimate_gas,
@@ -124,7 +124,7 @@ fn affordable_gas_limit(
 }
 
 /// The result of executing a transaction with one candidate gas limit during gas estimation.
-enum GasLimitOutcome {
+enum GasEstimateAttemptOutcome {
     /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest
     /// usage.
     Sufficient { used: u64, peak: u64 },
@@ -141,18 +141,18 @@ struct GasLimitSearch<'a> {
 }
 
 impl GasLimitSearch<'_> {
-    fn try_gas_limit(&mut self, gas_limit: u64) -> RpcResult<GasLimitOutcome> {
+    fn try_gas_limit(&mut self, gas_limit: u64) -> RpcResult<GasEstimateAttemptOutcome> {
         let tx = TxEnv { gas_limit, ..self.tx.clone() };
         match self.simulation.run(tx.clone())? {
             Ok(result) => Ok(classify_execution_result(&self.simulation, &result)),
             Err(
                 InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
                 | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
-            ) => Ok(GasLimitOutcome::OutOfGas),
+            ) => Ok(GasEstimateAttemptOutcome::OutOfGas),
             Err(invalid) => {
                 let text = self.simulation.invalid_tx_text(&invalid, &tx);
                 let text = format!("failed with {gas_limit} gas: {text}");
-                Ok(GasLimitOutcome::Failed(RpcError::server(text).with_kind(&invalid)))
+                Ok(GasEstimateAttemptOutcome::Failed(RpcError::server(text).with_kind(&invalid)))
             }
         }
     }
@@ -170,7 +170,7 @@ impl GasLimitSearch<'_> {
     /// highest limit.
     fn value_transfer_gas(&mut self, high: u64) -> RpcResult<Option<u64>> {
         for gas in [VALUE_TRANSFER_GAS.min(high), high] {
-            if let GasLimitOutcome::Sufficient { peak, .. } = self.try_gas_limit(gas)? {
+            if let GasEstimateAttemptOutcome::Sufficient { peak, .. } = self.try_gas_limit(gas)? {
                 return Ok(Some(peak));
             }
         }
@@ -179,9 +179,9 @@ impl GasLimitSearch<'_> {
 
     fn bisect(&mut self, mut high: u64) -> RpcResult<u64> {
         let (used, peak) = match self.try_gas_limit(high)? {
-            GasLimitOutcome::Sufficient { used, peak } => (used, peak),
-            GasLimitOutcome::Failed(error) => return Err(error),
-            GasLimitOutcome::OutOfGas => return Err(self.allowance_error(high)?),
+            GasEstimateAttemptOutcome::Sufficient { used, peak } => (used, peak),
+            GasEstimateAttemptOutcome::Failed(error) => return Err(error),
+            GasEstimateAttemptOutcome::OutOfGas => return Err(self.allowance_error(high)?),
         };
         let mut low = used.saturating_sub(1);
         // The usual result: the peak, and the 1/64 that each call holds back (EIP-150).
@@ -207,7 +207,7 @@ impl GasLimitSearch<'_> {
         let env = &self.simulation.env;
         if env.cfg_env.spec >= SpecId::AMSTERDAM
             && high == env.block_env.gas_limit
-            && let GasLimitOutcome::Sufficient { peak, .. } =
+            && let GasEstimateAttemptOutcome::Sufficient { peak, .. } =
                 self.try_gas_limit(AMSTERDAM_TX_GAS_LIMIT_MAX)?
         {
             let text = format!("{text}: the transaction needs {peak} gas; raise --gas-limit");
@@ -222,20 +222,22 @@ impl GasLimitSearch<'_> {
         let tx = TxEnv { gas_limit, ..self.tx.clone() };
         let mut inspectors = (ConsoleLogInspector::default(), self.simulation.cancel_inspector());
         if self.simulation.run_with_inspector(tx, &mut inspectors).is_ok()
-            && !fork_reads::has_guessed_base_value()
+            && !forked_state_reads::has_guessed_base_value()
         {
             let mut lines = inspectors.0.into_lines();
             lines.push(format_reverted_call("eth_estimateGas", &self.tx, output));
             api.print_activity(
-                lines.into_iter().map(|text| ActivityLogKind::RevertedCall.line_with_text(text)),
+                lines.into_iter().map(|text| DevConsoleLineKind::RevertedCall.line_with_text(text)),
             );
         }
     }
 
     fn narrow_bounds(&mut self, gas: u64, low: &mut u64, high: &mut u64) -> RpcResult<()> {
         match self.try_gas_limit(gas)? {
-            GasLimitOutcome::Sufficient { .. } => *high = gas,
-            GasLimitOutcome::OutOfGas | GasLimitOutcome::Failed(_) => *low = gas,
+            GasEstimateAttemptOutcome::Sufficient { .. } => *high = gas,
+            GasEstimateAttemptOutcome::OutOfGas | GasEstimateAttemptOutcome::Failed(_) => {
+                *low = gas
+            }
         }
         Ok(())
     }
@@ -244,16 +246,20 @@ impl GasLimitSearch<'_> {
 fn classify_execution_result(
     simulation: &CallSimulation<'_>,
     result: &ExecutionResult,
-) -> GasLimitOutcome {
+) -> GasEstimateAttemptOutcome {
     match result {
         ExecutionResult::Success { gas, .. } => {
             let peak = gas.total_gas_spent().max(gas.floor_gas());
-            GasLimitOutcome::Sufficient { used: gas.tx_gas_used(), peak }
+            GasEstimateAttemptOutcome::Sufficient { used: gas.tx_gas_used(), peak }
         }
-        ExecutionResult::Revert { output, .. } => GasLimitOutcome::Failed(RpcError::revert(output)),
-        ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => GasLimitOutcome::OutOfGas,
+        ExecutionResult::Revert { output, .. } => {
+            GasEstimateAttemptOutcome::Failed(RpcError::revert(output))
+        }
+        ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => {
+            GasEstimateAttemptOutcome::OutOfGas
+        }
         ExecutionResult::Halt { reason, .. } => {
-            GasLimitOutcome::Failed(simulation.halt_error(reason))
+            GasEstimateAttemptOutcome::Failed(simulation.halt_error(reason))
         }
     }
 }

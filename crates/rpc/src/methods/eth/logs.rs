@@ -3,19 +3,19 @@
 
 use crate::{
     context::{
-        api::RpcApi,
-        convert,
         head_event::{EventLogPosition, LogFilterValues},
+        json_conversion,
+        shared_state::RpcApi,
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, BlockRangeQuery, ForkRoute, MethodDeclaration, ResponseSizeLimit,
-            read_with_block_param,
+        method_metadata::{
+            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, ResponseSizeLimit,
+            RpcMethodProperties, read_with_block_param,
         },
         params,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_eips::BlockNumberOrTag;
@@ -28,7 +28,7 @@ use blockraft_primitives::{
         RPC_RESPONSE_BYTES_MAX,
     },
 };
-use blockraft_storage::{BlockExcerpt, EventLogMatcher, EventLogQuery, TransactionSelector};
+use blockraft_storage::{EventLogMatcher, EventLogQuery, PartialBlock, TransactionSelector};
 use jsonrpsee::types::Params;
 use serde::{
     Deserialize, Deserializer,
@@ -51,11 +51,12 @@ const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 pub(crate) fn register(module: &mut MethodRegistry) {
     let range = read_with_block_param(
         BlockParamLocation::Range(0),
-        ForkRoute::SplitRange(BlockRangeQuery::Logs),
+        ForkRpcRouting::SplitRange(BlockRangeQuery::Logs),
     );
-    let declaration = MethodDeclaration { response_limit: ResponseSizeLimit::WholeBlock, ..range };
+    let declaration =
+        RpcMethodProperties { response_limit: ResponseSizeLimit::WholeBlock, ..range };
     module.add_cancellable(
-        MethodRunMode::Search(is_small_log_search),
+        RpcMethodThreadPolicy::Search(is_small_log_search),
         "eth_getLogs",
         declaration,
         |api, (filter,): (LogFilter,), cancel| api.get_logs(&filter.validated()?, cancel),
@@ -173,8 +174,9 @@ impl LogFilter {
         position: EventLogPosition,
     ) -> Option<Log> {
         let log = position.log(block);
-        self.matches(log)
-            .then(|| convert::to_rpc_log(block, position.tx_index, position.log_index, log.clone()))
+        self.matches(log).then(|| {
+            json_conversion::to_rpc_log(block, position.tx_index, position.log_index, log.clone())
+        })
     }
 
     /// Returns the addresses and topics that the filter names.
@@ -191,9 +193,10 @@ impl LogFilter {
 
     fn matching_logs_in_excerpt(
         &self,
-        BlockExcerpt { header, transactions, .. }: BlockExcerpt,
+        PartialBlock { header, transactions, .. }: PartialBlock,
     ) -> Vec<Log> {
-        let logs = transactions.into_iter().flat_map(|tx| convert::to_rpc_logs(&header, tx));
+        let logs =
+            transactions.into_iter().flat_map(|tx| json_conversion::to_rpc_logs(&header, tx));
         logs.filter(|log| self.matches(&log.inner)).collect()
     }
 
@@ -227,7 +230,7 @@ impl RpcApi {
                 let number = self.store.block_number_by_hash(&hash)?.ok_or_else(unknown)?;
                 let matcher = EventLogMatcher::new(filter.index_query(number, number));
                 let excerpt =
-                    self.store.block_excerpt(number, TransactionSelector::Logs(&matcher))?;
+                    self.store.partial_block(number, TransactionSelector::Logs(&matcher))?;
                 Ok(filter.matching_logs_in_excerpt(
                     excerpt.filter(|it| it.header.hash() == hash).ok_or_else(unknown)?,
                 ))
@@ -334,7 +337,7 @@ impl RpcApi {
                 return Err(read_timeout_error());
             }
             let number = number?;
-            let excerpt = self.store.block_excerpt(number, TransactionSelector::Logs(&matcher))?;
+            let excerpt = self.store.partial_block(number, TransactionSelector::Logs(&matcher))?;
             Ok((
                 number,
                 excerpt.map_or_else(Vec::new, |excerpt| filter.matching_logs_in_excerpt(excerpt)),

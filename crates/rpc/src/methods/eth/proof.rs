@@ -1,14 +1,14 @@
 //! `eth_getProof`: Merkle proofs of an account and its storage slots (EIP-1186).
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{MethodDeclaration, proof_read_at_param},
         eth::state::parse_storage_slot,
-        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
+        method_metadata::{RpcMethodProperties, proof_read_at_param},
+        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
         params::FreeTextParam,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_eips::BlockId;
@@ -22,14 +22,14 @@ const PROOF_KEY_LIMIT: ParamListLimit = ParamListLimit {
     item_name: "slots",
     count_max: RPC_PROOF_KEY_COUNT_MAX,
     path: &[JsonPathStep::Index(1)],
-    scope: ListLimitScope::EachList,
+    scope: JsonArrayLimitScope::EachList,
     error: |_| RpcError::invalid_params(format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})")),
 };
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let declaration =
-        MethodDeclaration { list_limits: &[PROOF_KEY_LIMIT], ..proof_read_at_param(2) };
-    module.add_cancellable(MethodRunMode::EvmCall, "eth_getProof", declaration, get_proof);
+        RpcMethodProperties { param_list_limits: &[PROOF_KEY_LIMIT], ..proof_read_at_param(2) };
+    module.add_cancellable(RpcMethodThreadPolicy::EvmCall, "eth_getProof", declaration, get_proof);
 }
 
 fn get_proof(

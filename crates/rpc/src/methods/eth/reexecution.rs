@@ -3,7 +3,7 @@
 use super::call_simulation::CallSimulation;
 use crate::{
     context::{
-        api::RpcApi, call_database::BlockWrites, chain_search::LocatedTransaction,
+        call_database::BlockWrites, shared_state::RpcApi, transaction_search::LocatedTransaction,
         workers::CancelToken,
     },
     error::{RpcError, RpcResult},
@@ -64,7 +64,7 @@ pub(crate) fn state_before_transaction<'a>(
     if index == 0 || api.fork_backend().is_some() {
         return reexecute_from_block_start(api, header, index, cancel);
     }
-    let key = (header.hash(), api.store.history_version());
+    let key = (header.hash(), api.store.chain_history_epoch());
     let mut simulation = state_before_block(api, header, cancel)?;
     let system_calls = std::mem::take(&mut simulation.state.cache);
     let cache = &api.caches.block_writes;
@@ -117,7 +117,7 @@ fn read_block_transactions(
     header: &Sealed<Header>,
     indices: Range<usize>,
 ) -> RpcResult<Vec<IncludedTransaction>> {
-    let excerpt = api.store.block_excerpt(header.number, TransactionSelector::Indices(&indices))?;
+    let excerpt = api.store.partial_block(header.number, TransactionSelector::Indices(&indices))?;
     // The block may have been replaced since its header was read.
     let excerpt = excerpt.filter(|it| it.header.hash() == header.hash());
     Ok(excerpt.ok_or_else(|| RpcError::server("block not found"))?.transactions)

@@ -8,13 +8,13 @@ mod simulator;
 mod state_diff;
 
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
-        declaration::{MethodDeclaration, state_read_at_param},
         eth::{call_many::total_call_count_limit, state_overrides::StateOverrides},
-        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
-        registry::{MethodRegistry, MethodRunMode},
+        method_metadata::{RpcMethodProperties, state_read_at_param},
+        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         transaction_args::TransactionArgs,
     },
 };
@@ -41,14 +41,14 @@ const SIMULATE_LIST_LIMITS: [ParamListLimit; 3] = [
         item_name: "blocks",
         count_max: RPC_SIMULATED_BLOCK_COUNT_MAX as usize,
         path: &[JsonPathStep::Index(0), JsonPathStep::Field("blockStateCalls")],
-        scope: ListLimitScope::EachList,
+        scope: JsonArrayLimitScope::EachList,
         error: |_| RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, "too many blocks"),
     },
     ParamListLimit {
         item_name: "calls in a block",
         count_max: RPC_SIMULATED_BLOCK_CALL_COUNT_MAX,
         path: BLOCK_CALLS_PATH,
-        scope: ListLimitScope::EachList,
+        scope: JsonArrayLimitScope::EachList,
         error: |count| {
             let limit = RPC_SIMULATED_BLOCK_CALL_COUNT_MAX;
             RpcError::new(
@@ -62,8 +62,13 @@ const SIMULATE_LIST_LIMITS: [ParamListLimit; 3] = [
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let declaration =
-        MethodDeclaration { list_limits: &SIMULATE_LIST_LIMITS, ..state_read_at_param(1) };
-    module.add_cancellable(MethodRunMode::EvmCall, "eth_simulateV1", declaration, simulate_v1);
+        RpcMethodProperties { param_list_limits: &SIMULATE_LIST_LIMITS, ..state_read_at_param(1) };
+    module.add_cancellable(
+        RpcMethodThreadPolicy::EvmCall,
+        "eth_simulateV1",
+        declaration,
+        simulate_v1,
+    );
 }
 
 /// The first parameter of `eth_simulateV1`: the blocks to simulate, and the options.

@@ -1,13 +1,17 @@
 //! Methods that read balances, nonces, code and storage at a block.
 
 use crate::{
-    context::{api::RpcApi, fork_reads::attach_current_trial, workers::CancelToken},
+    context::{
+        forked_state_reads::attach_current_trial, shared_state::RpcApi, workers::CancelToken,
+    },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{FollowerRoute, MethodDeclaration, proof_read_at_param, state_read_at_param},
-        list_limits::{JsonPathStep, ListLimitScope, ParamListLimit},
+        method_metadata::{
+            RpcMethodProperties, UpstreamRpcRouting, proof_read_at_param, state_read_at_param,
+        },
+        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
         params::FreeTextParam,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::TrieAccount;
@@ -26,44 +30,58 @@ const STORAGE_VALUES_SLOT_LIMIT: ParamListLimit = ParamListLimit {
     item_name: "slots",
     count_max: RPC_STORAGE_VALUE_COUNT_MAX,
     path: &[JsonPathStep::Index(0), JsonPathStep::Each],
-    scope: ListLimitScope::AllLists,
+    scope: JsonArrayLimitScope::AllLists,
     error: |_| {
         RpcError::invalid_params(format!("too many slots (max {RPC_STORAGE_VALUE_COUNT_MAX})"))
     },
 };
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    let nonce =
-        MethodDeclaration { follower_route: FollowerRoute::PendingNonce, ..state_read_at_param(1) };
-    let values =
-        MethodDeclaration { list_limits: &[STORAGE_VALUES_SLOT_LIMIT], ..state_read_at_param(1) };
+    let nonce = RpcMethodProperties {
+        follower_route: UpstreamRpcRouting::PendingNonce,
+        ..state_read_at_param(1)
+    };
+    let values = RpcMethodProperties {
+        param_list_limits: &[STORAGE_VALUES_SLOT_LIMIT],
+        ..state_read_at_param(1)
+    };
     module.add(
-        MethodRunMode::ShortReadIf(is_not_pending_read),
+        RpcMethodThreadPolicy::ShortReadIf(is_not_pending_read),
         "eth_getBalance",
         state_read_at_param(1),
         get_balance,
     );
-    module.add(MethodRunMode::ShortRead, "eth_getTransactionCount", nonce, get_transaction_count);
     module.add(
-        MethodRunMode::ShortReadIf(is_not_pending_read),
+        RpcMethodThreadPolicy::ShortRead,
+        "eth_getTransactionCount",
+        nonce,
+        get_transaction_count,
+    );
+    module.add(
+        RpcMethodThreadPolicy::ShortReadIf(is_not_pending_read),
         "eth_getCode",
         state_read_at_param(1),
         get_code,
     );
     module.add(
-        MethodRunMode::ShortReadIf(is_not_pending_read),
+        RpcMethodThreadPolicy::ShortReadIf(is_not_pending_read),
         "eth_getStorageAt",
         state_read_at_param(2),
         get_storage_at,
     );
-    module.add(MethodRunMode::Read, "eth_getStorageValues", values, get_storage_values);
+    module.add(RpcMethodThreadPolicy::Read, "eth_getStorageValues", values, get_storage_values);
     module.add_cancellable(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "eth_getAccount",
         proof_read_at_param(1),
         get_account,
     );
-    module.add(MethodRunMode::Read, "eth_getAccountInfo", state_read_at_param(1), get_account_info);
+    module.add(
+        RpcMethodThreadPolicy::Read,
+        "eth_getAccountInfo",
+        state_read_at_param(1),
+        get_account_info,
+    );
 }
 
 /// Returns whether the request certainly does not name the `pending` block, whose state requires

@@ -2,16 +2,17 @@
 
 use crate::{
     context::{
-        api::RpcApi, block_id::SMALL_BLOCK_GAS_MAX, chain_search::LocatedTransaction, convert,
+        block_id::SMALL_BLOCK_GAS_MAX, json_conversion, shared_state::RpcApi,
+        transaction_search::LocatedTransaction,
     },
     error::RpcResult,
     methods::{
-        declaration::{
-            FollowerRoute, ForkRoute, MINED_TX_READ, MethodDeclaration, POOL_READ,
-            PoolReadCondition, ResponseSizeLimit, block_read_at_param,
+        method_metadata::{
+            ForkRpcRouting, MINED_TX_READ, POOL_READ, PoolReadCondition, ResponseSizeLimit,
+            RpcMethodProperties, UpstreamRpcRouting, block_read_at_param,
         },
         params,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::Transaction as _;
@@ -22,18 +23,18 @@ use blockraft_api::Quantity;
 use jsonrpsee::types::Params;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    let lookup = MethodDeclaration {
-        follower_route: FollowerRoute::UnknownTransaction,
-        pool_read: PoolReadCondition::IfUnknownHash,
+    let lookup = RpcMethodProperties {
+        follower_route: UpstreamRpcRouting::UnknownTransaction,
+        pool_read_condition: PoolReadCondition::IfUnknownHash,
         ..MINED_TX_READ
     };
-    let receipt = MethodDeclaration {
-        fork_route: ForkRoute::Receipt,
+    let receipt = RpcMethodProperties {
+        fork_route: ForkRpcRouting::Receipt,
         response_limit: ResponseSizeLimit::WholeBlock,
         ..MINED_TX_READ
     };
-    let short = MethodRunMode::TransactionRead(is_short_transaction_read);
-    let stored = MethodRunMode::TransactionRead(|_, _| false);
+    let short = RpcMethodThreadPolicy::TransactionRead(is_short_transaction_read);
+    let stored = RpcMethodThreadPolicy::TransactionRead(|_, _| false);
     module.add(short, "eth_getTransactionByHash", lookup, |api, (hash,): (B256,)| {
         api.transaction_by_hash(&hash)
     });
@@ -44,14 +45,17 @@ pub(crate) fn register(module: &mut MethodRegistry) {
         ["eth_getTransactionByBlockHashAndIndex", "eth_getTransactionByBlockNumberAndIndex"];
     module.add(stored, names, block_read_at_param(0), get_transaction_by_index);
     module.add(
-        MethodRunMode::Read,
+        RpcMethodThreadPolicy::Read,
         "eth_getTransactionBySenderAndNonce",
         POOL_READ,
         get_transaction_by_sender_and_nonce,
     );
-    module.add(MethodRunMode::LONG_BULK_READ, "eth_pendingTransactions", POOL_READ, |api, ()| {
-        Ok(pending_transactions(api))
-    });
+    module.add(
+        RpcMethodThreadPolicy::LONG_BULK_READ,
+        "eth_pendingTransactions",
+        POOL_READ,
+        |api, ()| Ok(pending_transactions(api)),
+    );
     module.add(
         stored,
         ["eth_getRawTransactionByHash", "debug_getRawTransaction"],
@@ -76,7 +80,7 @@ impl RpcApi {
     /// Returns a transaction's receipt, or `None` if no block includes it.
     pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<TransactionReceipt>> {
         Ok(self.find_transaction(hash)?.map(|(header, included)| {
-            convert::to_rpc_receipt_with_header(&self.chain_spec(), &header, included)
+            json_conversion::to_rpc_receipt_with_header(&self.chain_spec(), &header, included)
         }))
     }
 
@@ -87,7 +91,7 @@ impl RpcApi {
         Ok(self
             .find_transaction(hash)?
             .map(to_rpc_transaction)
-            .or_else(|| pooled.as_ref().map(convert::to_rpc_pool_transaction)))
+            .or_else(|| pooled.as_ref().map(json_conversion::to_rpc_pool_transaction)))
     }
 }
 
@@ -101,7 +105,9 @@ fn transaction_at_index(
     if block.is_pending() {
         let pending = api.pending_block()?;
         let exists = index < pending.transactions.len();
-        return Ok(exists.then(|| convert::to_rpc_pending_block_transaction(&pending, index)));
+        return Ok(
+            exists.then(|| json_conversion::to_rpc_pending_block_transaction(&pending, index))
+        );
     }
     let Some(number) = api.resolve_block_id(block)? else { return Ok(None) };
     Ok(api.find_transaction_at(number, index)?.map(to_rpc_transaction))
@@ -109,7 +115,7 @@ fn transaction_at_index(
 
 fn to_rpc_transaction(located: LocatedTransaction) -> RpcTransaction {
     let (header, included) = located;
-    convert::to_rpc_transaction_with_header(&header, included.index, &included.transaction)
+    json_conversion::to_rpc_transaction_with_header(&header, included.index, &included.transaction)
 }
 
 fn to_raw_transaction(located: LocatedTransaction) -> Bytes {
@@ -133,14 +139,14 @@ fn get_transaction_by_sender_and_nonce(
         return Ok(Some(to_rpc_transaction(located)));
     }
     let mut pooled = content.executable.iter().chain(&content.queued);
-    Ok(pooled.find(|tx| tx.nonce() == nonce).map(convert::to_rpc_pool_transaction))
+    Ok(pooled.find(|tx| tx.nonce() == nonce).map(json_conversion::to_rpc_pool_transaction))
 }
 
 /// Returns the pool's executable transactions.
 fn pending_transactions(api: &RpcApi) -> Vec<RpcTransaction> {
     let content = api.pool.read().content();
     let executable = content.values().flat_map(|sender| &sender.executable);
-    executable.map(convert::to_rpc_pool_transaction).collect()
+    executable.map(json_conversion::to_rpc_pool_transaction).collect()
 }
 
 fn get_raw_transaction(api: &RpcApi, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {

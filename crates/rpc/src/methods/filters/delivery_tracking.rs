@@ -4,8 +4,8 @@
 //! with a higher attempt. Every other response has therefore been delivered, and a member that
 //! takes a filter over repeats only the events of the retried request.
 
-use super::checkpoint::FilterCheckpoint;
-use crate::context::retry::request_stamp::ForwardedRequestId;
+use super::failover_checkpoint::FilterCheckpoint;
+use crate::context::proxy_retry::idempotency_key::ForwardedRequestId;
 use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadHistoryCursor;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ pub(super) struct PollDeliveryRecord {
 /// Whether a filter's earlier poll responses reached the client, which decides whether a poll
 /// repeats events.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum PollDeliveryStatus {
+pub(super) enum FilterPollDeliveryStatus {
     /// It is not known whether the filter's last poll response was delivered.
     Untracked,
     /// All earlier poll responses of the filter were delivered.
@@ -69,19 +69,22 @@ impl PollDeliveryTracker {
 
     /// Returns whether a poll continues or repeats the filter's earlier responses, and forgets
     /// those that it repeats.
-    pub(super) fn classify_poll(&mut self, request: ForwardedRequestId) -> PollDeliveryStatus {
+    pub(super) fn classify_poll(
+        &mut self,
+        request: ForwardedRequestId,
+    ) -> FilterPollDeliveryStatus {
         if !self.is_tracked_by(request) {
-            return PollDeliveryStatus::Untracked;
+            return FilterPollDeliveryStatus::Untracked;
         }
         let Some(index) = self.0.iter().position(|it| it.request.sequence == request.sequence)
         else {
-            return PollDeliveryStatus::Continue;
+            return FilterPollDeliveryStatus::Continue;
         };
         match self.0[index].request.attempt.cmp(&request.attempt) {
             // Another poll of the same batch.
-            std::cmp::Ordering::Equal => PollDeliveryStatus::Continue,
-            std::cmp::Ordering::Greater => PollDeliveryStatus::Superseded,
-            std::cmp::Ordering::Less => PollDeliveryStatus::Repeat {
+            std::cmp::Ordering::Equal => FilterPollDeliveryStatus::Continue,
+            std::cmp::Ordering::Greater => FilterPollDeliveryStatus::Superseded,
+            std::cmp::Ordering::Less => FilterPollDeliveryStatus::Repeat {
                 first_block: self.0[index].first_block,
                 removed: self.0.drain(index..).flat_map(|lost| lost.removed).collect(),
             },
@@ -139,7 +142,7 @@ impl PollDeliveryTracker {
 
 #[cfg(test)]
 mod tests {
-    use super::{PollDeliveryStatus::*, *};
+    use super::{FilterPollDeliveryStatus::*, *};
 
     #[test]
     fn poll_repeats_only_the_responses_that_its_forwarder_has_lost() {

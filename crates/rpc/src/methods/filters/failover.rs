@@ -6,18 +6,18 @@
 //! `delivery_tracking.rs` avoids that repetition for polls through the cluster address.
 
 use super::{
-    FilterKind, FilterMethod, FilterProgressSnapshot, LocalFilters, filter_not_found_error,
-    has_events,
-    records::{FilterRecord, FilterRecordTable, MemberProcessId},
+    FilterKind, FilterMethod, FilterProgressSnapshot, LocalEthFilters,
+    failover_records::{EthFilterRecordTable, FilterRecord, MemberProcessId},
+    filter_not_found_error, has_events,
 };
 use crate::{
     context::{
-        abandoned_reads::cancel_if_abandoned,
-        api::RpcApi,
-        retry::{
+        cancel_on_disconnect::cancel_if_abandoned,
+        proxy_retry::{
+            idempotency_key::{ForwardedRequestId, forwarded_request_id},
             is_retried_request,
-            request_stamp::{ForwardedRequestId, forwarded_request_id},
         },
+        shared_state::RpcApi,
         workers::ReadCostClass,
     },
     error::{RpcError, RpcResult},
@@ -95,18 +95,18 @@ enum FilterCallOutcome<E> {
 
 /// The `eth_newFilter` filters that this member owns, and replicated records of all members'
 /// filters for failover.
-pub(crate) struct ClusterFilters {
+pub(crate) struct ReplicatedEthFilters {
     api: Arc<RpcApi>,
     run_id: B64,
-    local: Arc<LocalFilters>,
-    records: Mutex<FilterRecordTable>,
-    stall_detector: Mutex<StallDetector>,
+    local: Arc<LocalEthFilters>,
+    records: Mutex<EthFilterRecordTable>,
+    stall_detector: Mutex<ProcessPauseDetector>,
 }
 
-impl ClusterFilters {
+impl ReplicatedEthFilters {
     pub(crate) fn new(api: Arc<RpcApi>) -> Self {
         let stall_detector =
-            Mutex::new(StallDetector { ticked_at: Instant::now(), resumed_at: None });
+            Mutex::new(ProcessPauseDetector { ticked_at: Instant::now(), resumed_at: None });
         Self {
             api,
             run_id: B64::random(),
@@ -490,12 +490,12 @@ impl ClusterFilters {
 }
 
 /// Detects that this process was paused, from the gaps between regular ticks.
-struct StallDetector {
+struct ProcessPauseDetector {
     ticked_at: Instant,
     resumed_at: Option<Instant>,
 }
 
-impl StallDetector {
+impl ProcessPauseDetector {
     fn tick(&mut self, now: Instant) {
         if now - self.ticked_at >= STALL_DURATION_MIN {
             self.resumed_at = Some(now);

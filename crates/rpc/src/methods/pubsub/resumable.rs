@@ -9,11 +9,11 @@ use super::{
 };
 use crate::{
     context::{
-        api::RpcApi,
-        event_relay::next_event,
         head_event::HeadEvent,
+        shared_state::RpcApi,
+        subscription_events::next_event,
         websocket_session::{
-            MessageContext, SubscriptionEndReason, SubscriptionSender,
+            SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext,
             resumption::ResumableSubscription,
         },
     },
@@ -43,7 +43,7 @@ const BLOCK_READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// resumed on another member.
 pub(super) fn subscribe(
     api: &Arc<RpcApi>,
-    message: &MessageContext,
+    message: &WebSocketMessageContext,
     params: &Params<'_>,
 ) -> RpcResult<U128> {
     let kind = SubscriptionKind::parse(api, params)?;
@@ -61,7 +61,7 @@ pub(super) fn subscribe(
 /// Continues a subscription that was made on another member, under the same id.
 pub(crate) fn resume_subscription(
     api: &Arc<RpcApi>,
-    message: &MessageContext,
+    message: &WebSocketMessageContext,
     subscription: &ResumableSubscription,
 ) -> RpcResult<()> {
     if !api.serves_namespace("eth") {

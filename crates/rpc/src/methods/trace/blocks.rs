@@ -8,18 +8,20 @@ use super::{
 };
 use crate::{
     context::{
-        api::RpcApi,
         block_id::refuse_pending_block,
         sender_recovery,
+        shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{BlockParamLocation, ForkRoute, block_read_at_param, read_with_block_param},
         eth::simulate::cached_state_diff,
-        list_limits::check_transaction_count,
+        method_metadata::{
+            BlockParamLocation, ForkRpcRouting, block_read_at_param, read_with_block_param,
+        },
+        param_array_limits::check_transaction_count,
         params::IgnoredParam,
-        registry::{MethodRegistry, MethodRunMode},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -28,7 +30,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::{Decodable, Header};
 use blockraft_execution::{
-    BlockAttributes, BlockBuildInput, RingBufferSkippingState, execute_block,
+    BlockAttributes, BlockBuildInput, SystemSlotSkippingReader, execute_block,
 };
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -36,17 +38,22 @@ use serde_json::value::RawValue;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn register(module: &mut MethodRegistry) {
-    let given = read_with_block_param(BlockParamLocation::Index(0), ForkRoute::EncodedBlock);
-    let pair = read_with_block_param(BlockParamLocation::Index(0), ForkRoute::BlockPair);
-    module.add_cancellable(MethodRunMode::Trace, "debug_traceBlock", given, trace_raw_block);
+    let given = read_with_block_param(BlockParamLocation::Index(0), ForkRpcRouting::EncodedBlock);
+    let pair = read_with_block_param(BlockParamLocation::Index(0), ForkRpcRouting::BlockPair);
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::Trace,
+        "debug_traceBlock",
+        given,
+        trace_raw_block,
+    );
+    module.add_cancellable(
+        RpcMethodThreadPolicy::EvmCall,
         "debug_intermediateRoots",
         block_read_at_param(0),
         intermediate_roots,
     );
     let names = ["debug_getModifiedAccountsByNumber", "debug_getModifiedAccountsByHash"];
-    module.add_cancellable(MethodRunMode::EvmCall, names, pair, modified_accounts);
+    module.add_cancellable(RpcMethodThreadPolicy::EvmCall, names, pair, modified_accounts);
 }
 
 /// Traces a block that is supplied as RLP. Its parent must be in the chain.
@@ -177,9 +184,9 @@ fn modified_accounts(
             spec: &spec,
             parent: &parent.header,
             attributes: &attributes,
-            candidates: &[],
+            candidate_transactions: &[],
         };
-        let state = RingBufferSkippingState::new(
+        let state = SystemSlotSkippingReader::new(
             parent.view,
             api.fork_backend().is_some().then_some(&input),
         );

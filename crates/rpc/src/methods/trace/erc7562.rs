@@ -4,8 +4,8 @@
 use super::{
     TraceBudget,
     geth_hooks::{CallFrameResult, CallFrameStart, GethHookInspector, GethTracerHooks},
-    in_flight_state::{InFlightTxState, copy_memory_padded},
-    instruction::TracedInstruction,
+    mid_transaction_state::{InFlightTxState, copy_memory_padded},
+    opcode_cost_errors::TracedInstruction,
     run_with_tracer,
 };
 use crate::{

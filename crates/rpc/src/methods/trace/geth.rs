@@ -2,27 +2,26 @@
 
 use super::{
     TraceBudget, call_frames, erc7562,
+    js_tracer::{JsTracerRunner, ScriptError, TracerScript},
     options::{TracedCallOptions, TracerOptions},
-    prestate, run_with_tracer,
-    script::{ScriptError, ScriptTracerRunner, TracerScript},
-    state_before_block, state_before_transaction, state_inside_block,
+    prestate, run_with_tracer, state_before_block, state_before_transaction, state_inside_block,
     struct_logs::StructLogger,
     timeout::TraceTimeouts,
     tx_env_of,
 };
 use crate::{
-    context::{api::RpcApi, workers::CancelToken},
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, ForkRoute, MINED_TX_READ, block_read_at_param,
-            read_with_block_param,
-        },
         eth::{
             call_many::{CALL_BUNDLES_DECLARATION, CallBundleList, CallBundleRunner},
             call_simulation::CallSimulation,
         },
-        registry::{MethodRegistry, MethodRunMode, to_raw_json},
+        method_metadata::{
+            BlockParamLocation, ForkRpcRouting, MINED_TX_READ, block_read_at_param,
+            read_with_block_param,
+        },
+        registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
         transaction_args::TransactionArgs,
     },
 };
@@ -47,23 +46,23 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(super) fn register(module: &mut MethodRegistry) {
     let call = read_with_block_param(
         BlockParamLocation::Index(1),
-        ForkRoute::StateOrTxIndex(2, "txIndex"),
+        ForkRpcRouting::StateOrTxIndex(2, "txIndex"),
     );
     module.add_cancellable(
-        MethodRunMode::Trace,
+        RpcMethodThreadPolicy::Trace,
         "debug_traceTransaction",
         MINED_TX_READ,
         trace_transaction,
     );
     module.add_cancellable(
-        MethodRunMode::Trace,
+        RpcMethodThreadPolicy::Trace,
         ["debug_traceBlockByNumber", "debug_traceBlockByHash"],
         block_read_at_param(0),
         trace_block,
     );
-    module.add_cancellable(MethodRunMode::Trace, "debug_traceCall", call, trace_call);
+    module.add_cancellable(RpcMethodThreadPolicy::Trace, "debug_traceCall", call, trace_call);
     module.add_cancellable(
-        MethodRunMode::Trace,
+        RpcMethodThreadPolicy::Trace,
         "debug_traceCallMany",
         CALL_BUNDLES_DECLARATION,
         trace_call_many,
@@ -89,7 +88,7 @@ pub(super) struct BlockTransactionTrace {
 /// The resources that the transaction traces of one `debug_trace*` request share.
 struct TraceSession {
     budget: TraceBudget,
-    scripts: ScriptTracerRunner,
+    scripts: JsTracerRunner,
     timeouts: TraceTimeouts,
 }
 
@@ -100,7 +99,7 @@ impl TraceSession {
         cancel: &CancelToken,
     ) -> RpcResult<Self> {
         let timeouts = TraceTimeouts::start(api, options, cancel)?;
-        Ok(Self { budget: TraceBudget::default(), scripts: ScriptTracerRunner::new(api), timeouts })
+        Ok(Self { budget: TraceBudget::default(), scripts: JsTracerRunner::new(api), timeouts })
     }
 }
 

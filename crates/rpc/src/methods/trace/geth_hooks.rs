@@ -2,8 +2,8 @@
 //! by them: scripts and `erc7562Tracer`.
 
 use super::{
-    instruction::{InstructionFailure, TracedInstruction, frame_error_text, is_out_of_gas},
-    missing_events::current_contract_balance,
+    opcode_cost_errors::{InstructionFailure, TracedInstruction, frame_error_text, is_out_of_gas},
+    synthetic_inspector_events::current_contract_balance,
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, Bytes, Log, U256};

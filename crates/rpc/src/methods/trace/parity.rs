@@ -2,27 +2,27 @@
 //! read.
 
 use super::{
-    TraceBudget, run_with_tracer, sender_scan::TraceSenderScan, state_before_block,
+    TraceBudget, from_address_filter::TraceFilterSenderScan, run_with_tracer, state_before_block,
     state_before_transaction, tx_env_of,
 };
 use crate::{
     context::{
-        api::RpcApi,
-        chain_search::LocatedTransaction,
+        shared_state::RpcApi,
+        transaction_search::LocatedTransaction,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
-        declaration::{
-            BlockParamLocation, BlockRangeQuery, ForkRoute, MINED_TX_READ, block_read_at_param,
-            read_with_block_param, state_read_at_param,
-        },
         eth::{
             call_simulation::CallSimulation, logs::check_block_range,
             state_overrides::StateOverrides,
         },
+        method_metadata::{
+            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MINED_TX_READ,
+            block_read_at_param, read_with_block_param, state_read_at_param,
+        },
         params::{LazyParamList, decode_transaction},
-        registry::{MethodRegistry, MethodRunMode, to_raw_json},
+        registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
         transaction_args::TransactionArgs,
     },
 };
@@ -51,17 +51,17 @@ type TraceTypeSet = HashSet<TraceType>;
 pub(super) fn register(module: &mut MethodRegistry) {
     let range = read_with_block_param(
         BlockParamLocation::Range(0),
-        ForkRoute::SplitRange(BlockRangeQuery::Traces),
+        ForkRpcRouting::SplitRange(BlockRangeQuery::Traces),
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_transaction",
         MINED_TX_READ,
         |api, (hash,): (B256,), cancel| transaction_call_traces(api, &hash, cancel),
     );
-    module.add_cancellable(MethodRunMode::EvmCall, "trace_get", MINED_TX_READ, trace_get);
+    module.add_cancellable(RpcMethodThreadPolicy::EvmCall, "trace_get", MINED_TX_READ, trace_get);
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_block",
         block_read_at_param(0),
         |api, (id,): (BlockId,), cancel| {
@@ -69,33 +69,33 @@ pub(super) fn register(module: &mut MethodRegistry) {
             block.map(|block| block_call_traces(api, &block, cancel)).transpose()
         },
     );
-    module.add_cancellable(MethodRunMode::EvmCall, "trace_filter", range, trace_filter);
+    module.add_cancellable(RpcMethodThreadPolicy::EvmCall, "trace_filter", range, trace_filter);
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_replayTransaction",
         MINED_TX_READ,
         trace_replay_transaction,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_replayBlockTransactions",
         block_read_at_param(0),
         trace_replay_block_transactions,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_call",
         state_read_at_param(2),
         trace_call,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_callMany",
         state_read_at_param(1),
         trace_call_many,
     );
     module.add_cancellable(
-        MethodRunMode::EvmCall,
+        RpcMethodThreadPolicy::EvmCall,
         "trace_rawTransaction",
         state_read_at_param(2),
         trace_raw_transaction,
@@ -179,7 +179,7 @@ fn trace_filter(
     let needs_sender = !filter.from_address.is_empty()
         && (filter.to_address.is_empty() || filter.mode == TraceFilterMode::Intersection);
     let mut scan = (needs_sender && api.fork_backend().is_none())
-        .then(|| TraceSenderScan::new(api, &filter.from_address, cancel));
+        .then(|| TraceFilterSenderScan::new(api, &filter.from_address, cancel));
     let mut blocks = from..to + 1;
     while found.len() < count {
         if let Some(scan) = &mut scan {

@@ -1,7 +1,7 @@
 //! geth's struct logger, which records every execution step. Steps are serialized immediately, so
 //! that a long trace needs no more memory than its response.
 
-use super::instruction::{frame_error_text, step_gas_cost};
+use super::opcode_cost_errors::{frame_error_text, step_gas_cost};
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
 use alloy_rpc_types_trace::geth::{GethDefaultTracingOptions, StructLog};
 use revm::{

@@ -30,7 +30,7 @@ const PREFETCHED_KEYS_MIN: usize = 256;
 
 /// Selects whether a [`BlockStateDiff`] holds the values after or before its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DiffDirection {
+pub(crate) enum StateDiffDirection {
     /// The values after the block.
     Forward,
     /// The values before the block.
@@ -76,14 +76,14 @@ impl ChangedStateKey {
 }
 
 /// The result of looking up an account or slot in the flat state tables.
-pub(super) type FlatLookupResult<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
+pub(super) type FlatStateLookupResult<'a> = Result<Option<Cow<'a, [u8]>>, StorageError>;
 
 /// Looks up each changed account or slot in the flat state tables, and passes it to `visit`. The
 /// order is that of the keys' prefixes, and then of `keys`.
 pub(super) fn join_with_flat_state(
     tx: &MdbxReadTx<'_>,
     keys: &[ChangedStateKey],
-    visit: &mut dyn FnMut(&ChangedStateKey, FlatLookupResult<'_>) -> Result<(), StorageError>,
+    visit: &mut dyn FnMut(&ChangedStateKey, FlatStateLookupResult<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     // Prefixes and index in one integer sort several times faster than the keys. Only locality
     // depends on the order.
@@ -121,7 +121,7 @@ pub(crate) fn read_block_diffs(
     shards: &[StateShard],
     blocks: RangeInclusive<u64>,
     key_count: usize,
-    direction: DiffDirection,
+    direction: StateDiffDirection,
     prefetcher: Option<&PagePrefetcher>,
 ) -> Result<Vec<BlockStateDiff>, StateReadError> {
     let first = *blocks.start();
@@ -148,7 +148,7 @@ pub(crate) fn read_block_diffs(
         join_with_flat_state(tx, &keys, &mut |key, flat| {
             let flat = flat?.ok_or_else(|| missing_history_error(key.block, &key.key().0))?;
             history.set_block(key.block);
-            let after = (direction == DiffDirection::Forward).then_some(&mut history);
+            let after = (direction == StateDiffDirection::Forward).then_some(&mut history);
             diffs[(key.block - first) as usize].fill_from_flat_record(key, &flat, after)
         })?;
     }

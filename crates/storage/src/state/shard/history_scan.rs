@@ -6,11 +6,11 @@
 
 use super::{
     DAMAGE_REPORT_COUNT_MAX, StateShard,
-    block_diffs::{ChangedStateKey, FlatLookupResult, join_with_flat_state},
+    block_diffs::{ChangedStateKey, FlatStateLookupResult, join_with_flat_state},
     history::StateHistoryReader,
 };
 use crate::{
-    DamageReport, PagePrefetcher, StorageError,
+    DataCorruptionReport, PagePrefetcher, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot},
         env::{MdbxReadTx, TableCursor},
@@ -35,7 +35,7 @@ const OUTSIDE_HISTORY_PROBLEM: &str = "the block lies outside of the history";
 /// it, and that the history holds the last change of every flat record.
 pub(super) fn scan_history(
     shard: &StateShard,
-    damage: &mut Vec<DamageReport>,
+    damage: &mut Vec<DataCorruptionReport>,
 ) -> Result<(), StorageError> {
     let tx = shard.env.begin_read()?;
     let (oldest_block, head) =
@@ -104,7 +104,7 @@ struct HistoryIntegrityScan<'a, 'tx> {
     previous: Option<(u64, HashedStateKey)>,
     /// The number of flat records whose last change was found in the reverse diffs.
     last_change_count: u64,
-    damage: &'a mut Vec<DamageReport>,
+    damage: &'a mut Vec<DataCorruptionReport>,
 }
 
 impl HistoryIntegrityScan<'_, '_> {
@@ -116,8 +116,8 @@ impl HistoryIntegrityScan<'_, '_> {
         problem: impl Into<String>,
     ) {
         if self.damage.len() < DAMAGE_REPORT_COUNT_MAX {
-            let at_key = DamageReport::at_key(self.shard, table.name, key, problem);
-            self.damage.push(DamageReport { block: Some(block), ..at_key });
+            let at_key = DataCorruptionReport::at_key(self.shard, table.name, key, problem);
+            self.damage.push(DataCorruptionReport { block: Some(block), ..at_key });
         }
     }
 
@@ -172,7 +172,7 @@ impl HistoryIntegrityScan<'_, '_> {
     fn check_change(
         &mut self,
         key: &ChangedStateKey,
-        flat: FlatLookupResult<'_>,
+        flat: FlatStateLookupResult<'_>,
     ) -> Result<Option<&'static str>, StorageError> {
         let Some(flat) = flat? else { return Ok(Some("speaks of a key that has no record")) };
         let history_index = history_index_of(key.flat_key(), &flat)?;
@@ -195,8 +195,9 @@ impl HistoryIntegrityScan<'_, '_> {
                 match self.last_change(key, value) {
                     Ok(block) => changed_count += u64::from(block.is_some()),
                     Err(problem) => {
-                        self.damage
-                            .push(DamageReport::at_key(self.shard, table.name, key, problem));
+                        self.damage.push(DataCorruptionReport::at_key(
+                            self.shard, table.name, key, problem,
+                        ));
                     }
                 }
                 Ok(())

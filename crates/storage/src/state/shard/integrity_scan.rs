@@ -3,7 +3,7 @@
 
 use super::{DAMAGE_REPORT_COUNT_MAX, StateShard, history_scan::scan_history};
 use crate::{
-    DamageReport, PagePrefetcher, StorageError,
+    DataCorruptionReport, PagePrefetcher, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot},
         env::{MdbxReadTx, TableRecord},
@@ -54,14 +54,17 @@ impl StateShard {
         partition: u8,
         prefetcher: &PagePrefetcher,
         visit: &mut AccountScanVisitor<'_>,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> StateRecordCounts {
         let mut scanned = StateRecordCounts::default();
         if let Err(error) =
             self.try_scan_partition(partition, prefetcher, visit, damage, &mut scanned)
         {
-            let location = DamageReport { partition: Some(partition), ..DamageReport::default() };
-            damage.push(DamageReport {
+            let location = DataCorruptionReport {
+                partition: Some(partition),
+                ..DataCorruptionReport::default()
+            };
+            damage.push(DataCorruptionReport {
                 shard: Some(self.index),
                 problem: error.to_string(),
                 ..location
@@ -75,12 +78,14 @@ impl StateShard {
         partition: u8,
         prefetcher: &PagePrefetcher,
         visit: &mut AccountScanVisitor<'_>,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
         scanned: &mut StateRecordCounts,
     ) -> Result<(), StorageError> {
         let tx = self.env.begin_read()?;
-        let mut accounts = PartitionCursor::new(&tx, ACCOUNTS, self.index, partition, prefetcher)?;
-        let mut slots = PartitionCursor::new(&tx, STORAGE, self.index, partition, prefetcher)?;
+        let mut accounts =
+            PartitionIntegrityCursor::new(&tx, ACCOUNTS, self.index, partition, prefetcher)?;
+        let mut slots =
+            PartitionIntegrityCursor::new(&tx, STORAGE, self.index, partition, prefetcher)?;
         let mut slot = slots.next(damage)?.map(|record| self.verify_slot_record(&record, damage));
         while let Some(record) = accounts.next(damage)? {
             let account = self.verify_account_record(&record, damage);
@@ -122,11 +127,11 @@ impl StateShard {
     fn verify_account_record(
         &self,
         record: &RecordWithPreimageHash<'_>,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> Option<(B256, Option<Account>)> {
         let ((key, value), preimage_hash) = record;
         let mut report_damage = |problem: String| {
-            damage.push(DamageReport::at_key(self.index, ACCOUNTS.name, key, problem));
+            damage.push(DataCorruptionReport::at_key(self.index, ACCOUNTS.name, key, problem));
             None
         };
         let Ok(hashed) = B256::try_from(&key[..]) else {
@@ -148,11 +153,11 @@ impl StateShard {
     fn verify_slot_record(
         &self,
         record: &RecordWithPreimageHash<'_>,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> ScannedSlot {
         let ((key, value), preimage_hash) = record;
         let mut report_damage = |problem: String| {
-            damage.push(DamageReport::at_key(self.index, STORAGE.name, key, problem));
+            damage.push(DataCorruptionReport::at_key(self.index, STORAGE.name, key, problem));
             None
         };
         if key.len() != 64 {
@@ -174,17 +179,18 @@ impl StateShard {
 
     /// Verifies everything except the flat state: code against its hash, and history indexes
     /// against the reverse diffs.
-    pub(crate) fn scan_codes_and_history(&self) -> Vec<DamageReport> {
+    pub(crate) fn scan_codes_and_history(&self) -> Vec<DataCorruptionReport> {
         let mut damage = Vec::new();
         for (table, scan) in [
             (
                 CODES,
-                Self::scan_codes as fn(&Self, &mut Vec<DamageReport>) -> Result<(), StorageError>,
+                Self::scan_codes
+                    as fn(&Self, &mut Vec<DataCorruptionReport>) -> Result<(), StorageError>,
             ),
             (REVERSE_DIFFS, scan_history),
         ] {
             if let Err(error) = scan(self, &mut damage) {
-                damage.push(DamageReport::from_error(self.index, table.name, &error));
+                damage.push(DataCorruptionReport::from_error(self.index, table.name, &error));
             }
         }
         damage
@@ -192,7 +198,10 @@ impl StateShard {
 
     /// Verifies the number of the shard's account and slot records against `scanned`, the total of
     /// the partition scans.
-    pub(crate) fn verify_record_counts(&self, scanned: StateRecordCounts) -> Vec<DamageReport> {
+    pub(crate) fn verify_record_counts(
+        &self,
+        scanned: StateRecordCounts,
+    ) -> Vec<DataCorruptionReport> {
         let mut damage = Vec::new();
         self.verify_record_count(ACCOUNTS, scanned.accounts + scanned.tombstones.0, &mut damage);
         self.verify_record_count(STORAGE, scanned.slots + scanned.tombstones.1, &mut damage);
@@ -203,19 +212,21 @@ impl StateShard {
         &self,
         table: TableDefinition,
         seen: usize,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) {
         match self.env.begin_read().and_then(|tx| tx.table_size(table)) {
             Ok(size) if size.entries == seen as u64 => {}
             Ok(size) => {
                 let problem = format!("{seen} records were found, {} are told of", size.entries);
-                damage.push(DamageReport::in_table(self.index, table.name, problem));
+                damage.push(DataCorruptionReport::in_table(self.index, table.name, problem));
             }
-            Err(error) => damage.push(DamageReport::from_error(self.index, table.name, &error)),
+            Err(error) => {
+                damage.push(DataCorruptionReport::from_error(self.index, table.name, &error))
+            }
         }
     }
 
-    fn scan_codes(&self, damage: &mut Vec<DamageReport>) -> Result<(), StorageError> {
+    fn scan_codes(&self, damage: &mut Vec<DataCorruptionReport>) -> Result<(), StorageError> {
         let tx = self.env.begin_read()?;
         let prefetcher = PagePrefetcher::for_bulk_scan();
         let mut codes = PrefetchingCursor::new(&tx, CODES, Some(&prefetcher))?;
@@ -223,7 +234,7 @@ impl StateShard {
         while let Some((key, code)) = next {
             if keccak256(&code)[..] != key[..] {
                 let problem = "the key is not the hash of the code";
-                damage.push(DamageReport::at_key(self.index, CODES.name, &key, problem));
+                damage.push(DataCorruptionReport::at_key(self.index, CODES.name, &key, problem));
             }
             next = codes.next()?;
         }
@@ -231,11 +242,11 @@ impl StateShard {
     }
 
     /// Reports the differences between this shard's flat state and that of `reference` as damage.
-    pub(crate) fn compare_flat_state(&self, reference: &Self) -> Vec<DamageReport> {
+    pub(crate) fn compare_flat_state(&self, reference: &Self) -> Vec<DataCorruptionReport> {
         let mut damage = Vec::new();
         for table in [ACCOUNTS, STORAGE, CODES] {
             if let Err(error) = self.compare_table(reference, table, &mut damage) {
-                damage.push(DamageReport::from_error(self.index, table.name, &error));
+                damage.push(DataCorruptionReport::from_error(self.index, table.name, &error));
             }
         }
         damage
@@ -245,13 +256,14 @@ impl StateShard {
         &self,
         reference: &Self,
         table: TableDefinition,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> Result<(), StorageError> {
         let tx = self.env.begin_read()?;
         let reference_tx = reference.env.begin_read()?;
         let prefetcher = PagePrefetcher::for_bulk_scan();
-        let mut records = LiveRecordCursor::new(&tx, table, &prefetcher)?;
-        let mut reference_records = LiveRecordCursor::new(&reference_tx, table, &prefetcher)?;
+        let mut records = TombstoneSkippingCursor::new(&tx, table, &prefetcher)?;
+        let mut reference_records =
+            TombstoneSkippingCursor::new(&reference_tx, table, &prefetcher)?;
         let mut got = records.next()?;
         let mut expected = reference_records.next()?;
         while damage.len() < DAMAGE_REPORT_COUNT_MAX {
@@ -270,7 +282,8 @@ impl StateShard {
             let damaged_key = if order == Ordering::Greater { &expected } else { &got };
             let damaged_key = damaged_key.as_ref().map_or(&[][..], |(key, _)| key);
             damage.extend(
-                problem.map(|p| DamageReport::at_key(self.index, table.name, damaged_key, p)),
+                problem
+                    .map(|p| DataCorruptionReport::at_key(self.index, table.name, damaged_key, p)),
             );
             if order != Ordering::Greater {
                 got = records.next()?;
@@ -300,13 +313,13 @@ impl StateRecordCounts {
 type OwnedTableRecord = (Vec<u8>, Vec<u8>);
 
 /// A cursor over a state table that skips tombstones and strips history indexes.
-struct LiveRecordCursor<'tx> {
+struct TombstoneSkippingCursor<'tx> {
     cursor: PrefetchingCursor<'tx>,
     table: TableDefinition,
     is_started: bool,
 }
 
-impl<'tx> LiveRecordCursor<'tx> {
+impl<'tx> TombstoneSkippingCursor<'tx> {
     fn new(
         tx: &'tx MdbxReadTx<'_>,
         table: TableDefinition,
@@ -351,7 +364,7 @@ type RecordWithPreimageHash<'tx> = (TableRecord<'tx>, B256);
 
 /// A cursor over one partition of a table. It reports keys that are out of order as damage, and
 /// skips them.
-struct PartitionCursor<'tx> {
+struct PartitionIntegrityCursor<'tx> {
     cursor: PrefetchingCursor<'tx>,
     table: TableDefinition,
     shard: usize,
@@ -362,7 +375,7 @@ struct PartitionCursor<'tx> {
     hashed_batch: Vec<(RecordWithPreimageHash<'tx>, B256)>,
 }
 
-impl<'tx> PartitionCursor<'tx> {
+impl<'tx> PartitionIntegrityCursor<'tx> {
     fn new(
         tx: &'tx MdbxReadTx<'_>,
         table: TableDefinition,
@@ -377,7 +390,7 @@ impl<'tx> PartitionCursor<'tx> {
 
     fn next(
         &mut self,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> Result<Option<RecordWithPreimageHash<'tx>>, StorageError> {
         if self.hashed_batch.is_empty() {
             let is_slot = self.table == STORAGE;
@@ -402,7 +415,7 @@ impl<'tx> PartitionCursor<'tx> {
 
     fn next_in_order(
         &mut self,
-        damage: &mut Vec<DamageReport>,
+        damage: &mut Vec<DataCorruptionReport>,
     ) -> Result<Option<TableRecord<'tx>>, StorageError> {
         loop {
             let Some((key, value)) = self.next.take() else { return Ok(None) };
@@ -422,9 +435,14 @@ impl<'tx> PartitionCursor<'tx> {
                     return Ok(Some((key, value)));
                 }
             }
-            damage.push(DamageReport {
+            damage.push(DataCorruptionReport {
                 partition: Some(self.partition),
-                ..DamageReport::at_key(self.shard, self.table.name, &key, "the key is out of order")
+                ..DataCorruptionReport::at_key(
+                    self.shard,
+                    self.table.name,
+                    &key,
+                    "the key is out of order",
+                )
             });
         }
     }

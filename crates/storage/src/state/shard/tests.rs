@@ -2,8 +2,8 @@
 //! random histories.
 
 use super::{
-    ShardMarker, StateShard,
-    block_diffs::{BlockStateDiff, DiffDirection, read_block_diffs},
+    StateShard, StateShardCheckpoint,
+    block_diffs::{BlockStateDiff, StateDiffDirection, read_block_diffs},
     hash_address, hash_slot, shard_index_of,
 };
 use crate::{
@@ -70,7 +70,7 @@ impl ShardFixture {
                 .write_changes(
                     &[],
                     &[],
-                    ShardMarker { number: 0, hash: B256::ZERO, oldest_block: 0 },
+                    StateShardCheckpoint { number: 0, hash: B256::ZERO, oldest_block: 0 },
                 )
                 .unwrap();
             Some(shard)
@@ -125,7 +125,7 @@ impl ShardFixture {
 fn stored_diffs_match_state_differences_for_any_batch_size() {
     for (seed, shards, key_count) in [(1, 1, 0), (2, 2, 700), (3, 4, usize::MAX)] {
         let fixture = ShardFixture::new(seed, shards);
-        for direction in [DiffDirection::Forward, DiffDirection::Reverse] {
+        for direction in [StateDiffDirection::Forward, StateDiffDirection::Reverse] {
             let mut block = 1;
             let prefetcher = PagePrefetcher::for_background_scan();
             while block <= HEAD {
@@ -138,10 +138,10 @@ fn stored_diffs_match_state_differences_for_any_batch_size() {
                 assert!(before_last.sum::<usize>() <= key_count, "the batch is bounded");
                 for BlockStateDiff { diff, new_codes } in diffs {
                     let expected = match direction {
-                        DiffDirection::Forward => {
+                        StateDiffDirection::Forward => {
                             (fixture.difference(block - 1, block), fixture.new_codes(block))
                         }
-                        DiffDirection::Reverse => {
+                        StateDiffDirection::Reverse => {
                             (fixture.difference(block, block - 1), Vec::new())
                         }
                     };

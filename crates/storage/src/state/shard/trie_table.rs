@@ -71,7 +71,7 @@ pub(crate) type TrieRecord = (Vec<u8>, Vec<u8>);
 
 /// The block and the checksum of one partition's stored trie records.
 #[derive(Clone, Copy, Debug, Default)]
-struct TriePartitionMarker {
+struct TriePartitionCheckpoint {
     /// The block whose state the records describe; `None` while they are incomplete. A block below
     /// the history counts as the oldest one in it.
     block: Option<u64>,
@@ -86,7 +86,7 @@ impl TrieTableWrite {
     }
 }
 
-impl TriePartitionMarker {
+impl TriePartitionCheckpoint {
     fn encode(&self) -> Vec<u8> {
         let block = self.block.unwrap_or(u64::MAX).to_be_bytes();
         let mut bytes = [&block[..], &self.checksum.to_be_bytes()].concat();
@@ -129,7 +129,7 @@ impl StateShard {
     pub(crate) fn is_trie_intact(&self, partition: u8) -> Result<bool, StorageError> {
         let tx = self.env.begin_read()?;
         let mut table = tx.cursor(TRIE_NODES)?;
-        let marker = TriePartitionMarker::read(&mut table, partition)?;
+        let marker = TriePartitionCheckpoint::read(&mut table, partition)?;
         Ok(marker.block.is_some() && sum_checksums(&mut table, partition)? == marker.checksum)
     }
 
@@ -155,7 +155,7 @@ impl StateShard {
         let mut accepted = Vec::with_capacity(writes.len());
         for write in writes {
             let partition = write.partition();
-            let old_marker = TriePartitionMarker::read(&mut table, partition)?;
+            let old_marker = TriePartitionCheckpoint::read(&mut table, partition)?;
             let block = match write.kind {
                 TrieWriteKind::Partial => None,
                 TrieWriteKind::Updated(number, hash) | TrieWriteKind::Rebuilt(number, hash) => {
@@ -184,7 +184,7 @@ impl StateShard {
             }
             table.put(
                 &[MARKER_PREFIX, partition],
-                &TriePartitionMarker { block, checksum }.encode(),
+                &TriePartitionCheckpoint { block, checksum }.encode(),
             )?;
             accepted.push(block.is_some());
         }
@@ -283,9 +283,9 @@ impl StateShard {
         for (partition, _) in
             (0..=u8::MAX).zip(&markers).filter(|(_, block_number)| **block_number > Some(to))
         {
-            let marker = TriePartitionMarker {
+            let marker = TriePartitionCheckpoint {
                 block: Some(to),
-                ..TriePartitionMarker::read(&mut table, partition)?
+                ..TriePartitionCheckpoint::read(&mut table, partition)?
             };
             table.put(&[MARKER_PREFIX, partition], &marker.encode())?;
         }
@@ -303,7 +303,7 @@ impl StateShard {
         };
         let block = |partition| {
             if is_local(partition) {
-                TriePartitionMarker::read(table, partition).map(|marker| marker.block)
+                TriePartitionCheckpoint::read(table, partition).map(|marker| marker.block)
             } else {
                 Ok(None)
             }

@@ -4,8 +4,8 @@
 use super::MaintenanceStore;
 use crate::{
     StorageError,
-    state::shard::{ShardMarker, StateShard, hash_address, hash_slot, shard_index_of},
-    store::hashed_diffs::HashedStateDiffs,
+    state::shard::{StateShard, StateShardCheckpoint, hash_address, hash_slot, shard_index_of},
+    store::hashed_state_diffs::HashedStateDiffs,
 };
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
 use blockraft_primitives::{
@@ -45,8 +45,11 @@ impl MaintenanceStore {
                 &RebuiltStateReader { maintenance: self, number: number - 1 },
             )?;
             let hashed = HashedStateDiffs::new(vec![(number, &diff)]);
-            let marker =
-                ShardMarker { number, hash: block.hash(), oldest_block: oldest.min(number - 1) };
+            let marker = StateShardCheckpoint {
+                number,
+                hash: block.hash(),
+                oldest_block: oldest.min(number - 1),
+            };
             for (shard, mut work) in
                 self.rebuilt_shards.iter().flatten().zip(hashed.split_by_shard(self.shards.len()))
             {

@@ -3,7 +3,7 @@
 
 use super::MaintenanceStore;
 use crate::{
-    BlockRecord, StorageError,
+    EncodedBlockRecord, StorageError,
     state::shard::shard_index_of,
     store::state_transfer::{
         StateKeyCursor, StateTransferError, StateTransferPart, StateTransferPlan,
@@ -97,7 +97,7 @@ impl MaintenanceStore {
                 write_state_range(&self.rebuilt_shards, range, plan.base)
             }
             StateTransferPart::Blocks(range) => {
-                let records = BlockRecord::decode_all(&range.records)?;
+                let records = EncodedBlockRecord::decode_all(&range.records)?;
                 let mut blocks = decode_diffs_above_base(plan.base.0, range, &records)?;
                 // A block that this member has pruned cannot be compared; the state root check
                 // covers it.

@@ -6,7 +6,7 @@
 
 mod incremental;
 mod manifest;
-mod part_sequence;
+mod multi_file_reader;
 mod reader;
 mod state_root;
 mod verify;
@@ -15,14 +15,14 @@ pub use incremental::save_backup_to_folder;
 pub use reader::BackupReader;
 pub use verify::VerifiedBackup;
 
-pub(crate) use part_sequence::BackupPartSequence;
+pub(crate) use multi_file_reader::BackupPartSequence;
 
 use super::{
     BLOCK_PROGRESS_WEIGHT, BlockNumberAndHash, StateKeyCursor, StateTransferError,
     StateTransferPart, StateTransferPlan, StateTransferProgress, StateTransferRequest,
     StateTransferSource, backup_file::BackupFileWriter, for_each_base_value_range, for_each_part,
 };
-use crate::{PendingFile, StorageError, datadir::DataDir};
+use crate::{AtomicFileWriter, StorageError, datadir::DataDir};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use std::{io::Write, panic::resume_unwind, path::Path, sync::mpsc, thread};
@@ -78,7 +78,7 @@ pub fn save_backup_to_file(
     path: &Path,
     progress: &mut dyn FnMut(StateTransferProgress),
 ) -> Result<SavedBackup, StateTransferError> {
-    let mut file = PendingFile::create_new(path)?;
+    let mut file = AtomicFileWriter::create_new(path)?;
     let mut copy = FullBackupCopy::begin(source, progress)?;
     let temporary = file.temporary_path().to_owned();
     let mut writer = BackupFileWriter::begin(&mut file, path, Some(&copy.genesis))?;

@@ -1,15 +1,15 @@
 //! Serves the parts of a state transfer from a running store, using only short read transactions.
 
 use super::{
-    BLOCK_HASH_WINDOW, BlockNumberAndHash, EncodedBlockRange, EncodedStateRange,
-    ForkBaseValueRange, SourceChainSummary, StateKeyCursor, StateMachinePosition,
-    StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
+    BLOCK_HASH_WINDOW, BlockNumberAndHash, DonorChainSummary, EncodedBlockRange, EncodedStateRange,
+    ForkBaseValueRange, StateKeyCursor, StateMachineMetadata, StateTransferError,
+    StateTransferPart, StateTransferRequest, StateTransferSource,
 };
 use crate::{
-    BlockRecord, PagePrefetcher, StorageError, Store,
+    EncodedBlockRecord, PagePrefetcher, StorageError, Store,
     datadir::{self, write_file_durably},
     state::shard::{
-        block_diffs::{BlockStateDiff, DiffDirection},
+        block_diffs::{BlockStateDiff, StateDiffDirection},
         shard_index_of,
     },
     store::database::GenerationDatabase,
@@ -173,11 +173,12 @@ impl StateTransferDonor {
         let mut file = Vec::new();
         let number = genesis.header.number;
         genesis.write_json(&mut file).expect("writing to memory cannot fail");
-        let record = BlockRecord::encode_all(&self.store.block_records(number..number + 1, 0)?);
+        let record =
+            EncodedBlockRecord::encode_all(&self.store.block_records(number..number + 1, 0)?);
         Ok(StateTransferPart::Genesis { file: file.into(), record: record.into() })
     }
 
-    fn read_summary(&self) -> Result<SourceChainSummary, StorageError> {
+    fn read_summary(&self) -> Result<DonorChainSummary, StorageError> {
         // A receiver rejects a donor whose head is below the base of its download.
         self.store.persist_queued_empty_blocks();
         let mut keys = 0;
@@ -190,7 +191,7 @@ impl StateTransferDonor {
         let stored = self.store.database().chain.blocks.stored_range()?.start;
         let first_block =
             self.store.first_available_block()?.saturating_sub(BLOCK_HASH_WINDOW).max(stored);
-        Ok(SourceChainSummary {
+        Ok(DonorChainSummary {
             genesis: self.store.genesis().hash(),
             oldest_state: self.store.oldest_state_block(),
             head: self.store.persisted_head_number(),
@@ -324,8 +325,12 @@ impl StateTransferDonor {
             }
         }
         records.truncate(count);
-        let last = records.last().map_or(last, BlockRecord::number);
-        Ok(EncodedBlockRange { last, records: BlockRecord::encode_all(&records).into(), diffs })
+        let last = records.last().map_or(last, EncodedBlockRecord::number);
+        Ok(EncodedBlockRange {
+            last,
+            records: EncodedBlockRecord::encode_all(&records).into(),
+            diffs,
+        })
     }
 
     /// Returns the diff of block `number`, which is the first of `prepared`. If that is empty,
@@ -341,7 +346,7 @@ impl StateTransferDonor {
             let keys = self.batch_part_count * self.part_bytes.div_ceil(ENCODED_KEY_BYTES_MAX);
             let prefetcher = Some(&self.prefetcher);
             *prepared = database
-                .block_diffs(number..=last, keys, DiffDirection::Forward, prefetcher)?
+                .block_diffs(number..=last, keys, StateDiffDirection::Forward, prefetcher)?
                 .into();
         }
         let BlockStateDiff { mut diff, new_codes } = prepared.pop_front().expect("just filled");
@@ -351,7 +356,7 @@ impl StateTransferDonor {
         Ok(diff)
     }
 
-    fn read_position(&self) -> Result<StateMachinePosition, StorageError> {
+    fn read_position(&self) -> Result<StateMachineMetadata, StorageError> {
         let database = self.store.database();
         let _writer = database.write_lock.lock();
         // Persist up to the applied position, which covers everything acknowledged to clients so
@@ -367,7 +372,7 @@ impl StateTransferDonor {
         let finality = *chain.finality.lock();
         let settings =
             serde_json::to_vec(&chain.read_settings()?).expect("settings are plain data");
-        Ok(StateMachinePosition {
+        Ok(StateMachineMetadata {
             applied: meta.applied,
             head: meta.head,
             finality: (finality.safe, finality.finalized),

@@ -6,29 +6,32 @@
 
 mod local_data_reuse;
 
-pub use local_data_reuse::{LocalDataReuse, StateDownloadPlan};
+pub use local_data_reuse::{StateDownloadPlan, StateTransferReuseLevel};
 
 use super::{
     BLOCK_HASH_WINDOW, BLOCK_PROGRESS_WEIGHT, BlockNumberAndHash, EncodedBlockRange,
-    EncodedStateRange, StateKeyCursor, StateMachinePosition, StateTransferError, StateTransferPart,
+    EncodedStateRange, StateKeyCursor, StateMachineMetadata, StateTransferError, StateTransferPart,
     StateTransferPlan, StateTransferProgress, StateTransferRequest, StateTransferSource,
     for_each_base_value_range, for_each_part, unexpected_part_error,
 };
 use crate::{
-    BlockRecord, StorageError, Store,
+    EncodedBlockRecord, StorageError, Store,
     chain::{ChainDatabase, ChainMeta},
-    datadir::{self, DOWNLOAD_CURSOR_FILE, DataDir, DatabaseGeneration, disk, write_file_durably},
-    state::shard::{ShardMarker, StateShard},
+    datadir::{
+        self, DOWNLOAD_CURSOR_FILE, DataDir, DatabaseGenerationPaths, disk_space,
+        write_file_durably,
+    },
+    state::shard::{StateShard, StateShardCheckpoint},
     store::{
-        StoreInner, database::GenerationDatabase, hashed_diffs::HashedStateDiffs,
+        StoreInner, database::GenerationDatabase, hashed_state_diffs::HashedStateDiffs,
         load_development_state, load_settings,
     },
-    types::PoolRecordUpdate,
+    types::TxPoolRecordUpdate,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    AppliedPosition, ClusterGenesis, DevelopmentChainState, FinalityHashes, PoolTransactionRecord,
-    SettingsRecord, StateDiff,
+    AppliedLogPosition, ClusterGenesis, DevelopmentChainState, FinalityHashes,
+    PoolTransactionRecord, StateDiff, StoredClusterSettings,
     limits::{ENGINE_REORG_BLOCK_COUNT_MAX, LEADER_FREE_DISK_BYTES_MIN},
 };
 use parking_lot::RwLock;
@@ -40,19 +43,19 @@ use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc};
 #[derive(Debug)]
 pub struct StateDownload {
     store: Store,
-    generation: DatabaseGeneration,
+    generation: DatabaseGenerationPaths,
     /// The source's genesis, if a reset of the fork has made it differ from the local one.
     new_genesis: Option<Arc<ClusterGenesis>>,
     chain: ChainDatabase,
     /// The new shards. All are `Some`; the `Option` lets a repair share the functions that write
     /// them.
     shards: Vec<Option<StateShard>>,
-    checkpoint: DownloadCheckpoint,
+    checkpoint: StateDownloadCheckpoint,
 }
 
 /// The point at which a download resumes, stored as JSON in the file [`DOWNLOAD_CURSOR_FILE`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct DownloadCheckpoint {
+struct StateDownloadCheckpoint {
     plan: StateTransferPlan,
     /// The start of the next state range, or `None` once the state at the base is complete.
     state: Option<StateKeyCursor>,
@@ -98,9 +101,9 @@ impl Store {
             return Err(unexpected_part_error().into());
         };
         let genesis = ClusterGenesis::from_stored_json(&file[..]).map_err(invalid_part_error)?;
-        let records = BlockRecord::decode_all(&record)?;
+        let records = EncodedBlockRecord::decode_all(&record)?;
         let summary = source.fetch_summary()?;
-        let hashes = records.iter().map(BlockRecord::hash);
+        let hashes = records.iter().map(EncodedBlockRecord::hash);
         if summary.genesis != genesis.hash() || !hashes.eq([genesis.hash()]) {
             return Err(StateTransferError::Unavailable(
                 "the forked chain was reset on the source node during the transfer".to_owned(),
@@ -121,9 +124,9 @@ impl Store {
     fn start_download_with_genesis(
         &self,
         plan: StateTransferPlan,
-        genesis: &[BlockRecord],
+        genesis: &[EncodedBlockRecord],
     ) -> Result<StateDownload, StorageError> {
-        let download = self.open_download(DownloadCheckpoint {
+        let download = self.open_download(StateDownloadCheckpoint {
             plan,
             state: Some(StateKeyCursor::START),
             keys: 0,
@@ -206,7 +209,7 @@ impl Store {
     /// [`Self::install_generation`].
     pub(crate) fn stage_generation(
         &self,
-        generation: DatabaseGeneration,
+        generation: DatabaseGenerationPaths,
     ) -> Result<StagedGeneration, StorageError> {
         let inner = &self.inner;
         let genesis = self.database().genesis.clone();
@@ -238,11 +241,14 @@ impl Store {
         Ok(StagedGeneration { store: Self { inner: Arc::new(inner) }, retirement_reason: None })
     }
 
-    pub(crate) fn next_generation(&self) -> DatabaseGeneration {
+    pub(crate) fn next_generation(&self) -> DatabaseGenerationPaths {
         self.dir().generation(self.database().generation.number + 1)
     }
 
-    fn open_download(&self, checkpoint: DownloadCheckpoint) -> Result<StateDownload, StorageError> {
+    fn open_download(
+        &self,
+        checkpoint: StateDownloadCheckpoint,
+    ) -> Result<StateDownload, StorageError> {
         let generation = self.next_generation();
         let options = self.inner.options;
         generation.create()?;
@@ -284,7 +290,7 @@ impl StateDownload {
 
     /// Returns how much of the state and blocks has been downloaded.
     pub fn progress(&self) -> StateTransferProgress {
-        let DownloadCheckpoint { plan, state, keys } = self.checkpoint;
+        let StateDownloadCheckpoint { plan, state, keys } = self.checkpoint;
         let end = self.chain.blocks.stored_range().map_or(0, |range| range.end);
         let blocks = end.saturating_sub(plan.first_block);
         let all_blocks = (plan.head + 1).saturating_sub(plan.first_block).max(blocks);
@@ -301,7 +307,7 @@ impl StateDownload {
         &mut self,
         source: &mut dyn StateTransferSource,
         progress: &mut dyn FnMut(StateTransferProgress),
-    ) -> Result<StateMachinePosition, StateTransferError> {
+    ) -> Result<StateMachineMetadata, StateTransferError> {
         let base = self.checkpoint.plan.base;
         if let Some(from) = self.checkpoint.state {
             self.fetch_all(source, StateTransferRequest::State { base, from }, progress)?;
@@ -342,7 +348,7 @@ impl StateDownload {
     /// values.
     pub fn write_part(&mut self, part: StateTransferPart) -> Result<(), StateTransferError> {
         // Leave disk space for the Raft log.
-        disk::require_free_space(&self.generation.root, 2 * LEADER_FREE_DISK_BYTES_MIN)?;
+        disk_space::require_free_space(&self.generation.root, 2 * LEADER_FREE_DISK_BYTES_MIN)?;
         match (part, self.checkpoint.state) {
             (StateTransferPart::State(range), Some(expected)) if range.from == expected => {
                 write_state_range(&self.shards, &range, self.checkpoint.plan.base)?;
@@ -364,11 +370,11 @@ impl StateDownload {
 
     /// Completes the download with the source's position at its last block. If the result is
     /// dropped, the download can be resumed.
-    pub fn finish(self, position: &StateMachinePosition) -> Result<StagedGeneration, StorageError> {
+    pub fn finish(self, position: &StateMachineMetadata) -> Result<StagedGeneration, StorageError> {
         if self.checkpoint.state.is_some() || self.last_block()? != position.head {
             return Err(unexpected_part_error());
         }
-        let settings: SettingsRecord =
+        let settings: StoredClusterSettings =
             serde_json::from_slice(&position.settings).map_err(invalid_part_error)?;
         let development =
             DevelopmentChainState::from_bytes(&position.development).map_err(invalid_part_error)?;
@@ -379,9 +385,9 @@ impl StateDownload {
         let pool = pool.collect::<Result<Vec<_>, _>>()?;
         // Remove any pool records that an earlier call has written.
         let mut effects: BTreeMap<_, _> =
-            self.chain.read_pool()?.iter().map(|old| (old.id, None)).collect();
-        effects.extend(pool.iter().map(|record| (record.id, Some(record))));
-        let effects: Vec<PoolRecordUpdate<'_>> = effects.into_iter().collect();
+            self.chain.read_pool()?.iter().map(|old| (old.admission_id, None)).collect();
+        effects.extend(pool.iter().map(|record| (record.admission_id, Some(record))));
+        let effects: Vec<TxPoolRecordUpdate<'_>> = effects.into_iter().collect();
         let (safe, finalized) = position.finality;
         *self.chain.finality.lock() = FinalityHashes { safe, finalized };
         let meta = self.chain_meta(position.head, position.applied.clone());
@@ -435,7 +441,7 @@ impl StateDownload {
                 last_retained,
                 self.chain.block_hash(last_retained)?.ok_or_else(unexpected_part_error)?,
             );
-            self.chain.truncate(&[], None, &self.chain_meta(to, AppliedPosition::default()))?;
+            self.chain.truncate(&[], None, &self.chain_meta(to, AppliedLogPosition::default()))?;
         }
         Ok(self.unwind_shards(self.last_block()?.max(base))?)
     }
@@ -455,7 +461,7 @@ impl StateDownload {
 
     fn write_blocks(&self, range: &EncodedBlockRange) -> Result<(), StateTransferError> {
         let StateTransferPlan { base, first_block, .. } = self.checkpoint.plan;
-        let records = BlockRecord::decode_all(&range.records)?;
+        let records = EncodedBlockRecord::decode_all(&range.records)?;
         let mut parent = self.last_block()?;
         for record in &records {
             if record.number() != first_block.max(parent.0 + 1) {
@@ -493,7 +499,7 @@ impl StateDownload {
         Ok((number, self.chain.block_hash(number)?.ok_or_else(unexpected_part_error)?))
     }
 
-    fn chain_meta(&self, head: BlockNumberAndHash, applied: AppliedPosition) -> ChainMeta {
+    fn chain_meta(&self, head: BlockNumberAndHash, applied: AppliedLogPosition) -> ChainMeta {
         let shards =
             self.new_genesis.clone().unwrap_or_else(|| self.store.genesis()).options.shards;
         ChainMeta { genesis: self.checkpoint.plan.genesis, shards, head, applied }
@@ -566,7 +572,11 @@ pub(crate) fn write_state_range(
             shard.write_genesis_part(&work.changes, &work.codes)?;
         }
         if range.next.is_none() {
-            shard.write_changes(&[], &[], ShardMarker { number, hash, oldest_block: number })?;
+            shard.write_changes(
+                &[],
+                &[],
+                StateShardCheckpoint { number, hash, oldest_block: number },
+            )?;
         }
         if has_work || range.next.is_none() {
             shard.env().sync()?;
@@ -591,7 +601,7 @@ pub(crate) fn write_block_diffs(
         shard.write_changes(
             &work.changes,
             &work.codes,
-            ShardMarker { number, hash, oldest_block },
+            StateShardCheckpoint { number, hash, oldest_block },
         )?;
     }
     Ok(())
@@ -601,11 +611,11 @@ pub(crate) fn write_block_diffs(
 pub(crate) fn decode_diffs_above_base(
     base: u64,
     range: &EncodedBlockRange,
-    records: &[BlockRecord],
+    records: &[EncodedBlockRecord],
 ) -> Result<Vec<(u64, B256, StateDiff)>, StorageError> {
     let records = &records[records.partition_point(|record| record.number() <= base)..];
     let skipped = range.diffs.len().checked_sub(records.len()).ok_or_else(unexpected_part_error)?;
-    let decode = |(record, diff): (&BlockRecord, &bytes::Bytes)| {
+    let decode = |(record, diff): (&EncodedBlockRecord, &bytes::Bytes)| {
         Ok((
             record.number(),
             record.hash(),

@@ -3,7 +3,7 @@
 
 use crate::StorageError;
 use alloy_primitives::B256;
-use blockraft_primitives::{AppliedPosition, ForkBaseValue};
+use blockraft_primitives::{AppliedLogPosition, ForkBaseValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ pub type BlockNumberAndHash = (u64, B256);
 /// A request for one part of a state transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateTransferRequest {
-    /// Requests a [`SourceChainSummary`] of the blocks and states that the source has.
+    /// Requests a [`DonorChainSummary`] of the blocks and states that the source has.
     Summary,
     /// Requests the hash of the block with this number.
     Hash(u64),
@@ -33,7 +33,7 @@ pub enum StateTransferRequest {
         /// The last requested block. The source's chain must contain it.
         last: BlockNumberAndHash,
     },
-    /// Requests the source's current [`StateMachinePosition`]: its applied log index, pool and
+    /// Requests the source's current [`StateMachineMetadata`]: its applied log index, pool and
     /// settings.
     Position,
     /// Requests the values that a fork has read from its upstream, as a [`ForkBaseValueRange`]
@@ -49,7 +49,7 @@ pub enum StateTransferRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateTransferPart {
     /// The ranges of blocks and states that the source has.
-    Summary(SourceChainSummary),
+    Summary(DonorChainSummary),
     /// The hash of the requested block, or `None` if it is not on the source's disk.
     Hash(Option<B256>),
     /// The base block and range of blocks that a backup covers. It is the backup's first record.
@@ -59,21 +59,21 @@ pub enum StateTransferPart {
     /// Consecutive blocks, with the diffs of those above the base block.
     Blocks(EncodedBlockRange),
     /// The source's applied log index, pool and settings. It is the last record of a backup.
-    Position(StateMachinePosition),
+    Position(StateMachineMetadata),
     /// A range of the values that a fork has read from its upstream.
     BaseValues(ForkBaseValueRange),
     /// The source's genesis file and genesis block.
     Genesis {
         /// The genesis file.
         file: Bytes,
-        /// The genesis block, encoded by `BlockRecord::encode_all`.
+        /// The genesis block, encoded by `EncodedBlockRecord::encode_all`.
         record: Bytes,
     },
 }
 
 /// The ranges of blocks and states that a state transfer's source has on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceChainSummary {
+pub struct DonorChainSummary {
     /// The hash of block 0.
     pub genesis: B256,
     /// The number of the source's last persisted block.
@@ -128,7 +128,7 @@ pub struct EncodedStateRange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncodedBlockRange {
     pub(crate) last: u64,
-    /// The blocks, encoded by `BlockRecord::encode_all`.
+    /// The blocks, encoded by `EncodedBlockRecord::encode_all`.
     pub(crate) records: Bytes,
     /// RLP of the `StateDiff` of each block above the base. The last one is that of `last`.
     pub(crate) diffs: Vec<Bytes>,
@@ -145,9 +145,9 @@ pub struct ForkBaseValueRange {
 /// The state machine's data other than blocks and accounts, at one log index: its head, finality,
 /// settings and pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateMachinePosition {
+pub struct StateMachineMetadata {
     /// The last applied log entry and the Raft membership.
-    pub applied: AppliedPosition,
+    pub applied: AppliedLogPosition,
     /// The number and hash of the head block.
     pub head: BlockNumberAndHash,
     /// The hashes of the safe and the finalized block.
@@ -157,7 +157,7 @@ pub struct StateMachinePosition {
     /// The state set by test RPC methods (such as `anvil_*`), encoded by
     /// `DevelopmentChainState::to_bytes`.
     pub(crate) development: Bytes,
-    /// The pool's transactions, sorted by id and each encoded by `PoolRecord::encode`.
+    /// The pool's transactions, sorted by id and each encoded by `PoolTransactionRecord::encode`.
     pub(crate) pool: Vec<Bytes>,
 }
 
@@ -168,8 +168,8 @@ impl StateKeyCursor {
 
 impl StateTransferPlan {
     /// Plans a copy of all blocks that a source has, and of its state from `base` on.
-    pub fn new(summary: &SourceChainSummary, base: BlockNumberAndHash) -> Self {
-        let SourceChainSummary { genesis, first_block, keys, head, .. } = *summary;
+    pub fn new(summary: &DonorChainSummary, base: BlockNumberAndHash) -> Self {
+        let DonorChainSummary { genesis, first_block, keys, head, .. } = *summary;
         Self { genesis, base, first_block, keys, head }
     }
 }
@@ -234,8 +234,8 @@ mod tests {
             StateTransferPlan { genesis: hash, base: (1, hash), first_block: 2, keys: 3, head: 4 };
         let from = StateKeyCursor::Code(hash);
         let next = Some(StateKeyCursor::Account(hash, hash));
-        let position = StateMachinePosition {
-            applied: AppliedPosition::default(),
+        let position = StateMachineMetadata {
+            applied: AppliedLogPosition::default(),
             head: (7, hash),
             finality: (hash, hash),
             settings: bytes.clone(),

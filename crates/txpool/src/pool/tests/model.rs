@@ -46,8 +46,8 @@ impl PoolTaskRunner for ReverseOrderRunner {
 }
 
 struct ProposedBlock {
-    chosen: Vec<(AdmissionId, Transaction)>,
-    dropped: Vec<(AdmissionId, Transaction)>,
+    chosen: Vec<(PoolAdmissionId, Transaction)>,
+    dropped: Vec<(PoolAdmissionId, Transaction)>,
     pool_index: u64,
 }
 
@@ -86,18 +86,18 @@ impl ReplicatedPoolModel {
     fn admit(&mut self, offers: &[(u64, u64, u128)]) {
         let tx = |(s, ahead, fee): &(u64, u64, u128)| {
             let nonce = self.leader.accounts[&test_sender_address(*s)].nonce + ahead;
-            unsigned_transfer(*s, nonce.saturating_sub(1), *fee)
+            unsigned_value_transfer(*s, nonce.saturating_sub(1), *fee)
         };
         let transactions: Vec<_> = offers.iter().map(tx).collect();
         let admitted = self.leader.apply(&transactions);
-        let verdicts = transactions.iter().zip(&admitted.verdicts);
+        let verdicts = transactions.iter().zip(&admitted.tx_results);
         self.requested
             .extend(verdicts.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| *tx.tx_hash()));
         let accounts = self.leader.accounts.clone().into_iter().collect();
         let mut rules = rules();
-        rules.version = self.leader.version;
+        rules.cluster_version = self.leader.version;
         let index = self.leader.index;
-        let batch = AdmissionBatch { transactions };
+        let batch = TxAdmissionBatch { transactions };
         let parallel = self.follower.admit_with_accounts(
             index,
             &batch,
@@ -127,9 +127,9 @@ impl ReplicatedPoolModel {
             in_flight.add_included(cut.chosen.iter().map(|(_, tx)| tx));
             in_flight.add_dropped(cut.dropped.iter().map(|(_, tx)| tx));
         }
-        let mut chosen = self.leader.pool.block_candidates_after(
+        let mut chosen = self.leader.pool.candidates_after_in_flight(
             &in_flight,
-            BlockCandidateOrder::Age,
+            CandidateTxOrder::Age,
             6,
             count,
             u64::MAX,
@@ -167,22 +167,25 @@ impl ReplicatedPoolModel {
                 account.nonce += u64::from(runs);
                 runs
             })
-            .map(|(id, _)| id)
+            .map(|(admission_id, _)| admission_id)
             .collect();
         let state = self.leader.accounts[&test_sender_address(touched)];
         let account = accounts.entry(test_sender_address(touched)).or_insert(state);
         account.balance = U256::from(worth * 21_000);
         account.nonce += extra_nonces;
         let dropped = cut.dropped.into_iter();
-        let entry = BlockEntry {
+        let entry = BlockLogEntry {
             header: Header::default(),
             transactions: runnable,
-            dropped: dropped
-                .map(|(id, _)| DroppedTransaction { id, reason: TransactionDropReason::Invalid })
+            dropped_transactions: dropped
+                .map(|(admission_id, _)| DroppedTransaction {
+                    admission_id,
+                    reason: TransactionDropReason::Invalid,
+                })
                 .collect(),
             receipts: Vec::new(),
             diff: diff_of(&accounts).into(),
-            pool_index: cut.pool_index,
+            pool_log_index: cut.pool_index,
             legacy_subtrie_roots: Default::default(),
             access_list: None,
         };
@@ -221,7 +224,8 @@ impl ReplicatedPoolModel {
             );
         }
         let records = pool.records().cloned().collect();
-        let restored = TransactionPool::restore(records, pool.next_id(), |a| accounts[&a]);
+        let restored =
+            TransactionPool::restore(records, pool.next_admission_id(), |a| accounts[&a]);
         assert_eq!(pool, &restored, "same records, same pool");
         assert_eq!(pool.executable_and_queued_counts(), restored.executable_and_queued_counts());
         assert_eq!(pool.size_bytes(), restored.size_bytes());
@@ -252,10 +256,12 @@ impl ReplicatedPoolModel {
 #[test]
 fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_selection() {
     let mut fixture = PoolFixture::new(&(0..100).map(|s| (s, LARGE_BALANCE)).collect::<Vec<_>>());
-    let transactions: Vec<_> = (0..200).map(|n| unsigned_transfer(n % 100, n / 100, 10)).collect();
+    let transactions: Vec<_> =
+        (0..200).map(|n| unsigned_value_transfer(n % 100, n / 100, 10)).collect();
     let accounts = fixture.accounts.clone().into_iter().collect();
     let mut pool = TransactionPool::new();
-    let mut result = PoolAdmissionResult { verdicts: vec![], changes: vec![], promoted: vec![] };
+    let mut result =
+        PoolAdmissionResult { tx_results: vec![], changes: vec![], promoted_transactions: vec![] };
     pool.admit_in_parallel(1, &transactions, &accounts, &rules(), &ReverseOrderRunner, &mut result);
     assert_eq!(result, fixture.apply(&transactions));
     assert!(pool.has_executable(10) && pool.selection_index.get().is_none());
@@ -273,7 +279,7 @@ fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_select
 #[test]
 fn block_that_references_a_pooled_transaction_twice_includes_it_twice() {
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-    let tx = unsigned_transfer(0, 0, 10);
+    let tx = unsigned_value_transfer(0, 0, 10);
     fixture.admit_one(&tx).unwrap();
     let included = fixture.include(&fixture.entry(&[0, 0], &[], &[])).unwrap();
     assert_eq!(included.transactions, [tx.clone(), tx]);

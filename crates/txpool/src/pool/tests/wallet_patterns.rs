@@ -14,7 +14,7 @@ fn authority() -> PrivateKeySigner {
 
 fn from_authority(nonce: u64) -> Transaction {
     Arc::new(Recovered::new_unchecked(
-        unsigned_transfer(9, nonce, 10).inner().clone(),
+        unsigned_value_transfer(9, nonce, 10).inner().clone(),
         authority().address(),
     ))
 }
@@ -56,13 +56,13 @@ fn with_authority() -> (PoolFixture, Address) {
 fn transfers_can_fill_the_nonce_gap_before_a_blob_from_cluster_version_4() {
     let batch = [
         (blob(0, 2, 10, 1), true),
-        (unsigned_transfer(0, 1, 10), true),
+        (unsigned_value_transfer(0, 1, 10), true),
         (blob(0, 0, 10, 1), false),
-        (unsigned_transfer(0, 0, 10), true),
-        (unsigned_transfer(0, 1, 20), true),
+        (unsigned_value_transfer(0, 0, 10), true),
+        (unsigned_value_transfer(0, 1, 20), true),
         (blob(0, 1, 90, 9), false),
-        (unsigned_transfer(0, 2, 90), false),
-        (unsigned_transfer(0, 3, 10), false),
+        (unsigned_value_transfer(0, 2, 90), false),
+        (unsigned_value_transfer(0, 3, 10), false),
         (blob(0, 3, 10, 1), true),
     ];
     let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
@@ -83,11 +83,11 @@ fn nonces_are_accepted_in_any_order() {
     let mut fixture = PoolFixture::new(&[(0, u64::MAX), (1, LARGE_BALANCE)]);
     let count_max = limits::POOL_TX_PER_SENDER_MAX as u64;
     let backwards: Vec<_> =
-        (1..=count_max).rev().map(|nonce| unsigned_transfer(0, nonce, 10)).collect();
+        (1..=count_max).rev().map(|nonce| unsigned_value_transfer(0, nonce, 10)).collect();
     assert!(fixture.admit(&backwards).iter().all(Result::is_ok));
     let full = PoolError::AccountLimit { pooled: count_max };
-    assert_eq!(fixture.admit_one(&unsigned_transfer(0, count_max + 1, 10)), Err(full));
-    fixture.admit_one(&unsigned_transfer(0, 0, 10)).expect("it closes the gap");
+    assert_eq!(fixture.admit_one(&unsigned_value_transfer(0, count_max + 1, 10)), Err(full));
+    fixture.admit_one(&unsigned_value_transfer(0, 0, 10)).expect("it closes the gap");
     assert_eq!(fixture.pool.executable_and_queued_counts(), (count_max as usize + 1, 0));
     assert!(fixture.admit(&[blob(1, 1, 10, 1), blob(1, 0, 10, 1)]).iter().all(Result::is_ok));
     assert_eq!(fixture.pool.next_nonce(test_sender_address(1)), Some(2));
@@ -99,11 +99,11 @@ fn replacement_keeps_its_queue_position_across_restarts_from_cluster_version_2()
         let mut fixture =
             PoolFixture { version, ..PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE)]) };
         fixture.admit(&[
-            unsigned_transfer(0, 0, 10),
-            unsigned_transfer(1, 0, 10),
-            unsigned_transfer(1, 1, 10),
+            unsigned_value_transfer(0, 0, 10),
+            unsigned_value_transfer(1, 0, 10),
+            unsigned_value_transfer(1, 1, 10),
         ]);
-        fixture.admit(&[unsigned_transfer(0, 0, 20), unsigned_transfer(0, 0, 30)]);
+        fixture.admit(&[unsigned_value_transfer(0, 0, 20), unsigned_value_transfer(0, 0, 30)]);
         assert_eq!(fixture.candidate_ids(1, 9), order);
         let stored =
             fixture.pool.records().map(|r| PoolTransactionRecord::decode(&r.encode()).unwrap());
@@ -118,15 +118,15 @@ fn anvil_ordering_ranks_transactions_by_when_they_became_executable() {
     let mut fixture =
         PoolFixture::new(&[(0, LARGE_BALANCE), (1, LARGE_BALANCE), (2, LARGE_BALANCE)]);
     fixture.admit(&[
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(0, 1, 20),
-        unsigned_transfer(1, 1, 20),
-        unsigned_transfer(2, 0, 20),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(0, 1, 20),
+        unsigned_value_transfer(1, 1, 20),
+        unsigned_value_transfer(2, 0, 20),
     ]);
     // One closes a gap, and one replaces the first.
-    fixture.admit(&[unsigned_transfer(1, 0, 30), unsigned_transfer(0, 0, 40)]);
+    fixture.admit(&[unsigned_value_transfer(1, 0, 30), unsigned_value_transfer(0, 0, 40)]);
     let order = |priority| {
-        ids_of(&fixture.pool.block_candidates_after(
+        ids_of(&fixture.pool.candidates_after_in_flight(
             &InFlightNonces::new(),
             priority,
             1,
@@ -134,10 +134,10 @@ fn anvil_ordering_ranks_transactions_by_when_they_became_executable() {
             BLOCK_GAS_LIMIT,
         ))
     };
-    assert_eq!(order(BlockCandidateOrder::Age), [5, 1, 3, 4, 2]);
-    assert_eq!(order(BlockCandidateOrder::Tip), [5, 4, 1, 2, 3]);
-    assert_eq!(order(BlockCandidateOrder::FirstExecutable), [3, 4, 2, 5, 1]);
-    assert_eq!(order(BlockCandidateOrder::FeeCap), [5, 4, 1, 3, 2]);
+    assert_eq!(order(CandidateTxOrder::Age), [5, 1, 3, 4, 2]);
+    assert_eq!(order(CandidateTxOrder::Tip), [5, 4, 1, 2, 3]);
+    assert_eq!(order(CandidateTxOrder::FirstExecutable), [3, 4, 2, 5, 1]);
+    assert_eq!(order(CandidateTxOrder::FeeCap), [5, 4, 1, 3, 2]);
 }
 
 #[test]
@@ -165,9 +165,9 @@ fn sponsored_authorization_consumes_a_nonce_while_its_transaction_is_executable(
     let (mut fixture, address) = with_authority();
     fixture.admit_one(&delegation(test_sender_address(0), 1, 10, 0, 0)).unwrap();
     assert_eq!(fixture.pool.pending_nonce(address, 0, 1), 0, "the sponsor's is behind a gap");
-    fixture.admit_one(&unsigned_transfer(0, 0, 10)).unwrap();
+    fixture.admit_one(&unsigned_value_transfer(0, 0, 10)).unwrap();
     assert_eq!([10, 11].map(|base_fee| fixture.pool.pending_nonce(address, 0, base_fee)), [1, 0]);
-    fixture.admit_one(&unsigned_transfer(0, 1, 20)).unwrap();
+    fixture.admit_one(&unsigned_value_transfer(0, 1, 20)).unwrap();
     assert_eq!(
         (fixture.pool.pending_nonce(address, 0, 1), fixture.pool.authorizations.len()),
         (0, 0)
@@ -184,19 +184,19 @@ fn every_pool_removal_records_its_reason() {
         (4, LARGE_BALANCE),
     ]);
     let sent = [
-        unsigned_transfer(0, 0, 10),
-        unsigned_transfer(0, 0, 20),
-        unsigned_transfer(1, 0, 10),
-        unsigned_transfer(2, 0, 10),
-        unsigned_transfer(3, 0, 10),
-        unsigned_transfer(4, 1, 10),
-        unsigned_transfer(4, 2, 10),
+        unsigned_value_transfer(0, 0, 10),
+        unsigned_value_transfer(0, 0, 20),
+        unsigned_value_transfer(1, 0, 10),
+        unsigned_value_transfer(2, 0, 10),
+        unsigned_value_transfer(3, 0, 10),
+        unsigned_value_transfer(4, 1, 10),
+        unsigned_value_transfer(4, 2, 10),
     ];
     fixture.admit(&sent);
     fixture.accounts.insert(test_sender_address(3), account(1, LARGE_BALANCE));
     fixture.include(&fixture.entry(&[1], &[2], &[(2, 0), (3, LARGE_BALANCE)])).unwrap();
     assert_eq!([5, 6].map(|below| fixture.pool.has_expired_transactions(id(below))), [false, true]);
-    fixture.pool.expire_gapped(3, id(6));
+    fixture.pool.expire_nonce_gapped(3, id(6));
     let expected = [
         Some(PoolRemovalReason::Replaced { by: *sent[1].tx_hash() }),
         None,
@@ -216,7 +216,7 @@ fn underpriced_sender_waits_only_if_the_base_fee_can_fall_far_enough() {
         [(6, 100, false), (7, 8, true), (99, 100, true), (100, 100, false), (7, 0, false)]
     {
         let mut fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
-        let tx = unsigned_transfer(0, 0, fee_cap);
+        let tx = unsigned_value_transfer(0, 0, fee_cap);
         fixture.admit_one(&tx).unwrap();
         let mut in_flight = InFlightNonces::new();
         assert_eq!(fixture.pool.waits_for_base_fee(&in_flight, base_fee), waits, "{fee_cap}");

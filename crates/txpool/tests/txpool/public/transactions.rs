@@ -6,7 +6,7 @@ use alloy_consensus::{Header, Transaction as _, TxEnvelope};
 use alloy_primitives::{Address, B256, U256, hex};
 use blockraft_primitives::{ChainSpec, ClusterOptions, fixture_network_config};
 use blockraft_txpool::{
-    AdmissionRules, IntrinsicGasInput, IntrinsicGasRules, PoolError, SubmissionRules,
+    IntrinsicGasInput, IntrinsicGasRules, LocalTxSubmissionRules, PoolError, TxAdmissionRules,
     UnpayableTransaction, decode_raw_transaction, intrinsic_gas, validate_unpayable_transaction,
 };
 use serde_json::Value;
@@ -37,17 +37,20 @@ fn hardfork_index(hardfork: &str) -> usize {
 }
 
 /// Returns admission rules for `fork` that enforce only consensus rules.
-fn rules(hardfork: &str) -> AdmissionRules {
+fn rules(hardfork: &str) -> TxAdmissionRules {
     rules_on(1, hardfork)
 }
 
 /// Returns admission rules for `fork` and `chain_id` that enforce only consensus rules.
-pub(crate) fn rules_on(chain_id: u64, hardfork: &str) -> AdmissionRules {
+pub(crate) fn rules_on(chain_id: u64, hardfork: &str) -> TxAdmissionRules {
     let spec = ChainSpec::new(&fixture_network_config(hardfork, chain_id).unwrap()).unwrap();
     let head = Header { gas_limit: u64::MAX, ..Header::default() };
-    let mut rules = AdmissionRules::after_head(&spec, &head, &ClusterOptions::default());
-    rules.submission =
-        SubmissionRules { fee_cap: None, allows_unprotected: true, allows_zero_gas_price: true };
+    let mut rules = TxAdmissionRules::after_head(&spec, &head, &ClusterOptions::default());
+    rules.submission_rules = LocalTxSubmissionRules {
+        fee_cap: None,
+        allows_unprotected: true,
+        allows_zero_gas_price: true,
+    };
     rules
 }
 

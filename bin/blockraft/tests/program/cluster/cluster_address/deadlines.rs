@@ -9,7 +9,7 @@ use crate::cluster::{
     upgrade::{PREVIOUS_RELEASE, release_binary},
 };
 use alloy_primitives::Address;
-use blockraft_primitives::limits::FORWARDER_DEADLINE_MS;
+use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -107,7 +107,10 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
     let payment = json!({ "from": ALICE, "to": ALICE });
     let batch = json!([
         json_rpc_request("evm_setAutomine", json!([false])),
-        json_rpc_request("eth_sendTransactionSync", json!([payment, FORWARDER_DEADLINE_MS + 200])),
+        json_rpc_request(
+            "eth_sendTransactionSync",
+            json!([payment, RPC_FORWARDER_DEADLINE_MS + 200])
+        ),
         json_rpc_request("eth_sendTransaction", json!([payment])),
         json_rpc_request("evm_mine", json!([])),
         json_rpc_request("eth_getTransactionCount", json!([ALICE, "latest"])),

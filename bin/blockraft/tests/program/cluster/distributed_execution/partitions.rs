@@ -14,7 +14,7 @@ use crate::cluster::{
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::{BlockBuildReport, BlockraftApiClient, BuilderExecutionReason, ClusterReport};
+use blockraft_api::{BlockBuildReport, BlockraftApiClient, ClusterReport, TxLocalExecutionReason};
 use blockraft_test_support::NodeProcess;
 use futures::future::join_all;
 use jsonrpsee::http_client::HttpClient;
@@ -269,7 +269,7 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
         timelines.into_iter().find(|timeline| Some(timeline.node_id) == timeline.builder_id)
     })
     .await;
-    let expected = (builder_timeline.builder_id, Some(BuilderExecutionReason::Light));
+    let expected = (builder_timeline.builder_id, Some(TxLocalExecutionReason::Light));
     assert_eq!((builder_timeline.executor_id, builder_timeline.local_reason), expected);
 
     // A block with enough transfers makes the leader probe its peers.

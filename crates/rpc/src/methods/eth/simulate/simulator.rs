@@ -8,7 +8,9 @@ use super::{
     state_diff::cached_state_diff,
 };
 use crate::{
-    context::{api::RpcApi, block_id::StateAtBlock, convert, workers::CancelToken},
+    context::{
+        block_id::StateAtBlock, json_conversion, shared_state::RpcApi, workers::CancelToken,
+    },
     error::{
         BASE_FEE_TOO_LOW_CODE, BLOCK_GAS_LIMIT_EXCEEDED_CODE, CLIENT_LIMIT_EXCEEDED_CODE,
         EXECUTION_REVERTED_CODE, INIT_CODE_TOO_LARGE_CODE, INSUFFICIENT_FUNDS_CODE,
@@ -86,7 +88,7 @@ impl SimulatedBlockResults {
         state: &'s mut CachedCallState,
     ) -> StateAccessRecorder<'s> {
         if let Some(accesses) = &mut self.bal_builder {
-            accesses.start_step(self.next_access_index);
+            accesses.set_block_access_index(self.next_access_index);
             self.next_access_index += 1;
         }
         StateAccessRecorder { state, bal_builder: self.bal_builder.as_mut() }
@@ -226,11 +228,11 @@ impl<'a> BlockSimulator<'a> {
         let (result, logs) = self.transact(&tx, results)?;
         let gas_used = GasUsed::from_result_gas(result.gas(), self.simulation.env.cfg_env.spec);
         results.gas_used += gas_used;
-        self.gas_left = self.gas_left.saturating_sub(gas_used.execution);
+        self.gas_left = self.gas_left.saturating_sub(gas_used.execution_gas);
         results.call_results.push((simulated_call_result(&self.simulation, &result), logs));
         results.receipts.push(Receipt {
             status: self.receipt_status(header.number, result.is_success())?,
-            cumulative_gas_used: results.gas_used.paid,
+            cumulative_gas_used: results.gas_used.paid_gas,
             logs: result.into_logs(),
         });
         results.transactions.push(tx);
@@ -413,11 +415,15 @@ fn simulated_block_response(
     let located = |(index, (result, logs)): (usize, (SimCallResult, IndexedCallLogs))| {
         let first = logs_before;
         logs_before += logs.emitted_count;
-        let to_rpc_log = |(number, log)| convert::to_rpc_log(&block, index, first + number, log);
+        let to_rpc_log =
+            |(number, log)| json_conversion::to_rpc_log(&block, index, first + number, log);
         SimCallResult { logs: logs.retained.into_iter().map(to_rpc_log).collect(), ..result }
     };
     let calls = call_results.into_iter().enumerate().map(located).collect();
-    SimulatedBlock { inner: convert::to_rpc_block(&block, options.return_full_transactions), calls }
+    SimulatedBlock {
+        inner: json_conversion::to_rpc_block(&block, options.return_full_transactions),
+        calls,
+    }
 }
 
 /// Returns geth's error code for a call that no block could include.

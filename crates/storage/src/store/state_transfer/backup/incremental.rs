@@ -11,15 +11,15 @@ use super::{
     manifest::{
         BackupBlockFile, BackupManifest, ManifestFileEntry, open_part_file, part_file_name,
     },
-    part_sequence::BackupPartSequence,
+    multi_file_reader::BackupPartSequence,
     read_source_genesis,
     verify::verify_backup_files,
 };
 use crate::{
-    BlockRecord, PendingFile, StorageError,
+    AtomicFileWriter, EncodedBlockRecord, StorageError,
     datadir::DataDirLock,
     store::state_transfer::{
-        BlockNumberAndHash, SourceChainSummary, StateMachinePosition, StateTransferError,
+        BlockNumberAndHash, DonorChainSummary, StateMachineMetadata, StateTransferError,
         StateTransferPart, StateTransferPlan, StateTransferProgress, StateTransferSource,
         backup_file::BackupFileWriter,
     },
@@ -127,7 +127,7 @@ pub fn save_backup_to_folder(
 /// The files that one run of an incremental backup has written, under temporary names.
 struct PendingBackupFiles<'a> {
     folder: &'a Path,
-    files: Vec<(ManifestFileEntry, PendingFile)>,
+    files: Vec<(ManifestFileEntry, AtomicFileWriter)>,
 }
 
 impl PendingBackupFiles<'_> {
@@ -138,7 +138,7 @@ impl PendingBackupFiles<'_> {
         fill: impl FnOnce(&mut BackupPartSink<'_>) -> Result<(), StateTransferError>,
     ) -> Result<ManifestFileEntry, StateTransferError> {
         let path = self.folder.join(&name);
-        let mut file = PendingFile::create(&path)?;
+        let mut file = AtomicFileWriter::create(&path)?;
         let mut writer = BackupFileWriter::begin(&mut file, &path, genesis)?;
         fill(&mut |part| writer.write_part(part))?;
         let digest = writer.finish()?;
@@ -184,9 +184,9 @@ impl BackupManifest {
     fn ensure_source_not_behind(
         &self,
         folder: &Path,
-        source: &StateMachinePosition,
+        source: &StateMachineMetadata,
     ) -> Result<(), StateTransferError> {
-        let index = |position: &StateMachinePosition| {
+        let index = |position: &StateMachineMetadata| {
             position.applied.position.map_or(0, |entry| entry.index)
         };
         let got = index(source);
@@ -207,7 +207,7 @@ impl BackupManifest {
         &self,
         folder: &Path,
         source: &mut dyn BackupSource,
-        summary: &SourceChainSummary,
+        summary: &DonorChainSummary,
     ) -> Result<Vec<BackupBlockFile>, StateTransferError> {
         let genesis = self.plan.first_block.saturating_sub(1);
         let head = self.blocks.last().map_or(genesis, |file| file.last.0);
@@ -249,7 +249,7 @@ impl BackupManifest {
         let mut settled = None;
         let mut parts = open_part_file(&folder.join(&file.file.name))?;
         while let Some(StateTransferPart::Blocks(range)) = parts.read_part()? {
-            for record in BlockRecord::decode_all(&range.records)? {
+            for record in EncodedBlockRecord::decode_all(&range.records)? {
                 if record.hash() == finalized
                     || record.number() + ENGINE_REORG_BLOCK_COUNT_MAX <= head
                 {
@@ -265,7 +265,7 @@ impl BackupManifest {
     fn is_base_state_reusable(
         &self,
         source: &mut dyn StateTransferSource,
-        summary: &SourceChainSummary,
+        summary: &DonorChainSummary,
         blocks: &[BackupBlockFile],
     ) -> Result<bool, StateTransferError> {
         let base = self.plan.base;

@@ -5,7 +5,7 @@ use crate::{
     datadir::{self, layout::is_fixed_width_number, write_file_durably},
     error::{damaged_backup_error, unreadable_backup_error},
     store::state_transfer::{
-        BlockNumberAndHash, StateMachinePosition, StateTransferPart, StateTransferPlan,
+        BlockNumberAndHash, StateMachineMetadata, StateTransferPart, StateTransferPlan,
         backup_file::{BackupFileReader, OpenedBackupFile},
     },
 };
@@ -121,7 +121,7 @@ impl BackupManifest {
         self.genesis.iter().chain([&self.state]).chain(blocks).chain([&self.position])
     }
 
-    /// Returns the files at the paths that `current_path` gives. Fails if one is missing or has
+    /// Returns the files at the paths that `path_of` gives. Fails if one is missing or has
     /// another length.
     pub(super) fn checked_file_list(
         &self,
@@ -155,7 +155,7 @@ impl BackupManifest {
     pub(super) fn read_position(
         &self,
         folder: &Path,
-    ) -> Result<StateMachinePosition, StorageError> {
+    ) -> Result<StateMachineMetadata, StorageError> {
         let path = folder.join(&self.position.name);
         let mut parts = open_part_file(&path)?;
         while let Some(part) = parts.read_part()? {

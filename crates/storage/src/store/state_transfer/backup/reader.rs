@@ -3,11 +3,11 @@
 use super::{
     BackupProgressMeter, VerifiedBackup,
     manifest::{self, BackupFileList},
-    part_sequence::BackupPartSequence,
+    multi_file_reader::BackupPartSequence,
     verify::{verify_backup_files, verify_backup_stream},
 };
 use crate::{
-    PendingFile, StorageError, Store,
+    AtomicFileWriter, StorageError, Store,
     error::damaged_backup_error,
     migrate::snapshot,
     store::state_transfer::{
@@ -142,7 +142,7 @@ impl Store {
             }
             BackupContent::LegacySnapshot(mut input) => {
                 // The reader of this format needs the length of the file.
-                let mut copy = PendingFile::create(&self.dir().root().join("input.snapshot"))?;
+                let mut copy = AtomicFileWriter::create(&self.dir().root().join("input.snapshot"))?;
                 io::copy(&mut input, &mut copy)
                     .map_err(|error| StorageError::io(copy.temporary_path(), error))?;
                 self.stage_legacy_snapshot(copy.temporary_path())

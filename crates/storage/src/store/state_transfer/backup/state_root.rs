@@ -5,7 +5,7 @@ use crate::StorageError;
 use alloy_primitives::{B256, U256};
 use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
-use blockraft_trie::{StreamingRootBuilder, SubtrieRoot, TrieError};
+use blockraft_trie::{StreamingSubtrieHasher, SubtrieRoot, TrieError};
 use std::{collections::BTreeMap, ops::Range};
 
 /// The number of state partitions: one for each first byte of a hashed address.
@@ -124,14 +124,14 @@ pub(super) struct StreamingStateHasher {
     /// The roots of the finished partitions.
     roots: Vec<SubtrieRoot>,
     /// Computes the root of the current partition.
-    stream: StreamingRootBuilder,
+    stream: StreamingSubtrieHasher,
     /// The account whose slots are arriving, with its remaining changes.
     current_account: Option<(B256, MergedAccountChanges)>,
 }
 
 impl StreamingStateHasher {
     pub(super) fn new(changes: MergedStateChanges) -> Self {
-        let stream = StreamingRootBuilder::new(changes.partitions.start as u8);
+        let stream = StreamingSubtrieHasher::new(changes.partitions.start as u8);
         Self { changes, roots: Vec::new(), stream, current_account: None }
     }
 
@@ -215,7 +215,7 @@ impl StreamingStateHasher {
     /// Computes the subtrie roots of the state partitions below `end`.
     fn finish_partitions(&mut self, end: usize) {
         for partition in self.changes.partitions.start + self.roots.len()..end {
-            let next = StreamingRootBuilder::new((partition as u8).wrapping_add(1));
+            let next = StreamingSubtrieHasher::new((partition as u8).wrapping_add(1));
             self.roots.push(std::mem::replace(&mut self.stream, next).finish());
         }
     }

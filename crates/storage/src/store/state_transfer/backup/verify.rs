@@ -7,22 +7,22 @@
 
 use super::{
     BackupProgressMeter,
-    part_sequence::BackupPartSequence,
+    multi_file_reader::BackupPartSequence,
     state_root::{MergedStateChanges, StreamingStateHasher},
 };
 use crate::{
-    BlockRecord, StorageError,
+    EncodedBlockRecord, StorageError,
     chain::ChainMeta,
     store::state_transfer::{
         BlockNumberAndHash, EncodedBlockRange, EncodedStateRange, StateKeyCursor,
-        StateMachinePosition, StateTransferPart, StateTransferPlan,
+        StateMachineMetadata, StateTransferPart, StateTransferPlan,
         download::decode_diffs_above_base, unexpected_part_error,
     },
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    ClusterGenesis, DevelopmentChainState, LogPosition, PoolTransactionRecord, ReplicatedSettings,
-    SettingsRecord, StateDiff,
+    ClusterGenesis, DevelopmentChainState, PoolTransactionRecord, RaftLogPosition,
+    ReplicatedSettings, StateDiff, StoredClusterSettings,
 };
 use blockraft_trie::{SubtrieRoot, assemble_state_root};
 use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
@@ -43,7 +43,7 @@ pub struct VerifiedBackup {
     /// The last block in the backup.
     pub head: BlockNumberAndHash,
     /// The last log entry that the backed-up state has applied.
-    pub applied_position: Option<LogPosition>,
+    pub applied_position: Option<RaftLogPosition>,
     /// The last block whose state root was recomputed. It is below the head for a large stream,
     /// which can be read only once, and `None` where the backup's format or a missing genesis
     /// allows no such check.
@@ -86,7 +86,7 @@ pub(super) fn verify_backup_files(
 pub(super) fn verify_growing_file(
     path: &Path,
     written: Receiver<()>,
-) -> Result<(BackupPartSequence, Option<HeadStateRootPass>), StorageError> {
+) -> Result<(BackupPartSequence, Option<BackupStateRootPass>), StorageError> {
     // Once the channel is closed, the file is complete and nothing needs to wait.
     let wait_for_part = || written.recv().unwrap_or_default();
     wait_for_part();
@@ -102,7 +102,7 @@ pub(super) fn verify_growing_file(
 /// last block.
 pub(super) fn run_head_root_passes(
     backup: &BackupPartSequence,
-    mut next: Option<HeadStateRootPass>,
+    mut next: Option<BackupStateRootPass>,
     meter: &mut BackupProgressMeter<'_>,
 ) -> Result<(), StorageError> {
     while let Some(mut pass) = next {
@@ -153,7 +153,7 @@ fn run_first_pass(
     genesis: Option<&ClusterGenesis>,
     meter: &mut BackupProgressMeter<'_>,
     after_part: &mut dyn FnMut(StateTransferPart),
-) -> Result<(VerifiedBackup, Option<HeadStateRootPass>), StorageError> {
+) -> Result<(VerifiedBackup, Option<BackupStateRootPass>), StorageError> {
     let embedded = backup.genesis.take();
     let mut verifier = BackupVerifier::new(backup.plan, embedded.as_ref().or(genesis))?;
     meter.set_next_block(backup.plan.first_block);
@@ -181,7 +181,7 @@ pub(super) struct BackupVerifier<'a> {
     /// The head block according to the backup's final record, once that has been read.
     head: Option<BlockNumberAndHash>,
     /// The last applied log entry according to the backup's final record.
-    applied: Option<LogPosition>,
+    applied: Option<RaftLogPosition>,
 }
 
 impl<'a> BackupVerifier<'a> {
@@ -224,7 +224,7 @@ impl<'a> BackupVerifier<'a> {
     /// backup has state diffs of later blocks.
     pub(super) fn finish(
         self,
-    ) -> Result<(VerifiedBackup, Option<HeadStateRootPass>), StorageError> {
+    ) -> Result<(VerifiedBackup, Option<BackupStateRootPass>), StorageError> {
         let head = self.head.ok_or_else(|| StorageError::corrupt("", "the file is truncated"))?;
         let StateTransferPlan { genesis: genesis_hash, first_block, base, .. } = self.plan;
         match self.base_root {
@@ -234,7 +234,7 @@ impl<'a> BackupVerifier<'a> {
         }
         let last_verified_root_block = self.base_root.map(|_| base.0);
         let pass = self.last_block.filter(|_| head.0 > base.0).map(|(_, state_root)| {
-            HeadStateRootPass::new(self.changes, base.0, (head.0, state_root), Vec::new())
+            BackupStateRootPass::new(self.changes, base.0, (head.0, state_root), Vec::new())
         });
         Ok((
             VerifiedBackup {
@@ -250,7 +250,7 @@ impl<'a> BackupVerifier<'a> {
 
     fn add_blocks(&mut self, range: &EncodedBlockRange) -> Result<(), StorageError> {
         let StateTransferPlan { genesis, first_block, base, .. } = self.plan;
-        let records = BlockRecord::decode_all(&range.records)?;
+        let records = EncodedBlockRecord::decode_all(&range.records)?;
         for record in &records {
             let number = record.number();
             let hash = record.hash();
@@ -276,11 +276,11 @@ impl<'a> BackupVerifier<'a> {
         Ok(())
     }
 
-    fn add_position(&mut self, position: &StateMachinePosition) -> Result<(), StorageError> {
+    fn add_position(&mut self, position: &StateMachineMetadata) -> Result<(), StorageError> {
         if position.head != self.last_block.map_or(self.plan.base, |(last, _)| last) {
             return Err(unexpected_part_error());
         }
-        let settings: SettingsRecord =
+        let settings: StoredClusterSettings =
             serde_json::from_slice(&position.settings).map_err(invalid_position_error)?;
         if let Some(genesis) = self.genesis {
             ReplicatedSettings::new(genesis, settings).map_err(invalid_position_error)?;
@@ -297,7 +297,7 @@ impl<'a> BackupVerifier<'a> {
 
 /// A later pass of a backup's verification. It hashes some partitions of the state at the last
 /// block, and merges the diffs for the next pass.
-pub(super) struct HeadStateRootPass {
+pub(super) struct BackupStateRootPass {
     hasher: StreamingStateHasher,
     next_pass_changes: Option<MergedStateChanges>,
     is_state_complete: bool,
@@ -308,7 +308,7 @@ pub(super) struct HeadStateRootPass {
     roots: Vec<SubtrieRoot>,
 }
 
-impl HeadStateRootPass {
+impl BackupStateRootPass {
     fn new(
         changes: MergedStateChanges,
         base: u64,
@@ -332,7 +332,7 @@ impl HeadStateRootPass {
                 self.hasher.add_range(&decode_state_range(range)?)?;
             }
             (StateTransferPart::Blocks(range), Some(changes)) if range.last > self.base => {
-                let records = BlockRecord::decode_all(&range.records)?;
+                let records = EncodedBlockRecord::decode_all(&range.records)?;
                 let diffs = decode_diffs_above_base(self.base, range, &records)?;
                 diffs.iter().for_each(|(_, _, diff)| changes.add_diff(diff));
             }

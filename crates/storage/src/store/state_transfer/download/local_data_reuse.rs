@@ -4,24 +4,24 @@
 //! The tables are copied locally and the segments are linked. The generation in use stays untouched
 //! until the new one is verified.
 
-use super::{DownloadCheckpoint, StateDownload};
+use super::{StateDownload, StateDownloadCheckpoint};
 use crate::{
     Store,
-    datadir::{self, disk},
+    datadir::{self, disk_space},
     store::{
         compact::{copy_tables, total_table_bytes},
         state_transfer::{
-            BLOCK_HASH_WINDOW, BlockNumberAndHash, SourceChainSummary, StateKeyCursor,
+            BLOCK_HASH_WINDOW, BlockNumberAndHash, DonorChainSummary, StateKeyCursor,
             StateTransferError, StateTransferPlan, StateTransferSource,
         },
     },
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES},
 };
-use blockraft_primitives::{AppliedPosition, limits::LEADER_FREE_DISK_BYTES_MIN};
+use blockraft_primitives::{AppliedLogPosition, limits::LEADER_FREE_DISK_BYTES_MIN};
 
 /// How much of its local database a member reuses in a state transfer, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LocalDataReuse {
+pub enum StateTransferReuseLevel {
     /// No local data is reused: state and blocks come from the state transfer's source.
     Nothing,
     /// The local blocks are reused, and the state comes from the source.
@@ -35,7 +35,7 @@ pub enum LocalDataReuse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateDownloadPlan {
     /// How much of the local database is reused.
-    pub reuse: LocalDataReuse,
+    pub local_data_reuse: StateTransferReuseLevel,
     /// Whether this store retains all blocks, and the source cannot supply the oldest of them.
     pub loses_oldest_blocks: bool,
     plan: StateTransferPlan,
@@ -51,7 +51,7 @@ impl Store {
         &self,
         source: &mut dyn StateTransferSource,
         base: u64,
-        limit: LocalDataReuse,
+        limit: StateTransferReuseLevel,
     ) -> Result<StateDownloadPlan, StateTransferError> {
         let summary = source.fetch_summary()?;
         let genesis = self.genesis();
@@ -61,7 +61,7 @@ impl Store {
         let first_block = base.0.saturating_sub(BLOCK_HASH_WINDOW).max(genesis.0 + 1);
         let plan = StateTransferPlan { first_block, ..StateTransferPlan::new(&summary, base) };
         let mut full_download = StateDownloadPlan {
-            reuse: LocalDataReuse::Nothing,
+            local_data_reuse: StateTransferReuseLevel::Nothing,
             loses_oldest_blocks: false,
             plan,
             last_reused: genesis,
@@ -76,7 +76,7 @@ impl Store {
                 full_download.loses_oldest_blocks = true;
             }
         }
-        if limit == LocalDataReuse::Nothing {
+        if limit == StateTransferReuseLevel::Nothing {
             return Ok(full_download);
         }
         let Some(common) = self.last_common_block(source, &summary)? else {
@@ -84,14 +84,14 @@ impl Store {
         };
         let is_in_both_histories = common.0 >= self.oldest_state_block().max(summary.oldest_state);
         // A new member skips the diffs below its history.
-        if limit == LocalDataReuse::State
+        if limit == StateTransferReuseLevel::State
             && is_in_both_histories
             && (common != genesis || base == genesis)
         {
             let plan =
                 StateTransferPlan { base: common, first_block: common.0 + 1, keys: 0, ..plan };
             return Ok(StateDownloadPlan {
-                reuse: LocalDataReuse::State,
+                local_data_reuse: StateTransferReuseLevel::State,
                 loses_oldest_blocks: false,
                 plan,
                 last_reused: common,
@@ -104,7 +104,7 @@ impl Store {
         }
         let plan = StateTransferPlan { first_block: last_reused.0 + 1, ..plan };
         Ok(StateDownloadPlan {
-            reuse: LocalDataReuse::Blocks,
+            local_data_reuse: StateTransferReuseLevel::Blocks,
             loses_oldest_blocks: false,
             plan,
             last_reused,
@@ -118,23 +118,26 @@ impl Store {
         download_plan: StateDownloadPlan,
         check_cancelled: &dyn Fn() -> Result<(), StateTransferError>,
     ) -> Result<StateDownload, StateTransferError> {
-        let StateDownloadPlan { reuse, plan, last_reused, .. } = download_plan;
-        if reuse == LocalDataReuse::Nothing {
+        let StateDownloadPlan { local_data_reuse, plan, last_reused, .. } = download_plan;
+        if local_data_reuse == StateTransferReuseLevel::Nothing {
             return Ok(self.start_download(plan)?);
         }
         self.discard_download()?;
-        if let Err(error) = self.copy_to_next_generation(reuse, last_reused, check_cancelled) {
+        if let Err(error) =
+            self.copy_to_next_generation(local_data_reuse, last_reused, check_cancelled)
+        {
             // A partial copy would take the disk space that the log needs.
             self.discard_download()?;
             return Err(error);
         }
-        let state = (reuse == LocalDataReuse::Blocks).then_some(StateKeyCursor::START);
-        let download = self.open_download(DownloadCheckpoint { plan, state, keys: 0 })?;
+        let state =
+            (local_data_reuse == StateTransferReuseLevel::Blocks).then_some(StateKeyCursor::START);
+        let download = self.open_download(StateDownloadCheckpoint { plan, state, keys: 0 })?;
         if download.last_block()? != last_reused {
             download.chain.truncate(
                 &[],
                 None,
-                &download.chain_meta(last_reused, AppliedPosition::default()),
+                &download.chain_meta(last_reused, AppliedLogPosition::default()),
             )?;
         }
         download.unwind_shards(last_reused)?;
@@ -148,7 +151,7 @@ impl Store {
     fn last_common_block(
         &self,
         source: &mut dyn StateTransferSource,
-        summary: &SourceChainSummary,
+        summary: &DonorChainSummary,
     ) -> Result<Option<BlockNumberAndHash>, StateTransferError> {
         let database = self.database();
         let mut hashes = |number| {
@@ -171,11 +174,11 @@ impl Store {
         Ok(hashes(low)?.filter(|(local, remote)| local == remote).map(|(hash, _)| (low, hash)))
     }
 
-    /// Copies the chain, and for [`LocalDataReuse::State`] the shards, from one consistent snapshot
-    /// of the disk.
+    /// Copies the chain, and for [`StateTransferReuseLevel::State`] the shards, from one consistent
+    /// snapshot of the disk.
     fn copy_to_next_generation(
         &self,
-        reuse: LocalDataReuse,
+        reuse: StateTransferReuseLevel,
         last_reused: BlockNumberAndHash,
         check_cancelled: &dyn Fn() -> Result<(), StateTransferError>,
     ) -> Result<(), StateTransferError> {
@@ -183,7 +186,7 @@ impl Store {
         let database = self.database();
         let next = self.next_generation();
         let writer = database.write_lock.lock();
-        let has_states = reuse == LocalDataReuse::State;
+        let has_states = reuse == StateTransferReuseLevel::State;
         if database.chain.block_hash(number)? != Some(hash)
             || (has_states && number < database.oldest_state_block())
         {
@@ -199,7 +202,7 @@ impl Store {
         }
         drop(writer);
         let sizes = copies.iter().map(|(read_tx, _, tables)| total_table_bytes(read_tx, tables));
-        disk::require_free_space(
+        disk_space::require_free_space(
             &next.root,
             sizes.sum::<Result<u64, _>>()? + 2 * LEADER_FREE_DISK_BYTES_MIN,
         )?;

@@ -1,0 +1,183 @@
+//! Runs one node on a pre-filled data directory and measures it.
+
+use crate::{
+    local_cluster::RAFT_PORT_OFFSET,
+    node_launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
+    stats::median,
+    workload_file::{SignedTx, SignedWorkload},
+    workload_sender::{self, SendWorkloadOptions},
+};
+use anyhow::{Context, ensure};
+use serde_json::Value;
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// The probe that detects that the measured node has started. It polls often, because the startup
+/// time is measured, and for long, because a first start builds the trie of a large state.
+const STARTUP_PROBE: ReadinessProbe = ReadinessProbe {
+    method: "eth_blockNumber",
+    interval: Duration::from_millis(2),
+    timeout: Duration::from_secs(1800),
+};
+/// Delay after a load, during which the node persists its last blocks.
+const PERSIST_DELAY: Duration = Duration::from_millis(1500);
+
+/// The settings with which the measured node is started.
+#[derive(Clone, Debug)]
+pub(super) struct MeasuredNodeConfig {
+    pub(super) binary: PathBuf,
+    pub(super) datadir: PathBuf,
+    pub(super) port: u16,
+    /// The value of `--trie-memory`, in MiB.
+    pub(super) trie_memory_mib: Option<u32>,
+}
+
+/// A running node whose resource use is measured.
+pub(super) struct MeasuredNode {
+    running: LaunchedNode,
+}
+
+/// Throughput, CPU time and disk writes of a node while it processes a transaction load.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TransactionLoadCost {
+    pub(super) txs_per_second: f64,
+    pub(super) cpu_us_per_tx: f64,
+    pub(super) written_bytes_per_tx: f64,
+}
+
+impl MeasuredNodeConfig {
+    pub(super) async fn start(&self) -> anyhow::Result<MeasuredNode> {
+        let [rpc, raft] =
+            [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset));
+        let mut command = Command::new(&self.binary);
+        command.args(["node", "--exit-with-parent", "--rpc-addr", &rpc, "--raft-addr", &raft]);
+        command.args(["--members", &format!("1={raft}/{rpc}"), "--datadir"]).arg(&self.datadir);
+        if let Some(mib) = self.trie_memory_mib {
+            command.args(["--trie-memory", &mib.to_string()]);
+        }
+        let launcher = NodeLauncher::new(command, self.port).with_probe(STARTUP_PROBE);
+        Ok(MeasuredNode { running: launcher.launch(&self.datadir.with_extension("log")).await? })
+    }
+
+    /// Updates the running node's incremental backup, and returns the size of the new files in
+    /// bytes.
+    pub(super) fn save_incremental_backup(&self) -> anyhow::Result<u64> {
+        let folder = self.datadir.with_extension("backup");
+        let before = list_file_sizes(&folder).unwrap_or_default();
+        let mut save = Command::new(&self.binary);
+        save.args(["snapshot", "save", "--incremental"]).arg(&folder);
+        let output = save.arg("--datadir").arg(&self.datadir).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(list_file_sizes(&folder)?.difference(&before).map(|(_, bytes)| bytes).sum())
+    }
+}
+
+impl MeasuredNode {
+    /// Returns the time from the start of the process to its first response.
+    pub(super) fn startup_seconds(&self) -> f64 {
+        self.running.startup_time.as_secs_f64()
+    }
+
+    pub(super) fn stop(self) -> anyhow::Result<()> {
+        self.running.stop()
+    }
+
+    pub(super) fn kill(mut self) -> anyhow::Result<()> {
+        self.running.process.kill()
+    }
+
+    pub(super) async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
+        self.running.client.call(method, params).await
+    }
+
+    /// Sends transactions in batches and waits until they are on the node's disk.
+    pub(super) async fn measure_load(
+        &mut self,
+        transactions: Vec<SignedTx>,
+    ) -> anyhow::Result<TransactionLoadCost> {
+        let pid = self.running.process.pid();
+        let count = transactions.len() as f64;
+        let resource_usage = || {
+            anyhow::Ok((
+                crate::cpu_time::process_cpu_ms(pid)?,
+                read_proc_field(pid, "io", "wchar:")?,
+            ))
+        };
+        let options = SendWorkloadOptions {
+            connections: 20,
+            batch: 100,
+            tps: None,
+            timeout: 1800,
+            sample: Some(10),
+            poll_ms: 20,
+        };
+        let endpoints = [self.running.client.endpoint().clone()];
+        let before = resource_usage()?;
+        let report = workload_sender::send_workload(
+            SignedWorkload::new(transactions)?,
+            &endpoints,
+            &options,
+            &[],
+        )
+        .await?;
+        ensure!(report.all_succeeded_once(), "the load test did not succeed:\n{report}");
+        tokio::time::sleep(PERSIST_DELAY).await;
+        let after = resource_usage()?;
+        Ok(TransactionLoadCost {
+            txs_per_second: report.included_per_s,
+            cpu_us_per_tx: (after.0 - before.0) as f64 * 1e3 / count,
+            written_bytes_per_tx: (after.1 - before.1) as f64 / count,
+        })
+    }
+
+    /// Returns the median latency of RPC calls, in milliseconds. `is_expected` checks each result.
+    pub(super) async fn median_call_ms(
+        &mut self,
+        method: &str,
+        calls: impl IntoIterator<Item = Value>,
+        is_expected: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<f64> {
+        let mut times = Vec::new();
+        for params in calls {
+            let started_at = Instant::now();
+            let result = self.call(method, params).await?;
+            times.push(started_at.elapsed().as_secs_f64() * 1e3);
+            ensure!(is_expected(&result), "{method} returned an unexpected result: {result}");
+        }
+        Ok(median(times))
+    }
+
+    /// Returns the node's resident memory without memory-mapped files, in MiB.
+    pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
+        Ok(read_proc_field(self.running.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
+    }
+}
+
+/// Returns the files in a folder and below it, with their sizes.
+fn list_file_sizes(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
+    let mut all = BTreeSet::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            all.extend(list_file_sizes(&path)?)
+        } else {
+            all.extend([(path.clone(), path.metadata()?.len())])
+        }
+    }
+    Ok(all)
+}
+
+/// Reads a number from a file of `/proc/PID`.
+fn read_proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
+    let path = Path::new("/proc").join(pid.to_string()).join(file);
+    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    Ok(value
+        .with_context(|| format!("{} does not contain the field {name}", path.display()))?
+        .parse()?)
+}

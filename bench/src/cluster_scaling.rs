@@ -1,0 +1,376 @@
+//! `blockraft-bench scale`: throughput of clusters of several sizes, when each node has the same
+//! small share of a core.
+
+mod report;
+mod workloads;
+
+use crate::{
+    cluster_harness::{
+        CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
+        cgroup::CpuCgroup, metrics_scraper, verify_chain_agreement,
+    },
+    http_client::HttpEndpoint,
+    state_storage::clock_seconds,
+    stdout::BenchOutputFormat,
+    workload_file::SignedWorkload,
+    workload_generator::realistic_traffic::GeneratedTraffic,
+    workload_sender::{SendWorkloadOptions, send_workload},
+};
+use alloy_primitives::keccak256;
+use anyhow::{Context, ensure};
+use clap::Args;
+use nix::time::ClockId;
+use report::{ClusterScalingReport, ClusterScalingRunResult, CpuSpeedCalibration};
+use std::path::PathBuf;
+use workloads::{ClusterScalingWorkload, WorkloadChoice};
+
+/// Number of hashes in the calibration loop, which detects changes in machine speed.
+const CALIBRATION_HASHES: u32 = 200_000;
+
+/// Measures clusters of several sizes whose nodes have the same share of a core each.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ClusterScalingBenchArgs {
+    /// Sizes of the clusters. The first is the baseline.
+    #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7])]
+    nodes: Vec<u16>,
+    /// Kinds of transactions to send. With real contracts, each cluster also runs with
+    /// `--distribution off`.
+    #[arg(long, value_enum, value_delimiter = ',', default_values = ["transfer", "erc20"])]
+    workloads: Vec<WorkloadChoice>,
+    /// Transactions of each run of the light workloads. Heavy calls are three tenths of them.
+    #[arg(long, default_value_t = 20_000)]
+    count: u64,
+    /// Senders; in the synthetic workloads at most one for each transaction.
+    #[arg(long, default_value_t = 10_000)]
+    accounts: usize,
+    /// Repetitions of each setup, interleaved.
+    #[arg(long, default_value_t = 3)]
+    repeats: u32,
+    /// Percent of a core that each node has; 0 runs without quotas.
+    #[arg(long, default_value_t = 20)]
+    quota: u64,
+    /// Transactions in one request.
+    #[arg(long, default_value_t = 50)]
+    batch: usize,
+    /// Connections to each node.
+    #[arg(long, default_value_t = 6)]
+    connections: usize,
+    /// Send everything to the first node.
+    #[arg(long)]
+    one_gateway: bool,
+    /// Leave out one node with the whole quota of a cluster.
+    #[arg(long)]
+    no_whole: bool,
+    /// Seconds until one run is given up.
+    #[arg(long, default_value_t = 120)]
+    timeout: u64,
+    /// Keep every node's `/metrics` after each run in this folder.
+    #[arg(long)]
+    keep_metrics: Option<PathBuf>,
+    #[command(flatten)]
+    quotas: CpuQuotaArgs,
+}
+
+/// The configuration of one scaling run: a workload, a number of nodes, and each node's share of a
+/// core.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ClusterScalingRunConfig {
+    kind: ClusterScalingWorkload,
+    nodes: u16,
+    /// CPU quota of each node, in percent of a core; 0 means no quota.
+    quota: u64,
+    /// Whether the cluster runs with `--distribution off`, so that the leader executes all
+    /// transactions itself.
+    is_sharing_off: bool,
+}
+
+impl ClusterScalingBenchArgs {
+    fn workload_kinds(&self) -> impl Iterator<Item = ClusterScalingWorkload> {
+        self.workloads.iter().flat_map(|choice| choice.workload_kinds())
+    }
+}
+
+/// Runs the cluster scaling benchmark. Fails or returns `false` if the nodes' chains differ from
+/// each other or from serial re-execution, or if a transaction was lost.
+pub(crate) async fn run(
+    args: &ClusterScalingBenchArgs,
+    format: BenchOutputFormat,
+) -> anyhow::Result<bool> {
+    ensure!(
+        args.repeats > 0 && !args.nodes.is_empty(),
+        "--repeats must be at least 1, and --nodes must not be empty"
+    );
+    let scenario = ScenarioRunner::new("scale", &args.quotas, format)?;
+    scenario.run(measure_scaling(args, &scenario)).await
+}
+
+async fn measure_scaling(
+    args: &ClusterScalingBenchArgs,
+    scenario: &ScenarioRunner,
+) -> anyhow::Result<ClusterScalingReport> {
+    let mut bench = ClusterScalingBenchmark::new(args, scenario)?;
+    let setups = run_configs(args);
+    let mut runs = Vec::new();
+    for repetition in 1..=args.repeats {
+        for config in &setups {
+            let run = bench.run_config(config).await.with_context(|| format!("{config:?}"))?;
+            scenario.format.print_progress(format_args!("repetition {repetition}: {run}"));
+            runs.push(run);
+        }
+    }
+    Ok(ClusterScalingReport::from_runs(runs, bench.calibration))
+}
+
+/// Returns the configurations to run: each cluster size with a per-node quota, the same without
+/// distributed execution, and then a single node with a whole cluster's quota.
+fn run_configs(args: &ClusterScalingBenchArgs) -> Vec<ClusterScalingRunConfig> {
+    let mut setups = Vec::new();
+    for kind in args.workload_kinds() {
+        let size = |&nodes: &u16| ClusterScalingRunConfig {
+            kind,
+            nodes,
+            quota: args.quota,
+            is_sharing_off: false,
+        };
+        setups.extend(args.nodes.iter().map(size));
+        if matches!(kind, ClusterScalingWorkload::Real(_)) && !args.quotas.sets_distribution() {
+            let clusters = args.nodes.iter().filter(|nodes| **nodes > 1).map(size);
+            setups.extend(
+                clusters.map(|config| ClusterScalingRunConfig { is_sharing_off: true, ..config }),
+            );
+        }
+        if !args.no_whole && args.quota > 0 {
+            let whole = |nodes: &u16| ClusterScalingRunConfig {
+                quota: args.quota * u64::from(*nodes),
+                ..size(&1)
+            };
+            setups.extend(args.nodes.iter().filter(|nodes| **nodes > 1).map(whole));
+        }
+    }
+    setups
+}
+
+struct ClusterScalingBenchmark<'a> {
+    args: &'a ClusterScalingBenchArgs,
+    scenario: &'a ScenarioRunner,
+    /// The CPU quotas; `None` if the run has none.
+    quotas: Option<ScenarioCpuQuotas>,
+    workloads: Vec<(ClusterScalingWorkload, GeneratedTraffic)>,
+    calibration: CpuSpeedCalibration,
+    /// Sequence number of the current run.
+    run_number: u32,
+}
+
+impl<'a> ClusterScalingBenchmark<'a> {
+    fn new(
+        args: &'a ClusterScalingBenchArgs,
+        scenario: &'a ScenarioRunner,
+    ) -> anyhow::Result<Self> {
+        let quotas = (args.quota > 0).then(|| ScenarioCpuQuotas::new(&args.quotas)).transpose()?;
+        let sign = |kind: ClusterScalingWorkload| {
+            Ok((kind, kind.generate(args.count, args.accounts, scenario.format)?))
+        };
+        let workloads = args.workload_kinds().map(sign).collect::<anyhow::Result<_>>()?;
+        let calibration = CpuSpeedCalibration::default();
+        Ok(Self { args, scenario, quotas, workloads, calibration, run_number: 0 })
+    }
+
+    /// Sends one workload to a new cluster, and verifies the resulting chain.
+    async fn run_config(
+        &mut self,
+        config: &ClusterScalingRunConfig,
+    ) -> anyhow::Result<ClusterScalingRunResult> {
+        self.calibration.record_hash_rate(hashes_per_ms());
+        self.run_number += 1;
+        let dir = self.scenario.dir.join(format!("run{}", self.run_number));
+        std::fs::create_dir(&dir)?;
+        let cores = config.quota.div_ceil(100).max(1);
+        let traffic = self.workloads.iter().find(|(kind, _)| *kind == config.kind);
+        let (_, traffic) =
+            traffic.context("no signed transactions were prepared for this workload")?;
+        let args = if config.is_sharing_off {
+            &self.args.quotas.without_sharing()
+        } else {
+            &self.args.quotas
+        };
+        let quotas = self.quotas.as_mut();
+        let mut nodes = ScenarioCluster::start_with_contracts(
+            args,
+            quotas,
+            dir.clone(),
+            config.nodes,
+            cores,
+            &traffic.contracts,
+        )
+        .await?;
+        let run = self.measure_load(config, &traffic.workload, &mut nodes).await?;
+        nodes.stop_and_reexecute_chain(u64::from(config.nodes), self.quotas.as_mut())?;
+        std::fs::remove_dir_all(&dir)?;
+        Ok(run)
+    }
+
+    async fn measure_load(
+        &self,
+        config: &ClusterScalingRunConfig,
+        workload: &SignedWorkload,
+        nodes: &mut ScenarioCluster,
+    ) -> anyhow::Result<ClusterScalingRunResult> {
+        let cluster = &mut nodes.cluster;
+        let (leader, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+        let endpoints = cluster.endpoints();
+        let gateways = if self.args.one_gateway { &endpoints[..1] } else { &endpoints[..] };
+        let options = SendWorkloadOptions {
+            connections: self.args.connections * gateways.len(),
+            batch: self.args.batch,
+            tps: None,
+            timeout: self.args.timeout,
+            sample: None,
+            poll_ms: 50,
+        };
+        // The setup transactions run without quotas, and are not measured.
+        let SignedWorkload { setup: deployment, measured } = workload.clone();
+        send_workload(
+            SignedWorkload { setup: deployment, measured: Vec::new() },
+            gateways,
+            &options,
+            &[],
+        )
+        .await?;
+        let head_before = cluster.highest_head_number().await;
+        verify_chain_agreement(cluster, head_before).await?;
+        let before = self.read_counters(config, &endpoints, leader).await?;
+        nodes.set_cpu_quota(Some(config.quota))?;
+        if let Some(quotas) = &self.quotas {
+            quotas.enter_load_generator_cgroup()?;
+        }
+        let measured = SignedWorkload { setup: Vec::new(), measured };
+        let send_result = send_workload(measured, gateways, &options, &nodes.cluster.pids()).await;
+        nodes.set_cpu_quota(None)?;
+        let throttled = nodes
+            .cgroups
+            .iter()
+            .map(CpuCgroup::throttled_periods)
+            .collect::<Result<Vec<_>, _>>()?;
+        let loader_throttled =
+            self.quotas.as_ref().map_or(Ok(0), ScenarioCpuQuotas::leave_load_generator_cgroup)?;
+        let sent = send_result?;
+        let cluster = &mut nodes.cluster;
+        let (leader_after, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+        if leader_after != leader {
+            let note = format!("the leader changed from {leader} to {leader_after}");
+            self.scenario.format.print_progress(note);
+        }
+        let head = cluster.highest_head_number().await;
+        verify_chain_agreement(cluster, head).await?;
+        let counts = self.read_counters(config, &endpoints, leader).await?;
+        let raw = workload.measured.iter().map(|tx| (tx.raw.len() as u64 - 2) / 2);
+        Ok(ClusterScalingRunResult {
+            workload: config.kind.to_string(),
+            nodes: config.nodes,
+            quota: config.quota,
+            is_sharing_off: config.is_sharing_off,
+            leader,
+            rate: sent.included_per_s,
+            cpu_us: sent.cpu.iter().map(|cpu| cpu.ms_per_tx * 1e3).collect(),
+            loader_us: sent.own_cpu.as_ref().map_or(0.0, |cpu| cpu.ms_per_tx * 1e3),
+            throttled,
+            loader_throttled,
+            log_bytes: counts.log_bytes - before.log_bytes,
+            wire_bytes: counts.wire_bytes - before.wire_bytes,
+            shared: counts.kept_follower_outcomes - before.kept_follower_outcomes,
+            raw_bytes: raw.sum(),
+            transactions: workload.measured.len() as u64,
+            blocks: head - head_before,
+            clean: sent.all_succeeded_once(),
+        })
+    }
+
+    async fn read_counters(
+        &self,
+        config: &ClusterScalingRunConfig,
+        endpoints: &[HttpEndpoint],
+        leader: u64,
+    ) -> anyhow::Result<ClusterCounters> {
+        let mut counts = ClusterCounters::default();
+        for (id, endpoint) in (1..).zip(endpoints) {
+            let metrics = metrics_scraper::fetch_metrics(endpoint).await?;
+            if let Some(dir) = &self.args.keep_metrics {
+                std::fs::create_dir_all(dir)?;
+                let name = format!("run{}-{}-node{id}.txt", self.run_number, config.kind);
+                std::fs::write(dir.join(name), metrics.text())?;
+            }
+            counts.wire_bytes += metrics.sum_over_labels("blockraft_network_sent_bytes_total");
+            counts.kept_follower_outcomes +=
+                metrics.sum_over_labels("blockraft_execution_seeds_kept_total");
+            if id == leader {
+                counts.log_bytes = metrics.sum_over_labels("blockraft_raft_wal_bytes_total");
+            }
+        }
+        Ok(counts)
+    }
+}
+
+/// Counters from the nodes' metrics, summed over the cluster.
+#[derive(Default)]
+struct ClusterCounters {
+    /// Bytes written to the leader's Raft log.
+    log_bytes: u64,
+    /// Bytes that all nodes sent to each other.
+    wire_bytes: u64,
+    /// Number of transactions that a follower executed and whose execution outcome the leader
+    /// reused.
+    kept_follower_outcomes: u64,
+}
+
+/// Measures the current speed of a core in hashes per millisecond. It uses CPU time, so throttling
+/// by this process's quota does not count.
+fn hashes_per_ms() -> f64 {
+    let start = clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
+    let mut hash = keccak256([]);
+    for _ in 0..CALIBRATION_HASHES {
+        hash = keccak256(hash);
+    }
+    std::hint::black_box(hash);
+    let elapsed = clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start;
+    f64::from(CALIBRATION_HASHES) / (elapsed * 1e3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload_generator::WorkloadKind;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct ScaleTestCli {
+        #[command(flatten)]
+        args: ClusterScalingBenchArgs,
+    }
+
+    #[test]
+    fn real_traffic_also_runs_without_sharing_unless_the_distribution_is_set() {
+        for (setting, off_count) in [("threads = 1", 7), ("distribution = 'always'", 0)] {
+            let line =
+                ["scale", "--nodes", "1,3", "--workloads", "real,heavy", "--setting", setting];
+            let all = run_configs(&ScaleTestCli::parse_from(line).args);
+            let off: Vec<_> = all.iter().filter(|config| config.is_sharing_off).collect();
+            assert_eq!((all.len(), off.len()), (3 * 8 + off_count, off_count));
+            assert!(off.iter().all(|config| config.nodes == 3));
+        }
+    }
+
+    #[test]
+    fn each_cluster_size_gets_a_single_node_baseline_with_equal_cpu_quota() {
+        let ScaleTestCli { args } =
+            ScaleTestCli::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
+        let config = |nodes, quota| ClusterScalingRunConfig {
+            kind: ClusterScalingWorkload::Synthetic(WorkloadKind::Erc20),
+            nodes,
+            quota,
+            is_sharing_off: false,
+        };
+        assert_eq!(run_configs(&args), [config(1, 20), config(3, 20), config(1, 60)]);
+        let without = ClusterScalingBenchArgs { quota: 0, ..args };
+        assert_eq!(run_configs(&without), [config(1, 0), config(3, 0)]);
+    }
+}

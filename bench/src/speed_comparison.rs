@@ -1,0 +1,284 @@
+//! `blockraft-bench speed`: the serial time of a transaction, and costs relative to an earlier
+//! release and to anvil.
+
+mod cold_cache;
+mod compared_programs;
+mod report;
+mod request_latency;
+mod workload_measurements;
+
+use crate::{
+    child_process::{blockraft_binary, create_scratch_dir},
+    cluster_harness::ScenarioRunner,
+    genesis::genesis_without_blobs,
+    stdout::BenchOutputFormat,
+    workload_file::SignedWorkload,
+    workload_generator::WorkloadKind,
+};
+use anyhow::Context;
+use clap::{Args, ValueEnum, value_parser};
+use compared_programs::{BenchmarkedProgram, BenchmarkedProgramRole};
+use report::{SpeedBenchOutcome, SpeedBenchSample, SpeedBenchSummary, SpeedReport};
+use serde_json::{Value, json};
+use std::{fs, path::PathBuf};
+
+/// `blockraft-bench speed`
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Other commands measure the rest:
+  blockraft-bench scale --nodes 1,3 --workloads transfer   three members against one
+  blockraft-bench engine --mainnet PACK --only mainnet     mainnet blocks against plain revm
+  blockraft replay --executors 16 PACK                     mainnet blocks on simulated executors")]
+pub(crate) struct SpeedBenchArgs {
+    /// The `blockraft` program under test; the one beside this program when absent.
+    #[arg(long, value_name = "PROGRAM")]
+    bin: Option<PathBuf>,
+    /// The `blockraft` program to compare with, such as the previous release.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+    /// The anvil program to compare with (npm package `@foundry-rs/anvil`).
+    #[arg(long, value_name = "PROGRAM")]
+    anvil: Option<PathBuf>,
+    /// Rows to measure; all when absent.
+    #[arg(long, value_name = "ROW", value_enum, value_delimiter = ',')]
+    only: Vec<SpeedBenchCase>,
+    /// Repetitions of each row. Each runs both programs, in alternating order.
+    #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = value_parser!(u32).range(1..))]
+    repeats: u32,
+    /// Transactions of a load that is sent in batches.
+    #[arg(long, default_value_t = 100_000, default_value_if("short", "true", "2000"), value_parser = value_parser!(u64).range(1_000..))]
+    count: u64,
+    /// Senders of the loads that are sent in batches.
+    #[arg(long, default_value_t = 10_000, default_value_if("short", "true", "200"), value_parser = value_parser!(u16).range(1..=10_000))]
+    accounts: u16,
+    /// Requests of a load that is sent one by one. The rows against anvil send five times as many.
+    #[arg(long, default_value_t = 1_500, default_value_if("short", "true", "40"), value_parser = value_parser!(u64).range(1..=20_000))]
+    requests: u64,
+    /// Storage slots in the data directory of `backup`, `scrub` and `cold-slots`.
+    #[arg(long, default_value_t = 3_000_000, default_value_if("short", "true", "10000"), value_parser = value_parser!(u64).range(1_000..))]
+    keys: u64,
+    /// Small sizes and one repetition, which show in half a minute that every row works.
+    #[arg(long)]
+    short: bool,
+    /// RPC port of the first node; Raft ports begin 100 above.
+    #[arg(long, default_value_t = 19_500, value_parser = value_parser!(u16).range(1..65_000))]
+    port: u16,
+    /// Also writes the report as JSON to this file.
+    #[arg(long)]
+    report: Option<PathBuf>,
+}
+
+/// A measurement of the `speed` command, which is one row of its report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum SpeedBenchCase {
+    /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from
+    /// it.
+    SerialTransfer,
+    /// Serial time of a token transfer on `dev`, by stage, and the throughput ceiling that follows
+    /// from it.
+    SerialToken,
+    /// CPU time of a transfer in batches on `dev`, against the baseline.
+    Batches,
+    /// CPU time of a lone transfer on three members without blocks, against the baseline.
+    LoneCluster,
+    /// CPU time of a lone transfer on `dev` without blocks, against the baseline.
+    LoneDev,
+    /// Median latency of `eth_sendRawTransactionSync` with instant blocks on three members, against
+    /// the baseline.
+    InstantCluster,
+    /// Transfers a second over one connection to `dev`, which stores them durably, against anvil.
+    OneConnection,
+    /// Server CPU time of `anvil_setBalance`, against anvil.
+    SetBalance,
+    /// Server CPU time of `evm_snapshot` with `evm_revert`, against anvil.
+    SnapshotRevert,
+    /// Keys a second of `snapshot save` with a cold page cache, against the baseline.
+    Backup,
+    /// Keys a second of `db scrub` with a cold page cache, against the baseline.
+    Scrub,
+    /// Slots a second of calls that update slots outside the page cache, against the baseline.
+    ColdSlots,
+}
+
+impl SpeedBenchCase {
+    /// Returns the measurement's name, as given to `--only`.
+    fn name(self) -> String {
+        self.to_possible_value().expect("no row is hidden").get_name().to_owned()
+    }
+
+    const fn unit(self) -> &'static str {
+        match self {
+            Self::SerialTransfer | Self::SerialToken => "serial µs",
+            Self::Batches
+            | Self::LoneCluster
+            | Self::LoneDev
+            | Self::SetBalance
+            | Self::SnapshotRevert => "CPU µs",
+            Self::InstantCluster => "median µs",
+            Self::OneConnection => "transfers/s",
+            Self::Backup | Self::Scrub => "keys/s",
+            Self::ColdSlots => "slots/s",
+        }
+    }
+
+    /// Returns the reference program that this measurement is compared against, if any.
+    const fn reference_role(self) -> Option<BenchmarkedProgramRole> {
+        match self {
+            Self::SerialTransfer | Self::SerialToken => None,
+            Self::OneConnection | Self::SetBalance | Self::SnapshotRevert => {
+                Some(BenchmarkedProgramRole::Anvil)
+            }
+            _ => Some(BenchmarkedProgramRole::Baseline),
+        }
+    }
+}
+
+/// A run of the `speed` command: the compared programs, and the inputs that its measurements share.
+struct SpeedBenchmark<'a> {
+    args: &'a SpeedBenchArgs,
+    scenario: &'a ScenarioRunner,
+    programs: Vec<BenchmarkedProgram>,
+    /// Signed workloads, by kind, number of transactions and number of senders.
+    workloads: Vec<((WorkloadKind, u64, usize), SignedWorkload)>,
+    /// The prefilled chain, which the first cold-cache measurement creates.
+    filled_chain: Option<cold_cache::ColdCacheChain>,
+}
+
+/// Runs the `speed` benchmark. Returns `false` if a measurement ended with an error; a slow result
+/// is not a failure.
+pub(crate) async fn run(args: &SpeedBenchArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
+    let tested = BenchmarkedProgram {
+        role: BenchmarkedProgramRole::Tested,
+        path: blockraft_binary(args.bin.as_deref())?,
+    };
+    let others = [
+        (BenchmarkedProgramRole::Baseline, &args.baseline),
+        (BenchmarkedProgramRole::Anvil, &args.anvil),
+    ];
+    let others =
+        others.map(|(role, path)| path.clone().map(|path| BenchmarkedProgram { role, path }));
+    let programs = others.into_iter().flatten().chain([tested]).collect();
+    let dir = create_scratch_dir("speed")?;
+    let report_path = args.report.clone();
+    let scenario = ScenarioRunner { dir, is_temporary: true, report_path, format };
+    let bench = SpeedBenchmark {
+        args,
+        scenario: &scenario,
+        programs,
+        workloads: Vec::new(),
+        filled_chain: None,
+    };
+    scenario.run(bench.measure_all()).await
+}
+
+/// Returns the stress-test genesis with the counter contracts of the cold-cache measurements. Its
+/// last hardfork is Shanghai, so that no node loads the KZG setup.
+fn speed_genesis() -> Value {
+    let mut genesis = genesis_without_blobs(include_str!("../../genesis/stress-10k.json"));
+    for address in (0..cold_cache::COUNTER_CONTRACT_COUNT).map(cold_cache::counter_address) {
+        genesis["alloc"][address.to_string()] =
+            json!({"balance": "0x0", "code": cold_cache::COUNTER_CONTRACT_CODE});
+    }
+    genesis
+}
+
+impl SpeedBenchmark<'_> {
+    /// Runs the selected measurements. One that fails is reported, and the others still run.
+    async fn measure_all(mut self) -> anyhow::Result<SpeedReport> {
+        fs::write(self.genesis_path(), speed_genesis().to_string())?;
+        let only = &self.args.only;
+        let mut report = SpeedReport::default();
+        for &row in
+            SpeedBenchCase::value_variants().iter().filter(|r| only.is_empty() || only.contains(r))
+        {
+            let outcome = self.measure(row).await;
+            let outcome =
+                outcome.unwrap_or_else(|error| SpeedBenchOutcome::Failed(format!("{error:#}")));
+            self.scenario.format.print_progress(report.add(row, outcome));
+        }
+        Ok(report)
+    }
+
+    async fn measure(&mut self, row: SpeedBenchCase) -> anyhow::Result<SpeedBenchOutcome> {
+        let mut sides = Vec::new();
+        for role in [BenchmarkedProgramRole::Tested].into_iter().chain(row.reference_role()) {
+            match self.program(role) {
+                Some(program) => sides.push((program.clone(), Vec::new())),
+                None => return Ok(SpeedBenchOutcome::Skipped(format!("needs --{role} PROGRAM"))),
+            }
+        }
+        if matches!(row, SpeedBenchCase::Backup | SpeedBenchCase::Scrub | SpeedBenchCase::ColdSlots)
+        {
+            if !cold_cache::can_evict_page_cache(&self.scenario.dir)? {
+                return Ok(SpeedBenchOutcome::Skipped(
+                    "needs Linux, and TMPDIR on a disk".to_owned(),
+                ));
+            }
+            self.prefill_datadirs()
+                .await
+                .context("cannot fill the data directory with test data")?;
+        }
+        let name = row.name();
+        let unit = row.unit();
+        let repeats = self.args.repeats;
+        for repetition in 1..=repeats {
+            for offset in 0..sides.len() {
+                let index = (repetition as usize + offset) % sides.len();
+                let (program, samples) = &mut sides[index];
+                let label = format!("{name}, repetition {repetition} of {repeats}, {program}");
+                let sample =
+                    self.measure_once(row, program).await.with_context(|| label.clone())?;
+                self.scenario
+                    .format
+                    .print_progress(format_args!("  {label}: {:.1} {unit}", sample.value));
+                samples.push(sample);
+            }
+        }
+        let reference = sides.get(1).map(|(_, samples)| samples.as_slice());
+        Ok(SpeedBenchOutcome::Measured(SpeedBenchSummary::from_samples(&sides[0].1, reference)))
+    }
+
+    /// Measures one program once, in a folder of its own that is kept only after a failure.
+    async fn measure_once(
+        &mut self,
+        row: SpeedBenchCase,
+        program: &BenchmarkedProgram,
+    ) -> anyhow::Result<SpeedBenchSample> {
+        let dir = &self.scenario.dir.join(row.name());
+        fs::create_dir(dir)?;
+        let sample = match row {
+            SpeedBenchCase::SerialTransfer => {
+                self.serial_time_per_tx(program, dir, WorkloadKind::Transfer).await?
+            }
+            SpeedBenchCase::SerialToken => {
+                self.serial_time_per_tx(program, dir, WorkloadKind::Erc20).await?
+            }
+            SpeedBenchCase::Batches => self.batched_transfer_cpu_us(program, dir).await?.into(),
+            SpeedBenchCase::LoneCluster => {
+                self.cluster_admission_cpu_us(program, dir).await?.into()
+            }
+            SpeedBenchCase::LoneDev => self.dev_admission_cpu_us(program, dir).await?.into(),
+            SpeedBenchCase::InstantCluster => {
+                self.instant_block_latency_us(program, dir).await?.into()
+            }
+            SpeedBenchCase::OneConnection => self.one_connection_rate(program, dir).await?.into(),
+            SpeedBenchCase::SetBalance => self.set_balance_cpu_us(program, dir).await?.into(),
+            SpeedBenchCase::SnapshotRevert => {
+                self.snapshot_revert_cpu_us(program, dir).await?.into()
+            }
+            SpeedBenchCase::Backup => self.backup_rate(program, dir).await?.into(),
+            SpeedBenchCase::Scrub => self.scrub_rate(program, dir).await?.into(),
+            SpeedBenchCase::ColdSlots => self.cold_slot_rate(program).await?.into(),
+        };
+        fs::remove_dir_all(dir)?;
+        Ok(sample)
+    }
+
+    fn program(&self, role: BenchmarkedProgramRole) -> Option<&BenchmarkedProgram> {
+        self.programs.iter().find(|program| program.role == role)
+    }
+
+    fn genesis_path(&self) -> PathBuf {
+        self.scenario.dir.join("genesis.json")
+    }
+}

@@ -1,0 +1,116 @@
+//! `blockraft member`: lists and changes the members of a running cluster.
+
+use crate::{
+    cli::{MemberCommand, RunningNodeArgs, SYSTEM_SERVICE_DATADIR},
+    commands::{
+        init::{cluster_name_flag, listen_address_for},
+        node::create_runtime,
+        status::write_member_table,
+    },
+    system::{
+        datadir::resolve_running_member_dir,
+        terminal_output::{self, OutputFormat},
+    },
+};
+use anyhow::Context;
+use blockraft_api::ClusterStatus;
+use blockraft_node::{membership::MembershipCommand, operator_api::change_members};
+use std::{collections::BTreeSet, path::Path, process::ExitCode};
+
+pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let (command, RunningNodeArgs { datadir }) = match command {
+        MemberCommand::List { node } => (MembershipCommand::List, fall_back_to_local_devnet(node)),
+        MemberCommand::Add { member, node } => {
+            let id = member.id;
+            let raft_addr = member.raft_addr;
+            let rpc_addr = member.rpc_addr;
+            (MembershipCommand::Add { id, raft_addr, rpc_addr }, node)
+        }
+        MemberCommand::Promote { mut ids, node } => {
+            let last = ids.pop().context("specify at least one node id to promote")?;
+            // Raft changes its voters one at a time.
+            for id in ids {
+                let promotion = change_members(&node.datadir, MembershipCommand::Promote { id });
+                let cluster = create_runtime()?.block_on(promotion)?;
+                if format == OutputFormat::Text
+                    && let Some(warning) = cluster.warning
+                {
+                    terminal_output::print_result(&warning);
+                }
+            }
+            (MembershipCommand::Promote { id: last }, node)
+        }
+        MemberCommand::Remove { id, node } => (MembershipCommand::Remove { id }, node),
+        MemberCommand::MoveLeader { id, node } => (MembershipCommand::MoveLeader { to: id }, node),
+    };
+    let cluster = create_runtime()?.block_on(change_members(&datadir, command.clone()))?;
+    match format {
+        OutputFormat::Json => terminal_output::print_json(&cluster),
+        OutputFormat::Text => terminal_output::print_result(&format_member_command_result(
+            &command, &cluster, &datadir,
+        )?),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Selects the only devnet that runs on this machine, if no directory is named and the packaged
+/// service is not installed.
+fn fall_back_to_local_devnet(node: RunningNodeArgs) -> RunningNodeArgs {
+    if node.datadir != Path::new(SYSTEM_SERVICE_DATADIR) || node.datadir.exists() {
+        return node;
+    }
+    let lines = super::health::running_blockraft_command_lines();
+    let members = lines.iter().filter(|line| {
+        line.get(1..4).is_some_and(|words| words == ["node", "--exit-with-parent", "--config"])
+    });
+    let roots: BTreeSet<_> =
+        members.filter_map(|line| Path::new(line.last()?).ancestors().nth(2)).collect();
+    match roots.first() {
+        Some(root) if roots.len() == 1 => {
+            RunningNodeArgs { datadir: resolve_running_member_dir(root.into()) }
+        }
+        _ => node,
+    }
+}
+
+/// Formats the member list and the suggested next step.
+fn format_member_command_result(
+    command: &MembershipCommand,
+    cluster: &ClusterStatus,
+    datadir: &Path,
+) -> anyhow::Result<String> {
+    let mut out = cluster.warning.as_ref().map_or_else(String::new, |it| format!("{it}\n\n"));
+    write_member_table(&mut out, cluster)?;
+    out.truncate(out.trim_end().len());
+    match command {
+        MembershipCommand::List
+        | MembershipCommand::Promote { .. }
+        | MembershipCommand::MoveLeader { .. } => {}
+        MembershipCommand::Add { id, .. }
+            if cluster.members.iter().any(|it| it.id == *id && it.voter) => {}
+        MembershipCommand::Remove { .. } if cluster.warning.is_some() => {}
+        MembershipCommand::Add { id, raft_addr, rpc_addr } => {
+            let [raft, rpc] = [raft_addr, rpc_addr]
+                .map(|address| terminal_output::shell_quote(listen_address_for(address)));
+            let name = cluster_name_flag(datadir)?;
+            let genesis = datadir.join("genesis.json");
+            let genesis = genesis.display();
+            let datadir = terminal_output::shell_quote(datadir);
+            out += &format!(
+                "\n\nnext, copy {genesis} to the new member's machine, and run there:\n  \
+                 blockraft node --node-id {id} --genesis genesis.json --datadir node-{id} \\\n    \
+                 --raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}\n\
+                 if the members have certificates, first make one for it, where ca.key is:\n  \
+                 blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\
+                 copy its two files and ca.pem to the new machine, and add to the command above:\n  \
+                 --raft-tls-ca ca.pem --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key\n\
+                 then, when `blockraft member list` shows no lag:\n  \
+                 blockraft member promote {id} --datadir {datadir}"
+            );
+        }
+        MembershipCommand::Remove { id } => {
+            out += &format!("\n\nnode {id} no longer receives blocks: stop it");
+        }
+    }
+    Ok(out)
+}

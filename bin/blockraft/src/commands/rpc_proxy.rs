@@ -1,0 +1,41 @@
+//! `blockraft forward`: serves one RPC address that forwards to separately started members, as in
+//! Docker Compose.
+
+use crate::{
+    cli::RpcForwarderArgs,
+    commands::node::create_standalone_runtime,
+    system::{
+        logging::start_logging,
+        ports::{explain_bind_error, locally_reachable_address},
+        signals,
+    },
+};
+use anyhow::ensure;
+use std::{net::SocketAddr, process::ExitCode};
+use tokio::net::TcpListener;
+
+pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
+    start_logging(false);
+    let address = SocketAddr::new(args.host, args.cluster_port);
+    let local_addresses =
+        [locally_reachable_address(address).to_string(), format!("localhost:{}", address.port())];
+    ensure!(
+        !args.members.iter().any(|member| local_addresses.contains(member)),
+        "{address} is both the cluster address and a member's address; choose another port with --cluster-port"
+    );
+    create_standalone_runtime()?.block_on(async {
+        let stop = signals::wait_for_stop_signal(false);
+        let listener = TcpListener::bind(address).await;
+        let listener =
+            listener.map_err(|error| explain_bind_error(error, address, "--cluster-port"))?;
+        tracing::info!(
+            address = %listener.local_addr()?, members = ?args.members,
+            "forwarding JSON-RPC requests from the cluster address to the members"
+        );
+        tokio::select! {
+            stop = stop => stop?,
+            never = blockraft_rpc::run_rpc_forwarder(listener, args.members) => match never {},
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}

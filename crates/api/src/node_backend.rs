@@ -1,0 +1,161 @@
+//! The node as its RPC server sees it.
+
+use crate::{
+    BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus, DevelopmentBackend,
+    ExecutionDisagreement, HeadChange, HeadHistory, RpcBackendError, TxSubmission, TxTimeline,
+    async_trait,
+};
+use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_primitives::{
+    AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateReadError, Transaction,
+};
+use blockraft_storage::{StorageError, Store};
+use blockraft_txpool::TransactionPool;
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, fmt, sync::Arc};
+use tokio::sync::{broadcast, mpsc, watch};
+
+/// The node's shared state and channels that the RPC server uses, and its [`RpcBackend`] for
+/// everything that needs the node's own code.
+#[derive(Clone)]
+pub struct RpcContext {
+    /// The store of the blocks and state that clients can read.
+    pub store: Store,
+    /// The replicated pool; the node is its only writer.
+    pub pool: Arc<RwLock<TransactionPool>>,
+    /// The channel for submitting raw transactions; the node's gateway task holds the receiver.
+    pub tx_submissions: mpsc::Sender<TxSubmission>,
+    /// Broadcasts head changes in order: one for each block that became visible and for each
+    /// unwind.
+    pub head_changes: broadcast::Sender<HeadChange>,
+    /// Transactions that became executable, one message for each applied log entry that admits
+    /// transactions to the pool.
+    pub pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
+    /// This node's view of the cluster.
+    pub cluster_status: watch::Receiver<ClusterStatus>,
+    /// The node's services for proofs, reports and calls to other members.
+    pub backend: Arc<dyn RpcBackend>,
+    /// The node's services for test methods; `None` unless this is a development chain.
+    pub dev_chain_backend: Option<Arc<dyn DevelopmentBackend>>,
+}
+
+impl fmt::Debug for RpcContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RpcContext").finish_non_exhaustive()
+    }
+}
+
+/// Services of the node that RPC methods call. Methods that are documented as blocking are called
+/// on worker threads.
+#[async_trait]
+pub trait RpcBackend: Send + Sync {
+    /// Returns the cluster's block-building options, such as the gas limit, that apply to the next
+    /// block.
+    fn next_block_options(&self) -> ClusterOptions;
+
+    /// Returns the wall-clock time in seconds since 1970.
+    fn unix_seconds(&self) -> u64;
+
+    /// Returns the Merkle proof of an account and its slots at a block. Blocking. Like
+    /// [`Self::state_root_with_changes`] and [`Self::execution_witness`], it fails soon after
+    /// `is_cancelled` returns `true`.
+    fn account_proof(
+        &self,
+        block: u64,
+        address: Address,
+        slots: &[U256],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<AccountProof, ProofError>;
+
+    /// Returns the state root that `changes` would give on top of a block's state. Blocking.
+    fn state_root_with_changes(
+        &self,
+        block: u64,
+        changes: &StateDiff,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<B256, ProofError>;
+
+    /// Returns the execution witness of a block other than the genesis. Blocking.
+    fn execution_witness(
+        &self,
+        block: &SealedBlock,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<ExecutionWitness, ProofError>;
+
+    /// Returns the times at which a transaction reached each pipeline stage on this node. Blocking.
+    fn tx_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError>;
+
+    /// Returns the payloads that this node found invalid.
+    fn bad_blocks(&self) -> &BadBlockCache;
+
+    /// Returns the execution disagreements between members that this node found as leader since it
+    /// started, oldest first.
+    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement>;
+
+    /// Returns the connection to the upstream while the chain follows another one.
+    fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {
+        None
+    }
+
+    /// Returns the recent changes of the head; `None` if this node has no Raft log.
+    fn head_history(&self) -> Option<&HeadHistory> {
+        None
+    }
+
+    /// Returns the Raft id and the Raft address of each member. Unlike node numbers, the ids are
+    /// unique to one cluster.
+    fn raft_members(&self) -> Vec<(NodeId, String)> {
+        Vec::new()
+    }
+
+    /// Collects the status reports of all members, for `blockraft_clusterReport`.
+    async fn cluster_report(&self) -> Arc<ClusterReport>;
+
+    /// Collects the times at which a transaction reached each pipeline stage on each member.
+    async fn collect_tx_timelines(&self, transaction: B256) -> Vec<TxTimeline>;
+
+    /// Waits until this node has applied everything that was committed before the call.
+    async fn read_barrier(&self) -> Result<(), RpcBackendError>;
+
+    /// Returns whether this node is a follower with entries in its log that it has not applied.
+    fn has_unapplied_entries(&self) -> bool {
+        false
+    }
+
+    /// Waits for a limited time until this node has applied the committed entries that are in its
+    /// log.
+    async fn apply_logged_entries(&self) {}
+
+    /// Forwards a JSON-RPC request to the member with this number; `None` if it does not respond.
+    async fn forward_to_member(&self, member: u64, request: String) -> Option<String>;
+}
+
+/// The reason why a Merkle proof of the state is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub enum ProofError {
+    /// The block lies too far back for the trie to be unwound to it.
+    #[error("proofs of block {requested} are not available, the oldest is {oldest}")]
+    BlockTooOld {
+        /// The number of the requested block.
+        requested: u64,
+        /// The oldest block that can be proven now.
+        oldest: u64,
+    },
+    /// The state could not be read.
+    #[error(transparent)]
+    State(#[from] StateReadError),
+}
+
+/// The trie nodes, code and headers needed to execute a block statelessly, in reth's format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExecutionWitness {
+    /// RLP of nodes of the account trie and of storage tries.
+    pub state: BTreeSet<Bytes>,
+    /// The code that the block reads.
+    pub codes: BTreeSet<Bytes>,
+    /// The unhashed addresses that the block reads, each followed by its slots.
+    pub keys: Vec<Bytes>,
+    /// RLP of the headers from the oldest one that `BLOCKHASH` reads up to the parent.
+    pub headers: Vec<Bytes>,
+}

@@ -1,0 +1,94 @@
+//! Starts a member's client-facing servers: JSON-RPC and the Engine API.
+
+use crate::{EngineApiConfig, NodeConfig, RpcRuntime};
+use blockraft_node::{NodeError, NodeServices, unix_now_seconds};
+use blockraft_primitives::limits::RPC_CONNECTION_COUNT_MAX;
+use blockraft_rpc::{
+    EngineApiServerConfig, PermissioningApiConfig, RpcConfig, RpcServer, RpcServerHandle,
+};
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+/// Starts the servers on top of the member's services.
+pub(crate) async fn start_rpc_servers(
+    config: &NodeConfig,
+    services: &NodeServices,
+) -> Result<RpcServerHandle, NodeError> {
+    let engine = config.engine_api.as_ref().map(|api| start_engine_task(api, services));
+    // The server takes members' names from the log, which is empty until the cluster is
+    // bootstrapped.
+    let member_names = config.raft.members.iter().map(|(_, member)| &member.rpc_addr);
+    let (runtime, overflow) = match config.rpc.runtime.clone() {
+        RpcRuntime::Shared => (Handle::current(), None),
+        RpcRuntime::Overflow(overflow) => (Handle::current(), Some(overflow)),
+        RpcRuntime::Dedicated(runtime) => (runtime, None),
+    };
+    let rpc_config = RpcConfig {
+        cors_origins: config.rpc.cors_domains.clone(),
+        allowed_hosts: config.rpc.virtual_hosts.iter().chain(member_names).cloned().collect(),
+        namespaces: config.rpc.namespaces.clone(),
+        certificate: config.rpc.certificate.clone(),
+        connection_count_max: connection_count_max(),
+        runtime: overflow,
+        client_version: config.rpc.client_version.clone(),
+        git_commit: config.rpc.git_commit.clone(),
+        serves_ui: config.rpc.serves_ui,
+        signers: config.rpc.signers.clone(),
+        test_method_key: config.rpc.test_method_key,
+        admin: config
+            .rpc
+            .admin_key
+            .map(|key| PermissioningApiConfig { key, allowlists: services.allowlist_backend() }),
+        builds_test_blocks: config.development.is_some(),
+        js_tracer_program: config.rpc.js_tracer_program.clone(),
+        trace_timeout: config.rpc.trace_timeout,
+        console_line_sender: config.rpc.activity_log.clone(),
+        delays_serving: config.development.is_some(),
+        metrics: Some(Arc::new(services.metrics_renderer())),
+        finality_hashes: services.subscribe_finality(),
+        engine,
+        ..RpcConfig::new(config.rpc.listen)
+    };
+    let start = RpcServer::start(rpc_config, services.rpc_context());
+    let rpc = runtime
+        .spawn(start)
+        .await
+        .map_err(|_| NodeError::TaskEnded("RPC server startup task"))?
+        .map_err(|error| NodeError::Rpc(error.into()))?;
+    let calls = rpc.forwarded_rpc_handler();
+    services.serve_forwarded_calls(Box::new(move |request| {
+        let calls = calls.clone();
+        Box::pin(async move { calls.respond(request).await })
+    }));
+    if config.rpc.activity_log.is_some() {
+        let spawner = services.spawner();
+        let stop = spawner.shutdown.clone();
+        let reporting = rpc.report_activity();
+        spawner.tasks.spawn_on(async move { stop.run_until_cancelled(reporting).await }, &runtime);
+    }
+    if let Some(address) = rpc.engine_addr() {
+        tracing::info!(%address, "Engine API server started");
+    }
+    Ok(rpc)
+}
+
+/// Returns the maximum number of client connections. Clients get half of the files that this
+/// process may open; databases and other members need the rest.
+fn connection_count_max() -> usize {
+    let files = metrics_process::collector::collect().max_fds;
+    // 0 stands for no limit.
+    let files = files.filter(|count| *count > 0).map(|count| count as usize / 2);
+    files.unwrap_or(RPC_CONNECTION_COUNT_MAX).clamp(1, RPC_CONNECTION_COUNT_MAX)
+}
+
+/// Starts the task behind the Engine API, and returns the configuration of its server.
+fn start_engine_task(api: &EngineApiConfig, services: &NodeServices) -> EngineApiServerConfig {
+    EngineApiServerConfig {
+        listen: api.listen,
+        secret: api.secret,
+        allowed_hosts: api.virtual_hosts.clone(),
+        clock: Arc::new(unix_now_seconds),
+        call_sender: services.start_engine_api_task(),
+        git_commit: api.git_commit.clone(),
+    }
+}

@@ -1,0 +1,532 @@
+//! The task that takes raw transactions from clients. It decodes them and recovers their senders in
+//! batches, submits them to the leader, and responds once this member has applied them.
+//!
+//! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited
+//! concurrently. Only requests with blobs may be overtaken, because their proofs take up to
+//! seconds, and requests with a deadline, which first read the leader's clock. A batch whose leader
+//! was lost is sent again: admitting is idempotent, because the pool knows each transaction by its
+//! hash.
+//!
+//! All of this runs in one task, so that a lone transaction changes threads only where it has to.
+//!
+//! A transaction that is invalid under the rules of this node's head is refused only after the node
+//! has caught up with its leader: a hardfork or setting that it has not applied yet may allow the
+//! transaction.
+
+use crate::{
+    blocks::producer::BlockProducerHandle,
+    chain::ReplicatedChain,
+    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    peers::{PeerClient, TxAdmissionResultsFuture},
+    sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
+};
+use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
+use alloy_primitives::Bytes;
+use blockraft_api::{RequestDeadline, TxSubmission, TxSubmitError, TxSubmitResult};
+use blockraft_primitives::{
+    NodeId, Transaction, TxAdmissionBatch,
+    limits::{ADMISSION_BATCH_BYTES_MAX, ADMISSION_BATCH_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
+};
+use blockraft_raft::RaftStatus;
+use blockraft_replica::{
+    TxForwardingRetryState, TxSubmissionFailure, current_tx_admission_rules, minimum_admission_fee,
+};
+use blockraft_txpool::{LocalTxSubmissionRules, PoolError, TxAdmissionRules, TxBatchRefusal};
+use futures::{
+    future::{BoxFuture, FutureExt, join_all},
+    stream::{FuturesOrdered, FuturesUnordered, StreamExt},
+};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{Semaphore, mpsc, oneshot, watch},
+    time::{Instant, timeout_at},
+};
+
+/// Maximum number of transaction batches that are being decoded or wait to be submitted.
+const DECODING_BATCH_COUNT_MAX: usize = 8;
+/// Delay before a transaction batch is submitted again after a leader was lost.
+const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// How long a follower waits for an accepted transaction to be applied locally before it falls back
+/// to a read barrier at the leader.
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The task that validates clients' raw transactions and submits them to the leader.
+pub(crate) struct TransactionGateway {
+    pub(crate) chain: Arc<ReplicatedChain>,
+    pub(crate) node_id: NodeId,
+    pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    pub(crate) producer: BlockProducerHandle,
+    pub(crate) peers: PeerClient,
+    pub(crate) faults: ActiveReadinessFaults,
+    pub(crate) submission_rules: LocalTxSubmissionRules,
+    pub(crate) sender_recovery: Arc<SenderRecoveryService>,
+}
+
+/// Collects the admission results of the transactions that a client submitted together, and
+/// responds to the client when the last one has arrived.
+struct SubmissionResultCollector {
+    verdicts: Vec<Option<TxSubmitResult>>,
+    missing_count: usize,
+    response_sender: Option<oneshot::Sender<Vec<TxSubmitResult>>>,
+}
+
+/// Delivers the admission result of one transaction to its position in the submission's response.
+struct TransactionResponder {
+    collector: Arc<Mutex<SubmissionResultCollector>>,
+    index: usize,
+    /// The deadline of the submission, if it has one.
+    deadline: Option<RequestDeadline>,
+}
+
+impl TransactionResponder {
+    /// Creates one responder for each of a submission's `count` transactions. If one is dropped
+    /// without a verdict, the client's channel closes.
+    fn for_submission(
+        count: usize,
+        deadline: Option<RequestDeadline>,
+        response_sender: oneshot::Sender<Vec<TxSubmitResult>>,
+    ) -> impl Iterator<Item = Self> {
+        let verdicts = (0..count).map(|_| None).collect();
+        let collector = SubmissionResultCollector {
+            verdicts,
+            missing_count: count,
+            response_sender: Some(response_sender),
+        };
+        let collector = Arc::new(Mutex::new(collector));
+        (0..count).map(move |index| Self {
+            collector: collector.clone(),
+            index,
+            deadline: deadline.clone(),
+        })
+    }
+
+    fn send(self, verdict: TxSubmitResult) {
+        let mut collector = self.collector.lock();
+        collector.verdicts[self.index] = Some(verdict);
+        collector.missing_count -= 1;
+        if collector.missing_count > 0 {
+            return;
+        }
+        let verdicts = std::mem::take(&mut collector.verdicts).into_iter().flatten().collect();
+        if let Some(response_sender) = collector.response_sender.take() {
+            // The client may be gone; that changes nothing.
+            let _ = response_sender.send(verdicts);
+        }
+    }
+}
+
+/// Transactions that passed all stateless checks, each with its responder.
+#[derive(Default)]
+struct DecodedTransactionBatch {
+    transactions: Vec<Transaction>,
+    responders: Vec<TransactionResponder>,
+}
+
+impl DecodedTransactionBatch {
+    /// Returns the batch's deadline. The batch must come from [`split_into_entry_batches`], so that
+    /// all its transactions have the same one.
+    fn deadline(&self) -> Option<&RequestDeadline> {
+        self.responders.first()?.deadline.as_ref()
+    }
+}
+
+/// Raw transactions that are invalid at this node's head, and are validated again once the node has
+/// caught up with the leader.
+struct DeferredTransactionBatch {
+    rules: TxAdmissionRules,
+    transactions: Vec<(Bytes, PoolError, TransactionResponder)>,
+}
+
+impl TransactionGateway {
+    /// Handles clients' transaction submissions until their channel is closed.
+    pub(crate) async fn run(self, mut submissions: mpsc::Receiver<TxSubmission>) {
+        let blob_permits = Semaphore::new(1);
+        let mut decoding = FuturesOrdered::new();
+        let mut in_flight = FuturesUnordered::<BoxFuture<'_, ()>>::new();
+        let mut waiting = None;
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = in_flight.next() => {}
+                Some((decoded, deferred)) = decoding.next() => {
+                    for (part, first_attempt) in self.split_and_submit(decoded).await {
+                        in_flight.push(self.await_verdicts(part, first_attempt).boxed());
+                    }
+                    if let Some(deferred) = deferred {
+                        in_flight.push(self.revalidate_deferred(deferred).boxed());
+                    }
+                }
+                first = submissions.recv(), if waiting.is_none() => {
+                    let Some(first) = first else { return };
+                    waiting = Some(first);
+                    // Yield so that requests from other connections can join the batch.
+                    tokio::task::yield_now().await;
+                }
+                // Submissions that arrive while all cores are busy recovering senders are merged:
+                // one batch is faster than many.
+                permit = self.sender_recovery.acquire_core_permit(), if waiting.is_some() && decoding.len() < DECODING_BATCH_COUNT_MAX => {
+                    let Some(first) = waiting.take() else { continue };
+                    let mut batch = drain_queued_submissions(first, &mut submissions);
+                    metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
+                        .set(submissions.len() as f64);
+                    for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
+                        in_flight.push(self.admit_blob_submission(with_blobs, &blob_permits).boxed());
+                    }
+                    if !batch.is_empty() {
+                        decoding.push_back(self.decode_submissions(batch, permit));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Decodes and checks a batch of raw transactions, and responds to the transactions that are
+    /// permanently invalid.
+    async fn decode_submissions(
+        &self,
+        batch: Vec<TxSubmission>,
+        permit: CpuCorePermit,
+    ) -> (DecodedTransactionBatch, Option<DeferredTransactionBatch>) {
+        let rules = self.stateless_admission_rules();
+        let received = self.chain.timelines.now();
+        let raw = batch
+            .iter()
+            .flat_map(|submission| submission.raw_transactions.iter().cloned())
+            .collect();
+        let (results, recovered_by) =
+            self.sender_recovery.decode_and_recover(raw, rules.clone(), permit).await;
+        let (decoded, transactions) = refuse_invalid_transactions(batch, results);
+        self.chain.timelines.record_arrival(&decoded.transactions, received, recovered_by);
+        (
+            decoded,
+            (!transactions.is_empty()).then_some(DeferredTransactionBatch { rules, transactions }),
+        )
+    }
+
+    /// Admits a submission that carries blobs. Such submissions keep their order among themselves,
+    /// but do not delay others.
+    async fn admit_blob_submission(&self, submission: TxSubmission, blob_permits: &Semaphore) {
+        let permit = blob_permits.acquire().await;
+        let (decoded, deferred) = self.decode_submissions(vec![submission], None).await;
+        let submitted = self.split_and_submit(decoded).await;
+        drop(permit);
+        self.await_all_verdicts(submitted).await;
+        if let Some(deferred) = deferred {
+            self.revalidate_deferred(deferred).await;
+        }
+    }
+
+    /// Returns this node's rules for stateless transaction validation.
+    fn stateless_admission_rules(&self) -> TxAdmissionRules {
+        let mut rules = current_tx_admission_rules(&*self.chain);
+        rules.submission_rules = self.submission_rules;
+        rules.base_fee = minimum_admission_fee(&*self.chain);
+        rules
+    }
+
+    /// Catches up with the leader, then validates again the transactions that were invalid at this
+    /// node's head.
+    async fn revalidate_deferred(&self, deferred: DeferredTransactionBatch) {
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+        let is_current = self.peers.read_barrier(deadline).await.is_ok();
+        let rules = self.stateless_admission_rules();
+        let mut decoded = DecodedTransactionBatch::default();
+        let (raw, refused): (Vec<_>, Vec<_>) = deferred
+            .transactions
+            .into_iter()
+            .map(|(raw, error, responder)| (raw, (error, responder)))
+            .unzip();
+        let mut results: Vec<_> = Vec::new();
+        if rules != deferred.rules {
+            let permit = self.sender_recovery.acquire_core_permit().await;
+            (results, _) = self.sender_recovery.decode_and_recover(raw, rules, permit).await;
+        }
+        let mut results = results.into_iter();
+        for (error, responder) in refused {
+            match results.next().unwrap_or(Err(error)) {
+                Ok(tx) => {
+                    decoded.transactions.push(tx);
+                    decoded.responders.push(responder);
+                }
+                Err(error) if is_current => responder.send(Err(error.into())),
+                Err(_) => responder.send(Err(self.no_leader_error())),
+            }
+        }
+        self.await_all_verdicts(self.split_and_submit(decoded).await).await;
+    }
+
+    /// Returns whether this node is not a member of the cluster, so that waiting for a leader is
+    /// useless.
+    fn is_removed_from_cluster(&self) -> bool {
+        self.faults.contains(ReadinessFault::NotMember)
+    }
+
+    fn no_leader_error(&self) -> TxSubmitError {
+        let status = self.raft_status.borrow();
+        TxSubmitError::NoLeader {
+            term: status.term,
+            last_leader: status.leader,
+            retry_after_ms: 1000,
+        }
+    }
+
+    /// Splits a transaction batch into parts that each fit a log entry, and submits them to the
+    /// leader in order. Returns each part with its pending verdicts.
+    async fn split_and_submit(
+        &self,
+        mut decoded: DecodedTransactionBatch,
+    ) -> Vec<(DecodedTransactionBatch, TxAdmissionResultsFuture)> {
+        self.respond_to_known_transactions(&mut decoded);
+        let mut submitted = Vec::new();
+        for part in split_into_entry_batches(decoded) {
+            let first_attempt = self.submit_to_leader(&part).await;
+            submitted.push((part, first_attempt));
+        }
+        submitted
+    }
+
+    async fn await_all_verdicts(
+        &self,
+        submitted: Vec<(DecodedTransactionBatch, TxAdmissionResultsFuture)>,
+    ) {
+        join_all(
+            submitted
+                .into_iter()
+                .map(|(part, first_attempt)| self.await_verdicts(part, first_attempt)),
+        )
+        .await;
+    }
+
+    /// Responds to transactions that are already in the pool or the chain: resending one to any
+    /// member returns the same hash.
+    fn respond_to_known_transactions(&self, decoded: &mut DecodedTransactionBatch) {
+        let known = self.chain.are_pooled_or_included(&decoded.transactions);
+        if !known.contains(&true) {
+            return;
+        }
+        let all = std::mem::take(decoded);
+        for ((tx, responder), known) in all.transactions.into_iter().zip(all.responders).zip(known)
+        {
+            if known {
+                responder.send(Ok(*tx.tx_hash()));
+            } else {
+                decoded.transactions.push(tx);
+                decoded.responders.push(responder);
+            }
+        }
+    }
+
+    /// Sends the transaction batch to the leader that this node knows of, in the order of these
+    /// calls. The admission results arrive later.
+    async fn submit_to_leader(&self, part: &DecodedTransactionBatch) -> TxAdmissionResultsFuture {
+        let transactions = &part.transactions;
+        let deadline = part.deadline().cloned();
+        let leader = self.raft_status.borrow().leader.filter(|_| !self.is_removed_from_cluster());
+        let not_proposed =
+            || futures::future::ready(Err(TxBatchRefusal::NotLeader { leader })).boxed();
+        match leader {
+            None => not_proposed(),
+            Some(id) if id == self.node_id => {
+                let submitted = self.producer.submit_with_deadline(transactions.clone(), deadline);
+                let Some(verdicts) = submitted.await else {
+                    return not_proposed();
+                };
+                verdicts.map(|v| v.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown))).boxed()
+            }
+            Some(id) => {
+                metrics::counter!("blockraft_rpc_server_forwarded_total")
+                    .increment(transactions.len() as u64);
+                let batch = TxAdmissionBatch { transactions: transactions.clone() };
+                let mut pending = self.peers.submit_transactions(id, batch, deadline);
+                match (&mut pending).now_or_never() {
+                    Some(verdicts) => futures::future::ready(verdicts).boxed(),
+                    None => pending,
+                }
+            }
+        }
+    }
+
+    /// Waits for the leader's admission results for a transaction batch and responds to its
+    /// clients. If the leader is lost, the batch is submitted again until [`NO_LEADER_TIMEOUT_MS`]
+    /// has passed.
+    async fn await_verdicts(
+        &self,
+        part: DecodedTransactionBatch,
+        first_attempt: TxAdmissionResultsFuture,
+    ) {
+        let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+        let mut pending = first_attempt;
+        let mut forwarding = TxForwardingRetryState::default();
+        loop {
+            // A leader that has lost its majority may hold a batch for as long as that lasts.
+            let response = timeout_at(deadline, pending).await;
+            let response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
+            let is_expired = part.deadline().is_some_and(RequestDeadline::is_expired);
+            let is_late =
+                is_expired || Instant::now() >= deadline || self.is_removed_from_cluster();
+            if let Some(results) =
+                forwarding.on_response(&*self.chain, &part.transactions, response, is_late)
+            {
+                return self.respond(part, results, deadline).await;
+            }
+            tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
+            pending = self.submit_to_leader(&part).await;
+        }
+    }
+
+    /// Responds to the clients of a transaction batch. A hash is returned only once this member has
+    /// the transaction, because the client's next request asks for it, or for the nonce after it.
+    async fn respond(
+        &self,
+        part: DecodedTransactionBatch,
+        results: Vec<Result<(), TxSubmissionFailure>>,
+        deadline: Instant,
+    ) {
+        let mut accepted = Vec::new();
+        let mut responders = Vec::new();
+        for ((tx, responder), result) in
+            part.transactions.into_iter().zip(part.responders).zip(results)
+        {
+            let Err(failure) = result else {
+                accepted.push(tx);
+                responders.push(responder);
+                continue;
+            };
+            responder.send(Err(match failure {
+                TxSubmissionFailure::Refused(error) => error.into(),
+                TxSubmissionFailure::Busy => TxSubmitError::QueueFull,
+                TxSubmissionFailure::StateReadFailed => TxSubmitError::StateReadFailed,
+                TxSubmissionFailure::NoLeader => self.no_leader_error(),
+                TxSubmissionFailure::OutcomeUnknown => {
+                    TxSubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
+                }
+            }));
+        }
+        let is_applied = self.wait_until_applied(&accepted, deadline).await;
+        for (tx, responder) in accepted.iter().zip(responders) {
+            let hash = *tx.tx_hash();
+            responder.send(if is_applied {
+                Ok(hash)
+            } else {
+                Err(TxSubmitError::NotAppliedInTime { hash })
+            });
+        }
+    }
+
+    /// Waits until this member has applied the entries that admitted these transactions. Returns
+    /// `false` at the deadline.
+    async fn wait_until_applied(&self, mut accepted: &[Transaction], deadline: Instant) -> bool {
+        let mut applied_index = self.peers.applied_index.clone();
+        let barrier_at = deadline.min(Instant::now() + LOCAL_APPLY_TIMEOUT);
+        loop {
+            applied_index.mark_unchanged();
+            // The last transaction is usually in the latest entry, so the others are looked up only
+            // once it is known.
+            if let Some((last, before)) = accepted.split_last()
+                && self.chain.are_pooled_or_included(std::slice::from_ref(last)) == [true]
+            {
+                let missing =
+                    self.chain.are_pooled_or_included(before).iter().rposition(|known| !known);
+                accepted = &before[..missing.map_or(0, |at| at + 1)];
+            }
+            let Some(missing) = accepted.last() else { return true };
+            // A transaction that has left the pool may have left before this submission, and one
+            // that was admitted and removed within a snapshot leaves no trace. A read barrier at
+            // the leader settles both cases.
+            let has_left = self.chain.pool.read().removal_reason(missing.tx_hash()).is_some();
+            if has_left
+                || !matches!(timeout_at(barrier_at, applied_index.changed()).await, Ok(Ok(())))
+            {
+                return tokio::select! {
+                    barrier = self.peers.read_barrier(deadline) => barrier.is_ok(),
+                    () = self.wait_until_removed() => false,
+                };
+            }
+        }
+    }
+
+    /// Completes once this member knows of its removal, after which it receives no entries.
+    async fn wait_until_removed(&self) {
+        let mut faults = self.faults.subscribe();
+        // The wait cannot fail, because `self` holds the sender.
+        let _ = faults.wait_for(|all| all.contains_key(&ReadinessFault::NotMember)).await;
+    }
+}
+
+fn has_blobs(submission: &TxSubmission) -> bool {
+    submission.raw_transactions.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
+}
+
+/// Returns `first` and the submissions that are already queued behind it, up to about the size of a
+/// log entry.
+fn drain_queued_submissions(
+    first: TxSubmission,
+    queue: &mut mpsc::Receiver<TxSubmission>,
+) -> Vec<TxSubmission> {
+    let mut count = first.raw_transactions.len();
+    let mut batch = vec![first];
+    while count < ADMISSION_BATCH_TX_COUNT_MAX
+        && let Ok(next) = queue.try_recv()
+    {
+        count += next.raw_transactions.len();
+        batch.push(next);
+    }
+    batch
+}
+
+/// Responds to permanently invalid transactions. Returns the valid ones and, with their errors,
+/// those that may become valid after a later block.
+fn refuse_invalid_transactions(
+    batch: Vec<TxSubmission>,
+    results: TransactionDecodeResults,
+) -> (DecodedTransactionBatch, Vec<(Bytes, PoolError, TransactionResponder)>) {
+    let all =
+        batch.into_iter().flat_map(|TxSubmission { raw_transactions, deadline, result_sender }| {
+            let responders = TransactionResponder::for_submission(
+                raw_transactions.len(),
+                deadline,
+                result_sender,
+            );
+            raw_transactions.into_iter().zip(responders)
+        });
+    let mut decoded = DecodedTransactionBatch::default();
+    let mut deferred = Vec::new();
+    for ((raw_transactions, result_sender), result) in all.zip(results) {
+        match result {
+            Ok(tx) => {
+                decoded.transactions.push(tx);
+                decoded.responders.push(result_sender);
+            }
+            Err(error) if error.may_become_valid() => {
+                deferred.push((raw_transactions, error, result_sender))
+            }
+            Err(error) => result_sender.send(Err(error.into())),
+        }
+    }
+    (decoded, deferred)
+}
+
+/// Splits a batch into parts that each fit one `Admit` entry and whose transactions share a
+/// deadline.
+fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTransactionBatch> {
+    let mut parts: Vec<DecodedTransactionBatch> = Vec::new();
+    let mut bytes = 0;
+    for (tx, responder) in decoded.transactions.into_iter().zip(decoded.responders) {
+        let length = alloy_eips::Encodable2718::encode_2718_len(tx.inner());
+        let fits = parts.last().is_some_and(|part| {
+            bytes + length <= ADMISSION_BATCH_BYTES_MAX
+                && part.transactions.len() < ADMISSION_BATCH_TX_COUNT_MAX
+                && part.deadline() == responder.deadline.as_ref()
+        });
+        if !fits {
+            parts.push(DecodedTransactionBatch::default());
+            bytes = 0;
+        }
+        bytes += length;
+        let part = parts.last_mut().expect("one was pushed if there was none");
+        part.transactions.push(tx);
+        part.responders.push(responder);
+    }
+    parts
+}

@@ -1,0 +1,309 @@
+//! Performs the steps of a log entry on the trie, the pool and the store, and notifies
+//! subscribers.
+//!
+//! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
+//! step, so that the three are always at the same head.
+
+use super::{ReplicatedChain, state_divergence::FailedLogEntry, trie::TrieBlockUpdate};
+use crate::{clock::Stopwatch, error::NodeError, observe::pool_lock_timing::TimedLockGuard};
+use alloy_eips::BlockNumHash;
+use blockraft_api::HeadChange;
+use blockraft_primitives::{
+    AppliedLogPosition, LogEntry, RaftLogPosition, SealedBlock, StateMachineUpdate,
+};
+use blockraft_replica::{
+    AppendBlockStep, AppliedEntryResult, ChainEvent, LogEntryApplyStep, LogEntryRejection,
+    LogEntryStepEffects, NonBlockUpdateStep, PendingLogEntrySteps, TxPoolLockStage,
+    UnwindChainStep,
+};
+use std::sync::Arc;
+
+/// The event to publish and the entry's result, if any, after one step of applying a log entry has
+/// been stored.
+pub(super) type AppliedEntryStepOutput = (Option<ChainEvent>, Option<AppliedEntryResult>);
+
+impl ReplicatedChain {
+    /// Applies a log entry without application data: a new leader's blank entry, or a membership
+    /// change.
+    pub(crate) fn apply_blank_entry(&self, applied: AppliedLogPosition) {
+        self.store.apply(StateMachineUpdate::applied_position_only(applied));
+        self.record_chain_point();
+    }
+
+    /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry
+    /// must stop.
+    pub(crate) fn apply_log_entry(
+        &self,
+        position: RaftLogPosition,
+        bytes: &[u8],
+    ) -> Result<AppliedEntryResult, NodeError> {
+        let stopwatch = Stopwatch::start();
+        let index = position.index;
+        let result = self.run_transition(position, bytes);
+        stopwatch.record_stage("apply");
+        self.record_pool_metrics();
+        match &result {
+            Ok(result) => {
+                self.record_chain_point();
+                result.rejection().into_iter().for_each(|it| self.log_rejection(index, it))
+            }
+            Err(error) => {
+                self.divergence.report_if_wrong_state(error, Some(FailedLogEntry { index, bytes }))
+            }
+        }
+        result
+    }
+
+    fn run_transition(
+        &self,
+        position: RaftLogPosition,
+        bytes: &[u8],
+    ) -> Result<AppliedEntryResult, NodeError> {
+        let cached_entry = self.proposed_entries.take(bytes);
+        let is_local_proposal = cached_entry.is_some();
+        let mut transition = match cached_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
+            Ok(entry) => {
+                self.read_ahead.prefetch_for_entry(&entry);
+                // The timeline of a block includes the admission of its transactions, so that is
+                // recorded first.
+                if let LogEntry::InstantBlock(entry) = &entry {
+                    let transactions = entry.tx_batch.transactions.iter();
+                    self.timelines.record_admission(
+                        transactions,
+                        position.index,
+                        is_local_proposal,
+                    );
+                }
+                PendingLogEntrySteps::new(self, position, entry)?
+            }
+            Err(error) => PendingLogEntrySteps::for_undecodable_entry(position, error)?,
+        };
+        // Clients see a reorganization as one change, so its notifications wait for its last step.
+        let head_change = transition.is_reorg().then(|| self.store.begin_head_change());
+        let mut events = Vec::new();
+        let mut unwound_to = None;
+        let result = loop {
+            let step = transition.next_step(self)?;
+            let appends = matches!(
+                step,
+                LogEntryApplyStep::AppendBlock(_) | LogEntryApplyStep::RestoreBlock(_)
+            );
+            let unwinds =
+                matches!(step, LogEntryApplyStep::Unwind(_) | LogEntryApplyStep::ReplaceChain(_));
+            let (event, result) = self.run_step(position.index, step)?;
+            if unwinds {
+                let head = self.store.head_arc();
+                unwound_to = Some(BlockNumHash::new(head.number, head.hash()));
+            }
+            events.extend(event);
+            if head_change.is_none() {
+                events
+                    .drain(..)
+                    .for_each(|event| self.publish_event(event, position.index, is_local_proposal));
+            }
+            if appends {
+                self.trie.maintain_after_block()?;
+            }
+            if let Some(result) = result {
+                break result;
+            }
+        };
+        if let Some(finality) = transition.finality_hashes() {
+            self.finality.send_replace(finality);
+        }
+        drop(head_change);
+        if let Some(head) = unwound_to {
+            let removed = events.iter().find_map(|event| match event {
+                ChainEvent::BlocksRemoved(blocks) => Some(blocks.as_slice()),
+                _ => None,
+            });
+            self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
+        }
+        events
+            .into_iter()
+            .for_each(|event| self.publish_event(event, position.index, is_local_proposal));
+        Ok(result)
+    }
+
+    fn run_step(
+        &self,
+        index: u64,
+        step: LogEntryApplyStep,
+    ) -> Result<AppliedEntryStepOutput, NodeError> {
+        match step {
+            LogEntryApplyStep::Update(update) => return Ok(self.apply_update(*update)),
+            LogEntryApplyStep::AppendBlock(append) => return self.append_block(index, *append),
+            LogEntryApplyStep::RestoreBlock(restore) => {
+                let head = self.store.head_number();
+                let root = self.simulated_state_root(head, restore.diff(), &|| false)?;
+                return self.append_block(index, restore.with_state_root(root));
+            }
+            LogEntryApplyStep::Unwind(unwind) => return self.unwind_blocks(*unwind),
+            LogEntryApplyStep::ReplaceChain(restart) => return self.restart_from_genesis(*restart),
+            LogEntryApplyStep::StoreBaseValues(values) => {
+                if self.fork_backend().is_none_or(|base| base.matches_origin_tag(&values)) {
+                    self.store.add_fork_base_values(&values)?;
+                }
+            }
+            LogEntryApplyStep::SetFinality(finality) => self.store.set_finality(finality),
+            LogEntryApplyStep::StorePayload(payload) => {
+                self.submitted_payloads.lock().insert(*payload)
+            }
+            LogEntryApplyStep::StoreBuildRequest(build) => {
+                self.submitted_payloads.lock().insert_build_request(*build)
+            }
+        }
+        Ok((None, None))
+    }
+
+    pub(super) fn apply_update(&self, update: NonBlockUpdateStep) -> AppliedEntryStepOutput {
+        let mut pool = TimedLockGuard::new(self.pool.write(), TxPoolLockStage::Admit);
+        let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
+            update.apply(self, &mut pool);
+        self.store.apply(storage_changes);
+        (chain_event, entry_result)
+    }
+
+    fn append_block(
+        &self,
+        index: u64,
+        append: AppendBlockStep,
+    ) -> Result<AppliedEntryStepOutput, NodeError> {
+        let hash = append.hash();
+        let header = append.header();
+        let diff = append.diff();
+        self.read_ahead.prefetch_changed_keys(diff);
+        let committed = self.timelines.record_commit(index, diff);
+        let trie = match self.trie.apply_block(TrieBlockUpdate { hash, header, diff }) {
+            // The trie has verified the parent's root. The block's builder has applied it without
+            // this check, and is repaired once the members have compared their chains.
+            Err(error @ NodeError::StateRootMismatch { number, got, .. })
+                if number == header.number =>
+            {
+                return append
+                    .reject_for_state_root(self, got)?
+                    .map(|rejection| self.apply_update(rejection))
+                    .ok_or(error);
+            }
+            trie => trie?,
+        };
+        let mut pool = TimedLockGuard::new(self.pool.write(), TxPoolLockStage::IncludeBlock);
+        let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
+            append.apply(self, &mut pool);
+        let block = storage_changes.block.as_ref().expect("the step appends a block").block.clone();
+        self.store.apply(storage_changes);
+        drop((pool, trie));
+        self.timelines.record_applied(&block, committed);
+        self.submitted_payloads.lock().prune(block.number());
+        record_block_metrics(&block);
+        Ok((chain_event, entry_result))
+    }
+
+    /// Unwinds the chain. If this member has pruned the target's state, it fails before it changes
+    /// anything.
+    fn unwind_blocks(&self, unwind: UnwindChainStep) -> Result<AppliedEntryStepOutput, NodeError> {
+        let from = self.store.head_number();
+        let to = unwind.target_header.number;
+        let _hold = (to < from).then(|| self.store.suspend_pruning());
+        self.store.state_view_with_edits(to, None)?;
+        if self.store.settings().is_following_upstream() {
+            tracing::info!(
+                from,
+                to,
+                "unwinding blocks after a reorganisation of the followed chain"
+            );
+            metrics::counter!("blockraft_follow_reorgs_total").increment(1);
+        } else if !self.store.settings().is_development_in_replicated_state() {
+            tracing::info!(from, to, "unwinding blocks at the request of the consensus client");
+            metrics::counter!("blockraft_engine_unwound_blocks_total").increment(from - to);
+        }
+        let mut trie = self.trie.lock();
+        let is_trie_unwound = self.trie.unwind(&mut trie, &unwind.target_header)?;
+        let mut pool = self.pool.write();
+        let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
+            unwind.apply(self, &mut pool)?;
+        if to < from {
+            self.store.unwind(to, storage_changes)?
+        } else {
+            self.store.apply(storage_changes)
+        }
+        drop(pool);
+        if !is_trie_unwound {
+            self.trie.reopen(&mut trie)?;
+        }
+        Ok((chain_event, entry_result))
+    }
+
+    /// Notifies subscribers of an event of the entry at `index`. A message without subscribers is
+    /// dropped.
+    fn publish_event(&self, event: ChainEvent, index: u64, is_local_proposal: bool) {
+        match event {
+            ChainEvent::TransactionsAdmitted { entered, executable } => {
+                self.timelines.record_admission(entered.iter(), index, is_local_proposal);
+                if self.pending_transactions.receiver_count() > 0 && !executable.is_empty() {
+                    let _ = self.pending_transactions.send(executable.into());
+                }
+            }
+            ChainEvent::TransactionsEvicted(changes) => {
+                tracing::warn!(
+                    changes,
+                    "evicting transactions because the transaction pool is nearly full; check for \
+                     senders with nonce gaps or reduce the load"
+                );
+            }
+            ChainEvent::BlockAdded(block) => self.publish_block(block, index),
+            ChainEvent::InstantBlockAdded(block) => {
+                if self.pending_transactions.receiver_count() > 0 {
+                    let _ = self.pending_transactions.send(block.transactions.as_slice().into());
+                }
+                self.publish_block(block, index);
+            }
+            ChainEvent::BlocksRemoved(mut blocks) => {
+                // One message carries all blocks with logs, so that a deep unwind cannot overrun
+                // the channel.
+                blocks.retain(|block| !block.header.logs_bloom.is_zero());
+                if !blocks.is_empty() {
+                    let _ = self.head_changes.send(HeadChange::BlocksUnwound(blocks.into()));
+                }
+            }
+            ChainEvent::SettingsChanged(content) => self.log_settings_change(&content),
+        }
+    }
+
+    fn publish_block(&self, block: Arc<SealedBlock>, index: u64) {
+        self.head_history.record_block(index, &block);
+        let _ = self.head_changes.send(HeadChange::BlockAdded(block));
+    }
+
+    fn log_rejection(&self, index: u64, rejection: &LogEntryRejection) {
+        let head = self.store.head_number();
+        match rejection {
+            LogEntryRejection::StaleBlock | LogEntryRejection::HeadChanged => {
+                tracing::debug!(index, head, "{rejection}")
+            }
+            LogEntryRejection::ParentNotHead
+            | LogEntryRejection::WrongBlockSource
+            | LogEntryRejection::InvalidSettings(_) => {
+                tracing::warn!(index, head, "{rejection}");
+            }
+            LogEntryRejection::Malformed(_) => tracing::error!(index, head, "{rejection}"),
+            LogEntryRejection::InvalidBlock { proposer, .. } => {
+                let builder = proposer.map(|proposer| proposer.member_number);
+                tracing::error!(index, number = head + 1, builder, "{rejection}");
+            }
+        }
+    }
+
+    fn record_pool_metrics(&self) {
+        let (pending, queued) = self.pool.read().executable_and_queued_counts();
+        metrics::gauge!("blockraft_txpool_pending_transactions").set(pending as f64);
+        metrics::gauge!("blockraft_txpool_queued_transactions").set(queued as f64);
+    }
+}
+
+fn record_block_metrics(block: &SealedBlock) {
+    metrics::gauge!("blockraft_block_height").set(block.number() as f64);
+    metrics::gauge!("blockraft_block_gas_used").set(block.header.gas_used as f64);
+    metrics::counter!("blockraft_block_txs_total").increment(block.transactions.len() as u64);
+    metrics::counter!("blockraft_block_gas_used_total").increment(block.header.gas_used);
+}

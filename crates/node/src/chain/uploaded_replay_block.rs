@@ -1,0 +1,55 @@
+//! A block of another chain that a client has uploaded for a replay, and its measurements.
+
+use alloy_consensus::Header;
+use alloy_eips::eip4895::Withdrawal;
+use alloy_primitives::{B256, keccak256};
+use blockraft_api::BlockReplayInput;
+use blockraft_primitives::{
+    ChainSpec, ClusterGenesis, MemoryState, ReplicatedSettings, StoredClusterSettings, Transaction,
+    decode_stored_transactions,
+};
+use blockraft_scheduler::BlockExecutionFeedback;
+use std::{error::Error, sync::Arc};
+
+/// A decoded [`BlockReplayInput`]: another chain's block, with the rules and the state that it
+/// needs.
+#[derive(Debug)]
+pub(crate) struct StagedReplayBlock {
+    pub(super) upload_hash: B256,
+    pub(super) spec: Arc<ChainSpec>,
+    pub(super) state: MemoryState,
+    pub(super) header: Arc<Header>,
+    pub(super) transactions: Vec<Transaction>,
+    pub(super) withdrawals: Vec<Withdrawal>,
+}
+
+/// The measurements of the last replayed block. The planner gets them only when another block
+/// follows, so that repetitions are not planned with knowledge of their own results.
+#[derive(Debug)]
+pub(super) struct DeferredReplayMeasurements {
+    pub(super) upload_hash: B256,
+    pub(super) transactions: Vec<Transaction>,
+    pub(super) feedback: BlockExecutionFeedback,
+}
+
+impl StagedReplayBlock {
+    pub(super) fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>> {
+        let block: BlockReplayInput = alloy_rlp::decode_exact(rlp)?;
+        let genesis = ClusterGenesis::from_file(&block.genesis[..])?;
+        let mut record = StoredClusterSettings::default();
+        if let Some(variant) = &block.variant {
+            record.foreign.set_variant(0, serde_json::from_slice(variant)?);
+        }
+        let mut state = MemoryState::default();
+        state.apply(&block.state);
+        state.block_hashes.extend((0..block.header.number).rev().zip(block.block_hashes));
+        Ok(Self {
+            upload_hash: keccak256(rlp),
+            spec: ReplicatedSettings::new(&genesis, record)?.spec().clone(),
+            state,
+            header: Arc::new(block.header),
+            transactions: decode_stored_transactions(&mut &block.transactions[..])?,
+            withdrawals: block.withdrawals,
+        })
+    }
+}

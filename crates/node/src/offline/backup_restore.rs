@@ -1,0 +1,180 @@
+//! Restores a data directory from a backup, as the first member of a new cluster.
+
+use crate::{
+    NodeError,
+    chain::trie,
+    membership::{
+        bootstrap::assign_new_raft_id,
+        split_brain::{advance_mark_if_unused, current_usage_mark},
+    },
+};
+use alloy_consensus::Transaction as _;
+use blockraft_membership::ClientActivityCounters;
+use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_raft::{MemberAddresses, applied_cluster_members, force_single_member_cluster};
+use blockraft_storage::{
+    MarkerFile, NodeIdentity, StagingDataDir, StorageError, Store, datadir_has_chain,
+    state_transfer::{
+        StateTransferProgress,
+        backup::{BackupReader, ensure_same_chain_rules},
+    },
+};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
+
+/// The number of newest blocks that are searched for a chain id, if a backup has no genesis.
+const CHAIN_ID_BLOCK_COUNT_MAX: usize = 10_000;
+
+/// A record of the backup that a chain was restored from. It is stored in
+/// [`MarkerFile::RestoredBackup`], because Raft replaces the backup's membership as soon as it
+/// runs.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RestoredChainMarker {
+    /// The Raft id of the restored member.
+    node_id: NodeId,
+    /// The members of the cluster that the backup was taken in.
+    pub(crate) members: BTreeMap<NodeId, MemberAddresses>,
+    pub(crate) usage: ClientActivityCounters,
+}
+
+/// The result of restoring a data directory from a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupRestoreReport {
+    /// The restored blocks, which begin with the genesis block if none is missing.
+    pub blocks: RangeInclusive<u64>,
+    /// Whether an earlier call had already put the backup in place.
+    pub was_already_restored: bool,
+}
+
+/// The record of a restore that has begun to replace the directory's content. It outlives the
+/// restore.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct BackupRestoreIntent {
+    node_id: NodeId,
+    member: MemberAddresses,
+    /// The end of the log, which moves when a node runs on the directory.
+    last_log_index: Option<u64>,
+}
+
+impl RestoredChainMarker {
+    /// Returns the marker if the chain was restored from a backup and no client has used it since.
+    /// Deletes an outdated marker.
+    pub(crate) fn load(datadir: &Path, store: &Store) -> Result<Option<Self>, StorageError> {
+        let current = Self::from_store(store)?;
+        if !current.members.is_empty() && !current.members.contains_key(&current.node_id) {
+            // Raft has not run yet. Earlier releases wrote no marker.
+            return Ok(Some(current));
+        }
+        let Some(stored) = MarkerFile::RestoredBackup.read::<Self>(datadir) else {
+            return Ok(None);
+        };
+        match advance_mark_if_unused(stored.usage, store)
+            .filter(|_| stored.node_id == current.node_id)
+        {
+            Some(usage) => Ok(Some(Self { usage, ..stored })),
+            None => MarkerFile::RestoredBackup.remove(datadir).map(|()| None),
+        }
+    }
+
+    fn from_store(store: &Store) -> Result<Self, StorageError> {
+        let node_id = store.identity().node_id;
+        let members = applied_cluster_members(&store.applied_position())?;
+        Ok(Self { node_id, members, usage: current_usage_mark(store) })
+    }
+}
+
+impl BackupRestoreIntent {
+    fn from_store(store: &Store, member: MemberAddresses) -> Result<Self, StorageError> {
+        let last_log_index = store.raft_log().bounds()?.last;
+        Ok(Self { node_id: store.identity().node_id, member, last_log_index })
+    }
+}
+
+/// Creates a data directory from a backup, for the only member of a new cluster. The call can
+/// be repeated until a node has run on the directory.
+///
+/// # Errors
+/// The directory holds a chain already, or the backup is damaged or does not match `genesis`.
+/// Nothing has changed then, and no new directory is left behind.
+pub fn restore_from_backup(
+    datadir: &Path,
+    genesis: &ClusterGenesis,
+    identity: &NodeIdentity,
+    backup: BackupReader,
+    member: MemberAddresses,
+    progress: &mut dyn FnMut(StateTransferProgress),
+) -> Result<BackupRestoreReport, NodeError> {
+    let has_rules = backup
+        .genesis()
+        .map(|backup_genesis| ensure_same_chain_rules(backup_genesis, genesis))
+        .transpose()?
+        .is_some();
+    if datadir_has_chain(datadir) {
+        // A directory that was initialised for this restore and never used may be replaced.
+        blockraft_storage::init_datadir(datadir, genesis, identity)?;
+        let store = Store::open(datadir)?;
+        let intent = BackupRestoreIntent::from_store(&store, member.clone())?;
+        if MarkerFile::CommandIntent.read(datadir) == Some(intent) {
+            // Backups with one head may differ in the pool or the settings.
+            let verified = backup.verify(Some(genesis), progress)?;
+            if verified.head.1 != store.head().hash()
+                || verified.applied_position != store.applied_position().position
+            {
+                return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
+            }
+            blockraft_storage::sync_dir(datadir)?;
+            let blocks = store.first_available_block()?..=store.head_number();
+            return Ok(BackupRestoreReport { blocks, was_already_restored: true });
+        }
+        if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
+            return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
+        }
+    }
+    let staging = StagingDataDir::create(datadir, genesis, identity)?;
+    let blocks = {
+        let mut store = Store::open(staging.path())?;
+        assign_new_raft_id(&mut store)?;
+        let staged = store.stage_backup(backup, progress)?;
+        if !has_rules {
+            verify_chain_id(staged.store())?;
+        }
+        trie::build_trie_table(staged.store())?;
+        let applied = staged.store().applied_position();
+        store.install_generation(staged)?;
+        force_single_member_cluster(
+            &store.raft_log(),
+            &applied,
+            store.identity().node_id,
+            member.clone(),
+        )?;
+        MarkerFile::RestoredBackup.write(datadir, &RestoredChainMarker::from_store(&store)?)?;
+        MarkerFile::CommandIntent
+            .write(datadir, &BackupRestoreIntent::from_store(&store, member)?)?;
+        store.first_available_block()?..=store.head_number()
+    };
+    staging.install()?;
+    Ok(BackupRestoreReport { blocks, was_already_restored: false })
+}
+
+/// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier
+/// release has no other record of it. A development chain may have changed its id.
+fn verify_chain_id(store: &Store) -> Result<(), StorageError> {
+    let genesis = store.genesis();
+    if genesis.options.development {
+        return Ok(());
+    }
+    for number in
+        (store.first_available_block()?..=store.head_number()).rev().take(CHAIN_ID_BLOCK_COUNT_MAX)
+    {
+        let Some(block) = store.block(number)? else { continue };
+        let Some(got) = block.transactions.iter().find_map(|tx| tx.chain_id()) else { continue };
+        if got == genesis.spec.chain_id {
+            break;
+        }
+        let differences = format!("config.chainId: {got}, not {}", genesis.spec.chain_id);
+        return Err(StorageError::BackupRulesMismatch { differences });
+    }
+    Ok(())
+}

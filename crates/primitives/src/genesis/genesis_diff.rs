@@ -1,0 +1,107 @@
+//! Compares two genesis files key by key.
+
+use super::ClusterGenesis;
+use crate::chain_spec::json_safe_config;
+use alloy_genesis::Genesis;
+use serde_json::Value;
+use std::fmt;
+
+/// A key whose value differs between two genesis files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GenesisDifference {
+    /// The key's full path, such as `config.chainId`.
+    pub key: String,
+    /// The key's value in the first genesis file, or `None` if it is absent.
+    pub first_value: Option<String>,
+    /// The key's value in the second genesis file, or `None` if it is absent.
+    pub second_value: Option<String>,
+}
+
+impl fmt::Display for GenesisDifference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let display =
+            |value: &Option<String>| value.clone().unwrap_or_else(|| "nothing".to_owned());
+        write!(
+            f,
+            "{}: {}, not {}",
+            self.key,
+            display(&self.first_value),
+            display(&self.second_value)
+        )
+    }
+}
+
+impl ClusterGenesis {
+    /// Returns the keys in which this genesis differs from `other`, excluding accounts, in key
+    /// order.
+    pub fn differences(&self, other: &Self) -> Vec<GenesisDifference> {
+        let json = |genesis: &Self| {
+            let genesis = Genesis {
+                config: json_safe_config(&genesis.genesis.config),
+                ..genesis.genesis.clone()
+            };
+            let mut genesis = serde_json::to_value(genesis).expect("plain data");
+            if let Some(config) = genesis.get_mut("config").and_then(Value::as_object_mut) {
+                config.remove("blockraft");
+            }
+            genesis
+        };
+        let mut differences = Vec::new();
+        collect_differences("", Some(&json(self)), Some(&json(other)), &mut differences);
+        let options = |genesis: &Self| serde_json::to_value(&genesis.options).expect("plain data");
+        let first = options(self);
+        let second = options(other);
+        collect_differences("config.blockraft", Some(&first), Some(&second), &mut differences);
+        differences
+    }
+
+    /// Returns the genesis accounts that differ from those of `other`.
+    pub fn account_differences(&self, other: &Self) -> impl Iterator<Item = GenesisDifference> {
+        (0..=u8::MAX).flat_map(|partition| {
+            let [first, second] = [&self.accounts, &other.accounts].map(|all| {
+                serde_json::to_value(all.accounts_in_partition(partition)).expect("plain data")
+            });
+            let mut differences = Vec::new();
+            collect_differences("alloc", Some(&first), Some(&second), &mut differences);
+            differences
+        })
+    }
+}
+
+/// Formats a JSON value for a message. A long array, such as an allowlist, is summarized.
+fn format_json_value(value: &Value) -> String {
+    const SHOWN_COUNT_MAX: usize = 8;
+    match value {
+        Value::Array(items) if items.len() > SHOWN_COUNT_MAX => {
+            format!("[{}, and {} more]", items[0], items.len() - 1)
+        }
+        value => value.to_string(),
+    }
+}
+
+fn collect_differences(
+    path: &str,
+    first: Option<&Value>,
+    second: Option<&Value>,
+    out: &mut Vec<GenesisDifference>,
+) {
+    if first == second {
+        return;
+    }
+    match (first, second) {
+        (Some(Value::Object(a)), Some(Value::Object(b))) if !path.starts_with("alloc.") => {
+            let mut keys: Vec<_> = a.keys().chain(b.keys()).collect();
+            keys.sort_unstable();
+            keys.dedup();
+            for key in keys {
+                let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+                collect_differences(&path, a.get(key), b.get(key), out);
+            }
+        }
+        _ => out.push(GenesisDifference {
+            key: path.to_owned(),
+            first_value: first.map(format_json_value),
+            second_value: second.map(format_json_value),
+        }),
+    }
+}

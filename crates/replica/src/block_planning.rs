@@ -1,0 +1,418 @@
+//! Plans a leader's next block, and turns the executed block into a log entry.
+//!
+//! The caller creates a [`BlockBuildPlan`], executes its candidates, completes the diff, computes
+//! the state root and seals the block. It repeats this with a smaller [`TxSelectionLimit`] while
+//! [`BlockSizeLimits::reduced_selection_limit`] returns one.
+
+mod automine_block;
+
+use crate::{
+    BlockProposer, ChainView, DevChainTip, LocalBlockOptions, NextBlockOptions, ReplicaError,
+    TxPoolLockStage, UnappliedBlock,
+    chain_view::{applied_index_or_zero, to_stored_diff},
+    cluster_block_attributes, unapplied_blocks_above_head,
+};
+use alloy_consensus::{Header, Sealed, Transaction as _};
+use alloy_primitives::{B256, Bytes};
+use blockraft_execution::{BlockAttributes, BlockBuildInput, BuiltBlock, next_block_header};
+use blockraft_primitives::{
+    BlockLogEntry, DevelopmentControls, DroppedTransaction, PoolAdmissionId, Receipt,
+    ReplicatedSettings, StateDiff, StateReadError, StateReader, Transaction, TransactionDropReason,
+    encode_state_diff,
+    limits::{
+        BLOCK_ENTRY_BYTES_MAX, BLOCK_EVENT_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX,
+        RPC_BLOCK_RESPONSE_BYTES_MAX,
+    },
+    undo_empty_account_clearing, without_blob_sidecar,
+};
+use blockraft_txpool::{CandidateTxOrder, InFlightNonces, TxAdmissionRules};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+/// A leader's request to build a block.
+#[derive(Clone, Debug)]
+pub struct BlockBuildRequest {
+    /// The hash of the head, or of the last of `unapplied_blocks`.
+    pub parent_hash: B256,
+    /// The block's timestamp, unless test RPC methods control the chain's clock.
+    pub timestamp: u64,
+    /// The leader's clock, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// The leader and its term, which the block's extra data records.
+    pub proposer: BlockProposer,
+    /// The block options from the leader's command-line flags.
+    pub local_options: LocalBlockOptions,
+    /// The blocks that were proposed and not applied when the request was made, oldest first.
+    pub unapplied_blocks: Vec<Arc<UnappliedBlock>>,
+    /// The sender nonces that the unapplied blocks use.
+    pub in_flight_nonces: Arc<InFlightNonces>,
+    /// The execution time after which no further candidate transaction starts. `None` fills the
+    /// block regardless of time.
+    pub execution_time_max: Option<Duration>,
+    /// The log index of the last test RPC command (such as `anvil_*`) that the leader had seen.
+    pub last_dev_command_index: u64,
+    /// The transactions of an instant block, which are not in the pool. See
+    /// [`BlockBuildPlan::select_instant_batch`].
+    pub instant_mining_batch: Option<Vec<Transaction>>,
+}
+
+impl BlockBuildRequest {
+    /// Returns whether a test RPC method (such as `anvil_*`) has changed the chain since this
+    /// request was made. The build is then expected to fail.
+    pub fn is_superseded(&self, tip: &DevChainTip) -> bool {
+        // Restoring a saved state moves the head before its last step records the command's index.
+        tip.last_command_log_index != self.last_dev_command_index
+            || (self.unapplied_blocks.is_empty() && tip.header.hash() != self.parent_hash)
+    }
+}
+
+/// The limit on the transactions that one build attempt selects from the pool.
+#[derive(Clone, Copy, Debug)]
+pub enum TxSelectionLimit {
+    /// At most this number of transactions.
+    First(usize),
+    /// Select no transactions, and drop the given one from the pool, which exceeds the limits even
+    /// when it is alone in a block.
+    Without(PoolAdmissionId),
+}
+
+impl TxSelectionLimit {
+    /// The limit of the first build attempt, which allows a full block.
+    pub const FULL_BLOCK: Self = Self::First(BLOCK_TX_COUNT_MAX);
+}
+
+/// A built block that is ready to be proposed.
+#[derive(Debug)]
+pub struct BlockProposal {
+    /// The block in the form on which the next block is built.
+    pub block: Arc<UnappliedBlock>,
+    /// The encoded log entry.
+    pub encoded_entry: Bytes,
+    /// The decoded log entry.
+    pub block_entry: Box<BlockLogEntry>,
+    /// Whether the block neither removes a transaction from the pool nor brings a waiting one
+    /// closer to inclusion.
+    pub is_empty: bool,
+}
+
+/// The inputs of a new block, read from the chain at one log index.
+#[derive(Debug)]
+pub struct BlockBuildPlan<'a> {
+    /// The number of the head. The block executes on its state and the changes of
+    /// `unapplied_blocks`.
+    pub head_number: u64,
+    /// The blocks between the head and the new block, oldest first.
+    pub unapplied_blocks: &'a [Arc<UnappliedBlock>],
+    /// The index of the last entry that was applied when the candidates were selected.
+    pub applied_log_index: u64,
+    settings: Arc<ReplicatedSettings>,
+    parent: Sealed<Header>,
+    attributes: BlockAttributes,
+    overrides: DevelopmentBlockOverrides,
+    /// The pool's sequence number of each candidate transaction.
+    admission_ids: Vec<PoolAdmissionId>,
+    candidates: Vec<Transaction>,
+    /// Transactions that the block drops without executing them.
+    dropped: Vec<(PoolAdmissionId, Transaction, TransactionDropReason)>,
+    /// Whether a pooled transaction waits only for a lower base fee.
+    waits_for_base_fee: bool,
+}
+
+impl<'a> BlockBuildPlan<'a> {
+    /// Plans a new block: selects its candidate transactions from the pool, and its header
+    /// attributes.
+    pub fn new(
+        chain: &impl ChainView,
+        request: &'a BlockBuildRequest,
+        cut: TxSelectionLimit,
+    ) -> Result<Self, ReplicaError> {
+        let pool = chain.pool_for_stage(TxPoolLockStage::SelectCandidates);
+        let head = chain.head();
+        let settings = chain.settings();
+        let applied_log_index = applied_index_or_zero(chain);
+        let unapplied_blocks =
+            unapplied_blocks_above_head(&request.unapplied_blocks, &head, request.parent_hash)?;
+        let parent = unapplied_blocks.last().map_or(&*head, |block| &block.header).clone();
+        let overrides = DevelopmentBlockOverrides::new(chain, head.number, unapplied_blocks.len());
+        let attributes = overrides.attributes(chain, request, &parent);
+        let spec = settings.spec();
+        let in_flight = &*request.in_flight_nonces;
+        let base_fee =
+            next_block_header(spec, &parent, &attributes).base_fee_per_gas.unwrap_or(0).into();
+        let (count_max, too_large) = match cut {
+            TxSelectionLimit::First(count) => (count, None),
+            TxSelectionLimit::Without(id) => (
+                0,
+                pool.get_by_admission_id(id)
+                    .map(|tx| (id, tx.clone(), TransactionDropReason::Poison)),
+            ),
+        };
+        let priority = CandidateTxOrder::for_chain(spec, &overrides.controls);
+        let gas_max = attributes.gas_limit.max(parent.gas_limit);
+        let selected =
+            pool.candidates_after_in_flight(in_flight, priority, base_fee, count_max, gas_max);
+        let waits_for_base_fee = pool.waits_for_base_fee(in_flight, base_fee);
+        let new_hardfork_rules =
+            TxAdmissionRules::for_new_hardfork(spec, &parent, attributes.timestamp);
+        let outdated = new_hardfork_rules
+            .map_or_else(Vec::new, |rules| pool.invalidated_by_hardfork(in_flight, &rules));
+        drop(pool);
+        let outdated =
+            outdated.into_iter().map(|(id, tx)| (id, tx, TransactionDropReason::Invalid));
+        let strip_sidecar =
+            |tx: Transaction| if tx.is_eip4844() { without_blob_sidecar(&tx) } else { tx };
+        let (admission_ids, candidates) =
+            selected.into_iter().map(|(id, tx)| (id, strip_sidecar(tx))).unzip();
+        Ok(Self {
+            head_number: head.number,
+            unapplied_blocks,
+            applied_log_index,
+            settings,
+            parent,
+            attributes,
+            overrides,
+            admission_ids,
+            candidates,
+            dropped: too_large.into_iter().chain(outdated).collect(),
+            waits_for_base_fee,
+        })
+    }
+
+    /// Returns the chain spec, parent, attributes and candidates for executing the block.
+    pub fn execution_input(&self) -> BlockBuildInput<'_> {
+        let Self { settings, parent, attributes, candidates: candidate_transactions, .. } = self;
+        BlockBuildInput { spec: settings.spec(), parent, attributes, candidate_transactions }
+    }
+
+    /// Returns the pool's sequence number of each candidate transaction.
+    pub fn admission_ids(&self) -> &[PoolAdmissionId] {
+        &self.admission_ids
+    }
+
+    /// Returns whether test RPC methods have overridden anything in the block but its timestamp.
+    /// Other members cannot execute such a block.
+    pub fn has_overrides(&self) -> bool {
+        self.overrides.edits.is_some() || !self.overrides.controls.has_no_header_overrides()
+    }
+
+    /// Removes candidate transactions from the planned block before execution. With a `reason` the
+    /// block drops them; otherwise they stay in the pool.
+    pub fn exclude_candidates(
+        &mut self,
+        is_excluded: impl Fn(&Transaction) -> bool,
+        reason: Option<TransactionDropReason>,
+    ) {
+        let all = self.admission_ids.drain(..).zip(self.candidates.drain(..));
+        let (excluded, kept): (Vec<_>, Vec<_>) = all.partition(|(_, tx)| is_excluded(tx));
+        (self.admission_ids, self.candidates) = kept.into_iter().unzip();
+        self.dropped.extend(excluded.into_iter().filter_map(|(id, tx)| Some((id, tx, reason?))));
+    }
+
+    /// Returns the block's whole diff as the chain stores it: the edits of test methods, then the
+    /// `executed` changes on `state`.
+    pub fn diff_with_dev_edits(
+        &self,
+        chain: &impl ChainView,
+        mut executed: StateDiff,
+        state: &impl StateReader,
+    ) -> Result<StateDiff, StateReadError> {
+        if self.settings.spec().rules().keeps_empty_accounts {
+            undo_empty_account_clearing(&mut executed, state)?;
+        }
+        let diff = match &self.overrides.edits {
+            Some(edits) => edits.merged_with_later(&executed),
+            None => executed,
+        };
+        to_stored_diff(chain, diff, state)
+    }
+
+    /// Encodes the log entry of an executed block. Its diff must be complete, and `state_root` the
+    /// root after it.
+    pub fn seal(self, built: BuiltBlock, state_root: B256) -> BlockProposal {
+        let BuiltBlock {
+            mut header, included_indices, transactions, receipts, access_list, ..
+        } = built;
+        header.state_root = state_root;
+        let failed = built.dropped_transactions.iter();
+        let failed =
+            failed.map(|&(at, reason)| (self.admission_ids[at], &self.candidates[at], reason));
+        let planned =
+            self.dropped.iter().map(|(admission_id, tx, reason)| (*admission_id, tx, *reason));
+        let mut seen = BTreeSet::new();
+        let (dropped, dropped_transactions): (Vec<_>, Vec<_>) = failed
+            .chain(planned)
+            .filter(|(admission_id, ..)| seen.insert(*admission_id))
+            .map(|(admission_id, tx, reason)| {
+                (DroppedTransaction { admission_id, reason }, tx.clone())
+            })
+            .unzip();
+        let is_empty = included_indices.is_empty()
+            && dropped.is_empty()
+            && !self.helps_waiting_transaction(&header);
+        let diff = Arc::new(built.diff);
+        let block = Arc::new(UnappliedBlock {
+            header: Sealed::new(header.clone()),
+            transactions,
+            dropped_transactions,
+            diff: diff.clone(),
+            diff_index: OnceLock::new(),
+        });
+        let block_entry = Box::new(BlockLogEntry {
+            header,
+            transactions: included_indices.iter().map(|at| self.admission_ids[*at]).collect(),
+            dropped_transactions: dropped,
+            receipts,
+            diff,
+            pool_log_index: self.applied_log_index,
+            legacy_subtrie_roots: Bytes::new(),
+            access_list,
+        });
+        BlockProposal { block, encoded_entry: block_entry.encode_entry(), block_entry, is_empty }
+    }
+
+    /// Returns whether an empty block brings a waiting transaction closer to inclusion. Fees and
+    /// the gas limit change only with blocks, so a chain without empty blocks would keep such a
+    /// transaction waiting forever.
+    fn helps_waiting_transaction(&self, header: &Header) -> bool {
+        let spec = self.settings.spec();
+        if !spec.rules().mines_empty_blocks_for_waiting_txs {
+            return false;
+        }
+        let parent = Sealed::new_unchecked(header.clone(), B256::ZERO);
+        let next = next_block_header(spec, &parent, &self.attributes);
+        let base_fee_falls = next.base_fee_per_gas < header.base_fee_per_gas;
+        let blob_fee = spec.blob_params(header.timestamp).and_then(|blobs| header.blob_fee(blobs));
+        // A high base fee keeps the blob fee from falling (EIP-7918).
+        let blob_fee_falls = next.excess_blob_gas < header.excess_blob_gas || base_fee_falls;
+        let is_helped = |tx: &Transaction| {
+            (blob_fee_falls && tx.max_fee_per_blob_gas().is_some_and(|cap| Some(cap) < blob_fee))
+                || (next.gas_limit > header.gas_limit && tx.gas_limit() > header.gas_limit)
+        };
+        (base_fee_falls && self.waits_for_base_fee) || self.candidates.iter().any(is_helped)
+    }
+}
+
+/// The overrides that test RPC methods (such as `anvil_*`) have set for one block.
+#[derive(Debug)]
+struct DevelopmentBlockOverrides {
+    controls: DevelopmentControls,
+    /// Account edits, which precede the block's transactions.
+    edits: Option<Arc<StateDiff>>,
+}
+
+impl DevelopmentBlockOverrides {
+    /// Returns the overrides that remain after `unapplied_count` blocks on top of the head have
+    /// consumed theirs.
+    fn new(chain: &impl ChainView, head: u64, unapplied_count: usize) -> Self {
+        let development = chain.development_state();
+        let after = |controls: DevelopmentControls, _| controls.after_block();
+        let edits = development.account_edits_at_block(head).filter(|_| unapplied_count == 0);
+        Self {
+            controls: (0..unapplied_count).fold(development.controls.clone(), after),
+            edits: edits.map(|edits| edits.merged_diff()),
+        }
+    }
+
+    /// Returns the attributes of the requested block, with the overrides applied.
+    fn attributes(
+        &self,
+        chain: &impl ChainView,
+        request: &BlockBuildRequest,
+        parent: &Sealed<Header>,
+    ) -> BlockAttributes {
+        let mut timestamp = request.timestamp;
+        if chain.settings().is_development_in_replicated_state() || chain.is_forked_chain() {
+            let block_time_ms =
+                NextBlockOptions::read(chain, &request.local_options).cluster_options.block_time_ms;
+            let earliest = parent.timestamp + u64::from(block_time_ms >= 1000);
+            timestamp = self.controls.next_block_timestamp(request.now_ms, parent, earliest);
+        }
+        let timestamp =
+            timestamp.max(chain.settings().earliest_upgrade_timestamp(parent.number + 1));
+        let defaults = cluster_block_attributes(
+            chain,
+            &request.local_options,
+            parent,
+            timestamp,
+            request.proposer,
+        );
+        let next = &self.controls.next;
+        let beacon_root = |root| next.beacon_root.unwrap_or(root);
+        BlockAttributes {
+            base_fee: next.base_fee,
+            use_exact_gas_limit: self.controls.gas_limit.is_some(),
+            prev_randao: next.prev_randao.unwrap_or(defaults.prev_randao),
+            parent_beacon_block_root: defaults.parent_beacon_block_root.map(beacon_root),
+            ..defaults
+        }
+    }
+}
+
+/// The size limits of a block, beyond its gas limit.
+#[derive(Clone, Copy, Debug)]
+pub struct BlockSizeLimits {
+    /// The longest log entry that other members accept, in bytes.
+    pub entry_bytes_max: usize,
+    /// The longest JSON of a block's receipts that clients can fetch, in bytes.
+    pub receipts_bytes_max: usize,
+}
+
+impl Default for BlockSizeLimits {
+    fn default() -> Self {
+        Self {
+            entry_bytes_max: BLOCK_ENTRY_BYTES_MAX,
+            receipts_bytes_max: RPC_BLOCK_RESPONSE_BYTES_MAX,
+        }
+    }
+}
+
+impl BlockSizeLimits {
+    /// Returns the smaller transaction selection with which an oversized block is built again, or
+    /// `None` if the block may be proposed.
+    pub fn reduced_selection_limit(
+        &self,
+        chain: &impl ChainView,
+        proposal: &BlockProposal,
+    ) -> Option<TxSelectionLimit> {
+        let BlockLogEntry { receipts, transactions, .. } = &*proposal.block_entry;
+        let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
+        let log_bytes = logs.map(|log| log.data.data.len() + 32 * log.data.topics().len());
+        let fits = self.fits_entry(chain, proposal.encoded_entry.len())
+            && log_bytes.sum::<usize>() <= BLOCK_EVENT_LOG_BYTES_MAX
+            // A transaction is never dropped only because its receipt is large.
+            && (receipts.len() <= 1 || receipts_json_bytes_max(receipts) <= self.receipts_bytes_max);
+        match transactions[..] {
+            _ if fits => None,
+            [] => None,
+            [only] => Some(TxSelectionLimit::Without(only)),
+            [..] => Some(TxSelectionLimit::First(transactions.len() / 2)),
+        }
+    }
+
+    /// Returns whether the log entry of the next block is short enough. Edits by test methods
+    /// cannot be left out of a block, so large ones still leave room for transactions, which would
+    /// otherwise be dropped as too large for any block.
+    fn fits_entry(&self, chain: &impl ChainView, bytes: usize) -> bool {
+        bytes <= self.entry_bytes_max
+            || chain.development_state().account_edits_at_block(chain.head().number).is_some_and(
+                |edits| {
+                    bytes
+                        <= encode_state_diff(&edits.merged_diff()).len() + self.entry_bytes_max / 8
+                },
+            )
+    }
+}
+
+/// Returns an upper bound of the response to `eth_getBlockReceipts`, in bytes.
+fn receipts_json_bytes_max(receipts: &[Receipt]) -> usize {
+    const RECEIPT_BYTES: usize = 1_200;
+    const LOG_BYTES: usize = 400;
+    const TOPIC_BYTES: usize = 69;
+    let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
+    let logs =
+        logs.map(|log| LOG_BYTES + TOPIC_BYTES * log.topics().len() + 2 * log.data.data.len());
+    RECEIPT_BYTES * receipts.len() + logs.sum::<usize>()
+}

@@ -1,0 +1,85 @@
+//! Appends the blocks of a saved state to a development chain, without executing them.
+
+use crate::{
+    ChainView, LogEntryApplyStep, NonBlockUpdateStep, ReplicaError, RestoreSavedBlockStep,
+    chain_view::{head_state, to_stored_diff},
+};
+use alloy_consensus::Header;
+use alloy_rlp::Decodable;
+use blockraft_primitives::{
+    DevelopmentCommandOutcome, ExecutedPayloadLogEntry, RaftLogPosition, StateDiff, StateDumpBlock,
+    account_edits_to_diff, decode_stored_receipts, decode_stored_transactions,
+};
+use std::collections::VecDeque;
+
+/// Returns the step that restores the next block of a state dump: the first of `blocks` that is
+/// above the head. After the last block, or at an invalid one, returns the entry's last step.
+pub(crate) fn next_restore_step(
+    chain: &impl ChainView,
+    position: RaftLogPosition,
+    blocks: &mut VecDeque<StateDumpBlock>,
+) -> Result<LogEntryApplyStep, ReplicaError> {
+    let head = chain.head();
+    let development = chain.development_state();
+    let finish = |outcome| {
+        let after = development.with_controls(position.index, development.controls.clone());
+        Ok(NonBlockUpdateStep {
+            development: Some(after),
+            ..NonBlockUpdateStep::for_development_command(position, outcome)
+        }
+        .into())
+    };
+    let mut remaining = std::iter::from_fn(|| blocks.pop_front());
+    let Some(saved) = remaining.find(|block| block.header.number > head.number) else {
+        return finish(DevelopmentCommandOutcome::Done);
+    };
+    let mut block = match decode_saved_block(&saved, &head) {
+        Ok(block) => block,
+        Err(problem) => {
+            let reason = format!("block {} {problem}", saved.header.number);
+            return finish(DevelopmentCommandOutcome::Refused(reason));
+        }
+    };
+    let state = head_state(chain)?;
+    let changes = account_edits_to_diff(&state, &saved.edits)?;
+    let diff = match development.account_edits_at_block(head.number) {
+        Some(edits) => edits.merged_diff().merged_with_later(&changes),
+        None => changes,
+    };
+    block.header.parent_hash = head.hash();
+    block.diff = to_stored_diff(chain, diff, &state)?;
+    Ok(LogEntryApplyStep::RestoreBlock(Box::new(RestoreSavedBlockStep { position, block })))
+}
+
+/// Decodes a block of a state dump, without its state changes, and validates the fields that
+/// storage and RPC responses rely on.
+fn decode_saved_block(
+    block: &StateDumpBlock,
+    parent: &Header,
+) -> Result<ExecutedPayloadLogEntry, &'static str> {
+    let header = block.header.clone();
+    if header.number != parent.number + 1 {
+        return Err("does not follow the last block");
+    }
+    if Header::decode(&mut alloy_rlp::encode(&header).as_slice()).as_ref() != Ok(&header) {
+        return Err("has a header with fields of a fork and without those of an earlier one");
+    }
+    let transactions = decode_stored_transactions(&mut block.transactions.as_ref());
+    let transactions = transactions.map_err(|_| "has malformed transactions")?;
+    let receipts = decode_stored_receipts(&block.receipts).map_err(|_| "has malformed receipts")?;
+    let is_sorted = receipts.is_sorted_by_key(|receipt| receipt.cumulative_gas_used);
+    if receipts.len() != transactions.len() || !is_sorted {
+        return Err("has receipts that do not fit its transactions");
+    }
+    let withdrawals = header.withdrawals_root.map(|_| Vec::new());
+    let diff = StateDiff::default();
+    Ok(ExecutedPayloadLogEntry {
+        header,
+        transactions,
+        withdrawals,
+        receipts,
+        diff,
+        access_list: None,
+        ommers: Vec::new(),
+    })
+}

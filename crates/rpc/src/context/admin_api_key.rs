@@ -1,0 +1,43 @@
+//! The key that the `perm_` methods require.
+
+use super::dev_method_auth::{ACCESS_KEY_LEN_MIN, TestMethodApiKey};
+use std::str::FromStr;
+
+tokio::task_local! {
+    static ADMIN: ();
+}
+
+/// The secret that the `perm_` methods require. It has the form of a [`TestMethodApiKey`], and
+/// clients send it in the same way.
+#[derive(Clone, Copy, Debug)]
+pub struct AdminKey(TestMethodApiKey);
+
+impl FromStr for AdminKey {
+    type Err = String;
+
+    fn from_str(key: &str) -> Result<Self, String> {
+        let invalid = |_| {
+            format!(
+                "an admin key must have at least {ACCESS_KEY_LEN_MIN} characters, using only letters, digits, `-` and `_`"
+            )
+        };
+        key.parse().map(Self).map_err(invalid)
+    }
+}
+
+impl AdminKey {
+    /// Returns whether an HTTP request carries this admin key.
+    pub(crate) fn is_in_request<B>(&self, request: &http::Request<B>) -> bool {
+        self.0.is_in_request(request)
+    }
+}
+
+/// Runs the calls of a client that has sent the admin key. They must not leave this task.
+pub(crate) fn run_as_admin<F: Future>(calls: F) -> impl Future<Output = F::Output> {
+    ADMIN.scope((), calls)
+}
+
+/// Returns whether the client of the running call has sent the admin key.
+pub(crate) fn is_admin() -> bool {
+    ADMIN.try_with(|()| ()).is_ok()
+}

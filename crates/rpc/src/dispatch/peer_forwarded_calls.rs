@@ -1,0 +1,54 @@
+//! Calls that other members forward to this one.
+
+use super::RpcDispatcher;
+use crate::methods::filters::{FORWARDED_FILTER_METHODS, ReplicatedEthFilters};
+use futures::future::BoxFuture;
+use jsonrpsee::types::Request;
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Serves the RPC calls that other members forward to this one. It holds weak references, so it
+/// does not keep the server alive.
+#[derive(Clone)]
+pub struct ForwardedRpcHandler(Weak<RpcDispatcher>, Weak<ReplicatedEthFilters>);
+
+impl fmt::Debug for ForwardedRpcHandler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ForwardedRpcHandler").finish_non_exhaustive()
+    }
+}
+
+impl ForwardedRpcHandler {
+    pub(crate) fn new(
+        dispatcher: &Arc<RpcDispatcher>,
+        filters: &Arc<ReplicatedEthFilters>,
+    ) -> Self {
+        Self(Arc::downgrade(dispatcher), Arc::downgrade(filters))
+    }
+
+    /// Returns the response to another member's call or message about a filter; `None` for any
+    /// other request.
+    pub fn respond<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
+        // Boxed so that the crates of callers do not compile the dispatcher again.
+        Box::pin(async move {
+            // The caller runs beside Raft's tasks, and a response may hold the logs of many blocks.
+            let dispatcher = self.0.upgrade()?;
+            let filters = self.1.upgrade()?;
+            let runtime = dispatcher.api.workers.runtime.clone();
+            let request = request.to_owned();
+            let task = runtime.spawn(async move {
+                let Ok(call) = serde_json::from_str::<Request<'_>>(&request) else {
+                    return filters.handle_peer_message(&request).await;
+                };
+                if !FORWARDED_FILTER_METHODS.contains(&call.method_name()) {
+                    return None;
+                }
+                dispatcher.respond(request.as_bytes(), None, None).await
+            });
+            AbortOnDropHandle::new(task).await.ok()?
+        })
+    }
+}

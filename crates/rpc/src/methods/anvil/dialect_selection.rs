@@ -1,0 +1,50 @@
+//! Selects the rules of a server's responses by the dialect of its chain.
+
+use super::{param_rewrites, wallet};
+use crate::context::geth_anvil_dialect::{EthCallRules, RpcRules};
+use blockraft_primitives::{
+    AnvilOptions, EmulatedClient,
+    limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_RPC_MESSAGE_BYTES_MAX},
+};
+use blockraft_storage::Store;
+
+const ANVIL_RPC_RULES: RpcRules = RpcRules {
+    calls: EthCallRules {
+        gas_max: DEVELOPMENT_CALL_GAS_MAX,
+        adds_state_gas: false,
+        defaults_to_block_gas: true,
+        waives_base_fee: true,
+        charges_fee_cap: true,
+        has_extended_timeout: true,
+        access_list_needs_success: true,
+    },
+    request_bytes_max: DEVELOPMENT_RPC_MESSAGE_BYTES_MAX,
+    response_bytes_max: DEVELOPMENT_RPC_MESSAGE_BYTES_MAX,
+    requires_hex_prefix: false,
+    normalize_params: Some(param_rewrites::normalize_params),
+    fill_transaction: Some(wallet::fill_anvil_defaults),
+    refuses_known_transactions: true,
+    absent_account_is_empty: true,
+    reports_head_in_block_error: true,
+    seals_pending_block: true,
+    new_heads_are_blocks: true,
+    clamps_log_ranges: true,
+    first_poll_has_past_logs: true,
+    saves_all_blocks: true,
+    load_state_preserves_nonces: true,
+    prefers_fixed_timestamp_interval: true,
+};
+
+/// Returns the chain's anvil options; `None` if it does not emulate anvil.
+pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
+    let options = store.settings().options_at(0);
+    match options.dialect {
+        EmulatedClient::Anvil(anvil) if options.development => Some(anvil),
+        _ => None,
+    }
+}
+
+/// Returns the RPC rules of the client that the chain emulates: anvil or geth.
+pub(crate) fn rpc_rules_for_chain(store: &Store) -> RpcRules {
+    anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES)
+}

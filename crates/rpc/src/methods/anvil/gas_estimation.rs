@@ -1,0 +1,125 @@
+//! anvil's `eth_estimateGas`: the exact lowest gas limit, on the pending state unless a block is
+//! named.
+
+use super::errors::TX_REJECTED_CODE;
+use crate::{
+    context::{shared_state::RpcApi, workers::CancelToken},
+    error::{RpcError, RpcResult},
+    methods::eth::{
+        self,
+        call_simulation::{CallSimulation, EthCallParams, request_fee_cap},
+    },
+};
+use alloy_eips::BlockId;
+use alloy_primitives::{Address, TxKind, U64};
+use alloy_rpc_types_eth::TransactionRequest;
+use revm::{
+    context::{
+        TxEnv,
+        result::{ExecutionResult, HaltReason, InvalidTransaction},
+    },
+    primitives::hardfork::SpecId,
+};
+
+/// The gas cost of a plain value transfer.
+const VALUE_TRANSFER_GAS: u64 = 21_000;
+/// An upper bound on the addresses of precompiles.
+const PRECOMPILE_ADDRESS_MAX: Address = Address::new({
+    let mut bytes = [0; 20];
+    bytes[18] = 1;
+    bytes
+});
+
+pub(super) fn estimate_gas(
+    api: &RpcApi,
+    params: EthCallParams,
+    cancel: &CancelToken,
+) -> RpcResult<U64> {
+    let (request, block, state, block_overrides) = params;
+    let request = request.into_call_request()?;
+    let block = block.unwrap_or(BlockId::pending());
+    let mut simulation =
+        CallSimulation::at_block(api, block, (state.clone(), block_overrides.clone()), cancel)?;
+    if simulation.env.cfg_env.spec >= SpecId::AMSTERDAM {
+        // From Amsterdam on, even a value transfer has no fixed gas cost.
+        drop(simulation);
+        let block = if block.is_latest() { BlockId::pending() } else { block };
+        return eth::gas_estimation::estimate_gas(
+            api,
+            (request.into(), Some(block), state, block_overrides),
+            cancel,
+        );
+    }
+    if is_plain_transfer(&mut simulation, &request)? {
+        return Ok(U64::from(VALUE_TRANSFER_GAS));
+    }
+    let allowance = affordable_gas(&mut simulation, &request);
+    let tx = simulation.build_tx_env(request)?;
+    let mut high = tx.gas_limit.min(allowance?);
+    let with_gas = |gas_limit| TxEnv { gas_limit, ..tx.clone() };
+    let out_of_gas = || {
+        RpcError::new(
+            TX_REJECTED_CODE,
+            format!("Out of gas: gas required exceeds allowance: {high}"),
+        )
+    };
+    let peak = match simulation.run(with_gas(high))? {
+        Ok(ExecutionResult::Success { gas, .. }) => gas.total_gas_spent().max(gas.floor_gas()),
+        Ok(ExecutionResult::Revert { output, .. }) => return Err(RpcError::revert(&output)),
+        Ok(ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. })
+        | Err(
+            InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
+            | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
+        ) => return Err(out_of_gas()),
+        Ok(ExecutionResult::Halt { reason, .. }) => {
+            return Err(simulation.halt_error(&reason));
+        }
+        Err(invalid) => {
+            return Err(
+                RpcError::server(simulation.invalid_tx_text(&invalid, &tx)).with_kind(&invalid)
+            );
+        }
+    };
+    // Most transactions need what they spend, or a little more for the gas that calls hold back
+    // (EIP-150).
+    let mut guesses = [peak, peak + peak / 16 + 2_300].into_iter();
+    let mut low = peak.saturating_sub(1);
+    while low + 1 < high {
+        let gas = guesses.next().filter(|gas| *gas < high).unwrap_or_else(|| low.midpoint(high));
+        match simulation.run(with_gas(gas))? {
+            Ok(ExecutionResult::Success { .. }) => high = gas,
+            _ => low = gas,
+        }
+    }
+    Ok(U64::from(high))
+}
+
+/// Returns whether the request runs no code. anvil does not check the sender's balance for such a
+/// request.
+fn is_plain_transfer(
+    simulation: &mut CallSimulation<'_>,
+    request: &TransactionRequest,
+) -> RpcResult<bool> {
+    let Some(TxKind::Call(to)) = request.to else { return Ok(false) };
+    let has_no_payload = request.input.input().is_none_or(|input| input.is_empty())
+        && request.authorization_list.is_none()
+        && request.access_list.is_none()
+        && request.blob_versioned_hashes.is_none();
+    let account = simulation.account(to)?;
+    let may_be_precompile = !to.is_zero() && to <= PRECOMPILE_ADDRESS_MAX;
+    Ok(has_no_payload && !may_be_precompile && account.is_empty_code_hash())
+}
+
+/// Returns the most gas that the sender can pay for.
+fn affordable_gas(
+    simulation: &mut CallSimulation<'_>,
+    request: &TransactionRequest,
+) -> RpcResult<u64> {
+    let price = request_fee_cap(request);
+    let Some(sender) = request.from.filter(|_| !price.is_zero()) else { return Ok(u64::MAX) };
+    let remaining_balance =
+        simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());
+    let remaining_balance =
+        remaining_balance.ok_or_else(RpcError::insufficient_funds_for_transfer)?;
+    Ok((remaining_balance / price).saturating_to())
+}

@@ -1,0 +1,305 @@
+//! Methods that submit transactions. A hash is returned only once the transaction is in a committed
+//! log entry that this member has.
+
+use crate::{
+    context::{
+        head_event::HeadEvent, json_conversion, shared_state::RpcApi, workers::ReadCostClass,
+    },
+    error::{RpcError, RpcResult, SEND_SYNC_NOT_READY_CODE, SEND_SYNC_TIMEOUT_CODE},
+    methods::{method_metadata::TX_SUBMISSION, registry::MethodRegistry},
+};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{B256, Bytes, U64};
+use alloy_rpc_types_eth::TransactionReceipt;
+use blockraft_api::{
+    HeadChange, Quantity, RequestDeadline, TxQueuedReason, TxStatus, TxSubmission, TxSubmitError,
+    TxSubmitResult,
+};
+use blockraft_primitives::{
+    SealedBlock,
+    limits::{RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT, RPC_SEND_SYNC_TIMEOUT_MS_MAX},
+};
+use blockraft_txpool::{TransactionPool, raw_transaction_hash};
+use std::{sync::Arc, time::Duration};
+use tokio::sync::{
+    mpsc::{self, error::TrySendError},
+    oneshot, watch,
+};
+
+pub(crate) const SEND_RAW_TRANSACTION_METHOD: &str = "eth_sendRawTransaction";
+pub(crate) const SEND_RAW_TRANSACTION_SYNC_METHOD: &str = "eth_sendRawTransactionSync";
+
+pub(crate) fn register(module: &mut MethodRegistry) {
+    module.add_async(
+        SEND_RAW_TRANSACTION_METHOD,
+        TX_SUBMISSION,
+        |api, (raw,): (Bytes,)| async move { Ok(api.submit_transaction(raw).await?) },
+    );
+    module.add_async(SEND_RAW_TRANSACTION_SYNC_METHOD, TX_SUBMISSION, send_raw_transaction_sync);
+}
+
+impl RpcApi {
+    /// Submits a raw transaction to the leader, and waits until it is admitted to the pool or
+    /// refused. Resubmitting a transaction also succeeds, whether it is still in the pool or
+    /// already in a block.
+    pub(crate) async fn submit_transaction(self: &Arc<Self>, raw: Bytes) -> TxSubmitResult {
+        let mut verdicts = self.submit_transactions(vec![raw]).await;
+        verdicts.pop().unwrap_or(Err(TxSubmitError::ShuttingDown))
+    }
+
+    /// Submits a batch of transactions and returns the admission result of each. The batch makes a
+    /// single round trip to the gateway, which costs a tenth as much as separate calls.
+    pub(crate) async fn submit_transactions(
+        self: &Arc<Self>,
+        raw: Vec<Bytes>,
+    ) -> Vec<TxSubmitResult> {
+        self.wait_for_inclusion(self.admit_transactions(raw).await).await
+    }
+
+    /// On a development chain that mines a block for each submission, waits until this node has the
+    /// blocks of the admitted transactions, so that the client's next read sees them. It does not
+    /// wait for transactions that are not executable yet.
+    pub(crate) async fn wait_for_inclusion(
+        self: &Arc<Self>,
+        verdicts: Vec<TxSubmitResult>,
+    ) -> Vec<TxSubmitResult> {
+        if let Some(development) =
+            self.dev_chain_backend.as_ref().filter(|_| self.makes_instant_blocks())
+        {
+            let admitted = verdicts.iter().filter_map(|verdict| verdict.as_ref().ok().copied());
+            let wait =
+                self.wait_while_pending(admitted.collect(), development.watch_applied_entries());
+            // After the timeout, the remaining transactions stay in the pool.
+            let _ = tokio::time::timeout(Duration::from_millis(RPC_SEND_SYNC_TIMEOUT_MS_MAX), wait)
+                .await;
+        }
+        verdicts
+    }
+
+    async fn wait_while_pending(
+        &self,
+        mut admitted: Vec<B256>,
+        mut progress: watch::Receiver<u64>,
+    ) {
+        loop {
+            progress.mark_unchanged();
+            {
+                let fees = self.next_base_fees();
+                let pool = self.pool.read();
+                admitted
+                    .retain(|hash| pooled_tx_status(&pool, hash, fees) == Some(TxStatus::Pending));
+                if let Some(held) = self.fork_backend().map(|base| base.deferred_sender_reasons()) {
+                    admitted.retain(|hash| {
+                        pool.get_by_hash(hash)
+                            .is_some_and(|(_, tx)| !held.contains_key(&tx.signer()))
+                    });
+                }
+            }
+            if admitted.is_empty()
+                || !self.makes_instant_blocks()
+                || progress.changed().await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether a transaction is pooled or included, or why it will get no receipt.
+    pub(crate) fn tx_status(&self, hash: &B256) -> RpcResult<TxStatus> {
+        // The pool is read first: a transaction leaves it only once its block is visible.
+        let (pooled, departure) = {
+            let fees = self.next_base_fees();
+            let pool = self.pool.read();
+            (pooled_tx_status(&pool, hash, fees), pool.removal_reason(hash))
+        };
+        Ok(match self.store.transaction_location(hash)? {
+            Some(location) => TxStatus::Included { block_number: U64::from(location.block) },
+            None => pooled.or_else(|| departure.map(Into::into)).unwrap_or(TxStatus::Unknown),
+        })
+    }
+
+    /// Returns the next block's base fee and blob base fee.
+    fn next_base_fees(&self) -> (u128, u128) {
+        (self.next_base_fee().unwrap_or(0).into(), self.blob_base_fee())
+    }
+
+    /// Hands raw transactions to the gateway, which forwards them to the leader. Returns each one's
+    /// admission result once they are in a committed log entry.
+    pub(crate) async fn admit_transactions(
+        self: &Arc<Self>,
+        raw_transactions: Vec<Bytes>,
+    ) -> Vec<TxSubmitResult> {
+        let count = raw_transactions.len();
+        let refuse_all = |error: fn() -> TxSubmitError| (0..count).map(|_| Err(error())).collect();
+        if raw_transactions.is_empty() {
+            return Vec::new();
+        }
+        if crate::context::dev_method_auth::is_unauthenticated()
+            && raw_transactions.iter().any(has_impersonated_sender)
+        {
+            return refuse_all(|| TxSubmitError::TestKeyRequired);
+        }
+        if let Some(base) = self.fork_backend()
+            && let Err(error) =
+                Box::pin(self.prefetch_upstream_state(&base, &raw_transactions)).await
+        {
+            return raw_transactions
+                .iter()
+                .map(|_| Err(TxSubmitError::ForkReadFailed(error.to_string())))
+                .collect();
+        }
+        let (result_sender, verdicts) = oneshot::channel();
+        let Ok(_permits) = self.submission_permits.try_acquire_many(count as u32) else {
+            return refuse_all(|| TxSubmitError::QueueFull);
+        };
+        if let Some(follower) = self.backend.follow_backend()
+            && let Some(verdicts) = follower.forward_transactions(&raw_transactions).await
+        {
+            return verdicts;
+        }
+        match self.tx_submissions.try_send(TxSubmission {
+            raw_transactions,
+            deadline: RequestDeadline::current(),
+            result_sender,
+        }) {
+            Ok(()) => {}
+            Err(TrySendError::Full(_)) => return refuse_all(|| TxSubmitError::QueueFull),
+            Err(TrySendError::Closed(_)) => return refuse_all(|| TxSubmitError::ShuttingDown),
+        }
+        verdicts.await.unwrap_or_else(|_| refuse_all(|| TxSubmitError::ShuttingDown))
+    }
+}
+
+/// Returns whether a transaction has the placeholder that stands for the signature of an
+/// impersonated account.
+fn has_impersonated_sender(raw: &Bytes) -> bool {
+    let tx = <alloy_consensus::TxEnvelope as alloy_eips::Decodable2718>::decode_2718_exact(raw);
+    tx.is_ok_and(|tx| blockraft_primitives::impersonated_sender(tx.signature()).is_some())
+}
+
+/// Submits a transaction and waits for its receipt (EIP-7966). The wait only watches blocks, so it
+/// survives a leader change.
+async fn send_raw_transaction_sync(
+    api: Arc<RpcApi>,
+    (raw, timeout): (Bytes, Option<Quantity>),
+) -> RpcResult<TransactionReceipt> {
+    let timeout_ms = receipt_timeout_ms(timeout);
+    let raw_hash = raw_transaction_hash(&raw);
+    let mut heads = api.head_changes.subscribe();
+    let hash = match api.submit_transaction(raw).await {
+        Ok(hash) => hash,
+        Err(error @ TxSubmitError::NoLeader { .. }) => {
+            return Err(
+                RpcError::new(SEND_SYNC_NOT_READY_CODE, error.to_string()).with_data(&raw_hash)
+            );
+        }
+        Err(error) => return Err(error.into()),
+    };
+    // An instant block is announced before the verdict arrives, which saves a read of the store on
+    // another thread.
+    while let Ok(HeadChange::BlockAdded(block)) = heads.try_recv() {
+        if let Some(receipt) = receipt_in_block(&api, &block, hash) {
+            return Ok(receipt);
+        }
+    }
+    drop(heads);
+    wait_for_receipt_with_timeout(&api, hash, timeout_ms).await
+}
+
+/// Returns how long a method that responds with a receipt waits for it.
+pub(crate) fn receipt_timeout_ms(requested: Option<Quantity>) -> u64 {
+    let requested_ms = requested.map(u64::from).filter(|ms| *ms > 0);
+    requested_ms.unwrap_or(RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT).min(RPC_SEND_SYNC_TIMEOUT_MS_MAX)
+}
+
+/// Waits for the receipt of an admitted transaction. Returns EIP-7966's error if no block includes
+/// it within `timeout_ms`.
+pub(crate) async fn wait_for_receipt_with_timeout(
+    api: &Arc<RpcApi>,
+    hash: B256,
+    timeout_ms: u64,
+) -> RpcResult<TransactionReceipt> {
+    // Subscribe before the first read, so that the block cannot be missed.
+    let heads = api.head_relay.subscribe(|_| true);
+    if let Some(receipt) = read_receipt(api, hash).await? {
+        return Ok(receipt);
+    }
+    let fees = api.next_base_fees();
+    let status = pooled_tx_status(&api.pool.read(), &hash, fees);
+    if status == Some(TxStatus::Queued { reason: TxQueuedReason::NonceGap }) {
+        let text = "the transaction was added to the pool but waits for an earlier nonce";
+        return Err(RpcError::new(SEND_SYNC_NOT_READY_CODE, text).with_data(&hash));
+    }
+    match tokio::time::timeout(
+        Duration::from_millis(timeout_ms),
+        wait_for_receipt(api, heads, hash),
+    )
+    .await
+    {
+        Ok(result) => result,
+        Err(_) => {
+            let text = format!(
+                "the transaction was added to the pool but was not included within {timeout_ms} ms"
+            );
+            Err(RpcError::new(SEND_SYNC_TIMEOUT_CODE, text).with_data(&hash))
+        }
+    }
+}
+
+/// Waits for the block that includes the transaction.
+async fn wait_for_receipt(
+    api: &Arc<RpcApi>,
+    mut heads: mpsc::Receiver<Arc<HeadEvent>>,
+    hash: B256,
+) -> RpcResult<TransactionReceipt> {
+    loop {
+        let event = heads.recv().await;
+        let receipt = match event.as_ref().map(|event| &event.change) {
+            Some(HeadChange::BlockAdded(block)) => receipt_in_block(api, block, hash),
+            Some(HeadChange::BlocksUnwound(_)) => None,
+            Some(HeadChange::StateTransferred { .. }) => read_receipt(api, hash).await?,
+            // The queue has overflowed, so blocks were missed.
+            None => {
+                heads = api.head_relay.subscribe(|_| true);
+                read_receipt(api, hash).await?
+            }
+        };
+        if let Some(receipt) = receipt {
+            return Ok(receipt);
+        }
+    }
+}
+
+/// Returns the transaction's receipt, if the block includes it.
+fn receipt_in_block(api: &RpcApi, block: &SealedBlock, hash: B256) -> Option<TransactionReceipt> {
+    let index = block.transactions.iter().position(|tx| *tx.tx_hash() == hash)?;
+    Some(json_conversion::to_rpc_receipt(
+        &api.chain_spec(),
+        block,
+        index,
+        block.first_log_index(index),
+    ))
+}
+
+async fn read_receipt(api: &Arc<RpcApi>, hash: B256) -> RpcResult<Option<TransactionReceipt>> {
+    let reader = api.clone();
+    api.workers
+        .run_read_in_class(ReadCostClass::SingleTransaction, move |_| reader.receipt(&hash))
+        .await
+}
+
+/// Returns the status of a transaction that is in the pool, given the next block's fees.
+fn pooled_tx_status(pool: &TransactionPool, hash: &B256, fees: (u128, u128)) -> Option<TxStatus> {
+    let (base_fee, blob_fee) = fees;
+    let (_, tx) = pool.get_by_hash(hash)?;
+    let reason = if pool.is_behind_nonce_gap(tx, base_fee) {
+        TxQueuedReason::NonceGap
+    } else if tx.max_fee_per_gas() < base_fee {
+        TxQueuedReason::BaseFee
+    } else if tx.max_fee_per_blob_gas().is_some_and(|fee_cap| fee_cap < blob_fee) {
+        TxQueuedReason::BlobFee
+    } else {
+        return Some(TxStatus::Pending);
+    };
+    Some(TxStatus::Queued { reason })
+}

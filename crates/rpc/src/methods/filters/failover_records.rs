@@ -1,0 +1,129 @@
+//! The records from which any member can continue a log or block filter. They are kept in memory,
+//! outside the Raft log.
+
+use super::{
+    delivery_tracking::PollDeliveryRecord,
+    failover_checkpoint::{FilterCheckpoint, parent_hash},
+};
+use crate::{context::shared_state::RpcApi, methods::eth::logs::LogFilter};
+use alloy_primitives::{B64, U128};
+use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// The number of filter records in one response to a member that has just started.
+const RECORD_PAGE_LEN: usize = 16;
+
+/// Identifies one run of a member's process. A restart loses the member's filters, and the
+/// responses that it was relaying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct MemberProcessId {
+    pub(super) member: u64,
+    pub(super) run: B64,
+}
+
+/// The criteria and position of an installed filter, which its owning member replicates to the
+/// others for failover.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FilterRecord {
+    pub(super) id: U128,
+    /// The criteria of a log filter; `None` for a block filter.
+    pub(super) criteria: Option<Arc<LogFilter>>,
+    pub(super) owner: MemberProcessId,
+    /// The number of times that another member has taken the filter over.
+    pub(super) epoch: u64,
+    /// Orders the versions of this record that one owner has sent.
+    pub(super) sequence: u64,
+    pub(super) checkpoint: FilterCheckpoint,
+    /// The delivery state of the last poll responses; `None` unless the last events went through
+    /// the forwarding proxy. Members of earlier releases drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) delivered: Option<PollDeliveryRecord>,
+    /// Milliseconds since the filter's owner published this record, at the time when it was sent.
+    pub(super) age_ms: u64,
+}
+
+impl FilterRecord {
+    fn version(&self) -> (u64, MemberProcessId, u64) {
+        (self.epoch, self.owner, self.sequence)
+    }
+}
+
+/// The newest known record of each filter in the cluster.
+#[derive(Debug, Default)]
+pub(super) struct EthFilterRecordTable(BTreeMap<U128, StoredEthFilterRecord>);
+
+#[derive(Debug)]
+struct StoredEthFilterRecord {
+    record: FilterRecord,
+    received_at: Instant,
+    /// How many times the local chain had been unwound when the filter's checkpoint was last seen
+    /// on it.
+    unwind_count: usize,
+}
+
+impl StoredEthFilterRecord {
+    fn age(&self, now: Instant) -> Duration {
+        now - self.received_at + Duration::from_millis(self.record.age_ms)
+    }
+
+    fn with_current_age(&self) -> FilterRecord {
+        FilterRecord { age_ms: self.age(Instant::now()).as_millis() as u64, ..self.record.clone() }
+    }
+}
+
+impl EthFilterRecordTable {
+    pub(super) fn get(&self, id: U128) -> Option<FilterRecord> {
+        self.0.get(&id).map(StoredEthFilterRecord::with_current_age)
+    }
+
+    /// Returns how many times the local chain had been unwound when a filter's checkpoint was last
+    /// seen on it.
+    pub(super) fn unwind_count(&self, id: U128) -> Option<usize> {
+        self.0.get(&id).map(|stored| stored.unwind_count)
+    }
+
+    /// Returns the first page of filter records whose id is at least `from`.
+    pub(super) fn page(&self, from: U128) -> Vec<FilterRecord> {
+        self.0
+            .range(from..)
+            .take(RECORD_PAGE_LEN)
+            .map(|(_, stored)| stored.with_current_age())
+            .collect()
+    }
+
+    /// Stores a filter record if it is the newest of its filter, and returns whether it is.
+    pub(super) fn insert(&mut self, api: &RpcApi, record: FilterRecord) -> bool {
+        let known = self.0.get(&record.id);
+        if known.is_some_and(|known| known.record.version() >= record.version()) {
+            return false;
+        }
+        let now = Instant::now();
+        let current_count = api.store.unwind_count();
+        let FilterCheckpoint { next_block, parent, .. } = record.checkpoint;
+        let unwind_count = known
+            .map(|known| known.unwind_count)
+            .filter(|count| *count == current_count || parent_hash(api, next_block) != parent)
+            .unwrap_or(current_count);
+        self.0.insert(record.id, StoredEthFilterRecord { record, received_at: now, unwind_count });
+        if self.0.len() > RPC_FILTER_COUNT_MAX * api.cluster_status.borrow().members.len().max(1)
+            && let Some((_, id)) = self.0.iter().map(|(id, stored)| (stored.age(now), *id)).max()
+        {
+            self.remove(id);
+        }
+        true
+    }
+
+    pub(super) fn remove(&mut self, id: U128) {
+        self.0.remove(&id);
+    }
+
+    /// Removes the records of idle filters. A record may be older than its filter's last poll by
+    /// `slack`.
+    pub(super) fn remove_idle(&mut self, now: Instant, slack: Duration) {
+        self.0.retain(|_, stored| {
+            stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_TIMEOUT_MS) + slack
+        });
+    }
+}

@@ -1,0 +1,106 @@
+//! The forwarder: an HTTP and WebSocket proxy that sends all traffic to one member, and fails over
+//! to another when that member fails. It serves the cluster address of `devnet` and Compose
+//! (decision 0030).
+//!
+//! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
+//! buffers requests and responses in order to retry, within the limits of a member's port.
+
+mod cluster_identity;
+mod health_probes;
+mod http_relay;
+mod idempotency_keys;
+mod member_connections;
+mod member_websocket;
+mod proxy_headers;
+mod routing;
+mod subscriptions;
+mod websocket_bridge;
+
+pub(super) use cluster_identity::{MEMBERSHIP_HEADER, membership_header};
+
+use super::{
+    client_stream::{ClientStream, MaybeTlsSocket},
+    listener::{ACCEPT_ERROR_BACKOFF, CONNECTION_LIMIT_RESPONSE},
+};
+use crate::{
+    config::RpcTimeouts,
+    context::connections::{ConnectionPermit, RpcPortConnections},
+};
+use blockraft_primitives::limits::{RPC_CONNECTION_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
+use futures::{FutureExt, future::BoxFuture};
+use http_relay::HttpRelay;
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use member_connections::RpcForwarderBackends;
+use std::{convert::Infallible, sync::Arc, time::Duration};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+
+/// Delay before the forwarding proxy retries a request on the same member.
+const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
+/// How long a forwarded request or WebSocket waits for a working member after its first failure.
+const FAILOVER_TIMEOUT: Duration = Duration::from_millis(RPC_FORWARDER_RETRY_TIMEOUT_MS);
+/// The error message for a client when no member has responded within [`FAILOVER_TIMEOUT`].
+const NO_MEMBER_MESSAGE: &str = "no member of the cluster is available";
+
+/// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future
+/// is dropped.
+///
+/// # Panics
+///
+/// If `addresses` is empty.
+pub fn run_rpc_forwarder(
+    listener: TcpListener,
+    addresses: Vec<String>,
+) -> BoxFuture<'static, Infallible> {
+    assert!(!addresses.is_empty(), "a forwarder needs a member");
+    Box::pin(async move {
+        let stopped = CancellationToken::new();
+        let _stop = stopped.drop_guard_ref();
+        let members = RpcForwarderBackends::start(addresses, &stopped);
+        let connections = RpcPortConnections::new(RPC_CONNECTION_COUNT_MAX, stopped.clone());
+        loop {
+            match listener.accept().await {
+                Ok((socket, _)) => match connections.register() {
+                    Some(permit) => {
+                        let close_token = permit.0.close_token.clone();
+                        let client = serve_forwarder_client(members.clone(), socket, permit);
+                        members.tasks.spawn(close_token.run_until_cancelled_owned(client));
+                    }
+                    None => drop(socket.try_write(CONNECTION_LIMIT_RESPONSE)),
+                },
+                Err(error) => {
+                    tracing::debug!(%error, "failed to accept a connection on the cluster address");
+                    connections.evict_idle();
+                    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
+                }
+            }
+        }
+    })
+}
+
+/// Serves the requests of one client, and then its WebSocket if it opens one.
+async fn serve_forwarder_client(
+    members: Arc<RpcForwarderBackends>,
+    socket: TcpStream,
+    permit: ConnectionPermit,
+) {
+    if socket.set_nodelay(true).is_err() {
+        return;
+    }
+    let timeouts = RpcTimeouts::default();
+    let stream =
+        ClientStream::new(MaybeTlsSocket::Left(socket), permit.0.clone(), timeouts.write_stall);
+    let relay = &HttpRelay::new(members, permit.0.clone());
+    let service =
+        service_fn(move |request| relay.respond(request).map(Ok::<_, Infallible>).boxed());
+    let http = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(timeouts.idle)
+        .half_close(true)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    if http.await.is_ok() {
+        relay.serve_websocket().await;
+    }
+}

@@ -1,0 +1,291 @@
+//! Decides which of the processes at the configured addresses belong to the forwarder's cluster.
+//!
+//! A port proves nothing, and neither does the cluster id, which all chains with one genesis share.
+//! Raft ids are random, so two memberships that share one descend from the same bootstrap. Only
+//! `recover --force-new-cluster` takes a Raft id into another cluster, and it always changes the
+//! cluster id.
+
+use alloy_primitives::{B256, keccak256};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use http::{HeaderName, HeaderValue};
+
+/// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
+pub(in crate::transport) const MEMBERSHIP_HEADER: HeaderName =
+    HeaderName::from_static("x-blockraft-membership");
+
+/// The cluster id and the members that a node reports to the forwarding proxy's health probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MembershipReport {
+    /// The node number of the reporting process.
+    reporter_number: u64,
+    /// The cluster id; `None` if the process runs an earlier release.
+    cluster_id: Option<B256>,
+    members: Vec<ReportedMember>,
+}
+
+/// A cluster member in a probed node's report, with the identifiers that the node's release
+/// provides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReportedMember {
+    number: u64,
+    raft_id: Option<NodeId>,
+    /// The hash of the member's Raft address. It distinguishes the clusters of release 850412d,
+    /// whose Raft ids are plain numbers.
+    address_hash: Option<u64>,
+}
+
+/// Decides which cluster the forwarding proxy serves, from the memberships that the probed
+/// addresses report.
+#[derive(Debug)]
+pub(super) struct ClusterIdentity {
+    /// The latest membership of the cluster; `None` until one is chosen.
+    membership: Option<MembershipReport>,
+    /// The last membership report from each configured address.
+    reports: Vec<Option<MembershipReport>>,
+    is_probed: Vec<bool>,
+    /// The number of times that the forwarder has switched to a different cluster.
+    pub(super) generation: u64,
+}
+
+/// Encodes the value of [`MEMBERSHIP_HEADER`] from a cluster id, Raft ids and addresses.
+pub(in crate::transport) fn membership_header(
+    cluster_id: B256,
+    members: &[(NodeId, String)],
+) -> HeaderValue {
+    let items =
+        members.iter().map(|(id, address)| format!("{id:x}-{:x}", hash_raft_address(address)));
+    let items = items.collect::<Vec<_>>().join(",");
+    HeaderValue::try_from(format!("{cluster_id};{items}")).expect("hex digits are printable")
+}
+
+impl MembershipReport {
+    /// Decodes the value of [`MEMBERSHIP_HEADER`].
+    pub(super) fn from_header(reporter_number: u64, value: &HeaderValue) -> Option<Self> {
+        let parse = |item: &str| {
+            let (id, address) = item.split_once('-')?;
+            let raft_id = u64::from_str_radix(id, 16).ok()?;
+            let address_hash = Some(u64::from_str_radix(address, 16).ok()?);
+            Some(ReportedMember {
+                number: node_number_from_raft_id(raft_id),
+                raft_id: Some(raft_id),
+                address_hash,
+            })
+        };
+        let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
+        let cluster_id = cluster_id.parse::<B256>().ok()?;
+        let members = items.split(',').map(parse).collect::<Option<_>>()?;
+        Some(Self { reporter_number, cluster_id: Some(cluster_id), members })
+    }
+
+    /// Returns the membership report of a node whose release is so old that reports no Raft ids,
+    /// from node numbers and any Raft addresses.
+    pub(super) fn without_raft_ids<'a>(
+        reporter_number: u64,
+        members: impl Iterator<Item = (u64, Option<&'a str>)>,
+    ) -> Option<Self> {
+        let mut list = Vec::new();
+        for (number, address) in members {
+            list.push(ReportedMember {
+                number,
+                raft_id: None,
+                address_hash: address.map(hash_raft_address),
+            });
+        }
+        (!list.is_empty()).then_some(Self { reporter_number, cluster_id: None, members: list })
+    }
+
+    fn has_raft_ids(&self) -> bool {
+        self.members.iter().all(|member| member.raft_id.is_some())
+    }
+
+    /// Returns whether the reporting process belongs to the cluster with the membership `other`.
+    fn belongs_to(&self, other: &Self) -> bool {
+        let is_shared = |candidate: &&ReportedMember| {
+            self.members.iter().any(|reported| reported.matches(candidate))
+        };
+        let shared: Vec<_> = other.members.iter().filter(is_shared).collect();
+        if self.has_raft_ids() && other.has_raft_ids() {
+            return self.cluster_id == other.cluster_id && !shared.is_empty();
+        }
+        2 * shared.len() > other.members.len()
+            && shared.iter().any(|member| member.number == self.reporter_number)
+    }
+}
+
+impl ReportedMember {
+    fn matches(&self, other: &Self) -> bool {
+        let agree = |a: Option<u64>, b: Option<u64>| a.is_none() || b.is_none() || a == b;
+        self.number == other.number
+            && agree(self.raft_id, other.raft_id)
+            && agree(self.address_hash, other.address_hash)
+    }
+}
+
+impl ClusterIdentity {
+    pub(super) fn new(address_count: usize) -> Self {
+        Self {
+            membership: None,
+            reports: vec![None; address_count],
+            is_probed: vec![false; address_count],
+            generation: 0,
+        }
+    }
+
+    /// Records the membership that an address has reported, or that it has reported none.
+    ///
+    /// The cluster that a majority of the addresses report is always chosen. A forwarder that
+    /// starts without such a majority takes the one with the most reports, once it has probed every
+    /// address.
+    pub(super) fn record(
+        &mut self,
+        address: usize,
+        report: Option<MembershipReport>,
+        is_ready: bool,
+    ) {
+        self.reports[address] = report;
+        self.is_probed[address] = true;
+        if let Some(known) = &self.membership
+            && let Some(report) = &self.reports[address]
+            && report.belongs_to(known)
+        {
+            if is_ready && (report.has_raft_ids() || !known.has_raft_ids()) {
+                self.membership = Some(report.clone());
+            }
+            return;
+        }
+        let reports = || self.reports.iter().flatten();
+        let support =
+            |it: &MembershipReport| reports().filter(|other| other.belongs_to(it)).count();
+        let best = reports().max_by_key(|it| (support(it), it.members.len(), it.has_raft_ids()));
+        let Some(best) = best else { return };
+        let has_majority = 2 * support(best) > self.reports.len();
+        let is_chosen = match &self.membership {
+            Some(known) => has_majority && !best.belongs_to(known),
+            None => has_majority || !self.is_probed.contains(&false),
+        };
+        if is_chosen {
+            self.generation += u64::from(self.membership.is_some());
+            self.membership = Some(best.clone());
+        }
+    }
+
+    /// Returns whether the process at an address belongs to the cluster; `None` while that is
+    /// undecided.
+    pub(super) fn is_member(&self, address: usize) -> Option<bool> {
+        // A single address is always a majority.
+        if self.reports.len() == 1 {
+            return Some(true);
+        }
+        let Some(report) = &self.reports[address] else { return Some(false) };
+        Some(report.belongs_to(self.membership.as_ref()?))
+    }
+}
+
+fn hash_raft_address(address: &str) -> u64 {
+    u64::from_be_bytes(*keccak256(address).first_chunk().expect("a hash has 32 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_primitives::generate_raft_id;
+
+    /// Returns the report of node `reporter` in a cluster whose node n has the n-th of these random
+    /// parts in its Raft id.
+    fn current_release_report(reporter: u64, random: &[u64]) -> Option<MembershipReport> {
+        report_in_cluster(B256::ZERO, reporter, random)
+    }
+
+    fn report_in_cluster(
+        cluster_id: B256,
+        reporter: u64,
+        random: &[u64],
+    ) -> Option<MembershipReport> {
+        let ids =
+            (1..).zip(random).map(|(number, random)| generate_raft_id(number, *random).unwrap());
+        let members: Vec<_> =
+            ids.map(|id| (id, format!("host:{}", node_number_from_raft_id(id)))).collect();
+        MembershipReport::from_header(reporter, &membership_header(cluster_id, &members))
+    }
+
+    fn earlier_release_report(
+        reporter: u64,
+        addresses: &[Option<&str>],
+    ) -> Option<MembershipReport> {
+        MembershipReport::without_raft_ids(reporter, (1..).zip(addresses.iter().copied()))
+    }
+
+    fn bootstrapped_identity() -> ClusterIdentity {
+        let mut identity = ClusterIdentity::new(3);
+        for address in 0..3 {
+            identity.record(address, current_release_report(address as u64 + 1, &[1, 1, 1]), true);
+        }
+        identity
+    }
+
+    #[test]
+    fn process_on_a_members_port_is_recognized_only_if_it_belongs_to_the_cluster() {
+        let listed = [Some("host:1"), Some("host:2"), Some("host:3")];
+        for (claim, report, expected) in [
+            ("the member", current_release_report(1, &[1, 1, 1]), true),
+            ("the member with a new log", current_release_report(1, &[2, 1, 1]), true),
+            ("a single node on the same ports", current_release_report(1, &[2]), false),
+            ("another cluster on the same ports", current_release_report(1, &[2, 2, 2]), false),
+            (
+                "the member after a recovery",
+                report_in_cluster(B256::repeat_byte(1), 1, &[1]),
+                false,
+            ),
+            ("no node", None, false),
+            ("the member on an earlier release", earlier_release_report(1, &listed), true),
+            ("the same without `blockraft_status`", earlier_release_report(1, &[None; 3]), true),
+            ("a single node of that release", earlier_release_report(1, &listed[..1]), false),
+            (
+                "another cluster of that release",
+                earlier_release_report(1, &[listed[0], Some("a"), Some("b")]),
+                false,
+            ),
+        ] {
+            let mut identity = bootstrapped_identity();
+            identity.record(0, report, true);
+            // Being the only process that responds does not change the result.
+            identity.record(1, None, false);
+            identity.record(2, None, false);
+            assert_eq!(
+                (identity.is_member(0), identity.generation),
+                (Some(expected), 0),
+                "{claim}"
+            );
+        }
+    }
+
+    #[test]
+    fn another_cluster_is_followed_once_a_majority_of_the_addresses_report_it() {
+        let mut identity = bootstrapped_identity();
+        identity.record(0, current_release_report(1, &[2, 2, 2]), true);
+        identity.record(1, current_release_report(1, &[3]), true);
+        assert_eq!([0, 1, 2].map(|it| identity.is_member(it)), [false, false, true].map(Some));
+        identity.record(1, current_release_report(2, &[2, 2, 2]), true);
+        assert_eq!([0, 1, 2].map(|it| identity.is_member(it)), [true, true, false].map(Some));
+        assert_eq!(identity.generation, 1);
+    }
+
+    #[test]
+    fn replacing_every_member_in_turn_keeps_the_cluster() {
+        let mut identity = bootstrapped_identity();
+        for (address, random) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].iter().enumerate() {
+            identity.record(address, current_release_report(address as u64 + 1, random), true);
+            assert_eq!((identity.is_member(address), identity.generation), (Some(true), 0));
+        }
+    }
+
+    #[test]
+    fn start_without_a_majority_waits_for_all_probes_and_prefers_the_larger_cluster() {
+        let mut identity = ClusterIdentity::new(3);
+        identity.record(0, current_release_report(1, &[2]), true);
+        identity.record(1, current_release_report(2, &[1, 1, 1]), false);
+        assert_eq!(identity.is_member(0), None);
+        identity.record(2, None, false);
+        assert_eq!([0, 1].map(|it| identity.is_member(it)), [false, true].map(Some));
+    }
+}

@@ -1,0 +1,331 @@
+//! Forwards the HTTP requests of one client to a member, and retries them where that is safe.
+
+use super::{
+    FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
+    idempotency_keys::outcome_unknown_response,
+    member_connections::{MemberHttpConnection, RpcForwarderBackends, has_connection_close},
+    member_websocket::MemberWebSocket,
+    proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
+    routing::{ForwarderRouting, ProbedMemberHealth},
+    websocket_bridge,
+};
+use crate::{
+    config::RpcTimeouts,
+    context::{
+        cancel_on_disconnect::ABANDONMENT_CHECK_INTERVAL,
+        connections::{ClientConnection, LARGE_BUFFER_BYTES},
+        proxy_retry::{
+            RETRY_HEADER,
+            idempotency_key::{ForwardedRequestId, STAMP_HEADER, to_json_header},
+        },
+        websocket_session::resumption::RESUMABLE_HEADER,
+    },
+    dispatch::idempotent_requests::is_repeatable_request,
+    error::{RpcError, UNAVAILABLE_CODE},
+    pages::http_response::{
+        HttpResponse, HttpResponseBody, new_http_response, with_connection_close,
+    },
+    transport::{
+        listener::{
+            JSON_CONTENT_TYPE, body_error_response, http_error_response, response_dropped_error,
+        },
+        request_body::{HttpRequest, RequestBuffer},
+    },
+};
+use bytes::Bytes;
+use futures::{StreamExt, future::ready};
+use http::{
+    HeaderValue, Method, Request, Response, StatusCode, header::ACCESS_CONTROL_ALLOW_ORIGIN,
+};
+use http_body_util::{BodyExt, Full};
+use hyper::{
+    body::{Body, Incoming},
+    upgrade::{OnUpgrade, Upgraded},
+};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use soketto::handshake::http::is_upgrade_request;
+use std::{
+    mem::take,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Forwards the HTTP requests of one client connection to the member that currently receives
+/// requests.
+pub(super) struct HttpRelay {
+    members: Arc<RpcForwarderBackends>,
+    client: Arc<ClientConnection>,
+    websocket: Mutex<Option<AcceptedWebSocketHandshake>>,
+}
+
+/// A WebSocket handshake that a member has accepted.
+struct AcceptedWebSocketHandshake {
+    request: Request<()>,
+    member: usize,
+    generation: Option<u64>,
+    upgrade: OnUpgrade,
+    /// Whether subscriptions can be resumed on another member; `false` if the member runs an
+    /// earlier release.
+    is_resumable: bool,
+}
+
+/// Why an attempt to forward a request to a member produced no response.
+enum ForwardAttemptError {
+    NotSent,
+    /// The member may have executed the request.
+    OutcomeUnknown {
+        has_enforced_deadline: bool,
+    },
+}
+
+impl HttpRelay {
+    pub(super) fn new(members: Arc<RpcForwarderBackends>, client: Arc<ClientConnection>) -> Self {
+        Self { members, client, websocket: Mutex::default() }
+    }
+
+    /// Reads a client's HTTP request, forwards it to a member, and returns that member's response.
+    pub(super) async fn respond(&self, mut request: HttpRequest) -> HttpResponse {
+        self.client.record_request();
+        let head = forwarded_request_head(&request);
+        if is_upgrade_request(&request) {
+            *self.client.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
+        }
+        let bytes_max = self.members.request_bytes_max();
+        let read_timeout = RpcTimeouts::default().request_body;
+        // `text` keeps the body's memory reservation until the response.
+        let mut text =
+            match RequestBuffer::read(request, bytes_max, read_timeout, &self.client).await {
+                Ok(text) => text,
+                Err(reason) => {
+                    self.client.has_unread_body.store(true, Relaxed);
+                    return with_connection_close(allow_any_origin(body_error_response(
+                        &reason, bytes_max,
+                    )));
+                }
+            };
+        let _busy = self.client.start_call();
+        self.forward_with_retries(head.map(|()| take(&mut text.bytes).into())).await
+    }
+
+    /// Serves the client's WebSocket, if a member has accepted one.
+    pub(super) async fn serve_websocket(&self) {
+        let upgrades = (self.client.upgrade.lock().take(), self.websocket.lock().take());
+        let (Some(client), Some(accepted)) = upgrades else { return };
+        let AcceptedWebSocketHandshake { request, member, generation, upgrade, is_resumable } =
+            accepted;
+        let (Ok(client), Ok(socket)) = (client.await, upgrade.await) else { return };
+        if is_resumable {
+            let member_socket = MemberWebSocket { member, generation, socket };
+            websocket_bridge::bridge_websocket(
+                self.members.clone(),
+                self.client.clone(),
+                client,
+                request,
+                member_socket,
+            )
+            .await;
+        } else {
+            self.tunnel(member, client, socket).await;
+        }
+    }
+
+    /// Copies the bytes of a WebSocket to a member of an earlier release and back, until one side
+    /// closes or the member changes.
+    async fn tunnel(&self, member: usize, client: Upgraded, server: Upgraded) {
+        // Frames are not parsed, so any WebSocket may be a subscriber, which is evicted last.
+        self.client.set_has_subscriptions(true);
+        let mut client = TokioIo::new(client);
+        let mut server = TokioIo::new(server);
+        tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
+            () = self.members.wait_for_routing(|routing| routing.current_member != member) => {}
+        }
+    }
+
+    async fn forward_with_retries(&self, mut request: Request<Bytes>) -> HttpResponse {
+        let is_call = request.method() == Method::POST;
+        let may_repeat = !is_call || is_repeatable_request(request.body());
+        let mut id = self.members.stamp_issuer.next_id();
+        let mut failing_since = None;
+        loop {
+            let member = self.members.routing.borrow().current_member;
+            let error = match self.forward_once(member, &request, id, may_repeat).await {
+                Ok(response) => return response,
+                Err(error) => error,
+            };
+            self.members.report_failure(member);
+            match error {
+                ForwardAttemptError::NotSent => {}
+                ForwardAttemptError::OutcomeUnknown { .. } if may_repeat => {
+                    id.attempt += 1;
+                    request.headers_mut().insert(RETRY_HEADER, HeaderValue::from_static("1"));
+                }
+                ForwardAttemptError::OutcomeUnknown { has_enforced_deadline } => {
+                    self.members.stamp_issuer.record_lost_response(request.body());
+                    let errors = outcome_unknown_response(request.body(), has_enforced_deadline);
+                    // The status is 200, because clients repeat a request after 502 or 503.
+                    return allow_any_origin(new_http_response(
+                        StatusCode::OK,
+                        JSON_CONTENT_TYPE,
+                        errors,
+                    ));
+                }
+            }
+            let waited = failing_since.get_or_insert_with(Instant::now).elapsed();
+            let are_all_down = self
+                .members
+                .routing
+                .borrow()
+                .health
+                .iter()
+                .all(|it| *it <= ProbedMemberHealth::Stopping);
+            // Health checks and pages do not wait for a restart.
+            if waited > FAILOVER_TIMEOUT || (are_all_down && !is_call) {
+                if id.attempt > 0 {
+                    self.members.stamp_issuer.record_lost_response(request.body());
+                }
+                let error = RpcError::new(UNAVAILABLE_CODE, NO_MEMBER_MESSAGE);
+                return allow_any_origin(http_error_response(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    error,
+                ));
+            }
+            let changed = self.members.wait_for_routing(|routing| routing.current_member != member);
+            let _elapsed = timeout(FAILOVER_BACKOFF, changed).await;
+        }
+    }
+
+    async fn forward_once(
+        &self,
+        member: usize,
+        request: &Request<Bytes>,
+        id: ForwardedRequestId,
+        may_repeat: bool,
+    ) -> Result<HttpResponse, ForwardAttemptError> {
+        let connect = async {
+            let mut connection = if request.method() == Method::POST || is_upgrade_request(request)
+            {
+                self.members.acquire_synced_connection(member).await?
+            } else {
+                self.members.acquire_connection(member).await?
+            };
+            // Check liveness first, so that the only attempt of an unrepeatable request is not
+            // spent on a member that failed after its last probe.
+            (may_repeat || connection.is_alive().await).then_some(connection)
+        };
+        let mut connection = tokio::select! {
+            biased;
+            connection = connect => connection.ok_or(ForwardAttemptError::NotSent)?,
+            () = self.members.wait_for_routing(|routing| routing.current_member != member) => return Err(ForwardAttemptError::NotSent),
+        };
+        let (stamp, lease) = self.members.stamp_issuer.stamp(member, id, may_repeat);
+        let exchange = async {
+            let mut stamped = request.clone().map(Full::new);
+            if request.method() == Method::POST {
+                stamped.headers_mut().insert(STAMP_HEADER, to_json_header(&stamp));
+            }
+            let response =
+                connection.send(stamped, self.wait_for_input_closed(request.body())).await?;
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                return Some(self.accept_handshake(member, &connection, request, response));
+            }
+            // A stopping member fails the calls that wait for its cluster. A running one also
+            // closes the connection when it refuses a request without reading its body.
+            let may_be_stopping =
+                has_connection_close(response.headers()) && !response.status().is_client_error();
+            if may_be_stopping
+                && may_repeat
+                && request.method() == Method::POST
+                && !self.members.is_alive(member).await
+            {
+                return None;
+            }
+            self.read_response(member, connection, response).await
+        };
+        let is_abandoned = |routing: &ForwarderRouting| {
+            routing.current_member != member
+                && (may_repeat || routing.health[member] == ProbedMemberHealth::Down)
+        };
+        let response = tokio::select! {
+            biased;
+            response = exchange => response,
+            () = self.members.wait_for_routing(is_abandoned) => None,
+        };
+        self.members.record_possible_write(member);
+        let has_enforced_deadline = lease.is_some_and(|lease| lease.is_enforced);
+        response.ok_or(ForwardAttemptError::OutcomeUnknown { has_enforced_deadline })
+    }
+
+    /// Stores the member's side of a new WebSocket, and returns the response that completes the
+    /// client's handshake.
+    fn accept_handshake(
+        &self,
+        member: usize,
+        connection: &MemberHttpConnection,
+        request: &Request<Bytes>,
+        mut response: Response<Incoming>,
+    ) -> HttpResponse {
+        *self.websocket.lock() = Some(AcceptedWebSocketHandshake {
+            request: request.clone().map(drop),
+            member,
+            generation: connection.generation,
+            upgrade: hyper::upgrade::on(&mut response),
+            is_resumable: response.headers_mut().remove(RESUMABLE_HEADER).is_some(),
+        });
+        response.map(|_| HttpResponseBody::default())
+    }
+
+    /// Completes when the client has closed its sending side, and the whole `body` has been sent to
+    /// the member.
+    async fn wait_for_input_closed(&self, body: &Bytes) {
+        // hyper holds a reference to the body until it has written the last byte.
+        while self.client.input_closed_at.get().is_none() || body.is_empty() || !body.is_unique() {
+            sleep(ABANDONMENT_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns a member's response for the client; `None` if the connection fails before the body
+    /// is complete.
+    async fn read_response(
+        &self,
+        member: usize,
+        connection: MemberHttpConnection,
+        response: Response<Incoming>,
+    ) -> Option<HttpResponse> {
+        let (mut head, body) = response.into_parts();
+        let is_reusable = !has_connection_close(&head.headers);
+        remove_hop_by_hop_headers(&mut head.headers);
+        let Some(length) = body.size_hint().exact() else {
+            // Only the live page's event stream has no length.
+            let members = self.members.clone();
+            let changed = async move {
+                members.wait_for_routing(|routing| routing.current_member != member).await
+            };
+            let events = body.into_data_stream().scan(connection, |_, event| ready(event.ok()));
+            return Some(Response::from_parts(
+                head,
+                HttpResponseBody::event_stream(events.take_until(changed)),
+            ));
+        };
+        let body = if length < LARGE_BUFFER_BYTES as u64 {
+            HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
+        } else {
+            let Some(reservation) = self.client.reserve_response(length as usize).await else {
+                return Some(allow_any_origin(response_dropped_error()));
+            };
+            HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)
+        };
+        if is_reusable {
+            self.members.release_connection(member, connection);
+        }
+        Some(Response::from_parts(head, body))
+    }
+}
+
+/// Lets browsers read one of the forwarder's own errors, which contain no chain data. A page would
+/// otherwise see a network failure, after which libraries repeat the request.
+fn allow_any_origin(mut response: HttpResponse) -> HttpResponse {
+    response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+    response
+}

@@ -1,0 +1,145 @@
+//! Gives requests their ids and deadlines. [`crate::context::proxy_retry::idempotency_key`] is the
+//! members' side.
+
+use crate::{
+    context::proxy_retry::idempotency_key::{
+        ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp, unknown_outcome_advice,
+    },
+    dispatch::idempotent_requests::fail_all_calls,
+};
+use alloy_primitives::B64;
+use blockraft_api::{ProcessClockTime, RemoteClockReading};
+use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+/// The maximum number of request deadlines that one health probe extends, oldest first. More would
+/// exceed the size of a request's head.
+const DEADLINES_PER_PROBE_MAX: usize = 16 * 1024;
+/// The method that consumes the events of a filter.
+const FILTER_POLL_METHOD: &[u8] = b"eth_getFilterChanges";
+
+/// Issues the ids and deadlines that the forwarding proxy attaches to requests.
+pub(super) struct RequestIdDeadlineIssuer {
+    forwarder_id: u64,
+    next_sequence: AtomicU64,
+    lost_poll_count: AtomicU64,
+    members: Vec<Arc<Mutex<MemberRequestDeadlines>>>,
+}
+
+#[derive(Default)]
+struct MemberRequestDeadlines {
+    /// The last sample of the member's clock; `None` for a member of an earlier release.
+    clock: Option<RemoteClockReading>,
+    are_enforced: bool,
+    /// The sequence numbers of the requests whose deadlines health probes keep extending; see
+    /// [`RequestDeadlineLease`].
+    leased_sequences: BTreeSet<u64>,
+}
+
+/// A guard that makes the forwarder's health probes extend a request's deadline until it is
+/// dropped. The deadline is then at most [`RPC_FORWARDER_DEADLINE_MS`] away.
+pub(super) struct RequestDeadlineLease {
+    member: Arc<Mutex<MemberRequestDeadlines>>,
+    sequence: u64,
+    /// Whether every possible leader checks the request's deadline.
+    pub(super) is_enforced: bool,
+}
+
+impl RequestIdDeadlineIssuer {
+    pub(super) fn new(member_count: usize) -> Self {
+        Self {
+            forwarder_id: B64::random().into(),
+            next_sequence: AtomicU64::new(0),
+            lost_poll_count: AtomicU64::new(0),
+            members: (0..member_count).map(|_| Arc::default()).collect(),
+        }
+    }
+
+    /// Returns the id of a new request's first attempt.
+    pub(super) fn next_id(&self) -> ForwardedRequestId {
+        ForwardedRequestId {
+            forwarder: self.forwarder_id,
+            sequence: self.next_sequence.fetch_add(1, Relaxed),
+            attempt: 0,
+            lost_poll_count: self.lost_poll_count.load(Relaxed),
+        }
+    }
+
+    /// Returns the id and deadline for one attempt to send a request to a member, and the lease
+    /// that keeps the deadline extended, if there is one.
+    pub(super) fn stamp(
+        &self,
+        member: usize,
+        id: ForwardedRequestId,
+        may_repeat: bool,
+    ) -> (RequestStamp, Option<RequestDeadlineLease>) {
+        if may_repeat {
+            return (RequestStamp { id, deadline: None }, None);
+        }
+        let member = &self.members[member];
+        let mut deadlines = member.lock();
+        deadlines.leased_sequences.insert(id.sequence);
+        let lease = RequestDeadlineLease {
+            member: member.clone(),
+            sequence: id.sequence,
+            is_enforced: deadlines.are_enforced,
+        };
+        (RequestStamp { id, deadline: deadlines.next_deadline() }, Some(lease))
+    }
+
+    /// Records the clock that a member has just reported.
+    pub(super) fn record_clock(&self, member: usize, report: Option<ClockReport>) {
+        let mut deadlines = self.members[member].lock();
+        deadlines.clock =
+            report.map(|it| RemoteClockReading { remote: it.now, local: ProcessClockTime::now() });
+        deadlines.are_enforced = report.is_some_and(|it| it.are_deadlines_enforced);
+    }
+
+    /// Returns the deadline extension to send with the next health probe of a member, if any
+    /// request needs one.
+    pub(super) fn deadline_extension(&self, member: usize) -> Option<DeadlineExtension> {
+        // The time is read under the lock, so it precedes the end of each lease that is listed.
+        let deadlines = self.members[member].lock();
+        let until = deadlines.next_deadline().filter(|_| !deadlines.leased_sequences.is_empty())?;
+        let sequences =
+            deadlines.leased_sequences.iter().copied().take(DEADLINES_PER_PROBE_MAX).collect();
+        Some(DeadlineExtension { forwarder: self.forwarder_id, sequences, until })
+    }
+
+    /// Records that a request may have run, and that its client will not get the response. Filters
+    /// then stop assuming that their last events were delivered.
+    pub(super) fn record_lost_response(&self, body: &[u8]) {
+        if body.windows(FILTER_POLL_METHOD.len()).any(|window| window == FILTER_POLL_METHOD) {
+            self.lost_poll_count.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+impl MemberRequestDeadlines {
+    fn next_deadline(&self) -> Option<ProcessClockTime> {
+        Some(self.clock?.to_remote_time(ProcessClockTime(
+            ProcessClockTime::now().0 + RPC_FORWARDER_DEADLINE_MS,
+        )))
+    }
+}
+
+impl Drop for RequestDeadlineLease {
+    fn drop(&mut self) {
+        self.member.lock().leased_sequences.remove(&self.sequence);
+    }
+}
+
+/// Returns the error response to a request that must not run twice, and whose member has failed.
+pub(super) fn outcome_unknown_response(body: &[u8], has_enforced_deadline: bool) -> String {
+    let advice = unknown_outcome_advice(has_enforced_deadline);
+    let message =
+        format!("the member failed before it responded, and the outcome is unknown: {advice}");
+    fail_all_calls(body, &message)
+}

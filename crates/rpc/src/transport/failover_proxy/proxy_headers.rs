@@ -1,0 +1,74 @@
+//! Removes the headers that describe one connection, which a proxy must not pass on (RFC 9110,
+//! 7.6.1).
+
+use crate::context::{
+    proxy_retry::idempotency_key::{DEADLINE_EXTENSION_HEADER, STAMP_HEADER},
+    websocket_session::resumption::RESUMABLE_HEADER,
+};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Request,
+    header::{CONNECTION, CONTENT_LENGTH, EXPECT, HOST, ORIGIN, TE, TRANSFER_ENCODING, UPGRADE},
+};
+use soketto::handshake::http::is_upgrade_request;
+
+/// Returns the request line and headers of a client's request, as they are forwarded to a member.
+pub(super) fn forwarded_request_head<B>(request: &Request<B>) -> Request<()> {
+    let mut head = Request::new(());
+    *head.method_mut() = request.method().clone();
+    *head.uri_mut() = request.uri().clone();
+    let headers = head.headers_mut();
+    headers.clone_from(request.headers());
+    remove_hop_by_hop_headers(headers);
+    for name in [CONTENT_LENGTH, EXPECT, STAMP_HEADER, DEADLINE_EXTENSION_HEADER, RESUMABLE_HEADER]
+    {
+        headers.remove(name);
+    }
+    if is_upgrade_request(request) {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+        headers.insert(RESUMABLE_HEADER, HeaderValue::from_static("1"));
+    }
+    head
+}
+
+/// Removes `Connection`, the headers that it names, and those that are always specific to a
+/// connection.
+pub(super) fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
+    let values = headers.get_all(CONNECTION).iter();
+    let options = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let named: Vec<_> =
+        options.filter_map(|option| HeaderName::from_bytes(option.trim_ascii()).ok()).collect();
+    // A sender must not name these two, and a member skips its access checks if they are missing.
+    for name in named.into_iter().filter(|name| name != HOST && name != ORIGIN) {
+        headers.remove(name);
+    }
+    for name in [CONNECTION, TE, TRANSFER_ENCODING, UPGRADE] {
+        headers.remove(name);
+    }
+    headers.remove("keep-alive");
+    headers.remove("proxy-connection");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_gets_no_header_that_belongs_to_the_clients_connection() {
+        for (connection, expected) in [
+            ("close", "authorization host origin"),
+            ("Upgrade", "authorization connection host origin upgrade x-blockraft-resumable"),
+            ("AUTHORIZATION ,, host,origin", "host origin"),
+        ] {
+            let mut request = Request::builder().header(CONNECTION, connection);
+            for name in "authorization host origin x-hop keep-alive x-blockraft-stamp".split(' ') {
+                request = request.header(name, "1");
+            }
+            request = request.header(CONNECTION, "x-hop").header(UPGRADE, "websocket");
+            let head = forwarded_request_head(&request.body(()).unwrap());
+            let mut names: Vec<_> = head.headers().keys().map(HeaderName::as_str).collect();
+            names.sort_unstable();
+            assert_eq!(names.join(" "), expected, "{connection}");
+        }
+    }
+}

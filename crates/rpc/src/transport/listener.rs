@@ -1,0 +1,492 @@
+//! Serves one RPC port: accepts connections and responds to their HTTP requests.
+
+use super::{
+    client_stream::{ClientStream, MaybeTlsSocket},
+    engine_auth::EngineJwtAuth,
+    http_middleware::HttpAccessMiddleware,
+    min_block_headers::ReadFreshnessRequirement,
+    request_body::{BodyReadError, HttpRequest, RequestBuffer},
+    tls::ReloadingTlsAcceptor,
+    tokio_runtime_selection::{SocketWithRuntime, TokioRuntimeSelector},
+    websocket,
+};
+use crate::{
+    config::RpcTimeouts,
+    context::{
+        admin_api_key::{AdminKey, run_as_admin},
+        cancel_on_disconnect,
+        connections::{ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES, RpcPortConnections},
+        dev_method_auth::TestMethodAuthenticator,
+        proxy_retry::{
+            RETRY_HEADER,
+            idempotency_key::{STAMP_HEADER, from_json_header},
+            run_as_retry,
+        },
+        websocket_session::WebSocketMessageContext,
+        workers::ReadCostClass,
+    },
+    dispatch::{RpcDispatcher, null_id_error_response},
+    error::{PARSE_ERROR_CODE, RpcError, UNAVAILABLE_CODE},
+    methods::anvil::RecentBlobCache,
+    pages::{
+        beacon_api::{self, BeaconApiError},
+        http_response::{
+            HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response,
+            with_connection_close,
+        },
+    },
+};
+use bytes::Bytes;
+use flate2::Compression;
+use futures::{FutureExt, future::BoxFuture};
+use http::{
+    HeaderValue, Method, StatusCode,
+    header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, VARY},
+};
+use hyper::{body::Body, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use soketto::handshake::http::is_upgrade_request;
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tower::{Layer, ServiceExt};
+use tower_http::cors::CorsLayer;
+
+/// Content type of JSON-RPC.
+pub(super) const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
+/// The minimum size of a response that is compressed with gzip. Below it, compression would take
+/// longer than it saves.
+const GZIP_BYTES_MIN: usize = 8 * 1024;
+/// The response size from which compression takes milliseconds, and so runs in the worker pool for
+/// bulk reads.
+const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
+/// Delay after a failure to accept a connection: the process may have too many files open.
+pub(super) const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(20);
+/// The response to a new client while every connection is busy.
+pub(super) const CONNECTION_LIMIT_RESPONSE: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+
+/// One listening RPC port, with its access rules, methods and connections.
+pub(crate) struct RpcPort {
+    pub(super) filter: HttpAccessMiddleware,
+    pub(super) engine_auth: Option<EngineJwtAuth>,
+    /// The test key check; `None` if the node has no test key, so that every client may call every
+    /// method.
+    pub(super) test_key_auth: Option<TestMethodAuthenticator>,
+    pub(super) admin_key: Option<AdminKey>,
+    /// The blobs for the Beacon API's paths, which only `blockraft anvil` serves.
+    pub(super) blobs: Option<Arc<RecentBlobCache>>,
+    pub(super) tls: Option<Arc<ReloadingTlsAcceptor>>,
+    pub(super) dispatcher: Arc<RpcDispatcher>,
+    pub(super) request_bytes_max: usize,
+    pub(super) timeouts: RpcTimeouts,
+    /// Whether clients that accept gzip get large responses compressed.
+    pub(super) compresses_responses: bool,
+    /// The CORS rules for browsers.
+    pub(super) cors: Option<CorsLayer>,
+    pub(super) connections: Arc<RpcPortConnections>,
+    pub(super) runtime_selector: TokioRuntimeSelector,
+    /// A task for each connection and each subscription.
+    pub(super) tasks: TaskTracker,
+    pub(super) shutdown: ShutdownTokens,
+}
+
+/// The cancellation tokens for the stages of a port's shutdown. Each stage includes those before
+/// it.
+#[derive(Clone, Debug)]
+pub(crate) struct ShutdownTokens {
+    /// Cancelled to close all WebSockets and refuse new ones.
+    pub(crate) websockets: CancellationToken,
+    /// Cancelled to stop accepting requests.
+    pub(crate) requests: CancellationToken,
+    /// Cancelled to close all connections.
+    pub(crate) connections: CancellationToken,
+}
+
+impl ShutdownTokens {
+    pub(super) fn new() -> Self {
+        let connections = CancellationToken::new();
+        let requests = connections.child_token();
+        Self { websockets: requests.child_token(), requests, connections }
+    }
+
+    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the
+    /// port closes.
+    pub(super) fn run_critical<F: Future<Output = ()> + Send>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = ()> + Send + use<F> {
+        let requests = self.requests.clone();
+        async move {
+            let _closes = requests.drop_guard_ref();
+            requests.run_until_cancelled(task).await;
+        }
+    }
+}
+
+impl RpcPort {
+    /// Accepts connections in an endless loop.
+    pub(super) async fn listen(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            match listener.accept().await {
+                Ok((socket, _)) => self.spawn_connection(socket),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to accept an RPC connection");
+                    self.connections.evict_idle();
+                    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
+                }
+            }
+        }
+    }
+
+    /// Returns the response to the calls of a request or a WebSocket message.
+    pub(super) async fn respond(
+        &self,
+        text: &[u8],
+        connection: &Arc<ClientConnection>,
+        message: Option<&Arc<WebSocketMessageContext>>,
+    ) -> Option<String> {
+        let response = || self.dispatcher.respond(text, Some(connection), message);
+        let test_key_auth =
+            self.test_key_auth.as_ref().filter(|_| !connection.has_test_key.load(Relaxed));
+        match (test_key_auth, connection.has_admin_key.load(Relaxed)) {
+            (Some(test_key_auth), true) => {
+                Box::pin(run_as_admin(test_key_auth.run_unauthenticated(response()))).await
+            }
+            (Some(test_key_auth), false) => {
+                Box::pin(test_key_auth.run_unauthenticated(response())).await
+            }
+            (None, true) => Box::pin(run_as_admin(response())).await,
+            (None, false) => response().await,
+        }
+    }
+
+    fn spawn_connection(self: &Arc<Self>, socket: TcpStream) {
+        let placed = socket.set_nodelay(true).and_then(|()| self.runtime_selector.assign(socket));
+        let SocketWithRuntime { socket, runtime, permit } = match placed {
+            Ok(placed) => placed,
+            Err(error) => {
+                return tracing::debug!(%error, "RPC client disconnected before it was served");
+            }
+        };
+        if let Some(connection_permit) = self.connections.register() {
+            let serve = self
+                .clone()
+                .serve_connection(socket, connection_permit)
+                .map(move |()| drop(permit));
+            self.tasks.spawn_on(serve, &runtime);
+        } else if self.tls.is_none() {
+            let _gone = socket.try_write(CONNECTION_LIMIT_RESPONSE);
+        }
+    }
+
+    /// Serves a connection until it closes or is evicted.
+    async fn serve_connection(
+        self: Arc<Self>,
+        socket: TcpStream,
+        connection_permit: ConnectionPermit,
+    ) {
+        let connection = connection_permit.0.clone();
+        tokio::select! {
+            () = connection.close_token.cancelled() => {}
+            () = self.serve_requests(socket, &connection) => {}
+        }
+    }
+
+    async fn serve_requests(
+        self: Arc<Self>,
+        socket: TcpStream,
+        connection: &Arc<ClientConnection>,
+    ) {
+        let socket = match &self.tls {
+            None => MaybeTlsSocket::Left(socket),
+            Some(tls) => match tls.accept(socket).await {
+                Ok(socket) => MaybeTlsSocket::Right(Box::new(socket)),
+                Err(error) => {
+                    return tracing::debug!(%error, "TLS handshake with an RPC client failed");
+                }
+            },
+        };
+        let port = &*self;
+        let service = service_fn(move |request| async move {
+            Ok::<_, Infallible>(port.handle_http_request(request, connection).await)
+        });
+        // Each poll of a token takes its lock, so connections do not share one.
+        let stop_requests = self.shutdown.requests.child_token();
+        let http = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.timeouts.idle)
+            // A client may close its sending side and still read (RFC 9112, 9.6). The reads of one
+            // that has disconnected are cancelled separately, as abandoned.
+            .half_close(true)
+            .serve_connection(
+                TokioIo::new(ClientStream::new(
+                    socket,
+                    connection.clone(),
+                    self.timeouts.write_stall,
+                )),
+                service,
+            )
+            .with_upgrades();
+        let mut http = pin!(http);
+        let result = tokio::select! {
+            result = http.as_mut() => result,
+            () = stop_requests.cancelled() => {
+                if !connection.has_sent_request() {
+                    return;
+                }
+                http.as_mut().graceful_shutdown();
+                http.await
+            }
+        };
+        if let Err(error) = result {
+            return tracing::debug!(%error, "RPC connection closed with an error");
+        }
+        let upgrade = connection.upgrade.lock().take();
+        if let Some(upgrade) = upgrade
+            && let Ok(socket) = upgrade.await
+        {
+            websocket::serve_websocket(self.clone(), socket, connection.clone()).await;
+        }
+    }
+
+    async fn handle_http_request(
+        &self,
+        request: HttpRequest,
+        connection: &Arc<ClientConnection>,
+    ) -> HttpResponse {
+        connection.record_request();
+        connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
+        let refused =
+            self.engine_auth.as_ref().and_then(|auth| auth.refuse_if_unauthorized(&request));
+        let non_rpc_response = refused
+            .or_else(|| self.filter.serve_ui(&request, &self.shutdown.websockets))
+            .or_else(|| self.filter.serve_probe_or_metrics(&request))
+            .or_else(|| self.filter.refuse_if_forbidden(&request));
+        let response = if let Some(non_rpc_response) = non_rpc_response {
+            non_rpc_response
+        } else {
+            let is_from_browser =
+                request.headers().contains_key(ORIGIN) || request.method() == Method::OPTIONS;
+            let mut response = match self.cors.as_ref().filter(|_| is_from_browser) {
+                Some(cors) => handle_cors_request(self, cors, request, connection).await,
+                None => handle_rpc_request(self, request, connection).await,
+            };
+            self.filter.add_state_headers(&mut response);
+            response
+        };
+        let is_last = connection.has_unread_body.load(Relaxed) || self.filter.is_stopping();
+        let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        if is_last && !is_upgrade { with_connection_close(response) } else { response }
+    }
+}
+
+/// Serves JSON-RPC with CORS headers, which only browsers need.
+fn handle_cors_request<'a>(
+    port: &'a RpcPort,
+    cors: &CorsLayer,
+    request: HttpRequest,
+    connection: &'a Arc<ClientConnection>,
+) -> BoxFuture<'a, HttpResponse> {
+    let calls =
+        move |request| handle_rpc_request(port, request, connection).map(Ok::<_, Infallible>);
+    cors.layer(tower::service_fn(calls)).oneshot(request).map(|Ok(response)| response).boxed()
+}
+
+/// Serves a JSON-RPC request over HTTP, or upgrades to a WebSocket.
+async fn handle_rpc_request(
+    port: &RpcPort,
+    request: HttpRequest,
+    connection: &Arc<ClientConnection>,
+) -> HttpResponse {
+    let request_bytes_max = port.request_bytes_max;
+    if let Some(test_key_auth) = &port.test_key_auth {
+        connection.has_test_key.store(test_key_auth.is_authenticated(&request), Relaxed);
+    }
+    if let Some(key) = &port.admin_key {
+        connection.has_admin_key.store(key.is_in_request(&request), Relaxed);
+    }
+    let freshness = match ReadFreshnessRequirement::from_headers(request.headers()) {
+        Ok(freshness) => freshness,
+        Err(text) => return new_http_response(StatusCode::BAD_REQUEST, "text/plain", text + "\n"),
+    };
+    if freshness != ReadFreshnessRequirement::default() {
+        let _busy = connection.start_call();
+        if let Err(error) = Box::pin(freshness.wait_until_met(&port.filter.api)).await {
+            return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error);
+        }
+    }
+    if is_upgrade_request(&request) {
+        if port.shutdown.websockets.is_cancelled() {
+            let text = "this node is stopping\n";
+            return new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
+        }
+        return websocket::upgrade_to_websocket(connection, request);
+    }
+    if let Some(blobs) = &port.blobs
+        && request.method() == Method::GET
+        && request.uri().path().starts_with(beacon_api::BEACON_PATH_PREFIX)
+    {
+        return Box::pin(handle_beacon_request(port, blobs.clone(), request, connection)).await;
+    }
+    if request.method() != Method::POST {
+        let text = "JSON-RPC is asked by POST\n";
+        let mut response = new_http_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, OPTIONS, POST"));
+        return response;
+    }
+    if !has_json_content_type(&request) {
+        let text = "the content type of JSON-RPC is application/json\n";
+        return new_http_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
+    }
+    let is_retry = request.headers().contains_key(RETRY_HEADER);
+    let stamp = from_json_header(request.headers(), STAMP_HEADER);
+    let compresses = port.compresses_responses && accepts_gzip(request.headers());
+    let text = match RequestBuffer::read(
+        request,
+        request_bytes_max,
+        port.timeouts.request_body,
+        connection,
+    )
+    .await
+    {
+        Ok(text) => text,
+        Err(reason) => return body_error_response(&reason, request_bytes_max),
+    };
+    connection.has_unread_body.store(false, Relaxed);
+    if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'['))
+        && serde_json::from_slice::<serde::de::IgnoredAny>(&text.bytes).is_err()
+    {
+        return http_error_response(
+            StatusCode::BAD_REQUEST,
+            RpcError::new(PARSE_ERROR_CODE, "parse error"),
+        );
+    }
+    let _busy = connection.start_call();
+    let respond = || match stamp {
+        Some(stamp) => {
+            port.respond_stamped(stamp, &text.bytes, connection, None).boxed().left_future()
+        }
+        None => port.respond(&text.bytes, connection, None).right_future(),
+    };
+    let calls = || cancel_on_disconnect::run_with_abandonment_check(connection.clone(), respond());
+    let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
+    let response = response.unwrap_or_default();
+    drop(text);
+    if response.len() < GZIP_BYTES_MIN {
+        return new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, response);
+    }
+    Box::pin(large_response(port, response.into(), compresses, connection)).await
+}
+
+/// Serves a path of the Beacon API.
+async fn handle_beacon_request(
+    port: &RpcPort,
+    blobs: Arc<RecentBlobCache>,
+    request: HttpRequest,
+    connection: &Arc<ClientConnection>,
+) -> HttpResponse {
+    let api = port.filter.api.clone();
+    let (head, _) = request.into_parts();
+    let _busy = connection.start_call();
+    let read =
+        move || Ok(beacon_api::respond_to_beacon_request(&api, &blobs, &head.uri, &head.headers));
+    match port.filter.api.workers.run_read(read).await {
+        Ok(Ok((content_type, body))) => {
+            let mut response = large_response(port, body.into(), false, connection).await;
+            if response.status().is_success() {
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            }
+            response
+        }
+        Ok(Err(error)) => error.into(),
+        Err(error) => BeaconApiError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into(),
+    }
+}
+
+/// Builds the HTTP response for a large body, which may need compression, or memory from the port's
+/// budget.
+async fn large_response(
+    port: &RpcPort,
+    text: Bytes,
+    compresses: bool,
+    connection: &Arc<ClientConnection>,
+) -> HttpResponse {
+    let encode =
+        move |text: Bytes| if compresses { gzip(&text, Compression::fast()) } else { text };
+    let body = if text.len() < LARGE_BUFFER_BYTES {
+        HttpResponseBody::unreserved(encode(text))
+    } else {
+        let Some(mut reservation) = connection.reserve_response(text.len()).await else {
+            return response_dropped_error();
+        };
+        let class = if text.len() < GZIP_BULK_BYTES_MIN {
+            ReadCostClass::General
+        } else {
+            ReadCostClass::Bulk
+        };
+        let bytes = if compresses {
+            port.filter.api.workers.run_read_in_class(class, move |_| Ok(encode(text))).await
+        } else {
+            Ok(text)
+        };
+        match bytes {
+            Ok(bytes) => {
+                reservation.shrink_to(bytes.len());
+                HttpResponseBody::reserved(bytes, reservation)
+            }
+            Err(error) => return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        }
+    };
+    let mut response = new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, "").map(|_| body);
+    if compresses {
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        response.headers_mut().insert(VARY, HeaderValue::from_static("accept-encoding"));
+    }
+    response
+}
+
+/// Returns whether the request has a JSON content type that geth accepts, with any parameters.
+fn has_json_content_type(request: &HttpRequest) -> bool {
+    let value = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let name = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
+    ["application/json", "application/json-rpc", "application/jsonrequest"]
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Returns the error response for a request whose body could not be read completely.
+pub(super) fn body_error_response(reason: &BodyReadError, bytes_max: usize) -> HttpResponse {
+    match reason {
+        BodyReadError::TooLarge => {
+            http_error_response(StatusCode::PAYLOAD_TOO_LARGE, RpcError::request_too_big(bytes_max))
+        }
+        BodyReadError::TimedOut => {
+            let error = RpcError::new(UNAVAILABLE_CODE, "the request did not arrive in time");
+            http_error_response(StatusCode::REQUEST_TIMEOUT, error)
+        }
+        BodyReadError::MemoryBudgetExhausted => memory_exhausted_response(),
+        BodyReadError::Disconnected => new_http_response(StatusCode::BAD_REQUEST, "text/plain", ""),
+    }
+}
+
+fn memory_exhausted_response() -> HttpResponse {
+    let text = "too much waits for slow clients: try again";
+    http_error_response(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE_CODE, text))
+}
+
+/// Returns the error for a request that has run, and whose response exceeds the free memory.
+pub(super) fn response_dropped_error() -> HttpResponse {
+    let text = "too much waits for slow clients: the request has run, but its response was dropped. Try again \
+                only if it does not change the chain";
+    http_error_response(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE_CODE, text))
+}
+
+pub(super) fn http_error_response(status: StatusCode, error: RpcError) -> HttpResponse {
+    new_http_response(status, JSON_CONTENT_TYPE, null_id_error_response(error))
+}

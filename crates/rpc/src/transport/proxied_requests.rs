@@ -1,0 +1,118 @@
+//! How a member serves the forwarder behind the cluster address: stamped requests, and
+//! [resumable](crate::context::websocket_session::resumption) WebSockets.
+
+use super::{listener::RpcPort, request_body::RequestBuffer};
+use crate::{
+    context::{
+        connections::ClientConnection,
+        proxy_retry::{idempotency_key::RequestStamp, run_as_retry},
+        websocket_session::{
+            WebSocketMessageContext, WebSocketSession,
+            resumption::{
+                ForwarderControlLine, MemberControlLine, ResumableSubscription,
+                prepend_control_line, take_control_line,
+            },
+        },
+    },
+    dispatch::idempotent_requests::fail_all_calls,
+    methods::pubsub,
+};
+use futures::{FutureExt, future::BoxFuture};
+use std::{mem::take, sync::Arc};
+
+impl RpcPort {
+    /// Responds to a request that came through the forwarding proxy, within the deadline that the
+    /// proxy attached.
+    pub(super) async fn respond_stamped(
+        &self,
+        stamp: RequestStamp,
+        text: &[u8],
+        connection: &Arc<ClientConnection>,
+        message: Option<&Arc<WebSocketMessageContext>>,
+    ) -> Option<String> {
+        let calls = self.respond(text, connection, message);
+        let response = self.filter.deadlines.run(&self.filter.api.store, stamp, calls).await;
+        let expired = "the request reached the member after its deadline, and was not executed";
+        response.unwrap_or_else(|| Some(fail_all_calls(text, expired)))
+    }
+}
+
+/// Returns the task that serves a WebSocket message from the forwarding proxy. A resumed
+/// subscription exists when this returns, so that a later message can end it.
+pub(super) fn accept_forwarder_message(
+    port: &Arc<RpcPort>,
+    session: &Arc<WebSocketSession>,
+    mut text: RequestBuffer,
+) -> BoxFuture<'static, ()> {
+    let port = port.clone();
+    let session = session.clone();
+    match take_control_line(&mut text.bytes) {
+        Some(ForwarderControlLine::Request(stamp)) => {
+            respond_to_forwarded_request(port, session, stamp, text).boxed()
+        }
+        Some(ForwarderControlLine::Resume { id, cursor }) => {
+            let params = String::from_utf8(take(&mut text.bytes)).unwrap_or_default();
+            let message = WebSocketMessageContext::new(session.clone());
+            let resumed = pubsub::resume_subscription(
+                &port.filter.api,
+                &message,
+                &ResumableSubscription { id, params, cursor },
+            );
+            for subscription in message.take_subscription_tasks() {
+                port.tasks.spawn(subscription);
+            }
+            async move {
+                if let Err(error) = resumed {
+                    send_subscription_end(&session, error.to_string()).await;
+                }
+            }
+            .boxed()
+        }
+        Some(ForwarderControlLine::Ping { barrier }) => async move {
+            let passed_barrier = barrier && port.filter.api.backend.read_barrier().await.is_ok();
+            session
+                .send(prepend_control_line(
+                    &MemberControlLine::Pong { passed_barrier },
+                    String::new(),
+                ))
+                .await;
+        }
+        .boxed(),
+        None => {
+            async move { send_subscription_end(&session, "malformed message".to_owned()).await }
+                .boxed()
+        }
+    }
+}
+
+/// Responds to a client's WebSocket message that the proxy has forwarded, then starts the
+/// subscriptions that it requested.
+async fn respond_to_forwarded_request(
+    port: Arc<RpcPort>,
+    session: Arc<WebSocketSession>,
+    stamp: RequestStamp,
+    text: RequestBuffer,
+) {
+    let _busy = session.connection.start_call();
+    let message = Arc::new(WebSocketMessageContext::new(session.clone()));
+    let calls = port.respond_stamped(stamp, &text.bytes, &session.connection, Some(&message));
+    let calls =
+        if stamp.id.attempt > 0 { run_as_retry(calls).left_future() } else { calls.right_future() };
+    let response = tokio::select! {
+        () = session.queue.closed() => return,
+        response = calls => response,
+    };
+    drop(text);
+    let line = MemberControlLine::Response {
+        sequence: stamp.id.sequence,
+        changes: message.take_subscription_changes(),
+    };
+    session.send(prepend_control_line(&line, response.unwrap_or_default())).await;
+    for subscription in message.take_subscription_tasks() {
+        port.tasks.spawn(subscription);
+    }
+}
+
+async fn send_subscription_end(session: &WebSocketSession, reason: String) {
+    session.send(prepend_control_line(&MemberControlLine::End { reason }, String::new())).await;
+}

@@ -1,0 +1,320 @@
+//! Jobs that execute a block: a leader plans its block and has members run shares of it on the
+//! parent state. A payload that a consensus client sends is distributed in the same way by the
+//! member that received it.
+//!
+//! At the end, the caller executes the transactions that have no outcome and reports the block's
+//! measurements ([`ExecutionJobTracker::update_predictions`]). The commands and events are defined
+//! in `execution_jobs.rs`.
+
+use super::{
+    ExecutionJobBlock, ExecutionJobCommand, ExecutionJobTracker, MonotonicMicros,
+    worker_table::WorkerSpeedPolicy,
+};
+use crate::{
+    account_partitions::PartitionOwnerMap,
+    execution_plan::{
+        AssignedTxSubset, AvailableExecutorNode, BlockExecutionFeedback,
+        ExecutionDistributionPolicy, ExecutionPlannerOptions, LocalExecutionPlan,
+        LocalExecutionReason, TxConflictGroupSummary, TxPlacementMode,
+    },
+    remote_work_unit::{PayloadExecutionTask, PoolExecutionTask, WorkUnitTask},
+};
+use alloy_consensus::Header;
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::{ClusterVersion, NodeId, PoolAdmissionId, Transaction};
+use std::sync::Arc;
+
+/// Target execution time, on this node, of the sample of transactions that probes another member's
+/// speed, in nanoseconds.
+const PROBE_COST_NS: u64 = 2_000_000;
+/// Maximum number of transactions that are sent to another member to probe its speed.
+const PROBE_TX_COUNT_MAX: usize = 64;
+
+/// A block whose transactions the scheduler is to execute, locally or across members.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BlockToExecute {
+    /// The block number.
+    pub height: u64,
+    /// Hash of the parent block.
+    pub parent_hash: B256,
+    /// The version of the replicated protocol that the cluster runs, as this node knows it.
+    pub cluster_version: ClusterVersion,
+    /// Whether the leader builds the block from the pool, or it is a consensus client's payload.
+    pub source: ExecutionJobBlockSource,
+    /// The transactions, in block order.
+    pub transactions: Vec<Transaction>,
+}
+
+/// The source of a block, with the data that members need to execute it.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ExecutionJobBlockSource {
+    /// This node builds the block from the pool, as leader.
+    Pool(PoolBlockBuildParams),
+    /// A consensus client has sent the block or requested that it be built. Any member may
+    /// distribute it, leader or not.
+    Payload(Arc<Header>),
+}
+
+/// The parameters of a block that the leader builds from the pool.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PoolBlockBuildParams {
+    /// The Raft term in which the block is built.
+    pub term: u64,
+    /// The block timestamp, in Unix seconds.
+    pub timestamp: u64,
+    /// The header's fee recipient.
+    pub fee_recipient: Address,
+    /// The header's gas limit.
+    pub gas_limit: u64,
+    /// Index of a Raft log entry after which every member's pool holds the transactions to execute.
+    pub pool_log_index: u64,
+    /// The pool sequence numbers of the block's transactions.
+    pub admission_ids: Vec<PoolAdmissionId>,
+}
+
+impl BlockToExecute {
+    fn fee_recipient(&self) -> Address {
+        match &self.source {
+            ExecutionJobBlockSource::Pool(block) => block.fee_recipient,
+            ExecutionJobBlockSource::Payload(header) => header.beneficiary,
+        }
+    }
+
+    /// Returns the Raft term in which the block is built; `None` for a payload.
+    fn term(&self) -> Option<u64> {
+        match &self.source {
+            ExecutionJobBlockSource::Pool(block) => Some(block.term),
+            ExecutionJobBlockSource::Payload(_) => None,
+        }
+    }
+}
+
+/// A block whose execution is split across cluster members. Its height and parent are in the job's
+/// [`WorkUnitFencingToken`](crate::WorkUnitFencingToken).
+#[derive(Debug)]
+pub(super) struct DistributedBlock {
+    source: ExecutionJobBlockSource,
+    transactions: Vec<Transaction>,
+}
+
+impl DistributedBlock {
+    /// Returns the task that asks another member to execute the block's transactions at `indices`.
+    pub(super) fn task_for(&self, indices: &[usize]) -> WorkUnitTask {
+        match &self.source {
+            ExecutionJobBlockSource::Pool(pool) => WorkUnitTask::Pool(PoolExecutionTask {
+                timestamp: pool.timestamp,
+                fee_recipient: pool.fee_recipient,
+                gas_limit: pool.gas_limit,
+                pool_index: pool.pool_log_index,
+                transactions: indices.iter().map(|index| pool.admission_ids[*index]).collect(),
+            }),
+            ExecutionJobBlockSource::Payload(header) => {
+                WorkUnitTask::Payload(PayloadExecutionTask {
+                    header: header.clone(),
+                    transactions: indices.iter().map(|i| self.transactions[*i].clone()).collect(),
+                })
+            }
+        }
+    }
+
+    /// Returns the hashes of the transactions at `indices`.
+    pub(super) fn tx_hashes(&self, indices: &[usize]) -> Vec<B256> {
+        indices.iter().map(|index| *self.transactions[*index].tx_hash()).collect()
+    }
+}
+
+impl ExecutionJobTracker {
+    /// Creates a tracker of distributed block execution for benchmarking all members: each gets a
+    /// share of every block however slow it has been, and has the maximum timeout. Only a member
+    /// that fails is left out.
+    pub fn for_benchmark(node: NodeId, cluster: B256, threads: usize) -> Self {
+        let mut tracker = Self::new(node, cluster, threads, ExecutionDistributionPolicy::Always);
+        tracker.workers.speed_policy = WorkerSpeedPolicy::Benchmark;
+        tracker
+    }
+
+    /// Plans a block's execution, and distributes it across members if that is worthwhile. The
+    /// previous block's job is closed first.
+    pub fn start_block(
+        &mut self,
+        now: MonotonicMicros,
+        work: BlockToExecute,
+    ) -> Vec<ExecutionJobCommand> {
+        let mut commands = Vec::new();
+        self.close_job(&mut commands);
+        let is_by_partition = self.assigns_by_partition(&work);
+        let target = ExecutionJobBlock {
+            term: work.term().unwrap_or_default(),
+            height: work.height,
+            parent: work.parent_hash,
+            version: work.cluster_version,
+        };
+        let shares = match self.plan_shares(&work) {
+            Ok(shares) => shares,
+            Err(reason) => {
+                let may_probe = match reason {
+                    LocalExecutionReason::NoSpeedup
+                    | LocalExecutionReason::NoPeerAvailable
+                    | LocalExecutionReason::AllPartitionsLocal => true,
+                    // Probes keep the partition map up to date on an idle chain.
+                    LocalExecutionReason::TooLittleWork => is_by_partition,
+                    LocalExecutionReason::DistributionOff | LocalExecutionReason::NotLeader => {
+                        false
+                    }
+                };
+                if may_probe {
+                    let all_indices = 0..work.transactions.len();
+                    self.send_probes(
+                        now,
+                        target,
+                        self.build_probe(&work, all_indices),
+                        &mut commands,
+                    );
+                }
+                self.counters.count_decision(reason.name());
+                commands.push(ExecutionJobCommand::ExecuteLocally { reason });
+                return commands;
+            }
+        };
+        let local_share = shares.iter().find(|share| share.node == self.node);
+        let sampled =
+            local_share.or_else(|| shares.first()).map_or(&[][..], |share| &share.tx_indices);
+        let sample = self.build_probe(&work, sampled.iter().copied());
+        // This node always gets a share, which may be empty because it has other duties.
+        let empty = local_share.is_none().then(|| (self.node, Vec::new(), 0));
+        let shares = shares.into_iter().map(|s| (s.node, s.tx_indices, s.cost_ns / 1000));
+        let BlockToExecute { source, transactions, .. } = work;
+        let block = DistributedBlock { source, transactions };
+        self.start_job(now, target, block, shares.chain(empty), &mut commands);
+        self.send_probes(now, target, sample, &mut commands);
+        self.close_or_set_timer(&mut commands);
+        commands
+    }
+
+    /// Returns whether each group of conflicting transactions must go to a member that owns one of
+    /// its accounts' partitions, whatever that member's load. For payloads, owners are only
+    /// preferred.
+    pub fn assigns_by_partition(&self, work: &BlockToExecute) -> bool {
+        self.distribution == ExecutionDistributionPolicy::Always && work.term().is_some()
+    }
+
+    /// Returns the conflict group of each transaction in the most recently started block; empty if
+    /// no plan was made for it.
+    pub fn tx_conflict_groups(&self) -> &[Option<TxConflictGroupSummary>] {
+        &self.groups
+    }
+
+    /// Assigns a block's transactions to this node's threads, for execution without other members.
+    pub fn plan_local_execution(&mut self, transactions: &[Transaction]) -> LocalExecutionPlan {
+        let distribution = self
+            .reason_to_stay_local()
+            .map_or(self.distribution, |_| ExecutionDistributionPolicy::Off);
+        self.planner.plan_local(transactions, distribution, self.threads)
+    }
+
+    /// Updates the predictions of transaction costs and conflicts with the measurements of an
+    /// executed block.
+    pub fn update_predictions(
+        &mut self,
+        transactions: &[Transaction],
+        feedback: &BlockExecutionFeedback,
+    ) {
+        self.planner.update_predictions(transactions, feedback);
+    }
+
+    /// Returns the reason why this node must execute every block without other members, whatever it
+    /// contains, if there is one. That reason is counted as the decision for one block.
+    pub fn local_execution_reason(&mut self) -> Option<LocalExecutionReason> {
+        let reason = self.reason_to_stay_local()?;
+        self.counters.count_decision(reason.name());
+        Some(reason)
+    }
+
+    /// Builds a probe, which measures another member's execution speed, from a block's first few
+    /// transactions. Returns it as a block, with its indices and predicted cost. A probe of a
+    /// partition owner is empty, because only its response matters and not its speed.
+    fn build_probe(
+        &self,
+        work: &BlockToExecute,
+        indices: impl Iterator<Item = usize>,
+    ) -> Option<(DistributedBlock, Vec<usize>, u64)> {
+        let mut cost_ns = 0;
+        let mut selected = Vec::new();
+        let count_max = if self.assigns_by_partition(work) { 0 } else { PROBE_TX_COUNT_MAX };
+        for index in indices.take(count_max) {
+            selected.push(index);
+            cost_ns += self.planner.cost_ns(&work.transactions[index]);
+            if cost_ns >= PROBE_COST_NS {
+                break;
+            }
+        }
+        let transactions = selected.iter().map(|index| work.transactions[*index].clone());
+        let transactions: Vec<_> = transactions.collect();
+        let source = match &work.source {
+            ExecutionJobBlockSource::Pool(block) => {
+                let admission_ids =
+                    selected.iter().map(|index| block.admission_ids[*index]).collect();
+                ExecutionJobBlockSource::Pool(PoolBlockBuildParams { admission_ids, ..*block })
+            }
+            payload @ ExecutionJobBlockSource::Payload(_) => payload.clone(),
+        };
+        let all_indices = (0..transactions.len()).collect();
+        let sample = (DistributedBlock { source, transactions }, all_indices, cost_ns / 1000);
+        (count_max == 0 || !selected.is_empty()).then_some(sample)
+    }
+
+    /// Updates which member owns which accounts, and splits a block's transactions among the
+    /// members accordingly. When groups are placed strictly by partition, a member that has failed,
+    /// or has an outstanding work unit of an earlier block, owns no partitions.
+    fn plan_shares(
+        &mut self,
+        work: &BlockToExecute,
+    ) -> Result<Vec<AssignedTxSubset>, LocalExecutionReason> {
+        self.groups.clear();
+        let is_by_partition = self.assigns_by_partition(work);
+        let mut workers = match self.available_workers(work.term(), work.height) {
+            Err(LocalExecutionReason::NoPeerAvailable) if is_by_partition => {
+                vec![AvailableExecutorNode::at_local_speed(self.node)]
+            }
+            workers => workers?,
+        };
+        let mut owners = self.members.clone();
+        if is_by_partition {
+            workers.retain(|worker| !self.workers.has_outstanding_work(worker.node, None));
+            owners.retain(|node| workers.iter().any(|worker| worker.node == *node));
+        }
+        let partition_map = self
+            .partition_map
+            .take()
+            .unwrap_or_else(|| PartitionOwnerMap::split_evenly(&self.members));
+        let partition_map =
+            self.partition_map.insert(partition_map.reassign(&self.members, &owners));
+        let tx_placement = match self.distribution {
+            _ if is_by_partition => TxPlacementMode::ByPartition,
+            ExecutionDistributionPolicy::Always => TxPlacementMode::Balanced,
+            ExecutionDistributionPolicy::Auto | ExecutionDistributionPolicy::Off => {
+                TxPlacementMode::IfFaster
+            }
+        };
+        let options = ExecutionPlannerOptions {
+            partition_map,
+            workers: &workers,
+            threads: self.threads,
+            tx_placement,
+            cluster_version: work.cluster_version,
+        };
+        let plan = self.planner.plan(&work.transactions, work.fee_recipient(), options)?;
+        self.groups = plan.conflict_group_by_tx;
+        if plan.tx_assignments.iter().all(|share| share.node == self.node) {
+            return Err(if is_by_partition {
+                LocalExecutionReason::AllPartitionsLocal
+            } else {
+                LocalExecutionReason::NoSpeedup
+            });
+        }
+        Ok(plan.tx_assignments)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,428 @@
+//! The state of one job: its shares, the work units that were sent for each, and their results.
+
+use super::{
+    ExecutionJobId, ExecutionMismatchEvidence, MonotonicMicros, block_execution::DistributedBlock,
+};
+use crate::remote_work_unit::{WorkUnit, WorkUnitFencingToken, WorkUnitId, WorkUnitResult};
+use alloy_primitives::Bytes;
+use blockraft_primitives::{
+    NodeId,
+    limits::{
+        WORK_UNIT_ESTIMATE_US_MAX, WORK_UNIT_HEDGE_DELAY_US_MAX, WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS,
+    },
+};
+use std::collections::BTreeMap;
+
+/// Maximum number of times that one share of a block's transactions is sent to a member for
+/// execution: the first and one retry.
+const SHARE_ATTEMPT_COUNT_MAX: usize = 2;
+/// Maximum extension of the deadlines for remote execution while this node has not applied the
+/// block's parent, in microseconds.
+const PARENT_WAIT_US_MAX: u64 = WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS * 1000;
+/// Maximum time to wait for another member to execute its share of a block, in microseconds.
+const WORK_UNIT_TIMEOUT_US_MAX: u64 = WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX;
+
+/// The progress of one block's distributed execution: its shares of transactions and their
+/// deadlines.
+#[derive(Debug)]
+pub(super) struct DistributedExecutionJob {
+    id: ExecutionJobId,
+    fence: WorkUnitFencingToken,
+    block: DistributedBlock,
+    shares: Vec<TrackedWorkShare>,
+    /// When the block's distributed execution started, as long as this node has not applied the
+    /// block's parent: until then no other member can start.
+    awaiting_parent_since: Option<MonotonicMicros>,
+    /// Whether this node has finished executing its own shares of the block's transactions. Until
+    /// then it could not take over a late one.
+    is_node_idle: bool,
+}
+
+/// One share of a block's transactions, with the attempts to execute it on cluster members.
+#[derive(Debug)]
+struct TrackedWorkShare {
+    indices: Vec<usize>,
+    /// The member that was planned to execute this share of the block's transactions.
+    assignee: NodeId,
+    cost_us: u64,
+    state: WorkShareProgress,
+    attempts: Vec<SentWorkUnit>,
+    /// The first execution result for these transactions, with the member that returned it.
+    first_result: Option<(NodeId, Bytes)>,
+    /// Whether a later execution result for the same transactions differed from the first.
+    is_disputed: bool,
+}
+
+/// The execution progress of one share of a block's transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WorkShareProgress {
+    /// The transactions wait for the next member that is free to execute them.
+    Waiting,
+    /// The transactions were sent to another member for execution.
+    Sent,
+    /// This node is executing this share of the block's transactions.
+    RunningLocally,
+    /// This node has executed this share of the block's transactions.
+    DoneLocally,
+    /// The transactions are not sent to a member again; this node executes them once it stops
+    /// waiting for remote results.
+    GivenUp,
+}
+
+#[derive(Debug)]
+struct SentWorkUnit {
+    to: NodeId,
+    /// The earliest time at which the remote member could start executing the transactions.
+    sent_at: MonotonicMicros,
+    /// The time after which the remote execution result is late, no matter when the member could
+    /// start.
+    hard_deadline: MonotonicMicros,
+    timeout_us: u64,
+    /// Whether the request for remote execution was completed, refused or lost.
+    has_ended: bool,
+}
+
+/// Timing and status of the request for remote execution that a member's response belongs to.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WorkUnitAttempt {
+    pub(super) sent_at: MonotonicMicros,
+    pub(super) cost_us: u64,
+    pub(super) is_first_response: bool,
+    pub(super) is_probe: bool,
+}
+
+/// How a member's execution result compares with earlier results for the same transactions.
+#[derive(Debug)]
+pub(super) enum WorkUnitResultComparison {
+    /// The first execution result for these transactions.
+    First { indices: Vec<usize> },
+    /// The execution result equals the first one, or this node has taken over the transactions
+    /// meanwhile.
+    Redundant,
+    /// The execution result differs from the first one for the same transactions.
+    Mismatch {
+        evidence: Box<ExecutionMismatchEvidence>,
+        /// Whether the first execution result was still in use, because no other had contradicted
+        /// it.
+        was_stored: bool,
+    },
+}
+
+impl DistributedExecutionJob {
+    pub(super) const fn new(
+        id: ExecutionJobId,
+        fence: WorkUnitFencingToken,
+        block: DistributedBlock,
+    ) -> Self {
+        Self {
+            id,
+            fence,
+            block,
+            shares: Vec::new(),
+            awaiting_parent_since: None,
+            is_node_idle: false,
+        }
+    }
+
+    pub(super) const fn id(&self) -> ExecutionJobId {
+        self.id
+    }
+
+    pub(super) const fn is_node_idle(&self) -> bool {
+        self.is_node_idle
+    }
+
+    pub(super) fn cost_us(&self, share: u32) -> u64 {
+        self.shares[share as usize].cost_us
+    }
+
+    /// Returns whether a request for remote execution belongs to this job: same job id and same
+    /// fencing token.
+    pub(super) fn contains(&self, unit: &WorkUnitId) -> bool {
+        unit.job == self.id && unit.fence == self.fence
+    }
+
+    /// Notes that the block's parent is not applied here yet.
+    pub(super) const fn wait_for_parent(&mut self, now: MonotonicMicros) {
+        self.awaiting_parent_since = Some(now);
+    }
+
+    /// Starts the deadlines for remote execution if the block's parent is among the applied blocks,
+    /// which reach up to `height`. Returns how long the job waited for it, in microseconds.
+    pub(super) fn on_parent_applied(&mut self, now: MonotonicMicros, height: u64) -> Option<u64> {
+        let since = self.awaiting_parent_since.take_if(|_| height + 1 >= self.fence.height)?;
+        for attempt in self.shares.iter_mut().flat_map(|share| &mut share.attempts) {
+            attempt.sent_at = now.min(attempt.sent_at.add_micros(PARENT_WAIT_US_MAX));
+        }
+        Some(now.micros_since(since))
+    }
+
+    /// Adds a share of the block's transactions that waits to be executed, and returns its index.
+    pub(super) fn add_share(&mut self, assignee: NodeId, indices: Vec<usize>, cost_us: u64) -> u32 {
+        self.shares.push(TrackedWorkShare {
+            indices,
+            assignee,
+            cost_us,
+            state: WorkShareProgress::Waiting,
+            attempts: Vec::new(),
+            first_result: None,
+            is_disputed: false,
+        });
+        self.shares.len() as u32 - 1
+    }
+
+    /// Returns the next share of the block's transactions for a node to execute, among those that
+    /// it has not attempted: the first waiting one that was planned for it. If there is none and
+    /// `may_steal` is set, returns the last waiting one of the member with the most work left.
+    pub(super) fn next_share_for(&self, node: NodeId, may_steal: bool) -> Option<u32> {
+        let waiting = || {
+            let shares = (0..).zip(&self.shares);
+            shares.filter(|(_, share)| {
+                share.state == WorkShareProgress::Waiting && !share.was_sent_to(node)
+            })
+        };
+        if let Some((planned, _)) = waiting().find(|(_, share)| share.assignee == node) {
+            return Some(planned);
+        }
+        if !may_steal {
+            return None;
+        }
+        let mut remaining: BTreeMap<NodeId, (u64, u32)> = BTreeMap::new();
+        for (index, share) in waiting() {
+            let (cost_us, last) = remaining.entry(share.assignee).or_default();
+            *cost_us += share.cost_us;
+            *last = index;
+        }
+        remaining.into_values().max().map(|(_, last)| last)
+    }
+
+    /// Marks a share of the block as running on this node and returns its transaction indices.
+    pub(super) fn start_local_share(&mut self, share: u32) -> Vec<usize> {
+        let share = &mut self.shares[share as usize];
+        share.state = WorkShareProgress::RunningLocally;
+        share.indices.clone()
+    }
+
+    /// Marks a share of the block's transactions as executed by this node and returns its predicted
+    /// cost; `None` if this node was not working on it.
+    pub(super) fn finish_local_share(&mut self, share: u32) -> Option<u64> {
+        let share = self.shares.get_mut(share as usize)?;
+        if share.state != WorkShareProgress::RunningLocally {
+            return None;
+        }
+        share.state = WorkShareProgress::DoneLocally;
+        Some(share.cost_us)
+    }
+
+    /// Returns the number of shares of the block's transactions that this node is executing.
+    pub(super) fn running_local_count(&self) -> usize {
+        self.shares.iter().filter(|share| share.state == WorkShareProgress::RunningLocally).count()
+    }
+
+    /// Records a new attempt to execute a share of the block remotely, and returns the request to
+    /// send.
+    pub(super) fn start_attempt(
+        &mut self,
+        share: u32,
+        to: NodeId,
+        now: MonotonicMicros,
+        timeout_us: u64,
+    ) -> WorkUnit {
+        let open = &mut self.shares[share as usize];
+        open.state = WorkShareProgress::Sent;
+        let hard_deadline = now.add_micros(PARENT_WAIT_US_MAX + WORK_UNIT_TIMEOUT_US_MAX);
+        open.attempts.push(SentWorkUnit {
+            to,
+            sent_at: now,
+            hard_deadline,
+            timeout_us,
+            has_ended: false,
+        });
+        let attempt = open.attempts.len() as u32;
+        let id = WorkUnitId { fence: self.fence, job: self.id, share, attempt };
+        WorkUnit { id, task: self.block.task_for(&self.shares[share as usize].indices) }
+    }
+
+    /// Returns the number and the predicted run time of the execution requests that a member has
+    /// not responded to.
+    pub(super) fn outstanding_load(&self, member: NodeId) -> (usize, u64) {
+        let outstanding = self.shares.iter().filter(|share| {
+            share.attempts.iter().any(|attempt| attempt.to == member && !attempt.has_ended)
+        });
+        outstanding.fold((0, 0), |(count, cost_us), share| (count + 1, cost_us + share.cost_us))
+    }
+
+    /// Returns whether the execution of a share of the block may be retried on this member:
+    /// attempts remain, and the member has neither attempted the share nor has another work unit.
+    pub(super) fn may_retry_on(&self, share: u32, member: NodeId) -> bool {
+        let open = &self.shares[share as usize];
+        open.attempts.len() < SHARE_ATTEMPT_COUNT_MAX
+            && !open.was_sent_to(member)
+            && self.outstanding_load(member).0 == 0
+    }
+
+    /// Requeues a share of the block whose remote execution failed if it may be retried, and
+    /// otherwise leaves it to this node. Returns whether it was requeued.
+    pub(super) fn requeue(&mut self, share: u32) -> bool {
+        let share = &mut self.shares[share as usize];
+        let may_wait = share.attempts.len() < SHARE_ATTEMPT_COUNT_MAX;
+        share.state =
+            if may_wait { WorkShareProgress::Waiting } else { WorkShareProgress::GivenUp };
+        may_wait
+    }
+
+    pub(super) fn give_up(&mut self, share: u32) {
+        self.shares[share as usize].state = WorkShareProgress::GivenUp;
+    }
+
+    /// Returns the attempt at remote execution that a member's response refers to; `None` if no
+    /// such work unit was sent to that member.
+    pub(super) fn find_attempt(
+        &self,
+        unit: &WorkUnitId,
+        member: NodeId,
+    ) -> Option<WorkUnitAttempt> {
+        let share = self.shares.get(unit.share as usize)?;
+        let sent = share.attempts.get((unit.attempt as usize).checked_sub(1)?)?;
+        (sent.to == member).then_some(WorkUnitAttempt {
+            sent_at: sent.sent_at,
+            cost_us: share.cost_us,
+            is_first_response: !sent.has_ended,
+            is_probe: self.id.is_measurement_only(),
+        })
+    }
+
+    /// Restarts the deadlines of a member's other execution requests after a response, because it
+    /// can start them only now.
+    pub(super) fn on_member_free(&mut self, member: NodeId, now: MonotonicMicros) {
+        let attempts = self.shares.iter_mut().flat_map(|share| &mut share.attempts);
+        for attempt in attempts.filter(|attempt| attempt.to == member && !attempt.has_ended) {
+            attempt.sent_at = attempt.sent_at.max(now);
+        }
+    }
+
+    /// Records a member's execution result, and compares it with the first one for the same
+    /// transactions. [`Self::find_attempt`] must have found its work unit.
+    pub(super) fn record_result(&mut self, response: &WorkUnitResult) -> WorkUnitResultComparison {
+        let unit = &response.unit_id;
+        let share = &mut self.shares[unit.share as usize];
+        share.attempts[unit.attempt as usize - 1].has_ended = true;
+        let Some((first_member, first)) = &share.first_result else {
+            share.first_result = Some((response.executor, response.encoded_outcomes.clone()));
+            return match share.state {
+                WorkShareProgress::RunningLocally | WorkShareProgress::DoneLocally => {
+                    WorkUnitResultComparison::Redundant
+                }
+                WorkShareProgress::Waiting
+                | WorkShareProgress::Sent
+                | WorkShareProgress::GivenUp => {
+                    share.state = WorkShareProgress::Sent;
+                    WorkUnitResultComparison::First { indices: share.indices.clone() }
+                }
+            };
+        };
+        if *first == response.encoded_outcomes {
+            return WorkUnitResultComparison::Redundant;
+        }
+        let results = [
+            (*first_member, first.clone()),
+            (response.executor, response.encoded_outcomes.clone()),
+        ];
+        let was_stored = !std::mem::replace(&mut share.is_disputed, true);
+        let tx_hashes = self.block.tx_hashes(&share.indices);
+        let evidence =
+            Box::new(ExecutionMismatchEvidence { fencing_token: self.fence, tx_hashes, results });
+        WorkUnitResultComparison::Mismatch { evidence, was_stored }
+    }
+
+    /// Ends an attempt at remote execution without a result. Returns whether its share now has no
+    /// outstanding work unit.
+    pub(super) fn end_attempt(&mut self, unit: &WorkUnitId) -> bool {
+        let share = &mut self.shares[unit.share as usize];
+        share.attempts[unit.attempt as usize - 1].has_ended = true;
+        share.is_awaited() && share.attempts.iter().all(|attempt| attempt.has_ended)
+    }
+
+    /// Returns the members that have missed an execution deadline, each with all its pending shares
+    /// of the block, because it has not started the others either.
+    pub(super) fn late_members(&self, now: MonotonicMicros) -> BTreeMap<NodeId, Vec<u32>> {
+        let late = self.pending_shares().filter(|(_, attempt)| self.deadline(attempt) <= now);
+        let mut shares: BTreeMap<_, _> = late.map(|(_, late)| (late.to, Vec::new())).collect();
+        for (share, attempt) in self.pending_shares() {
+            shares.entry(attempt.to).and_modify(|shares| shares.push(share));
+        }
+        shares
+    }
+
+    /// Records that this node has executed its own part of the block; from now on requests to other
+    /// members may time out. Each gets the longer of two timeouts: `timeout_us` for the member and
+    /// the cumulative cost of its work units, and the time that this node would need for all
+    /// missing shares (`local_us` of their cost), so that waiting at most doubles the time.
+    pub(super) fn on_node_idle(
+        &mut self,
+        now: MonotonicMicros,
+        timeout_us: impl Fn(NodeId, u64) -> u64,
+        local_us: impl Fn(u64) -> u64,
+    ) {
+        self.is_node_idle = true;
+        let missing = self.shares.iter().filter(|share| share.is_awaited());
+        let local_us = local_us(missing.map(|share| share.cost_us).fold(0, u64::saturating_add));
+        let mut costs: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for share in self.shares.iter_mut().filter(|share| share.is_awaited()) {
+            let Some(attempt) = share.attempts.last_mut() else { continue };
+            let cost_us = costs.entry(attempt.to).or_default();
+            *cost_us = cost_us.saturating_add(share.cost_us);
+            let rest_us = now
+                .micros_since(attempt.sent_at)
+                .saturating_add(local_us)
+                .min(WORK_UNIT_TIMEOUT_US_MAX);
+            let timeout_us = timeout_us(attempt.to, *cost_us).max(rest_us);
+            attempt.timeout_us = attempt.timeout_us.max(timeout_us);
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<MonotonicMicros> {
+        self.pending_shares().map(|(_, attempt)| self.deadline(attempt)).min()
+    }
+
+    /// Returns the shares of the block whose remote results are awaited, each with its latest
+    /// execution request.
+    fn pending_shares(&self) -> impl Iterator<Item = (u32, &SentWorkUnit)> {
+        let awaited = (0..).zip(&self.shares).filter(|(_, share)| share.is_awaited());
+        awaited.filter_map(|(index, share)| Some((index, share.attempts.last()?)))
+    }
+
+    fn deadline(&self, attempt: &SentWorkUnit) -> MonotonicMicros {
+        let parent_us = self.awaiting_parent_since.map_or(0, |_| PARENT_WAIT_US_MAX);
+        let run_us = if self.is_node_idle { 0 } else { WORK_UNIT_ESTIMATE_US_MAX };
+        let timeout_us = parent_us.saturating_add(attempt.timeout_us.max(run_us));
+        attempt.sent_at.add_micros(timeout_us).min(attempt.hard_deadline)
+    }
+
+    /// Returns whether every share of the block's transactions has been executed, or is no longer
+    /// offered to other members.
+    pub(super) fn is_complete(&self) -> bool {
+        self.shares
+            .iter()
+            .all(|share| !share.is_awaited() && share.state != WorkShareProgress::Waiting)
+    }
+
+    /// Returns whether a member may still return an execution result, or this node is still
+    /// executing a share of the block.
+    pub(super) fn expects_results(&self) -> bool {
+        let mut attempts = self.shares.iter().flat_map(|share| &share.attempts);
+        self.running_local_count() > 0 || attempts.any(|attempt| !attempt.has_ended)
+    }
+}
+
+impl TrackedWorkShare {
+    /// Returns whether this share of the block was sent to a member that has not returned its
+    /// execution result.
+    fn is_awaited(&self) -> bool {
+        self.first_result.is_none() && self.state == WorkShareProgress::Sent
+    }
+
+    fn was_sent_to(&self, member: NodeId) -> bool {
+        self.attempts.iter().any(|attempt| attempt.to == member)
+    }
+}

@@ -1,0 +1,165 @@
+//! Schedules a job's shares across members.
+//!
+//! A member has a few shares in flight and receives another for each result; this node takes them
+//! one at a time. A fast member therefore does more, regardless of the plan, while a late or
+//! stopped member holds few shares and gets no more until it responds.
+
+use super::{ExecutionJobCommand, ExecutionJobId, ExecutionJobTracker, MonotonicMicros};
+use crate::remote_work_unit::WorkUnitId;
+use blockraft_primitives::NodeId;
+
+/// A member receives a further share of a block's transactions in advance only while its current
+/// shares take less than this many round trips, because any other member could run a share that it
+/// has not started.
+const SEND_AHEAD_ROUND_TRIPS_MAX: u64 = 4;
+
+impl ExecutionJobTracker {
+    /// Sends a member as many shares of a block's transactions as it may have in flight: as many as
+    /// it runs concurrently and, if these are short, one more of its planned shares, so that it is
+    /// not idle during a round trip. With `may_steal`, an idle thread may get a share that was
+    /// planned for another member.
+    pub(super) fn assign_shares(
+        &mut self,
+        now: MonotonicMicros,
+        member: NodeId,
+        may_steal: bool,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        let Some(open) = &mut self.open_job else { return };
+        if self.workers.has_outstanding_work(member, Some(open.id())) {
+            return;
+        }
+        while self.workers.is_eligible(member) {
+            let (count, load_us) = open.outstanding_load(member);
+            let is_idle = count < self.concurrent_shares;
+            let round_trip_us = self.workers.mean_round_trip_us(member);
+            let is_soon_done = count == self.concurrent_shares
+                && self.speeds.corrected_cost_us(load_us)
+                    < SEND_AHEAD_ROUND_TRIPS_MAX * round_trip_us * count as u64;
+            let next = open.next_share_for(member, may_steal && is_idle);
+            let Some(share) = next.filter(|_| is_idle || is_soon_done) else { return };
+            let timeout_us = self.workers.timeout_us(member, load_us + open.cost_us(share));
+            let unit = open.start_attempt(share, member, now, timeout_us);
+            self.workers.record_work_unit(member, unit.id, now);
+            self.counters.count_work_unit("sent");
+            commands.push(ExecutionJobCommand::SendWorkUnit { to: member, unit });
+        }
+    }
+
+    /// Sends further shares of the block's transactions to a member that has returned an execution
+    /// result.
+    pub(super) fn on_member_free(
+        &mut self,
+        now: MonotonicMicros,
+        member: NodeId,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        let Some(open) = &mut self.open_job else { return };
+        open.on_member_free(member, now);
+        self.assign_shares(now, member, true, commands);
+        self.close_or_set_timer(commands);
+    }
+
+    /// Starts executing as many shares of the block's transactions as this node can run
+    /// concurrently.
+    pub(super) fn start_local_shares(&mut self, commands: &mut Vec<ExecutionJobCommand>) {
+        let Some(open) = &mut self.open_job else { return };
+        while open.running_local_count() < self.concurrent_shares {
+            let Some(share) = open.next_share_for(self.node, true) else { return };
+            let indices = open.start_local_share(share);
+            commands.push(ExecutionJobCommand::RunLocalShare { job: open.id(), share, indices });
+        }
+    }
+
+    /// Starts executing this node's next share of the block after one has finished. If none is
+    /// left, remote work units may time out from now on, but not before this node could have
+    /// executed the missing shares itself, at its measured speed.
+    pub(super) fn on_local_share_done(
+        &mut self,
+        now: MonotonicMicros,
+        job: ExecutionJobId,
+        share: u32,
+        elapsed_us: u64,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        let mut jobs = self.open_job.iter_mut().chain(&mut self.closed_jobs);
+        let found = jobs.find(|open| open.id() == job);
+        let Some(predicted_us) = found.and_then(|open| open.finish_local_share(share)) else {
+            return;
+        };
+        self.speeds.record_local_run(job, elapsed_us, predicted_us, &mut self.workers);
+        if self.open_job.as_ref().is_none_or(|open| open.id() != job) {
+            return;
+        }
+        self.start_local_shares(commands);
+        let speeds = &self.speeds;
+        let workers = &self.workers;
+        if let Some(open) = self.open_job.as_mut().filter(|open| open.running_local_count() == 0) {
+            let slots = self.concurrent_shares as u64;
+            open.on_node_idle(
+                now,
+                |to, cost_us| workers.timeout_us(to, speeds.corrected_cost_us(cost_us)),
+                |cost_us| speeds.corrected_cost_us(cost_us) / slots,
+            );
+        }
+        self.close_or_set_timer(commands);
+    }
+
+    /// Reassigns the transactions of members that have missed their execution deadline, when the
+    /// timer fires.
+    pub(super) fn reassign_late_shares(
+        &mut self,
+        now: MonotonicMicros,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        let Some(open) = &self.open_job else { return };
+        for share in open.late_members(now).into_values().flatten() {
+            self.reassign_share(now, share, commands);
+        }
+        self.close_or_set_timer(commands);
+    }
+
+    /// Reassigns the transactions of an execution request that was refused or lost.
+    pub(super) fn on_work_unit_failed(
+        &mut self,
+        now: MonotonicMicros,
+        member: NodeId,
+        unit: &WorkUnitId,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        self.workers.record_failure(member, now);
+        let is_open = self.is_open(unit);
+        let Some(job) = self.find_job_mut(unit) else { return };
+        let has_no_unit = job.end_attempt(unit);
+        if is_open && has_no_unit {
+            self.reassign_share(now, unit.share, commands);
+            self.close_or_set_timer(commands);
+        }
+    }
+
+    /// Reassigns a share of the block's transactions to an idle member, at most once. If there is
+    /// none, the share waits for the next free member, or is left to this node.
+    fn reassign_share(
+        &mut self,
+        now: MonotonicMicros,
+        share: u32,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        let Some(open) = &mut self.open_job else { return };
+        let peers = self.members.iter().copied().filter(|member| *member != self.node);
+        let idle = peers.filter(|member| open.may_retry_on(share, *member));
+        let cost_us = self.speeds.corrected_cost_us(open.cost_us(share));
+        let Some((to, timeout_us)) = self.workers.fastest_worker(idle, cost_us) else {
+            if open.is_node_idle() || !open.requeue(share) {
+                open.give_up(share);
+            }
+            self.counters.count_work_unit("given_up");
+            return self.start_local_shares(commands);
+        };
+        let unit = open.start_attempt(share, to, now, timeout_us);
+        self.workers.record_work_unit(to, unit.id, now);
+        self.counters.count_work_unit("sent");
+        self.counters.count_work_unit("hedged");
+        commands.push(ExecutionJobCommand::SendWorkUnit { to, unit });
+    }
+}

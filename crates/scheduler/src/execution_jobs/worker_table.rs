@@ -1,0 +1,454 @@
+//! Per-member records: speed, outstanding work units, and eligibility for work.
+//!
+//! A late member gets work again after its response, and a failed one after it has responded to a
+//! probe.
+
+use super::{ExecutionJobId, MonotonicMicros};
+use crate::{execution_plan::AvailableExecutorNode, remote_work_unit::WorkUnitId};
+use blockraft_primitives::{
+    NodeId,
+    limits::{
+        WORK_UNIT_ESTIMATE_US_MAX, WORK_UNIT_HEDGE_DELAY_US_MAX, WORK_UNIT_HEDGE_DELAY_US_MIN,
+    },
+};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Assumed round trip to a member before one was measured, in microseconds.
+const ROUND_TRIP_US_DEFAULT: u64 = 1_000;
+/// Number of round-trip times retained for each member; with this few, the 99th percentile is the
+/// longest.
+const ROUND_TRIP_SAMPLE_COUNT_MAX: usize = 64;
+/// Each new measurement of a member has the weight 1 / `SMOOTHING_DIVISOR` in the moving average.
+const SMOOTHING_DIVISOR: u64 = 8;
+/// Relative run time of a member that is as fast as this node, in permille.
+const EQUAL_SPEED_PERMILLE: u64 = 1_000;
+/// Minimum run time from which a member's speed is estimated, in microseconds.
+pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
+/// Time for which a member gets no transactions to execute after its first failure, in
+/// microseconds. It doubles with each further failure.
+const FAILURE_BACKOFF_US: u64 = 250_000;
+/// Maximum number of times that a failed member's backoff doubles.
+const BACKOFF_DOUBLINGS_MAX: u32 = 7;
+/// Maximum number of times that a failed member's backoff doubles when transactions are assigned
+/// strictly by account partition. It is low, so that the owner regains its partitions soon after a
+/// restart.
+const OWNER_BACKOFF_DOUBLINGS_MAX: u32 = 2;
+/// Maximum execution time of a member relative to this node's, in permille, at which it still gets
+/// transactions to execute. A slower one would contribute too little to be worth waiting for.
+const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
+/// The maximum factor by which one speed probe can raise a member's estimated execution time. The
+/// cost of a probe is only a guess if this node has never run its kind of call.
+const PROBE_SLOWDOWN_MAX: u64 = 4;
+/// Time without execution requests after which a member's speed is probed, in microseconds.
+const PROBE_INTERVAL_US: u64 = 1_000_000;
+
+/// How a member's measured execution speed affects the transactions and the deadlines that it gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WorkerSpeedPolicy {
+    /// A member's work and deadlines follow its measured speed.
+    Adaptive,
+    /// For assignment strictly by account partition: every member counts as equally fast, and has
+    /// the longest allowance for a round trip.
+    PartitionOwners,
+    /// For benchmarks: every member counts as equally fast, and has the longest timeout.
+    Benchmark,
+}
+
+/// The execution speed, failures and outstanding execution requests of each other cluster member.
+#[derive(Clone, Debug)]
+pub(super) struct WorkerTable {
+    records: BTreeMap<NodeId, WorkerStats>,
+    pub(super) speed_policy: WorkerSpeedPolicy,
+    /// The previous Raft leader, as long as it has not responded to this node. See
+    /// [`ExecutionJobEvent::UnresponsivePreviousLeader`](super::ExecutionJobEvent::UnresponsivePreviousLeader).
+    pub(super) unresponsive_previous_leader: Option<NodeId>,
+}
+
+#[derive(Clone, Debug)]
+struct WorkerStats {
+    /// The latest round-trip times to the member, excluding execution, in microseconds.
+    round_trips: VecDeque<u64>,
+    /// The running mean of the round-trip times, in microseconds.
+    mean_round_trip_us: u64,
+    slowness_permille: u64,
+    failures: u32,
+    excluded_until: Option<MonotonicMicros>,
+    contacted_at: Option<MonotonicMicros>,
+    /// Execution requests that the member has not responded to, including those that are no longer
+    /// awaited.
+    outstanding_work_units: Vec<WorkUnitId>,
+}
+
+impl Default for WorkerStats {
+    fn default() -> Self {
+        Self {
+            round_trips: VecDeque::new(),
+            mean_round_trip_us: ROUND_TRIP_US_DEFAULT,
+            slowness_permille: EQUAL_SPEED_PERMILLE,
+            failures: 0,
+            excluded_until: None,
+            contacted_at: None,
+            outstanding_work_units: Vec::new(),
+        }
+    }
+}
+
+impl WorkerTable {
+    /// Creates a table without any measurements of other members.
+    pub(super) const fn new(speed_policy: WorkerSpeedPolicy) -> Self {
+        Self { records: BTreeMap::new(), speed_policy, unresponsive_previous_leader: None }
+    }
+
+    /// Removes the speed and failure records of nodes that have left the cluster.
+    pub(super) fn retain(&mut self, members: &[NodeId]) {
+        self.records.retain(|node, _| members.contains(node));
+    }
+
+    /// Returns the members that may get transactions to execute now, this node (`local_node`)
+    /// first.
+    pub(super) fn available_workers(
+        &mut self,
+        local_node: NodeId,
+        members: &[NodeId],
+    ) -> Vec<AvailableExecutorNode> {
+        let mut workers = vec![AvailableExecutorNode::at_local_speed(local_node)];
+        for node in members.iter().filter(|node| **node != local_node) {
+            let record = self.records.entry(*node).or_default();
+            if self.speed_policy != WorkerSpeedPolicy::Adaptive {
+                record.slowness_permille = EQUAL_SPEED_PERMILLE;
+            }
+            if record.is_eligible() && self.unresponsive_previous_leader != Some(*node) {
+                workers.push(AvailableExecutorNode {
+                    node: *node,
+                    relative_run_time_permille: record.slowness_permille,
+                    overhead_ns: record.mean_round_trip_us * 1000,
+                });
+            }
+        }
+        workers
+    }
+
+    /// Returns whether the member may get transactions to execute now.
+    pub(super) fn is_eligible(&self, node: NodeId) -> bool {
+        self.unresponsive_previous_leader != Some(node)
+            && self.records.get(&node).is_some_and(WorkerStats::is_eligible)
+    }
+
+    /// Returns the mean round-trip time to a member, excluding execution.
+    pub(super) fn mean_round_trip_us(&self, node: NodeId) -> u64 {
+        self.records.get(&node).map_or(ROUND_TRIP_US_DEFAULT, |record| record.mean_round_trip_us)
+    }
+
+    /// Returns how long to wait for a member's execution result before its transactions are
+    /// reassigned.
+    pub(super) fn timeout_us(&self, node: NodeId, cost_us: u64) -> u64 {
+        match self.speed_policy {
+            WorkerSpeedPolicy::Adaptive => self
+                .records
+                .get(&node)
+                .map_or(WORK_UNIT_HEDGE_DELAY_US_MAX, |record| record.timeout_us(cost_us)),
+            WorkerSpeedPolicy::PartitionOwners => {
+                cost_us.saturating_mul(2).min(WORK_UNIT_ESTIMATE_US_MAX)
+                    + WORK_UNIT_HEDGE_DELAY_US_MAX
+            }
+            WorkerSpeedPolicy::Benchmark => {
+                WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX
+            }
+        }
+    }
+
+    /// Returns the available member that has the shortest timeout for executing some transactions,
+    /// and that timeout.
+    pub(super) fn fastest_worker(
+        &self,
+        nodes: impl Iterator<Item = NodeId>,
+        cost_us: u64,
+    ) -> Option<(NodeId, u64)> {
+        let eligible = nodes.filter(|node| self.is_eligible(*node));
+        let timeouts = eligible.map(|node| (self.timeout_us(node, cost_us), node));
+        timeouts.min().map(|(timeout_us, node)| (node, timeout_us))
+    }
+
+    /// Returns the members that are due for a speed probe, because they have had nothing to execute
+    /// for a while.
+    pub(super) fn probe_targets(
+        &mut self,
+        local_node: NodeId,
+        members: &[NodeId],
+        now: MonotonicMicros,
+    ) -> Vec<NodeId> {
+        let peers = members.iter().copied().filter(|node| *node != local_node);
+        let is_due = |node: &NodeId| self.records.entry(*node).or_default().is_due_for_probe(now);
+        peers.filter(is_due).collect()
+    }
+
+    /// Records the time at which an execution request or a speed probe is sent to a member.
+    pub(super) fn record_contact(&mut self, node: NodeId, now: MonotonicMicros) {
+        if let Some(record) = self.records.get_mut(&node) {
+            record.contacted_at = Some(now);
+        }
+    }
+
+    /// Records an execution request that is sent to a member as outstanding.
+    pub(super) fn record_work_unit(
+        &mut self,
+        node: NodeId,
+        unit: WorkUnitId,
+        now: MonotonicMicros,
+    ) {
+        self.record_contact(node, now);
+        if let Some(record) = self.records.get_mut(&node) {
+            record.outstanding_work_units.push(unit);
+        }
+    }
+
+    /// Removes a member's outstanding execution request once it has ended. Returns whether the
+    /// member had it.
+    pub(super) fn finish_work_unit(&mut self, node: NodeId, unit: &WorkUnitId) -> bool {
+        let Some(record) = self.records.get_mut(&node) else { return false };
+        let position = record.outstanding_work_units.iter().position(|known| known == unit);
+        position.map(|position| record.outstanding_work_units.swap_remove(position)).is_some()
+    }
+
+    /// Returns whether a member is still executing transactions for any job other than `except`.
+    pub(super) fn has_outstanding_work(
+        &self,
+        node: NodeId,
+        except: Option<ExecutionJobId>,
+    ) -> bool {
+        let is_other = |unit: &WorkUnitId| Some(unit.job) != except;
+        self.records
+            .get(&node)
+            .is_some_and(|record| record.outstanding_work_units.iter().any(is_other))
+    }
+
+    /// Makes a member eligible for execution again after it has responded to a speed probe, which
+    /// would have taken this node `cost_us`. The measurement gets half the weight, because the
+    /// older ones are out of date.
+    pub(super) fn record_probe(
+        &mut self,
+        node: NodeId,
+        latency_us: u64,
+        run_us: u64,
+        cost_us: u64,
+    ) {
+        let Some(record) = self.records.get_mut(&node) else { return };
+        let overhead_us = latency_us.saturating_sub(run_us).min(WORK_UNIT_HEDGE_DELAY_US_MAX);
+        if record.excluded_until.take().is_some() {
+            // Round trips from before the failure say nothing about those to come.
+            record.round_trips.clear();
+        }
+        record.add_round_trip(overhead_us);
+        record.mean_round_trip_us = record.mean_round_trip_us.midpoint(overhead_us);
+        let previous = record.slowness_permille;
+        record.slowness_permille = match slowness_permille(run_us, cost_us) {
+            Some(slowness) => previous.midpoint(slowness).min(previous * PROBE_SLOWDOWN_MAX),
+            None => previous.min(moving_average(previous, EQUAL_SPEED_PERMILLE)),
+        };
+    }
+
+    /// Records the round-trip time of a response, whether it arrived in time or late.
+    pub(super) fn record_response(
+        &mut self,
+        node: NodeId,
+        latency_us: u64,
+        run_us: u64,
+        in_time: bool,
+    ) {
+        let Some(record) = self.records.get_mut(&node) else { return };
+        let overhead_us = latency_us.saturating_sub(run_us);
+        record.add_round_trip(overhead_us);
+        if in_time {
+            record.mean_round_trip_us = moving_average(record.mean_round_trip_us, overhead_us);
+            record.failures = 0;
+        } else if record.failures == 1 {
+            // The member was only late, and now its speed is known.
+            record.excluded_until = None;
+        }
+    }
+
+    /// Records that a member took `run_us` for what would have taken this node `cost_us`.
+    pub(super) fn record_speed(&mut self, node: NodeId, run_us: u64, cost_us: u64, in_time: bool) {
+        let Some(record) = self.records.get_mut(&node) else { return };
+        let previous = record.slowness_permille;
+        record.slowness_permille = match slowness_permille(run_us, cost_us) {
+            // A late response has delayed a block, which must not happen again.
+            Some(slowness) if !in_time => previous.max(slowness),
+            Some(slowness) => moving_average(previous, slowness),
+            // The share was too small to measure: the next one may be a little larger.
+            None => previous.min(moving_average(previous, EQUAL_SPEED_PERMILLE)),
+        };
+    }
+
+    /// Excludes a member from executing transactions, because it was too late, refused, or could
+    /// not be reached.
+    pub(super) fn record_failure(&mut self, node: NodeId, now: MonotonicMicros) {
+        let Some(record) = self.records.get_mut(&node) else { return };
+        let doublings_max = match self.speed_policy {
+            WorkerSpeedPolicy::PartitionOwners => OWNER_BACKOFF_DOUBLINGS_MAX,
+            WorkerSpeedPolicy::Adaptive | WorkerSpeedPolicy::Benchmark => BACKOFF_DOUBLINGS_MAX,
+        };
+        let backoff_us = FAILURE_BACKOFF_US << record.failures.min(doublings_max);
+        record.failures += 1;
+        record.excluded_until = Some(now.add_micros(backoff_us));
+    }
+
+    /// Makes an excluded member eligible to execute transactions again.
+    pub(super) fn readmit(&mut self, node: NodeId) {
+        if let Some(record) = self.records.get_mut(&node) {
+            record.excluded_until = None;
+        }
+    }
+}
+
+impl WorkerStats {
+    fn is_excluded(&self, now: MonotonicMicros) -> bool {
+        self.excluded_until.is_some_and(|until| now < until)
+    }
+
+    /// Returns whether the member may get transactions to execute now.
+    const fn is_eligible(&self) -> bool {
+        self.excluded_until.is_none() && self.slowness_permille <= SLOWNESS_PERMILLE_MAX
+    }
+
+    fn is_due_for_probe(&self, now: MonotonicMicros) -> bool {
+        !self.is_excluded(now)
+            && self.outstanding_work_units.is_empty()
+            && self.contacted_at.is_none_or(|at| now.micros_since(at) >= PROBE_INTERVAL_US)
+    }
+
+    fn add_round_trip(&mut self, overhead_us: u64) {
+        if self.round_trips.len() >= ROUND_TRIP_SAMPLE_COUNT_MAX {
+            self.round_trips.pop_front();
+        }
+        self.round_trips.push_back(overhead_us);
+    }
+
+    fn timeout_us(&self, cost_us: u64) -> u64 {
+        let longest = self.round_trips.iter().max().copied().unwrap_or(4 * ROUND_TRIP_US_DEFAULT);
+        let run_us =
+            (cost_us.saturating_mul(self.slowness_permille) / 1000).min(WORK_UNIT_ESTIMATE_US_MAX);
+        // A run may take half as long again as expected.
+        run_us
+            + (longest + run_us / 2)
+                .clamp(WORK_UNIT_HEDGE_DELAY_US_MIN, WORK_UNIT_HEDGE_DELAY_US_MAX)
+    }
+}
+
+/// Returns a run time relative to this node's, in permille; `None` if the run was too short to
+/// measure.
+fn slowness_permille(run_us: u64, cost_us: u64) -> Option<u64> {
+    let slowness = run_us.saturating_mul(1000) / cost_us.max(1);
+    (run_us.max(cost_us) >= SAMPLE_RUN_US_MIN)
+        .then_some(slowness.clamp(EQUAL_SPEED_PERMILLE / 8, EQUAL_SPEED_PERMILLE * 64))
+}
+
+fn moving_average(before: u64, sample: u64) -> u64 {
+    (before * (SMOOTHING_DIVISOR - 1)).saturating_add(sample) / SMOOTHING_DIVISOR
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table() -> WorkerTable {
+        let mut workers = WorkerTable::new(WorkerSpeedPolicy::Adaptive);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
+        workers
+    }
+
+    fn nodes(workers: &mut WorkerTable) -> Vec<NodeId> {
+        workers.available_workers(1, &[1, 2, 3]).iter().map(|worker| worker.node).collect()
+    }
+
+    #[test]
+    fn worker_timeout_covers_max_round_trip_plus_estimated_execution_time() {
+        let mut workers = table();
+        assert_eq!(workers.timeout_us(2, 10_000), 4_000 + 15_000);
+        for _ in 0..100 {
+            workers.record_response(2, 21_000, 20_000, true);
+            workers.record_speed(2, 20_000, 10_000, true);
+        }
+        workers.record_response(2, 23_000, 20_000, true);
+        let timeout = workers.timeout_us(2, 10_000);
+        assert!((32_500..=33_000).contains(&timeout), "{timeout}");
+        assert_eq!(
+            workers.timeout_us(2, u64::MAX),
+            WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX
+        );
+        assert_eq!(workers.fastest_worker([2, 3].into_iter(), 10_000).unwrap().0, 3);
+    }
+
+    #[test]
+    fn late_worker_is_marked_slow_and_recovers_by_completing_small_execution_tasks() {
+        let slowness = |workers: &WorkerTable| workers.records[&2].slowness_permille;
+        let mut workers = table();
+        workers.record_speed(2, 200_000, 10_000, false);
+        assert_eq!(slowness(&workers), 20_000);
+        // A share that is too small to measure lowers the slowness, a larger one measures it.
+        workers.record_speed(2, 400, 20, true);
+        assert!(slowness(&workers) < 18_000);
+        (0..60).for_each(|_| workers.record_speed(2, 1_000, 1_000, true));
+        assert!(slowness(&workers) < 1_020, "{}", slowness(&workers));
+    }
+
+    #[test]
+    fn worker_that_timed_out_once_is_readmitted_when_it_responds() {
+        let mut workers = table();
+        for readmitted in [true, false] {
+            workers.record_failure(2, MonotonicMicros(0));
+            assert_eq!(nodes(&mut workers), [1, 3]);
+            workers.record_response(2, 30_000, 20_000, false);
+            assert_eq!(nodes(&mut workers).contains(&2), readmitted);
+        }
+    }
+
+    #[test]
+    fn a_failed_member_is_readmitted_by_answering_a_probe() {
+        let mut workers = table();
+        let due = |workers: &mut WorkerTable, at| {
+            workers.probe_targets(1, &[1, 2, 3], MonotonicMicros(at))
+        };
+        assert_eq!(due(&mut workers, 0), [2, 3], "nothing is known of them");
+        for node in [2, 3] {
+            workers.record_contact(node, MonotonicMicros(0));
+        }
+        assert_eq!(due(&mut workers, 10), [0; 0]);
+        workers.record_failure(2, MonotonicMicros(10));
+        workers.record_contact(3, MonotonicMicros(PROBE_INTERVAL_US));
+        assert_eq!(nodes(&mut workers), [1, 3]);
+        assert_eq!(due(&mut workers, PROBE_INTERVAL_US), [2]);
+        workers.record_contact(2, MonotonicMicros(PROBE_INTERVAL_US));
+        workers.record_probe(2, 3_000, 2_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
+        // The next failure excludes it for longer nevertheless, until it completes a real share in
+        // time.
+        workers.record_failure(2, MonotonicMicros(PROBE_INTERVAL_US));
+        let later = PROBE_INTERVAL_US + FAILURE_BACKOFF_US * 5;
+        assert_eq!(due(&mut workers, PROBE_INTERVAL_US + FAILURE_BACKOFF_US * 2 - 1), [0; 0]);
+        assert_eq!(due(&mut workers, later), [2, 3]);
+    }
+
+    #[test]
+    fn one_slow_probe_does_not_exclude_a_member_but_two_do() {
+        let mut workers = table();
+        workers.record_probe(2, 101_000, 100_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
+        workers.record_probe(2, 101_000, 100_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 3]);
+    }
+
+    #[test]
+    fn a_much_slower_member_gets_no_work_until_probes_show_it_fast() {
+        let mut workers = table();
+        workers.record_speed(2, 400_000, 20_000, false);
+        assert_eq!(nodes(&mut workers), [1, 3]);
+        let none = workers.fastest_worker([2].into_iter(), 10_000);
+        assert_eq!(none, None, "nor what is late elsewhere");
+        workers.record_probe(2, 41_000, 40_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 3]);
+        workers.record_probe(2, 3_000, 2_000, 2_000);
+        workers.record_probe(2, 3_000, 2_000, 2_000);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
+    }
+}

@@ -1,0 +1,515 @@
+//! Plans a block's execution: which member or thread runs which transactions, and whether
+//! distributing them is worthwhile.
+//!
+//! The planner predicts each transaction's cost and writes, groups the transactions that will
+//! probably conflict, and places each group on the owner of one of its accounts' partitions. A
+//! wrong prediction costs time, never correctness, because every outcome is validated in block
+//! order.
+//!
+//! **Terms**: a call's *kind* is its callee and selector; a *worker* is a member that may get work,
+//! this node included; a group's *anchor* is the account whose partition determines the group's
+//! worker.
+
+mod call_conflict_hints;
+mod conflict_groups;
+mod cost_model;
+mod flattened_vec;
+mod partition_affinity;
+mod worker_placement;
+mod write_prediction;
+
+use crate::account_partitions::{AccountPartitionId, PartitionOwnerMap};
+use alloy_primitives::{Address, U256};
+use blockraft_primitives::{ClusterVersion, NodeId, Transaction};
+use cost_model::{PredictedTxCost, TxCostModel};
+use partition_affinity::{PartitionAffinityResolver, repeated_senders};
+use worker_placement::{EstimatedExecutionPlan, TxGroupScheduler};
+use write_prediction::StateWritePredictor;
+
+/// Minimum predicted run time of a block whose execution is distributed across members, in
+/// nanoseconds.
+const DISTRIBUTED_WORK_NS_MIN: u64 = 1_000_000;
+/// Minimum CPU time of a call for which predicting conflicts and distributing it is worthwhile, in
+/// nanoseconds.
+const HEAVY_CALL_NS_MIN: u64 = 20_000;
+/// The leader's time to receive, decode and validate the outcome of a transaction that another
+/// member executed, in nanoseconds.
+const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
+/// The leader's time per transaction besides executing it (admission, log, trie), in nanoseconds.
+/// Other members cannot take this work over.
+const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
+/// When a block's execution must be distributed, the leader's other duties count as at most 1 /
+/// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
+const LEADER_OVERHEAD_DIVISOR: u64 = 32;
+/// Minimum time saving for distributing a block's execution or splitting a group of conflicting
+/// transactions, in percent.
+const TIME_SAVING_PERCENT_MIN: u64 = 10;
+/// Maximum critical path of a distributed block, in percent of its execution time on the leader.
+/// The rest pays for recording reads and writes, which the leader alone would not do.
+const CRITICAL_PATH_PERCENT_MAX: u64 = 80;
+/// Minimum number of transactions for each thread when a block is executed locally. The engine
+/// starts no thread for fewer.
+const TXS_PER_THREAD_MIN: usize = 16;
+/// Local execution time that must pass for each transaction whose writes were recorded, which
+/// bounds the overhead of learning.
+const WRITE_RECORDING_INTERVAL_NS: u64 = 100_000;
+
+/// A cluster member that is available to execute transactions, with its speed and round-trip time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AvailableExecutorNode {
+    /// The member's node id.
+    pub node: NodeId,
+    /// The member's run time relative to this node's; 1000 is the same.
+    pub relative_run_time_permille: u64,
+    /// Fixed cost of giving the member work: the round-trip time, in nanoseconds.
+    pub overhead_ns: u64,
+}
+
+impl AvailableExecutorNode {
+    /// Returns a worker that is as fast as this node and has no round trip.
+    pub const fn at_local_speed(node: NodeId) -> Self {
+        Self { node, relative_run_time_permille: 1000, overhead_ns: 0 }
+    }
+}
+
+/// A subset of a block's transactions that one thread of one member executes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AssignedTxSubset {
+    /// The member that is to execute these transactions.
+    pub node: NodeId,
+    /// Indices in the block of the transactions to execute, ascending.
+    pub tx_indices: Vec<usize>,
+    /// Predicted run time on this node, in nanoseconds.
+    pub cost_ns: u64,
+}
+
+/// The policy for distributing the execution of a block's transactions across members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExecutionDistributionPolicy {
+    /// Never distribute execution.
+    Off,
+    /// Distribute a block's execution if that is predicted to save time.
+    #[default]
+    Auto,
+    /// Distribute execution whenever another member is available. Each group of conflicting pool
+    /// transactions goes to a member that is assigned one of its accounts.
+    Always,
+}
+
+impl ExecutionDistributionPolicy {
+    /// Returns the distribution policy's name as flags and configuration files spell it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Auto => "auto",
+            Self::Always => "always",
+        }
+    }
+}
+
+/// The reason why a node executes a block without other members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LocalExecutionReason {
+    /// Distributed execution is switched off.
+    DistributionOff,
+    /// No other member is available and fast enough.
+    NoPeerAvailable,
+    /// The block has too little work to be worth distributing.
+    TooLittleWork,
+    /// Distributed execution would not be faster: the transactions conflict too much, or the round
+    /// trips are too long.
+    NoSpeedup,
+    /// This node does not lead in the term that the block is built in.
+    NotLeader,
+    /// Every group of conflicting transactions belongs to an account partition that is assigned to
+    /// this node.
+    AllPartitionsLocal,
+}
+
+impl LocalExecutionReason {
+    /// Every reason for local execution.
+    pub const ALL: [Self; 6] = [
+        Self::DistributionOff,
+        Self::NoPeerAvailable,
+        Self::TooLittleWork,
+        Self::NoSpeedup,
+        Self::NotLeader,
+        Self::AllPartitionsLocal,
+    ];
+
+    /// Returns the reason's metric label.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::DistributionOff => "off",
+            Self::NoPeerAvailable => "alone",
+            Self::TooLittleWork => "light",
+            Self::NoSpeedup => "no_gain",
+            Self::NotLeader => "deposed",
+            Self::AllPartitionsLocal => "own_partition",
+        }
+    }
+}
+
+/// The rule by which a block's groups of conflicting transactions are assigned to members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxPlacementMode {
+    /// Every group of conflicting transactions goes to a member that is assigned the partition of
+    /// one of its accounts.
+    ByPartition,
+    /// A group of conflicting transactions goes to another member if those that are assigned its
+    /// accounts are much busier.
+    Balanced,
+    /// Transactions are assigned as with [`Self::Balanced`], but only if distributing the block is
+    /// predicted to save time.
+    IfFaster,
+}
+
+/// The inputs for planning a block's distributed execution: the available members, and the rules
+/// for using them.
+#[derive(Clone, Copy, Debug)]
+pub struct ExecutionPlannerOptions<'a> {
+    /// The assignment of account partitions to members.
+    pub partition_map: &'a PartitionOwnerMap,
+    /// The available members, beginning with this node.
+    pub workers: &'a [AvailableExecutorNode],
+    /// Number of threads on each member.
+    pub threads: usize,
+    /// The rule by which the block's transactions are assigned to members.
+    pub tx_placement: TxPlacementMode,
+    /// The version of the replicated protocol, which selects the format of the members' execution
+    /// results.
+    pub cluster_version: ClusterVersion,
+}
+
+/// Returns whether members return execution results in the format of release 0.3 under a cluster
+/// version.
+pub(crate) fn has_legacy_outcomes(version: ClusterVersion) -> bool {
+    version < ClusterVersion::V5
+}
+
+/// The format of the speculative execution results that members return for a block's transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TxOutcomeFormat {
+    /// Execution assumes that a sender's nonce and funds are valid, so its transactions can run in
+    /// any order.
+    Current,
+    /// The format of release 0.3, in which a transaction's result depends on its sender's exact
+    /// nonce and balance.
+    Legacy { fee_recipient: Address },
+}
+
+/// The assignment of a block's transactions to the members that execute them. With legacy outcomes,
+/// the fee recipient's transactions are in no share and no group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DistributedExecutionPlan {
+    /// The non-empty sets of transactions that one thread each executes, in the order of the
+    /// members.
+    pub tx_assignments: Vec<AssignedTxSubset>,
+    /// The conflict group of each transaction.
+    pub conflict_group_by_tx: Vec<Option<TxConflictGroupSummary>>,
+}
+
+/// The group of conflicting transactions that a transaction was scheduled in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TxConflictGroupSummary {
+    /// Number of transactions in the conflict group.
+    pub tx_count: u32,
+    /// The account partition that determined which member executes the transactions; `None` if the
+    /// group was placed on a member that owns none of its accounts.
+    pub anchor_partition: Option<AccountPartitionId>,
+}
+
+/// The assignment of a block's transactions to this node's threads, for execution without other
+/// members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalExecutionPlan {
+    /// The thread that is to execute each transaction. The engine chooses one for a transaction
+    /// without an entry.
+    pub thread_by_tx: Vec<Option<usize>>,
+    /// Whether the block is one chain of conflicts, so that further threads would only repeat work.
+    pub is_serial: bool,
+    /// Whether execution must record the transactions' writes, from which conflicts are predicted
+    /// ([`BlockExecutionFeedback::writes`]).
+    pub record_writes: bool,
+}
+
+/// A transaction's index in its block, and a location that it wrote: a storage slot, or `None` for
+/// the account itself.
+pub type ObservedStateWrite = (usize, Address, Option<U256>);
+
+/// The elapsed time and CPU usage of executing some transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExecutionTime {
+    /// Elapsed time, in nanoseconds.
+    pub wall_ns: u64,
+    /// The process's CPU time relative to the elapsed time. It is below 1000 under a CPU quota or
+    /// on a busy machine.
+    pub cpu_permille: u64,
+}
+
+/// The measurements of an executed block. Transactions are identified by their indices.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct BlockExecutionFeedback {
+    /// The gas used by some or all transactions.
+    pub gas_used: Vec<(usize, u64)>,
+    /// The writes of the successful transactions in block order, if they were recorded.
+    pub writes: Vec<ObservedStateWrite>,
+    /// The sets of transactions that this node ran, and how long each took one thread.
+    pub local_run_times: Vec<(Vec<usize>, ExecutionTime)>,
+    /// The transactions that were executed speculatively in a distributed block, and whether each
+    /// result passed validation. Empty for a local block.
+    pub speculation_results: Vec<(usize, bool)>,
+}
+
+/// Assigns a block's transactions to members and threads, by costs and conflicts that it learns
+/// from earlier blocks.
+#[derive(Clone, Debug, Default)]
+pub struct ExecutionPlanner {
+    costs: TxCostModel,
+    writes: StateWritePredictor,
+    /// Local execution time that remains until transactions' writes are recorded again for conflict
+    /// prediction, in nanoseconds.
+    recording_delay_ns: u64,
+}
+
+impl ExecutionPlanner {
+    /// Assigns a block's transactions to members, or returns the reason to execute it locally.
+    pub fn plan(
+        &self,
+        transactions: &[Transaction],
+        fee_recipient: Address,
+        options: ExecutionPlannerOptions<'_>,
+    ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
+        let mode = options.tx_placement;
+        let threads = options.threads.max(1) as u64;
+        if options.workers.len() < 2 {
+            return Err(LocalExecutionReason::NoPeerAvailable);
+        }
+        if transactions.is_empty() {
+            return Err(LocalExecutionReason::TooLittleWork);
+        }
+        let costs: Vec<PredictedTxCost> =
+            transactions.iter().map(|tx| self.costs.predict(tx)).collect();
+        let estimate = BlockTimeEstimate::new(&costs, threads);
+        let mut workers = options.workers.to_vec();
+        let mut reserved_ns = estimate.leader_overhead_ns;
+        if mode == TxPlacementMode::IfFaster {
+            estimate.check_speedup_possible()?;
+        } else {
+            workers.iter_mut().for_each(|worker| worker.overhead_ns = 0);
+            reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_OVERHEAD_DIVISOR);
+        }
+        let costs_ns = costs.iter().map(|cost| cost.run_ns).collect();
+        let format = if has_legacy_outcomes(options.cluster_version) {
+            TxOutcomeFormat::Legacy { fee_recipient }
+        } else {
+            TxOutcomeFormat::Current
+        };
+        let conflicts = self.writes.predict_conflicts(transactions, costs_ns, format);
+        let anchors =
+            PartitionAffinityResolver::new(transactions, options.partition_map, options.workers);
+        let is_by_partition = mode == TxPlacementMode::ByPartition;
+        let placer = TxGroupScheduler {
+            workers: &workers,
+            threads,
+            reserved_ns,
+            anchors: Some(&anchors),
+            is_by_partition,
+        };
+        let placement = placer.place(&conflicts);
+        let is_useful = match mode {
+            TxPlacementMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
+            TxPlacementMode::ByPartition | TxPlacementMode::Balanced => {
+                !placement.plan.tx_assignments.is_empty()
+            }
+        };
+        if is_useful { Ok(placement.plan) } else { Err(LocalExecutionReason::NoSpeedup) }
+    }
+
+    /// Plans a block that this node executes locally on `threads` threads. `distribution` is the
+    /// policy that applies to later blocks.
+    pub(crate) fn plan_local(
+        &mut self,
+        transactions: &[Transaction],
+        distribution: ExecutionDistributionPolicy,
+        threads: usize,
+    ) -> LocalExecutionPlan {
+        let threads = threads.min(transactions.len() / TXS_PER_THREAD_MIN);
+        let mut plan = LocalExecutionPlan::default();
+        if distribution == ExecutionDistributionPolicy::Off && threads < 2 {
+            return plan;
+        }
+        plan.record_writes = distribution == ExecutionDistributionPolicy::Always
+            && transactions.iter().any(|tx| call_conflict_hints::callee(tx).is_some());
+        let count = transactions.len() as u64;
+        let work_ns = self.costs.heavy_work_ns(transactions);
+        if work_ns < DISTRIBUTED_WORK_NS_MIN {
+            return plan;
+        }
+        // The engine's dynamic assignment is better for light calls, and for diverse ones whose
+        // costs are uncertain.
+        let is_planned = threads > 1
+            && work_ns >= count * HEAVY_CALL_NS_MIN
+            && cost_model::has_few_call_kinds(transactions);
+        if is_planned {
+            match self.assign_threads(transactions, threads) {
+                Some(assigned) => plan.thread_by_tx = assigned,
+                None => plan.is_serial = true,
+            }
+        }
+        self.recording_delay_ns = self.recording_delay_ns.saturating_sub(work_ns);
+        if self.recording_delay_ns == 0
+            && (is_planned || distribution == ExecutionDistributionPolicy::Auto)
+        {
+            plan.record_writes = true;
+            self.recording_delay_ns = count * WRITE_RECORDING_INTERVAL_NS;
+        }
+        plan
+    }
+
+    /// Returns the thread of each transaction, or `None` if the block is not divisible. A sender's
+    /// only transaction gets no thread if it is independent, so that an idle one can take it.
+    fn assign_threads(
+        &self,
+        transactions: &[Transaction],
+        threads: usize,
+    ) -> Option<Vec<Option<usize>>> {
+        let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
+        let work_ns = costs_ns.iter().sum();
+        let workers =
+            &Vec::from_iter((0..threads as u64).map(AvailableExecutorNode::at_local_speed));
+        let placer = TxGroupScheduler {
+            workers,
+            threads: 1,
+            reserved_ns: 0,
+            anchors: None,
+            is_by_partition: true,
+        };
+        let EstimatedExecutionPlan { plan, finish_ns, stale_ns, .. } = placer.place(
+            &self.writes.predict_conflicts(transactions, costs_ns, TxOutcomeFormat::Current),
+        );
+        if !saves_enough_time(finish_ns + stale_ns, work_ns) {
+            return None;
+        }
+        let repeated_senders = repeated_senders(transactions);
+        let mut assigned = vec![None; transactions.len()];
+        for AssignedTxSubset { node, tx_indices, .. } in plan.tx_assignments {
+            for index in tx_indices {
+                let is_grouped =
+                    plan.conflict_group_by_tx[index].is_some_and(|group| group.tx_count > 1);
+                let is_repeated = repeated_senders.contains(&transactions[index].signer());
+                assigned[index] = (is_grouped || is_repeated).then_some(node as usize);
+            }
+        }
+        Some(assigned)
+    }
+
+    /// Returns the predicted run time of a transaction, in nanoseconds.
+    pub(crate) fn cost_ns(&self, tx: &Transaction) -> u64 {
+        self.costs.predict(tx).run_ns
+    }
+
+    /// Updates the predictions of transaction costs and conflicts with the measurements of an
+    /// executed block.
+    pub fn update_predictions(
+        &mut self,
+        transactions: &[Transaction],
+        feedback: &BlockExecutionFeedback,
+    ) {
+        let BlockExecutionFeedback { gas_used, writes, local_run_times, speculation_results } =
+            feedback;
+        // This precedes the creation of new kinds' profiles: a first block says nothing about the
+        // quality of learned predictions.
+        let ran = speculation_results
+            .iter()
+            .filter_map(|(index, is_valid)| Some((transactions.get(*index)?, *is_valid)));
+        self.costs.record_outcomes(ran);
+        if speculation_results.is_empty() && !writes.is_empty() {
+            self.costs.decay_stale_rates(transactions);
+        }
+        for (index, gas_used) in gas_used {
+            let Some(tx) = transactions.get(*index) else { continue };
+            self.costs.record_gas(tx, *gas_used);
+        }
+        for (indices, time) in local_run_times {
+            let share = indices.iter().filter_map(|index| transactions.get(*index));
+            self.costs.calibrate(share, *time);
+        }
+        self.writes.learn(transactions, writes);
+    }
+}
+
+/// Returns whether `duration_ns` is shorter than `baseline_ns` by at least
+/// [`TIME_SAVING_PERCENT_MIN`] percent.
+const fn saves_enough_time(duration_ns: u64, baseline_ns: u64) -> bool {
+    duration_ns <= baseline_ns / 100 * (100 - TIME_SAVING_PERCENT_MIN)
+}
+
+/// Predicted execution times of a block, in nanoseconds.
+struct BlockTimeEstimate {
+    /// The time that one thread needs to execute all of the block's transactions.
+    work_ns: u64,
+    /// The leader's time for the block besides executing its transactions.
+    leader_overhead_ns: u64,
+    /// The leader's time if it executes the whole block locally.
+    local_ns: u64,
+    /// The most time that the leader could save if other members executed all expensive calls,
+    /// leaving it only the processing of their results.
+    saved_ns_max: u64,
+    /// The expected time to re-execute transactions after conflicts, judging by recent distributed
+    /// blocks.
+    stale_ns: u64,
+}
+
+impl BlockTimeEstimate {
+    fn new(costs: &[PredictedTxCost], threads: u64) -> Self {
+        let work_ns: u64 = costs.iter().map(|cost| cost.run_ns).sum();
+        let leader_overhead_ns = costs.len() as u64 * LEADER_OVERHEAD_PER_TX_NS;
+        let heavy = costs.iter().filter(|cost| cost.is_heavy);
+        let saved =
+            heavy.map(|cost| (cost.run_ns / threads).saturating_sub(REMOTE_OUTCOME_COST_NS));
+        let stale_ns = costs.iter().map(|cost| cost.stale_ns).sum();
+        let local_ns = work_ns / threads + leader_overhead_ns;
+        Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
+    }
+
+    /// Declines to distribute a block that no assignment to members could make faster, before its
+    /// conflicts are predicted.
+    const fn check_speedup_possible(&self) -> Result<(), LocalExecutionReason> {
+        if self.work_ns < DISTRIBUTED_WORK_NS_MIN {
+            Err(LocalExecutionReason::TooLittleWork)
+        } else if saves_enough_time(self.local_ns - self.saved_ns_max, self.local_ns) {
+            Ok(())
+        } else {
+            Err(LocalExecutionReason::NoSpeedup)
+        }
+    }
+
+    /// Returns whether an assignment of transactions to members is sufficiently faster than running
+    /// the block on `leader` alone.
+    fn is_improved_by(&self, placement: &EstimatedExecutionPlan, leader: NodeId) -> bool {
+        let EstimatedExecutionPlan {
+            plan: DistributedExecutionPlan { tx_assignments, .. },
+            finish_ns,
+            local_finish_ns,
+            stale_ns,
+        } = placement;
+        let remote = tx_assignments.iter().filter(|share| share.node != leader);
+        let remote_count: u64 = remote.map(|share| share.tx_indices.len() as u64).sum();
+        let parallel_ns = (local_finish_ns + remote_count * REMOTE_OUTCOME_COST_NS).max(*finish_ns);
+        let unplaced_ns =
+            self.work_ns - tx_assignments.iter().map(|share| share.cost_ns).sum::<u64>();
+        let serial_ns = unplaced_ns + self.stale_ns.max(*stale_ns);
+        // The commit follows the longest share, whatever else the leader does while it waits.
+        let longest_ns = tx_assignments.iter().map(|share| share.cost_ns).max().unwrap_or_default();
+        let path_ns = longest_ns + remote_count * REMOTE_OUTCOME_COST_NS + serial_ns;
+        let path_ns_max =
+            (self.local_ns - self.leader_overhead_ns) / 100 * CRITICAL_PATH_PERCENT_MAX;
+        tx_assignments.len() > 1
+            && path_ns <= path_ns_max
+            && saves_enough_time(parallel_ns + serial_ns, self.local_ns)
+    }
+}
+
+#[cfg(test)]
+mod tests;
