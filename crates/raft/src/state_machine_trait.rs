@@ -12,8 +12,8 @@ use std::any::Any;
 pub trait RaftApplication: Send + Sync + 'static {
     /// Returns the position of the last applied entry. After a restart it is that of the state on
     /// disk, and the entries after it are applied again. The application keeps
-    /// [`AppliedLogPosition::membership`]: the bytes of the last [`CommittedEntryPayload::Membership`], or those of
-    /// the installed snapshot.
+    /// [`AppliedLogPosition::membership`]: the bytes of the last
+    /// [`CommittedEntryPayload::Membership`], or those of the installed snapshot.
     fn applied_position(&self) -> AppliedLogPosition;
 
     /// Applies contiguous committed entries in log order, and returns one response for each.

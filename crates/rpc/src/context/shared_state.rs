@@ -5,9 +5,9 @@ use crate::{
     context::{
         caches::RpcCaches,
         dev_account_keys::DevelopmentWallet,
-        geth_anvil_dialect::RpcRules,
         head_event::HeadEvent,
         pending_block::PendingBlock,
+        rpc_rules::RpcRules,
         subscription_events::{SubscriptionEventRelay, WatchChannelNotifier},
         workers::RpcWorkers,
     },

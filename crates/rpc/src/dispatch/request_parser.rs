@@ -3,7 +3,7 @@
 
 use super::{JsonRpcRequestEntry, request_ids};
 use crate::{
-    context::{geth_anvil_dialect::NormalizeParamsFn, websocket_session::WebSocketMessageContext},
+    context::{rpc_rules::NormalizeParamsFn, websocket_session::WebSocketMessageContext},
     error::{INVALID_REQUEST_CODE, PARSE_ERROR_CODE, RpcError},
 };
 use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;

@@ -32,7 +32,7 @@ pub(super) struct DistributedExecutionJob {
     shares: Vec<TrackedWorkShare>,
     /// When the block's distributed execution started, as long as this node has not applied the
     /// block's parent: until then no other member can start.
-    awaiting_parent_since: Option<MonotonicMicros>,
+    parent_wait_started_at: Option<MonotonicMicros>,
     /// Whether this node has finished executing its own shares of the block's transactions. Until
     /// then it could not take over a late one.
     is_node_idle: bool,
@@ -119,7 +119,7 @@ impl DistributedExecutionJob {
             fence,
             block,
             shares: Vec::new(),
-            awaiting_parent_since: None,
+            parent_wait_started_at: None,
             is_node_idle: false,
         }
     }
@@ -144,13 +144,13 @@ impl DistributedExecutionJob {
 
     /// Notes that the block's parent is not applied here yet.
     pub(super) const fn wait_for_parent(&mut self, now: MonotonicMicros) {
-        self.awaiting_parent_since = Some(now);
+        self.parent_wait_started_at = Some(now);
     }
 
     /// Starts the deadlines for remote execution if the block's parent is among the applied blocks,
     /// which reach up to `height`. Returns how long the job waited for it, in microseconds.
     pub(super) fn on_parent_applied(&mut self, now: MonotonicMicros, height: u64) -> Option<u64> {
-        let since = self.awaiting_parent_since.take_if(|_| height + 1 >= self.fence.height)?;
+        let since = self.parent_wait_started_at.take_if(|_| height + 1 >= self.fence.height)?;
         for attempt in self.shares.iter_mut().flat_map(|share| &mut share.attempts) {
             attempt.sent_at = now.min(attempt.sent_at.add_micros(PARENT_WAIT_US_MAX));
         }
@@ -393,7 +393,7 @@ impl DistributedExecutionJob {
     }
 
     fn deadline(&self, attempt: &SentWorkUnit) -> MonotonicMicros {
-        let parent_us = self.awaiting_parent_since.map_or(0, |_| PARENT_WAIT_US_MAX);
+        let parent_us = self.parent_wait_started_at.map_or(0, |_| PARENT_WAIT_US_MAX);
         let run_us = if self.is_node_idle { 0 } else { WORK_UNIT_ESTIMATE_US_MAX };
         let timeout_us = parent_us.saturating_add(attempt.timeout_us.max(run_us));
         attempt.sent_at.add_micros(timeout_us).min(attempt.hard_deadline)

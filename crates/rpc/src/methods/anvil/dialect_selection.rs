@@ -1,7 +1,7 @@
 //! Selects the rules of a server's responses by the dialect of its chain.
 
 use super::{param_rewrites, wallet};
-use crate::context::geth_anvil_dialect::{EthCallRules, RpcRules};
+use crate::context::rpc_rules::{EthCallRules, RpcRules};
 use blockraft_primitives::{
     AnvilOptions, EmulatedClient,
     limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_RPC_MESSAGE_BYTES_MAX},

@@ -4,7 +4,7 @@ use crate::{
     context::{
         call_database::CallDatabase,
         forked_state_reads::attach_current_trial,
-        geth_anvil_dialect::EthCallRules,
+        rpc_rules::EthCallRules,
         shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },

@@ -1,0 +1,150 @@
+//! Members that stop or respond late: their exclusion and their readmission.
+
+use super::*;
+
+#[test]
+fn stopped_worker_is_readmitted_after_a_successful_probe() {
+    let mut tracker = tracker(&[2]);
+    let (units, wake) = open(&mut tracker, MonotonicMicros(0));
+    assert_eq!(tracker.step(wake, ExecutionJobEvent::Timer), []);
+    run_local_shares(&mut tracker, wake, job_id(0));
+    let lost = ExecutionJobEvent::WorkUnitLost { to: 2, unit: units[&2].id };
+    assert_eq!(tracker.step(wake, lost), []);
+    let local = |reason| ExecuteLocally { reason };
+    let block = |d: &mut ExecutionJobTracker, at| d.start_block(at, work(4, 9, 600));
+    assert_eq!(block(&mut tracker, wake), [local(LocalExecutionReason::NoPeerAvailable)]);
+
+    let later = wake.add_micros(2_000_000);
+    let commands = block(&mut tracker, later);
+    let [
+        SendWorkUnit { to: 2, unit: probe },
+        ExecuteLocally { reason: LocalExecutionReason::NoPeerAvailable },
+    ] = &commands[..]
+    else {
+        panic!("{commands:?}")
+    };
+    assert!((1..=64).contains(&probe.task.transaction_count()));
+    // The member does not respond: it is probed again, and the block does not wait.
+    assert_eq!(
+        block(&mut tracker, later.add_micros(1_000)),
+        [local(LocalExecutionReason::NoPeerAvailable)]
+    );
+    let retry = block(&mut tracker, later.add_micros(1_000_000));
+    let [SendWorkUnit { to: 2, unit: retry }, ExecuteLocally { .. }] = &retry[..] else {
+        panic!("{retry:?}")
+    };
+    assert_ne!(retry.id, probe.id);
+    assert!(probe.id.job.is_measurement_only() && !units[&2].id.job.is_measurement_only());
+    // The probe's result is discarded, but the member is readmitted.
+    let now = later.add_micros(1_001_900);
+    assert_eq!(tracker.step(now, result_event(retry, 2, b"x")), []);
+    let (units, _) = open(&mut tracker, now);
+    assert_eq!(units.keys().copied().collect::<Vec<_>>(), [2]);
+    assert_eq!(units_counted(&tracker, "probed"), 2);
+    assert_eq!(units_counted(&tracker, "probe_answered"), 1);
+}
+
+#[test]
+fn timed_out_worker_is_readmitted_when_it_responds() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, wake) = open(&mut tracker, MonotonicMicros(0));
+    tracker.step(MonotonicMicros(1_000), result_event(&units[&2], 2, b"x"));
+    tracker.step(wake, ExecutionJobEvent::Timer);
+    let commands = tracker.start_block(wake, work(4, 9, 600));
+    let sent = |commands: &[ExecutionJobCommand]| -> Vec<NodeId> {
+        let to = |command: &ExecutionJobCommand| match command {
+            SendWorkUnit { to, unit } if unit.task.transaction_count() > PROBE_TX_COUNT_MAX => {
+                Some(*to)
+            }
+            _ => None,
+        };
+        commands.iter().filter_map(to).collect()
+    };
+    assert!(sent(&commands).is_empty(), "both are at the block before");
+    tracker.step(wake, result_event(&units[&3], 3, b"y"));
+    let commands = tracker.start_block(wake, work(4, 9, 600));
+    assert_eq!(sent(&commands), [3]);
+}
+
+#[test]
+fn very_slow_worker_delays_the_leader_only_once() {
+    let mut tracker = tracker(&[2, 3]);
+    let (units, wake) = open(&mut tracker, MonotonicMicros(0));
+    tracker.step(MonotonicMicros(1_000), result_event(&units[&2], 2, b"x"));
+    let commands = tracker.step(wake, ExecutionJobEvent::Timer);
+    let [SendWorkUnit { to: 2, unit: retry }, ..] = &commands[..] else { panic!("{commands:?}") };
+    assert!(closes_job(&tracker.step(wake, result_event(retry, 2, b"y"))));
+    // Every response takes twenty times as long as it should; blocks are built for two minutes.
+    let slow = |unit: &WorkUnit, cost_us: u64| {
+        let unit_id = unit.id;
+        let execution_time_us = 20 * cost_us;
+        WorkUnitResult {
+            unit_id,
+            executor: 3,
+            execution_time_us,
+            encoded_outcomes: Bytes::from_static(b"y"),
+        }
+    };
+    let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+    let unit_cost_us = |unit: &WorkUnit| unit.task.transaction_count() as u64 * cost_us;
+    let late = slow(&units[&3], unit_cost_us(&units[&3]));
+    tracker.step(wake.add_micros(late.execution_time_us), ExecutionJobEvent::ResultReceived(late));
+    for second in 4..120 {
+        let now = MonotonicMicros(second * 1_000_000);
+        for command in tracker.start_block(now, work(4, 9, 600)) {
+            let SendWorkUnit { to, unit } = command else { continue };
+            let event = match to {
+                2 => result_event(&unit, 2, b"x"),
+                _ => ExecutionJobEvent::ResultReceived(slow(&unit, unit_cost_us(&unit))),
+            };
+            tracker.step(now.add_micros(300_000), event);
+        }
+    }
+    assert_eq!(units_counted(&tracker, "hedged"), 1);
+    assert_eq!(units_counted(&tracker, "given_up"), 0);
+    assert!(units_counted(&tracker, "probe_answered") > 50);
+}
+
+#[test]
+fn benchmark_mode_waits_for_a_slow_worker_in_every_block() {
+    let mut tracker = ExecutionJobTracker::for_benchmark(1, CLUSTER, 1);
+    tracker.step(
+        MonotonicMicros(0),
+        ExecutionJobEvent::RoleChanged { leader_term: None, peers: vec![2, 3] },
+    );
+    for second in 0..4 {
+        let start = MonotonicMicros(second * 1_000_000);
+        let end = MonotonicMicros(second * 1_000_000 + 900_000);
+        let mut commands: VecDeque<_> = tracker.start_block(start, payload_work(0, 300)).into();
+        let mut slow = Vec::new();
+        while let Some(command) = commands.pop_front() {
+            let event = match command {
+                SendWorkUnit { to: 3, unit } => {
+                    slow.push(unit);
+                    continue;
+                }
+                SendWorkUnit { to, unit } => result_event(&unit, to, b"x"),
+                RunLocalShare { job, share, .. } => {
+                    ExecutionJobEvent::LocalShareDone { job, share, elapsed_us: 1_000 }
+                }
+                SetTimer { at } if at <= end => panic!("block {second} gives up at {at:?}"),
+                _ => continue,
+            };
+            commands.extend(tracker.step(start, event));
+        }
+        assert!(!slow.is_empty(), "block {second} leaves the member out");
+        for WorkUnit { id: unit_id, .. } in slow {
+            let encoded_outcomes = Bytes::from_static(b"y");
+            let response = WorkUnitResult {
+                unit_id,
+                executor: 3,
+                execution_time_us: 899_000,
+                encoded_outcomes,
+            };
+            assert_eq!(
+                stored_shares(&tracker.step(end, ExecutionJobEvent::ResultReceived(response))),
+                [unit_id.share]
+            );
+        }
+    }
+}
