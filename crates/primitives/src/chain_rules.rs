@@ -83,8 +83,8 @@ impl ChainRules {
             ..production
         };
         match options.dialect {
-            EmulatedClient::Geth => development,
-            EmulatedClient::Anvil(anvil) => Self {
+            RpcDialect::Geth => development,
+            RpcDialect::Anvil(anvil) => Self {
                 // As much as fits into a log entry.
                 tx_bytes_max: BLOB_TX_SIZE_MAX,
                 tx_order: TxSelectionOrder::ReadinessOrFeeCap,
@@ -132,7 +132,7 @@ impl Default for ChainRules {
 /// genesis and applies only to development chains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum EmulatedClient {
+pub enum RpcDialect {
     /// The chain behaves like geth.
     #[default]
     Geth,
@@ -158,7 +158,7 @@ impl Default for AnvilOptions {
     }
 }
 
-impl EmulatedClient {
+impl RpcDialect {
     /// Returns whether this is the default dialect, which is omitted when serialized.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn only_dev_chains_can_use_nonstandard_rules() {
-        let dialect = EmulatedClient::Anvil(AnvilOptions::default());
+        let dialect = RpcDialect::Anvil(AnvilOptions::default());
         let options = ClusterOptions { dialect, ..Default::default() };
         assert_eq!(ChainRules::from_options(&options), ChainRules::default());
         let rules = ChainRules::from_options(&ClusterOptions { development: true, ..options });

@@ -15,7 +15,7 @@ pub use genesis_diff::GenesisDifference;
 pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
 
 use crate::{
-    Allowlist, ChainSpec, EmulatedClient, ForkedBlock, Hardfork, StateDiff, TextDecodeError,
+    Allowlist, ChainSpec, ForkedBlock, Hardfork, RpcDialect, StateDiff, TextDecodeError,
     chain_spec::json_safe_config,
 };
 use alloy_consensus::{
@@ -98,8 +98,8 @@ pub struct ClusterOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
     /// The client whose behaviour a development chain imitates where geth and anvil differ.
-    #[serde(skip_serializing_if = "EmulatedClient::is_default")]
-    pub dialect: EmulatedClient,
+    #[serde(skip_serializing_if = "RpcDialect::is_default")]
+    pub dialect: RpcDialect,
     /// The maximum code size of a new contract, in bytes. If absent, the hardfork's limit applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
@@ -160,7 +160,7 @@ impl Default for ClusterOptions {
             min_priority_fee: 0,
             development: false,
             tx_gas_cap: false,
-            dialect: EmulatedClient::Geth,
+            dialect: RpcDialect::Geth,
             code_size_limit: None,
             senders: None,
             deployers: None,

@@ -49,7 +49,7 @@ pub use block::{
 };
 pub use block_source::{BlockSourceChange, LastFollowedBlock, ReplicatedBlockSource};
 pub use block_timing::BlockTiming;
-pub use chain_rules::{AnvilOptions, ChainRules, EmulatedClient, TxSelectionOrder};
+pub use chain_rules::{AnvilOptions, ChainRules, RpcDialect, TxSelectionOrder};
 pub use chain_spec::{ChainSpec, is_supported_hardfork_key, schedulable_hardfork_keys};
 pub use cluster_settings::{
     BlobLimits, ReplicatedSettings, SettingsChange, SettingsEntryContent, SettingsError,

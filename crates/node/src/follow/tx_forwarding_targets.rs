@@ -53,7 +53,8 @@ impl FollowService {
     /// Compares an upstream node's chain with the local one. It makes requests only if the last
     /// polled head does not decide that.
     pub(super) async fn target_state(&self, target: &UpstreamSource) -> ForwardingTargetState {
-        let (status, local_head) = (target.status.lock().clone(), self.chain.head());
+        let status = target.status.lock().clone();
+        let local_head = self.chain.head();
         if status.is_other_chain || status.has_rejected_branch {
             return ForwardingTargetState::Unusable;
         }

@@ -12,7 +12,7 @@ use alloy_primitives::{Address, B256, U64, U256, address};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
-    AnvilOptions, ClusterGenesis, ClusterOptions, EmulatedClient, Hardfork, decode_text,
+    AnvilOptions, ClusterGenesis, ClusterOptions, Hardfork, RpcDialect, decode_text,
     schedulable_hardfork_keys,
 };
 use blockraft_rpc::IndexedStateDump;
@@ -99,7 +99,7 @@ pub(super) async fn build_anvil_genesis(
     };
     options.fork = fork.map(ForkedChain::forked_block);
     if fork.is_some()
-        && let EmulatedClient::Anvil(anvil) = &mut options.dialect
+        && let RpcDialect::Anvil(anvil) = &mut options.dialect
         && anvil.slots_in_an_epoch == AnvilOptions::default().slots_in_an_epoch
     {
         anvil.slots_in_an_epoch = 0;
@@ -122,7 +122,7 @@ fn cluster_options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOpt
         args.code_size_limit.or_else(|| args.disable_code_size_limit.then_some(u32::MAX));
     ClusterOptions {
         development: true,
-        dialect: EmulatedClient::Anvil(AnvilOptions {
+        dialect: RpcDialect::Anvil(AnvilOptions {
             slots_in_an_epoch: args.slots_in_an_epoch,
             gas_price: args.gas_price,
             price_has_tip: !args.disable_min_priority_fee,

@@ -3,7 +3,7 @@
 use super::{param_rewrites, wallet};
 use crate::context::rpc_rules::{EthCallRules, RpcRules};
 use blockraft_primitives::{
-    AnvilOptions, EmulatedClient,
+    AnvilOptions, RpcDialect,
     limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_RPC_MESSAGE_BYTES_MAX},
 };
 use blockraft_storage::Store;
@@ -39,7 +39,7 @@ const ANVIL_RPC_RULES: RpcRules = RpcRules {
 pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
     let options = store.settings().options_at(0);
     match options.dialect {
-        EmulatedClient::Anvil(anvil) if options.development => Some(anvil),
+        RpcDialect::Anvil(anvil) if options.development => Some(anvil),
         _ => None,
     }
 }
