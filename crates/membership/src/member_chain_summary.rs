@@ -1,4 +1,4 @@
-//! What a member reports about its chain, for comparisons and inquiries.
+//! A member's report of its chain, for comparisons and inquiries.
 
 use crate::{HeadAtLogIndex, LeadershipHistoryDigest};
 use alloy_primitives::B256;

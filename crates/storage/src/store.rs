@@ -433,7 +433,7 @@ impl Store {
     /// Returns the state that a block's header commits to, with `edits` applied on top if given.
     ///
     /// # Errors
-    /// The same as [`Self::state_view`].
+    /// Returns the errors of [`Self::state_view`].
     pub fn state_view_with_edits(
         &self,
         number: u64,

@@ -19,7 +19,7 @@ pub(super) enum HealthLevel {
 pub(super) struct HealthSummary {
     pub(super) health: HealthLevel,
     pub(super) headline: String,
-    /// What the cluster's health means for clients; may be empty.
+    /// The consequence of the cluster's health for clients; may be empty.
     pub(super) detail: String,
 }
 
