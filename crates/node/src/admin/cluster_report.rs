@@ -472,11 +472,11 @@ mod tests {
 
     #[test]
     fn member_reports_decode_across_releases() {
-        let mut answer = serde_json::to_value(node_response(3, &[(1, 8)])).unwrap();
-        let report = answer["report"].as_object_mut().unwrap();
+        let mut json = serde_json::to_value(node_response(3, &[(1, 8)])).unwrap();
+        let report = json["report"].as_object_mut().unwrap();
         report.remove("cpuMs");
         report.insert("new".to_owned(), 1.into());
-        let read: NodeReportResponse = serde_json::from_value(answer).unwrap();
+        let read: NodeReportResponse = serde_json::from_value(json).unwrap();
         assert_eq!((read.report.status.cluster.node_id, read.report.heard_ms[&1]), (3, 8));
     }
 

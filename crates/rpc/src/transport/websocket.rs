@@ -228,13 +228,13 @@ async fn respond_to_message(
 ) {
     let _busy = session.connection.start_call();
     let message = Arc::new(WebSocketMessageContext::new(session.clone()));
-    let answer = tokio::select! {
+    let response = tokio::select! {
         () = session.queue.closed() => return,
-        answer = port.respond(&text.bytes, &session.connection, Some(&message)) => answer,
+        response = port.respond(&text.bytes, &session.connection, Some(&message)) => response,
     };
     drop(text);
-    if let Some(answer) = answer {
-        session.send(answer).await;
+    if let Some(response) = response {
+        session.send(response).await;
     }
     for subscription in message.take_subscription_tasks() {
         port.tasks.spawn(subscription);
