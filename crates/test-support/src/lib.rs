@@ -1,9 +1,9 @@
 //! Shared code of the workspace's tests. `tests/support.py` is its counterpart for Python scripts.
 //!
-//! **Public API:** [`suite_packs`] reads the public suites, [`report_skipped_test()`] reports a
-//! skipped test, [`reserve_ports`] reserves ports, [`ChildProcessGuard`] guards a child process,
-//! [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send requests,
-//! [`wait_until()`] and [`eventually`] poll, and [`CanaryFiles`] detects deleted files.
+//! **Public API:** [`test_suite_archives`] reads the public suites, [`report_skipped_test()`]
+//! reports a skipped test, [`reserve_ports`] reserves ports, [`ChildProcessGuard`] guards a child
+//! process, [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send
+//! requests, [`wait_until()`] and [`eventually`] poll, and [`CanaryFiles`] detects deleted files.
 //! [`extract_shell_lines`] and [`run_shell_script`] run the shell blocks of a page, and
 //! [`PowerLossDisk`] drops unflushed writes.
 //!
