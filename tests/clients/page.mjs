@@ -93,7 +93,7 @@ try {
   assert.equal(await top("#map"), mapTop);
   await shows("#elections li[data-term]", new RegExp(`took over from node ${status.leader}.*no blocks for [\\d.]+ (ms|s)`));
   await shows(`#owners [data-node="${status.leader}"]`, /none/);
-  await shows("#partitions-rule", /each node executes the transactions/);
+  await shows("#partitions-rule", /each group of transactions runs at the owner/);
   await page.waitForFunction(() => new Set([...document.querySelectorAll("#cells i")].map((cell) => getComputedStyle(cell).backgroundColor)).size === 2);
   await shows("#link", /seen by node \d/);
   const told = await page.textContent("#elections li[data-term]");

@@ -210,7 +210,7 @@ export class Partitions {
     if (key === this.#drawn) return;
     this.#drawn = key;
     const owners = map?.owners ?? [];
-    const placement = map?.isBinding ? "each node executes the transactions of its accounts" : "nodes execute for their accounts if that is faster";
+    const placement = map?.isBinding ? "each group of transactions runs at the owner of one of its accounts" : "other nodes execute only if that is faster";
     put(rule, map ? `${placement}; bright: changed by the latest block` : "waiting for the leader's map");
     this.#cells.forEach((cell, partition) => {
       cell.style.setProperty("--c", colour(owners[partition]));
