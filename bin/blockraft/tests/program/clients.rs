@@ -1,18 +1,44 @@
 //! Real clients against real nodes. The steps of `tests/clients/run.sh` are divided among tests so
 //! that they run concurrently.
 
-use std::{path::Path, process::Command};
+use std::{
+    fs,
+    io::{self, Write as _},
+    path::Path,
+    process::Command,
+};
+use tempfile::NamedTempFile;
+
+/// Returns the command that runs these steps of the client script against the built program.
+pub(crate) fn client_script_command(steps: &[&str]) -> Command {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh");
+    let mut command = Command::new("bash");
+    command.arg(script).arg(env!("CARGO_BIN_EXE_blockraft")).args(steps);
+    command
+}
+
+/// Runs the client script and asserts that it succeeds. Its output contains errors that the steps
+/// expect, so it is shown only after a failure or with `--nocapture`. Skips are always shown.
+pub(crate) fn assert_client_script_succeeds(command: &mut Command) {
+    // Reading a pipe would block for as long as any process outlives the script.
+    let log = NamedTempFile::new().unwrap();
+    let writer = log.reopen().unwrap();
+    let status = command.stdout(writer.try_clone().unwrap()).stderr(writer).status().unwrap();
+
+    let output = fs::read(&log).unwrap();
+    for line in String::from_utf8_lossy(&output).lines() {
+        if line.starts_with("SKIPPED: ") {
+            // Writing to the handle bypasses the test harness's capture.
+            io::stderr().write_all(format!("{line}\n").as_bytes()).unwrap();
+        } else {
+            println!("{line}");
+        }
+    }
+    assert!(status.success(), "{command:?}: {status}");
+}
 
 fn run_client_test_steps(steps: &[&str]) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh");
-    // The script's output is not captured, so that a skip is visible without `--nocapture`.
-    let status = Command::new("bash")
-        .arg(script)
-        .arg(env!("CARGO_BIN_EXE_blockraft"))
-        .args(steps)
-        .status()
-        .expect("bash starts");
-    assert!(status.success(), "client tests failed: {status}");
+    assert_client_script_succeeds(&mut client_script_command(steps));
 }
 
 #[test]

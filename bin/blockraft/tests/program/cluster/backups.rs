@@ -5,7 +5,7 @@ use crate::cluster::harness::{
     wait_for_receipt,
 };
 use alloy_primitives::Address;
-use blockraft_test_support::ChildProcessGuard;
+use blockraft_test_support::NodeProcess;
 use std::{
     fs::{self, File},
     io::Write,
@@ -117,7 +117,7 @@ async fn a_signal_leaves_no_unfinished_backup() {
         // A node that accepts the backup and then sends no part.
         let node = UnixListener::bind(datadir.path().join("operator.sock")).unwrap();
         let mut save = blockraft_command(&["snapshot", "save", "chain.snap", "--datadir"]);
-        let mut save = ChildProcessGuard::spawn(save.arg(datadir.path()).current_dir(&backups));
+        let mut save = NodeProcess::spawn(save.arg(datadir.path()).current_dir(&backups));
         let (mut connection, _) = node.accept().unwrap();
         connection.write_all(&[0]).unwrap();
         let files = || fs::read_dir(&backups).unwrap().count();

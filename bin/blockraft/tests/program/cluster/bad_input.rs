@@ -48,8 +48,11 @@ fn data_directory_with_a_different_genesis_is_rejected() {
         command.arg("init").arg("--genesis").arg(genesis(chain_id)).arg("--datadir").arg(&datadir);
         command
     };
-    assert!(init(1).status().unwrap().success());
-    assert!(init(1).status().unwrap().success(), "the same genesis again changes nothing");
+    // Repeating the command with the same genesis succeeds.
+    for _ in 0..2 {
+        let output = init(1).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
     let text = expect_failure(&mut init(2));
     assert!(text.contains("belongs to the chain with genesis hash"), "{text}");
 }

@@ -5,7 +5,7 @@ use crate::cluster::harness::{
     rpc_call, send_signal, signed_transfer,
 };
 use alloy_primitives::Address;
-use blockraft_test_support::{ChildProcessGuard, http_get};
+use blockraft_test_support::{NodeProcess, http_get};
 use jsonrpsee::core::ClientError;
 use serde_json::Value;
 use std::time::Duration;
@@ -131,7 +131,7 @@ async fn status_reports_a_missing_bootstrap_member() {
     let port = reserve_ports(4);
     let [raft, rpc, other_raft, other_rpc] =
         [0, 1, 2, 3].map(|offset| format!("127.0.0.1:{}", port + offset));
-    let _node = ChildProcessGuard::spawn(
+    let _node = NodeProcess::spawn(
         blockraft_command(&["node", "--node-id", "1", "--datadir"])
             .arg(dir.path())
             .args(["--raft-addr", &raft, "--rpc-addr", &rpc])

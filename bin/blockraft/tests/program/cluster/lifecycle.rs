@@ -5,7 +5,7 @@ use crate::cluster::harness::{
     signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
-use blockraft_test_support::ChildProcessGuard;
+use blockraft_test_support::NodeProcess;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +89,7 @@ fn signal_during_startup_terminates_the_process() {
         assert!(std::process::Command::new("mkfifo").arg(&genesis).status().unwrap().success());
         let mut start = blockraft_command(&[command]);
         start.arg("--datadir").arg(dir.path().join("data")).arg("--genesis").arg(&genesis);
-        let mut process = ChildProcessGuard::spawn(start.env("BLOCKRAFT_NODE_ID", "1"));
+        let mut process = NodeProcess::spawn(start.env("BLOCKRAFT_NODE_ID", "1"));
         // Opening returns when the process reads its genesis, which never arrives.
         let _pipe = std::fs::File::options().write(true).open(&genesis).unwrap();
         assert_eq!(process.stop(name).code(), Some(0), "{command}, {name}");

@@ -1,7 +1,7 @@
 //! Tests of the warnings, hints, checks and log lines that operators act on.
 
 use super::harness::{Devnet, blockraft_command};
-use blockraft_test_support::{ChildProcessGuard, RpcClient, http_get, reserve_ports, wait_until};
+use blockraft_test_support::{NodeProcess, RpcClient, http_get, reserve_ports, wait_until};
 use serde_json::json;
 use std::{fs, path::Path, process::Command};
 
@@ -60,7 +60,7 @@ fn upgrade_check_reaches_a_member_with_a_certificate_for_another_name() {
         "node --node-id 1 --genesis genesis.json --datadir data --raft-addr {raft} --rpc-addr {rpc} --members 1={raft}/{rpc} \
          --http.tls-cert node-1.pem --http.tls-key node-1.key"
     );
-    let _node = ChildProcessGuard::spawn(&mut command_in_dir(dir.path(), &line));
+    let _node = NodeProcess::spawn(&mut command_in_dir(dir.path(), &line));
     // The chart always passes `http://` URLs.
     wait_until("the check counts the ready voter", || {
         let check =
@@ -103,7 +103,7 @@ fn a_node_starts_from_a_homestead_genesis_that_init_accepted() {
     expect_success(dir.path(), "init --genesis genesis.json --datadir data");
     let line =
         format!("node --datadir data --raft-addr {raft} --rpc-addr {rpc} --members 1={raft}/{rpc}");
-    let _node = ChildProcessGuard::spawn(&mut command_in_dir(dir.path(), &line));
+    let _node = NodeProcess::spawn(&mut command_in_dir(dir.path(), &line));
     wait_until("readiness", || {
         http_get(&format!("http://{rpc}/readyz")).ok().filter(|(status, _)| *status == 200)
     });

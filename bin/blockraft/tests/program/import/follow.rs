@@ -1,18 +1,18 @@
 //! Follows a chain file through `tests/clients/follow/`, which serves it as raw blocks and as JSON.
 
-use crate::import::harness::all_hardforks_chain;
-use std::{path::Path, process::Command};
+use crate::{
+    clients::{assert_client_script_succeeds, client_script_command},
+    import::harness::all_hardforks_chain,
+};
+use std::path::Path;
 
 /// Asserts that a node follows the chain of a folder's `genesis.json` and `chain.rlp`.
 pub(crate) fn assert_node_follows_chain(folder: &Path) {
-    let status = Command::new("bash")
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh"))
-        .args([env!("CARGO_BIN_EXE_blockraft"), "follow"])
-        .env("FOLLOW_TESTS", "chain_file")
-        .env("CHAIN_FOLDER", folder)
-        .status()
-        .expect("bash starts");
-    assert!(status.success(), "{}: {status}", folder.display());
+    assert_client_script_succeeds(
+        client_script_command(&["follow"])
+            .env("FOLLOW_TESTS", "chain_file")
+            .env("CHAIN_FOLDER", folder),
+    );
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::import::harness::{
     all_hardforks_chain, exported_blocks, import_command, last_stdout_line, post_merge_chain,
     run_export, split_rlp_items, stderr_text,
 };
-use blockraft_test_support::ChildProcessGuard;
+use blockraft_test_support::NodeProcess;
 use std::{fs, io::Write, process::Stdio, time::Duration};
 
 #[test]
@@ -131,8 +131,7 @@ fn killed_import_resumes_to_the_same_head() {
         while stored == before {
             assert!(lifetime < Duration::from_secs(60), "no block after {before} was persisted");
             let mut command = import_command(&chain.genesis_path(), "-".as_ref(), &datadir);
-            let mut child =
-                ChildProcessGuard::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()));
+            let mut child = NodeProcess::spawn(command.stdin(Stdio::piped()));
             let mut pipe = child.stdin.take().unwrap();
             pipe.write_all(&blocks[..count].concat()).unwrap();
             std::thread::sleep(lifetime);
