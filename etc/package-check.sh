@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Both packages, as users have them: the tarball's program runs a devnet from a folder of its own, and the Debian package is installed
-# and serves a chain as its user, by the command of its systemd unit. Nothing of this machine changes: both happen on a copy of its
-# files that exists in memory, with a network of its own. Needs root; elsewhere the tarball alone is tried.
+# Both packages, as users have them: each runs a devnet and a transfer outside the checkout, and the installed Debian package also
+# serves a chain as its user, by the command of its systemd unit. Nothing of this machine changes: both happen on a copy of its
+# files that exists in memory, with a network of its own. Needs curl, and root; without root the tarball alone is tried.
 #
 # Usage: package-check.sh FOLDER, which package.sh has filled.
 set -euo pipefail
@@ -20,14 +20,38 @@ finish() {
 }
 trap finish EXIT
 fail() { echo "package-check: FAILED: $1" >&2; exit 1; }
-until_ready() { # blockraft, process, log
+until_ready() { # process, log, port, the command that runs blockraft..
     for _ in $(seq 150); do
-        if "$1" status --ready --rpc http://127.0.0.1:8545 >/dev/null 2>&1; then return; fi
-        kill -0 "$2" 2>/dev/null || break
+        if "${@:4}" status --ready --rpc "http://127.0.0.1:$3" >/dev/null 2>&1; then return; fi
+        kill -0 "$1" 2>/dev/null || break
         sleep 0.2
     done
-    tail -n 20 "$3" >&2
+    tail -n 20 "$2" >&2
     fail "the node is not ready"
+}
+
+# Starts a devnet, sends ether through its cluster address, waits for the balance, and stops the devnet.
+check_devnet() { # the command that runs blockraft..
+    local sender=0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266 recipient=0x000000000000000000000000000000000000dEaD response
+    if call_rpc eth_chainId '[]' >/dev/null 2>&1; then fail "port 8544 is in use"; fi
+    "$@" devnet >"$work/devnet.log" 2>&1 &
+    running=($!)
+    until_ready "${running[0]}" "$work/devnet.log" 8544 "$@"
+    response="$(call_rpc eth_sendTransaction "[{\"from\":\"$sender\",\"to\":\"$recipient\",\"value\":\"0x2a\"}]")"
+    [[ "$response" == *'"result":"0x'* ]] || fail "the transfer was refused: $response"
+    for _ in $(seq 150); do
+        response="$(call_rpc eth_getBalance "[\"$recipient\",\"latest\"]")"
+        [[ "$response" != *'"result":"0x2a"'* ]] || break
+        sleep 0.2
+    done
+    [[ "$response" == *'"result":"0x2a"'* ]] || fail "the transfer did not arrive: $response"
+    kill -INT "${running[0]}"
+    wait "${running[0]}" || fail "the devnet did not stop cleanly"
+    running=()
+}
+call_rpc() { # method, parameters
+    curl --silent --show-error --noproxy '*' --max-time 30 --header 'Content-Type: application/json' \
+        --data "{\"jsonrpc\":\"2.0\",\"id\":1,\"method\":\"$1\",\"params\":$2}" http://127.0.0.1:8544
 }
 
 links_lead_somewhere() { # folder
@@ -45,7 +69,7 @@ if [ -n "${PACKAGE_CHECK_INSIDE:-}" ]; then
     mount -t tmpfs tmpfs "$work"
 fi
 
-echo "package-check: the tarball's program runs a devnet"
+echo "package-check: the tarball's program runs a devnet and a transfer"
 mkdir "$work/tar"
 tar -C "$work/tar" --strip-components=1 -xzf "$packages"/blockraft-*-linux-*.tar.gz
 for file in README.md docs/README.md genesis/devnet-3.json node.toml LICENSE-MIT; do
@@ -53,16 +77,10 @@ for file in README.md docs/README.md genesis/devnet-3.json node.toml LICENSE-MIT
 done
 links_lead_somewhere "$work/tar"
 cd "$work/tar"
-./blockraft devnet --datadir "$work/devnet" >"$work/devnet.log" 2>&1 &
-running=($!)
-until_ready ./blockraft "${running[0]}" "$work/devnet.log"
-kill -INT "${running[0]}"
-wait "${running[0]}" || fail "the devnet did not stop cleanly"
-running=()
-rm -rf "$work/devnet"
+check_devnet ./blockraft
 
 [ -n "${PACKAGE_CHECK_INSIDE:-}" ] || { echo "package-check: not root, so the Debian package was not tried"; exit 0; }
-echo "package-check: the Debian package serves a chain"
+echo "package-check: the Debian package runs a devnet and a transfer, and serves a chain"
 root="$work/root"
 mkdir -p "$root" "$work/upper" "$work/inner"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$work/upper,workdir=$work/inner" "$root"
@@ -78,12 +96,13 @@ links_lead_somewhere "$work/deb"
 if command -v systemd-analyze >/dev/null; then
     chroot "$root" systemd-analyze verify /lib/systemd/system/blockraft.service || fail "the systemd unit"
 fi
+check_devnet chroot "$root" env TMPDIR=/tmp blockraft
 cp "$root/usr/share/blockraft/genesis/devnet-3.json" "$root/etc/blockraft/genesis.json"
 command="$(sed -n 's/^ExecStart=//p' "$root/lib/systemd/system/blockraft.service")"
 # shellcheck disable=SC2086 # the unit's command has several words
 chroot --userspec=blockraft:blockraft "$root" $command >"$work/node.log" 2>&1 &
 running=($!)
-until_ready "$root/usr/bin/blockraft" "${running[0]}" "$work/node.log"
+until_ready "${running[0]}" "$work/node.log" 8545 "$root/usr/bin/blockraft"
 chroot "$root" blockraft member list >"$work/members" || fail "member list"
 grep -q leader "$work/members" || fail "no leader: $(cat "$work/members")"
 kill "${running[0]}"
