@@ -79,7 +79,10 @@ links_lead_somewhere "$work/tar"
 cd "$work/tar"
 check_devnet ./blockraft
 
-[ -n "${PACKAGE_CHECK_INSIDE:-}" ] || { echo "package-check: not root, so the Debian package was not tried"; exit 0; }
+if [ -z "${PACKAGE_CHECK_INSIDE:-}" ]; then
+    echo "SKIPPED: the check of the Debian package needs root" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}"
+    exit 0
+fi
 echo "package-check: the Debian package runs a devnet and a transfer, and serves a chain"
 root="$work/root"
 mkdir -p "$root" "$work/upper" "$work/inner"
