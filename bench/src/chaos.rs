@@ -129,7 +129,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         has_instant_blocks: args.instant_blocks,
         ..ChaosClusterFeatures::from_seed(seed, args.nodes)
     };
-    // An earlier release cannot follow.
+    // A rolling upgrade is tested on a chain that builds its own blocks.
     let may_follow = args.upgrade_from.is_none() && !args.instant_blocks;
     let features = if may_follow { features.with_following(seed) } else { features };
     scenario.format.print_progress(format_args!("{features}"));
@@ -330,15 +330,8 @@ async fn start_cluster(
     };
     let raft = args.port + RAFT_PORT_OFFSET;
     let proxies = NetworkFaultProxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
-    // Members of an older release cannot pull the state, so their log is short only after the
-    // upgrade.
-    let log = if args.upgrade_from.is_none() { short_raft_log_env(args) } else { Vec::new() };
-    let env = |id: u64| {
-        // A member of the older release gets its retention settings when it is upgraded.
-        let is_old = args.upgrade_from.is_some() && id < features.archive_replica_id();
-        let retention = if is_old { Vec::new() } else { retentions[id as usize - 1].to_env() };
-        [env(id), log.clone(), retention].concat()
-    };
+    let log = short_raft_log_env(args);
+    let env = |id: u64| [env(id), log.clone(), retentions[id as usize - 1].to_env()].concat();
     let block_time = if features.has_instant_blocks { "0" } else { "0.1" };
     let config = LocalClusterConfig {
         binary: first_binary,
@@ -367,7 +360,6 @@ async fn start_cluster(
     };
     let old_binary = args.upgrade_from.clone();
     let dir = scenario.dir.clone();
-    let short_raft_log_env = short_raft_log_env(args);
     let injector = FaultInjector {
         cluster,
         features,
@@ -379,7 +371,6 @@ async fn start_cluster(
         binary,
         old_binary,
         dir,
-        short_raft_log_env,
         wiped_members: Vec::new(),
     };
     Ok((injector, upstream))
@@ -411,10 +402,6 @@ async fn run_fault_plan(
     let mut fault_count = 0;
     loop {
         let is_upgraded = !plan.is_upgrading();
-        if is_upgraded {
-            readers.expect_linearizable();
-            injector.cluster.add_env(&std::mem::take(&mut injector.short_raft_log_env));
-        }
         let mut step = plan.next_step();
         step.faults.retain(|fault| injector.supports(fault));
         if step.faults.is_empty() {

@@ -247,16 +247,6 @@ impl LocalCluster {
         binary.clone_into(&mut self.member_mut(id).binary);
     }
 
-    /// Adds environment variables for all members. They take effect at each member's next start.
-    pub(crate) fn add_env(&mut self, env: &EnvVariables) {
-        self.members.iter_mut().for_each(|member| member.env.extend(env.iter().cloned()));
-    }
-
-    /// Adds environment variables for one member. They take effect at its next start.
-    pub(crate) fn add_member_env(&mut self, id: u64, env: EnvVariables) {
-        self.member_mut(id).env.extend(env);
-    }
-
     /// Counts the occurrences of a text in the logs of all members.
     pub(crate) fn count_in_logs(&self, text: &str) -> anyhow::Result<usize> {
         let count = |member: &LocalClusterMember| {

@@ -38,8 +38,6 @@ pub(crate) struct FaultInjector {
     pub(crate) old_binary: Option<PathBuf>,
     /// The parent folder of the members' data directories.
     pub(crate) dir: PathBuf,
-    /// Environment variables that shorten the Raft log. Members get them once all are upgraded.
-    pub(crate) short_raft_log_env: EnvVariables,
     /// Members that have lost their disk, and with it their Raft id; one entry for each loss.
     pub(crate) wiped_members: Vec<u64>,
 }
@@ -154,7 +152,6 @@ impl FaultInjector {
                 self.cluster.stop_member(*id).await?;
                 replace_dir_contents(&self.datadir(*id), &self.pre_upgrade_datadir(*id))?;
                 self.cluster.set_binary(*id, &self.binary);
-                self.cluster.add_member_env(*id, self.features.voters[*id as usize - 1].to_env());
                 self.cluster.start_member(*id)
             }
             InjectedFault::Pause(id) => self.cluster.signal_member(*id, "STOP"),

@@ -25,8 +25,6 @@ pub(crate) struct LatestBlockPollers {
 #[derive(Debug, Default)]
 pub(crate) struct BlockReadHistory {
     hashes_by_height: BTreeMap<u64, BTreeSet<B256>>,
-    /// Whether all members support the header that requests linearizable reads.
-    is_linearizable: bool,
     report: ReadConsistencyReport,
 }
 
@@ -59,12 +57,6 @@ impl LatestBlockPollers {
         let tasks =
             endpoints.iter().map(|endpoint| poll_latest_block(endpoint.clone(), history.clone()));
         Self { _tasks: tasks.collect(), history }
-    }
-
-    /// Enables the linearizability check for all later reads. It is optional because release
-    /// 850412d has no linearizable reads.
-    pub(crate) fn expect_linearizable(&self) {
-        self.history.send_modify(|history| history.is_linearizable = true);
     }
 
     /// Returns the highest block number that any client has seen so far.
@@ -100,12 +92,6 @@ impl BlockReadHistory {
         Ok(self.report)
     }
 
-    /// Returns the lowest height that a read which begins now may return, if reads are
-    /// linearizable.
-    fn linearizable_height_min(&self) -> Option<u64> {
-        self.is_linearizable.then(|| self.highest_seen_height())
-    }
-
     fn record_block(&mut self, block: &ObservedBlock, height_min: Option<u64>, now_s: u64) {
         let report = &mut self.report;
         let height = block.number.to();
@@ -124,7 +110,7 @@ impl BlockReadHistory {
 async fn poll_latest_block(endpoint: HttpEndpoint, history: watch::Sender<BlockReadHistory>) {
     let mut client = JsonRpcClient::new(endpoint).with_extra_headers(LINEARIZABLE_READ_HEADER);
     loop {
-        let height_min = history.borrow().linearizable_height_min();
+        let height_min = Some(history.borrow().highest_seen_height());
         // A member that is down or partitioned does not respond.
         if let Ok(block) = client.call("eth_getBlockByNumber", json!(["latest", false])).await {
             history.send_modify(|history| history.record_block(&block, height_min, unix_time_s()));
@@ -148,8 +134,8 @@ mod tests {
             hash: B256::with_last_byte(hash),
             timestamp: U64::from(timestamp),
         };
-        let mut history = BlockReadHistory { is_linearizable: true, ..BlockReadHistory::default() };
-        let concurrent = history.linearizable_height_min();
+        let mut history = BlockReadHistory::default();
+        let concurrent = Some(history.highest_seen_height());
         history.record_block(&block(5, 5, 100), concurrent, 100);
         history.record_block(&block(4, 4, 99), concurrent, 100);
         assert_eq!(
@@ -157,8 +143,8 @@ mod tests {
             ReadConsistencyReport { reads: 2, ..ReadConsistencyReport::default() }
         );
 
-        history.record_block(&block(4, 4, 99), history.linearizable_height_min(), 100);
-        history.record_block(&block(5, 6, 170), history.linearizable_height_min(), 100);
+        history.record_block(&block(4, 4, 99), Some(history.highest_seen_height()), 100);
+        history.record_block(&block(5, 6, 170), Some(history.highest_seen_height()), 100);
         let expected = ReadConsistencyReport {
             reads: 4,
             reads_went_back: 1,

@@ -147,18 +147,11 @@ impl ChainDivergenceDetector {
                 .head_history
                 .record_if_at_log_end(local.stored_head_at_index, report.last_log_index);
         }
-        // No entry is half applied at the end of a log. The reported end may lag briefly, so two
-        // responses must agree.
-        let is_idle = report.last_log_index == report.head_at_index.index
-            && self
-                .peers
-                .get(&peer)
-                .is_some_and(|last| last.report.head_at_index == report.head_at_index);
         // A leader's log holds every committed entry.
         let relation = if leads && report.last_log_index < probe.committed_point.index {
             PeerChainRelation::Diverged { number: probe.committed_point.number }
         } else {
-            compare_chains(&probe.local_head_at_index, &report, is_idle, local)
+            compare_chains(&probe.local_head_at_index, &report, local)
         };
         self.peers.insert(peer, PeerChainObservation { probe, report, relation });
     }
@@ -261,8 +254,8 @@ impl ChainDivergenceDetector {
         self.peers.iter().map(|(id, peer)| (*id, state(*id, peer))).collect()
     }
 
-    /// Returns whether a majority of the voters has recently had this member's chain. Releases up
-    /// to 0.3.0 act on it.
+    /// Returns whether a majority of the voters has recently had this member's chain. Release
+    /// 507ed04 acts on it.
     pub fn is_confirmed_by_majority(&self, view: &MembershipView<'_>) -> bool {
         self.majority_shares_chain(view, self.round_end_points[0].index)
     }
@@ -305,7 +298,6 @@ impl ChainDivergenceDetector {
 fn compare_chains(
     probed_point: &HeadAtLogIndex,
     report: &PeerChainReport,
-    is_idle: bool,
     local: LocalChainStatus<'_>,
 ) -> PeerChainRelation {
     let local_point =
@@ -326,11 +318,10 @@ fn compare_chains(
     }
 
     // Two exact points of one index decide on every kind of chain.
-    let is_exact = peer_point.exact.is_some() && (report.has_head_history || only_grows || is_idle);
     let at_peer_index = local
         .head_history
         .head_at_index(peer_point.index)
-        .map(|local| (local, peer_point, is_exact));
+        .map(|local| (local, peer_point, peer_point.exact.is_some()));
     let at_local_index = report
         .head_at_requested_index
         .map(|peer_point| (*probed_point, peer_point, probed_point.exact.is_some()));

@@ -40,14 +40,9 @@ impl ChainDivergenceInquiry {
         ) {
             return false;
         }
-        if !report.has_head_history && report.head_at_index.index > self.leader_head_at_index.index
-        {
-            report.requested_block_hash == Some(self.leader_head_at_index.hash)
-        } else {
-            report
-                .head_at_requested_index
-                .unwrap_or(report.head_at_index)
-                .matches(&self.leader_head_at_index)
-        }
+        report
+            .head_at_requested_index
+            .unwrap_or(report.head_at_index)
+            .matches(&self.leader_head_at_index)
     }
 }

@@ -22,9 +22,6 @@ pub struct PeerChainReport {
     pub is_confirmed_by_majority: bool,
     /// Whether log entries may remove blocks from the member's chain, as in a reorg or a revert.
     pub can_unwind: bool,
-    /// Whether the member records its head after each log entry. Releases up to 0.3.0 do not, and
-    /// report the heads of half-applied entries as exact.
-    pub has_head_history: bool,
     /// The digest of the recent leader terms that the member has applied, unless none are recorded.
     pub leadership_digest: Option<LeadershipHistoryDigest>,
 }

@@ -8,7 +8,6 @@ mod unwind_limit;
 use crate::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
-    compat::previous_release,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, wire_messages,
@@ -80,13 +79,6 @@ impl DevCommandService {
         command: DevelopmentCommand,
     ) -> Result<DevelopmentCommandOutcome, DevelopmentError> {
         if let Some(base) = self.chain.fork_backend() {
-            if matches!(command, DevelopmentCommand::Restart(_))
-                && let Err(error) =
-                    previous_release::check_fork_reset_supported(&self.chain.store, &self.peers)
-                        .await
-            {
-                return Err(DevelopmentError::ForkPreparationFailed(error.into()));
-            }
             // Applying the entry must not depend on the upstream.
             let accounts = self
                 .chain

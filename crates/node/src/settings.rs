@@ -232,21 +232,12 @@ impl SettingsService {
         }
     }
 
-    /// Returns a settings entry for each cluster version that the cluster lacks and would use,
-    /// oldest first. Version 3 serves only instant blocks, so other chains skip it.
+    /// Returns a settings entry for each cluster version that the cluster lacks, oldest first.
+    /// Every member that takes part supports version 4.
     fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
-        let settings = self.chain.store.settings();
-        let has_instant_blocks = self.chain.block_timing().is_instant_mining()
-            && self.monitor.mode != BlockSourceMode::ConsensusClient
-            && !settings.expects_upstream_blocks(self.monitor.has_upstream);
-        let wanted = [
-            Some(ClusterVersion::V2),
-            has_instant_blocks.then_some(ClusterVersion::V3),
-            Some(ClusterVersion::V4),
-            Some(ClusterVersion::V5),
-        ];
-        let missing =
-            wanted.into_iter().flatten().filter(|version| *version > settings.cluster_version());
+        let current = self.chain.store.settings().cluster_version();
+        let versions = [ClusterVersion::V4, ClusterVersion::V5, ClusterVersion::V6];
+        let missing = versions.into_iter().filter(|version| *version > current);
         missing.map(SettingsEntryContent::Version).collect()
     }
 
@@ -429,8 +420,8 @@ impl SettingsService {
 
     /// Refuses a settings entry that a member's release may not be able to run. An unresponsive
     /// member is assumed to support the features that the log already requires, since it would
-    /// otherwise be excluded, and after the first settings entry also every feature of the previous
-    /// release.
+    /// otherwise be excluded, and after the first settings entry also every feature of the oldest
+    /// supported release.
     fn check_member_releases(
         &self,
         members: &[MemberFeatureProbeResult],

@@ -23,11 +23,13 @@ pub enum ClusterVersion {
     /// From this version on, every leader logs a random id for its term, and members execute a
     /// sender's transactions for the leader without depending on their order.
     V5,
+    /// From this version on, every member runs release 0.5.0 or later.
+    V6,
 }
 
 impl ClusterVersion {
     /// The newest cluster version that this release supports.
-    pub const LATEST: Self = Self::V5;
+    pub const LATEST: Self = Self::V6;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

@@ -35,8 +35,8 @@ pub use peer_message::{
     PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,
 };
 pub use remote_work_unit::{
-    ExecutorNodeStatus, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask,
-    WorkUnit, WorkUnitAcceptance, WorkUnitFencingGuard, WorkUnitFencingToken, WorkUnitId,
-    WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
+    ExecutorNodeStatus, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit,
+    WorkUnitAcceptance, WorkUnitFencingGuard, WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal,
+    WorkUnitResult, WorkUnitTask,
 };
 pub use sender_recovery::{SenderRecoveryBalancer, SenderRecoveryPolicy, sender_recovery_input};

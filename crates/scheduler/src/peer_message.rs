@@ -6,8 +6,8 @@
 //! the identity of the peer.
 
 use crate::{
-    PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit,
-    WorkUnitId, WorkUnitResult, WorkUnitTask,
+    PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit, WorkUnitId, WorkUnitResult,
+    WorkUnitTask,
     sender_recovery::{decode_senders, decode_signed_hashes, encode_senders, encode_signed_hashes},
 };
 use alloy_consensus::Header;
@@ -15,7 +15,7 @@ use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
-    AccountPartitionSet, LogEntry, LogEntryDecodeError, NodeId, SubmittedPayload, TxAdmissionBatch,
+    LogEntry, LogEntryDecodeError, NodeId, SubmittedPayload, TxAdmissionBatch,
 };
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -36,8 +36,7 @@ const KIND_EXECUTE: u8 = 18;
 const KIND_EXECUTED: u8 = 19;
 const KIND_WORK_UNIT_REFUSED: u8 = 20;
 const KIND_EXECUTE_PAYLOAD: u8 = 21;
-const KIND_HASH_SUBTRIES: u8 = 22;
-const KIND_SUBTRIES_HASHED: u8 = 23;
+// 22 and 23 are reserved: releases up to 0.2.0 shared the hashing of the state trie with them.
 const KIND_RECOVER_SENDERS: u8 = 32;
 const KIND_RECOVERED_SENDERS: u8 = 33;
 const KIND_READ_INDEX: u8 = 48;
@@ -83,8 +82,6 @@ pub enum PeerResponse {
     },
     /// The response to [`PeerRequest::ExecuteWorkUnit`] when the transactions were executed.
     WorkUnitExecuted(WorkUnitResult),
-    /// The response to [`PeerRequest::ExecuteWorkUnit`] when the subtries were hashed.
-    SubtriesHashed(WorkUnitResult),
     /// The response to [`PeerRequest::ExecuteWorkUnit`] when the member refused the work unit.
     WorkUnitRefused(RefusedWorkUnit),
     /// The response to [`PeerRequest::RecoverSenders`]: the sender of each signature, or `None` if
@@ -183,12 +180,6 @@ impl PeerRequest {
                     .concat()
                     .into()
             }
-            Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Subtries(work) }) => {
-                let header = to_postcard(&(id, work.partitions));
-                [&[PEER_MESSAGE_VERSION, KIND_HASH_SUBTRIES], &header[..], &work.changes]
-                    .concat()
-                    .into()
-            }
             Self::RecoverSenders(signed) => {
                 frame_message(KIND_RECOVER_SENDERS, &encode_signed_hashes(signed))
             }
@@ -231,13 +222,6 @@ impl PeerRequest {
                 let task = WorkUnitTask::Payload(PayloadExecutionTask { header, transactions });
                 Ok(Self::ExecuteWorkUnit(WorkUnit { id, task }))
             }
-            (KIND_HASH_SUBTRIES, payload) => {
-                let ((id, partitions), changes) =
-                    postcard::take_from_bytes::<(WorkUnitId, AccountPartitionSet)>(payload)?;
-                let changes = Bytes::copy_from_slice(changes);
-                let task = WorkUnitTask::Subtries(SubtrieHashTask { partitions, changes });
-                Ok(Self::ExecuteWorkUnit(WorkUnit { id, task }))
-            }
             (KIND_RECOVER_SENDERS, payload) => decode_signed_hashes(payload)
                 .map(Self::RecoverSenders)
                 .ok_or(PeerMessageError::MalformedSenderRecovery),
@@ -262,10 +246,7 @@ impl PeerResponse {
             Self::Refused(refusal) => frame_message(KIND_REFUSED, &to_postcard(refusal)),
             Self::Status(status) => frame_message(KIND_STATUS_RESPONSE, &to_postcard(status)),
             Self::Proposed { accepted } => frame_message(KIND_PROPOSED, &to_postcard(accepted)),
-            Self::WorkUnitExecuted(response) => encode_work_unit_result(KIND_EXECUTED, response),
-            Self::SubtriesHashed(response) => {
-                encode_work_unit_result(KIND_SUBTRIES_HASHED, response)
-            }
+            Self::WorkUnitExecuted(response) => encode_work_unit_result(response),
             Self::WorkUnitRefused(refused) => {
                 frame_message(KIND_WORK_UNIT_REFUSED, &to_postcard(refused))
             }
@@ -294,9 +275,6 @@ impl PeerResponse {
             (KIND_EXECUTED, payload) => {
                 decode_work_unit_result(payload).map(Self::WorkUnitExecuted)
             }
-            (KIND_SUBTRIES_HASHED, payload) => {
-                decode_work_unit_result(payload).map(Self::SubtriesHashed)
-            }
             (KIND_WORK_UNIT_REFUSED, payload) => from_postcard(payload).map(Self::WorkUnitRefused),
             (KIND_RECOVERED_SENDERS, payload) => decode_senders(payload)
                 .map(Self::RecoveredSenders)
@@ -315,9 +293,11 @@ impl PeerResponse {
 
 /// Encodes the result of a remote execution: id, member and duration as postcard, followed by the
 /// raw result.
-fn encode_work_unit_result(kind: u8, response: &WorkUnitResult) -> Bytes {
+fn encode_work_unit_result(response: &WorkUnitResult) -> Bytes {
     let header = to_postcard(&(response.unit_id, response.executor, response.execution_time_us));
-    [&[PEER_MESSAGE_VERSION, kind], &header[..], &response.encoded_outcomes].concat().into()
+    [&[PEER_MESSAGE_VERSION, KIND_EXECUTED], &header[..], &response.encoded_outcomes]
+        .concat()
+        .into()
 }
 
 fn decode_work_unit_result(payload: &[u8]) -> Result<WorkUnitResult, PeerMessageError> {

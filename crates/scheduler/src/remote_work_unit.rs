@@ -12,7 +12,7 @@
 use crate::execution_job_id::ExecutionJobId;
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes};
-use blockraft_primitives::{AccountPartitionSet, NodeId, PoolAdmissionId, Transaction};
+use blockraft_primitives::{NodeId, PoolAdmissionId, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -67,9 +67,6 @@ pub enum WorkUnitTask {
     Pool(PoolExecutionTask),
     /// Execute some transactions of a consensus client's payload.
     Payload(PayloadExecutionTask),
-    /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always
-    /// refused.
-    Subtries(SubtrieHashTask),
 }
 
 impl WorkUnitTask {
@@ -78,7 +75,6 @@ impl WorkUnitTask {
         match self {
             Self::Pool(work) => work.transactions.len(),
             Self::Payload(work) => work.transactions.len(),
-            Self::Subtries(_) => 0,
         }
     }
 }
@@ -106,15 +102,6 @@ pub struct PoolExecutionTask {
     /// The pool sequence numbers of the transactions, in block order. Their bytes and senders are
     /// in every member's pool.
     pub transactions: Vec<PoolAdmissionId>,
-}
-
-/// A task to hash subtries of the state trie. Only leaders of earlier releases send it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SubtrieHashTask {
-    /// The account partitions whose subtries of the state trie are to be hashed.
-    pub partitions: AccountPartitionSet,
-    /// The block's state changes in these subtries, encoded by the primitives crate.
-    pub changes: Bytes,
 }
 
 /// A member's response after it has executed some of a block's transactions for another member.
@@ -286,11 +273,6 @@ impl WorkUnitFencingGuard {
         let pool_index = match &unit.task {
             WorkUnitTask::Payload(_) => return check_payload_fence(fence, position),
             WorkUnitTask::Pool(work) => work.pool_index,
-            // After this refusal, the leader hashes the subtries itself and excludes this member
-            // from hashing for a while.
-            WorkUnitTask::Subtries(_) => {
-                return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Failed);
-            }
         };
         if let Some(refusal) = fence_refusal(self.newest_leadership, fence, position) {
             return WorkUnitAcceptance::Refuse(refusal);
@@ -431,23 +413,6 @@ mod tests {
                 "row {row}"
             );
         }
-    }
-
-    #[test]
-    fn worker_rejects_a_legacy_trie_hashing_request_and_still_accepts_execution_tasks() {
-        let hashing = unit(|u| {
-            let work =
-                SubtrieHashTask { partitions: AccountPartitionSet::ALL, changes: Bytes::new() };
-            u.task = WorkUnitTask::Subtries(work);
-            u.id.fence.height = 11;
-            u.id.fence.epoch = 9;
-        });
-        let mut guard = WorkUnitFencingGuard::default();
-        assert_eq!(
-            guard.check(&hashing, &position()),
-            WorkUnitAcceptance::Refuse(WorkUnitRefusal::Failed)
-        );
-        assert_eq!(guard.check(&unit(|_| {}), &position()), WorkUnitAcceptance::Run);
     }
 
     #[test]

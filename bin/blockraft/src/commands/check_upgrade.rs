@@ -3,7 +3,7 @@
 
 use crate::{
     cli::CheckUpgradeArgs,
-    commands::{node::create_runtime, status},
+    commands::node::create_runtime,
     system::{
         rpc_client::RpcEndpoint,
         terminal_output::{self, OutputFormat},
@@ -46,12 +46,7 @@ pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Resu
 /// Queries a member's readiness and voters. Returns `None` if the member does not respond.
 async fn probe_member(mut node: RpcEndpoint) -> Option<MemberReadiness> {
     let readiness = node.probe_readiness().await.ok()??;
-    let voters = match readiness.voters {
-        Some(voters) => Some(voters),
-        // Release 0.2.0 reports its voters only in `blockraft_status`.
-        None => status::request_node_status(&node).await.ok().map(|status| status.cluster.voters()),
-    };
-    Some(MemberReadiness { is_ready: readiness.ready, voters })
+    Some(MemberReadiness { is_ready: readiness.ready, voters: readiness.voters })
 }
 
 /// Checks that a rolling restart keeps a majority of the voters. Returns the reason why it is safe,

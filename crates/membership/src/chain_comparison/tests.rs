@@ -55,7 +55,6 @@ impl SyntheticMember {
             is_leader: false,
             is_confirmed_by_majority: true,
             can_unwind,
-            has_head_history: true,
             leadership_digest: None,
         }
     }
@@ -99,15 +98,6 @@ fn voters() -> [RaftMemberStatus; 3] {
     })
 }
 
-fn without_head_history(report: PeerChainReport) -> PeerChainReport {
-    PeerChainReport {
-        has_head_history: false,
-        head_at_requested_index: None,
-        can_unwind: false,
-        ..report
-    }
-}
-
 #[test]
 fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags() {
     for (claim, first, second, expected) in [
@@ -129,32 +119,6 @@ fn divergence_check_between_two_members_gives_the_same_result_whichever_one_lags
             });
             assert_eq!(found, expected, "{claim}: {local:?}");
         }
-    }
-}
-
-#[test]
-fn divergence_check_tolerates_a_legacy_peer_that_is_still_applying_an_entry() {
-    for (can_unwind, expected) in [(false, Diverged), (true, Unknown)] {
-        let mut comparison = ChainDivergenceDetector::default();
-        let respond = |at: &_| without_head_history(running(b'r', 9).report(at, can_unwind));
-        running(b'a', 9).probe(&mut comparison, 3, can_unwind, respond);
-        assert_eq!(comparison.peer_state_comparisons()[&3], expected);
-    }
-}
-
-#[test]
-fn peer_on_an_older_release_is_checked_for_divergence_only_while_idle() {
-    for (last_log_index, expected) in [(9, [Unknown, Diverged]), (10, [Unknown, Unknown])] {
-        let mut comparison = ChainDivergenceDetector::default();
-        let respond = |at: &_| PeerChainReport {
-            last_log_index,
-            ..without_head_history(running(b'b', 9).report(at, true))
-        };
-        let found = [(); 2].map(|()| {
-            running(b'a', 9).probe(&mut comparison, 3, true, respond);
-            comparison.peer_state_comparisons()[&3]
-        });
-        assert_eq!(found, expected);
     }
 }
 
@@ -308,31 +272,27 @@ fn member_abandons_its_chain_only_if_a_majority_shares_a_different_one() {
         ("three chains", b'a', (b'b', 9), Some((b'c', 9)), false),
         ("three chains, one a prefix", b'a', (b'r', 9), Some((b'c', 9)), false),
     ] {
-        for release in [std::convert::identity, without_head_history] {
-            let local = running(local, 9);
-            let mut comparison = ChainDivergenceDetector::default();
-            let peers: Vec<_> = (2..).zip(std::iter::once(leader).chain(third)).collect();
-            let respond = |(id, (chain, index)), at: &_| {
-                release(PeerChainReport {
-                    is_leader: id == 2,
-                    ..running(chain, index).report(at, false)
-                })
-            };
-            let rounds = [(); 4].map(|()| {
-                for peer in &peers {
-                    local.probe(&mut comparison, peer.0, false, |at| respond(*peer, at));
-                }
-                let inquiry =
-                    comparison.end_probe_round(&view(&members), &BTreeSet::new(), local.point(9));
-                inquiry.is_some_and(|inquiry| {
-                    let reports = peers
-                        .iter()
-                        .map(|peer| (peer.0, respond(*peer, &inquiry.leader_head_at_index)));
-                    inquiry.majority_has_leader_chain(&view(&members), &reports.collect())
-                })
-            });
-            assert_eq!((rounds[0], rounds[3]), (false, expected), "{claim}");
-        }
+        let local = running(local, 9);
+        let mut comparison = ChainDivergenceDetector::default();
+        let peers: Vec<_> = (2..).zip(std::iter::once(leader).chain(third)).collect();
+        let respond = |(id, (chain, index)), at: &_| PeerChainReport {
+            is_leader: id == 2,
+            ..running(chain, index).report(at, false)
+        };
+        let rounds = [(); 4].map(|()| {
+            for peer in &peers {
+                local.probe(&mut comparison, peer.0, false, |at| respond(*peer, at));
+            }
+            let inquiry =
+                comparison.end_probe_round(&view(&members), &BTreeSet::new(), local.point(9));
+            inquiry.is_some_and(|inquiry| {
+                let reports = peers
+                    .iter()
+                    .map(|peer| (peer.0, respond(*peer, &inquiry.leader_head_at_index)));
+                inquiry.majority_has_leader_chain(&view(&members), &reports.collect())
+            })
+        });
+        assert_eq!((rounds[0], rounds[3]), (false, expected), "{claim}");
     }
 }
 

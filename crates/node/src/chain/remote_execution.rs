@@ -105,7 +105,6 @@ impl BlockBuilder {
                 &work.header,
                 &work.transactions,
             ),
-            WorkUnitTask::Subtries(_) => Err(WorkUnitRefusal::Failed),
         }
     }
 

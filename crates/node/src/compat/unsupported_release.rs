@@ -1,13 +1,17 @@
-//! Recognition of members of releases 850412d and 86d84a7, which cannot share a cluster with this
-//! one.
+//! Recognition of members that do not support cluster version 4, and so cannot share a cluster with
+//! this release.
 //!
 //! Their handshake is the current one. They are recognised by their response to a probe (850412d
-//! refuses it, and 86d84a7 omits the details), or by a request that no later release sends.
+//! refuses it, 86d84a7 omits the details, and later ones list their features), or by a request that
+//! no later release sends.
 
 use crate::peers::{PeerMessageKind, state_download::StateDownloadError};
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTrafficClass, PeerTransportError};
-use blockraft_scheduler::PeerRequest;
+use blockraft_scheduler::{PeerNodeStatus, PeerRequest, PeerResponse};
+use blockraft_storage::Store;
+use tokio::time::Instant;
 
 /// Data plane message kinds that only unsupported releases send: the requests for a snapshot file
 /// and for the read index.
@@ -37,11 +41,28 @@ pub(crate) fn is_legacy_startup_request(plane: PeerTrafficClass, kind: u8, paylo
         && *payload == *PeerRequest::Status.encode()
 }
 
+/// Responds to [`PeerRequest::Status`] with this member's term, leader, applied index and head.
+/// Without that response, an empty member of release 850412d would bootstrap a second cluster.
+pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> PeerResponse {
+    // The head is read first, so that the applied index covers it.
+    let head = store.head();
+    let applied = store.applied_position().position;
+    let cluster = cluster.still_valid_at(Instant::now(), head.number);
+    PeerResponse::Status(PeerNodeStatus {
+        node: store.identity().node_id,
+        term: cluster.term,
+        leader: cluster.leader,
+        applied_index: applied.map_or(0, |position| position.index),
+        head_number: head.number,
+        head_hash: head.hash(),
+    })
+}
+
 /// Returns the reason for which a member is refused, with the two ways to upgrade it.
 pub(crate) fn unsupported_release_message(member: NodeId) -> String {
     format!(
-        "node {} runs a release before 0.2.0, which cannot share a cluster with this one: upgrade it to 0.2.0 (aead74f) first, \
-         or stop all members and upgrade them together",
+        "node {} runs a release before 0.3.0 (507ed04), which cannot share a cluster with this one: upgrade the cluster to \
+         0.4.0 first (from 0.1.0, through 0.2.0), or stop all members and upgrade them together",
         node_number_from_raft_id(member)
     )
 }

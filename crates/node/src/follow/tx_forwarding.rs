@@ -46,12 +46,6 @@ impl ChainFollowBackend for FollowService {
             let request = FollowModeLeaderRequest::Send { raw: raw.to_vec(), is_repeat };
             match self.send_to_leader(&request, deadline).await {
                 Ok(FollowModeLeaderResponse::NotFollowing) => return None,
-                // A leader of an earlier release builds its own blocks.
-                Err(LeaderRequestError::Peer(PeerRequestError::Refused(_)))
-                    if !self.chain.store.settings().is_following_upstream() =>
-                {
-                    return None;
-                }
                 Ok(FollowModeLeaderResponse::Sent(outcomes)) => {
                     metrics::counter!("blockraft_follow_forwarded_total")
                         .increment(raw.len() as u64);

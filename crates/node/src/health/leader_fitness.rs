@@ -208,11 +208,9 @@ impl LeaderFitness {
             point,
             last_log_index,
             is_confirmed,
-            leads: Some(
-                cluster.still_valid_at(Instant::now(), point.number).leader
-                    == Some(cluster.node_id),
-            ),
-            history: Some(StateHistoryRange::from_store(store)),
+            leads: cluster.still_valid_at(Instant::now(), point.number).leader
+                == Some(cluster.node_id),
+            history: StateHistoryRange::from_store(store),
             leaderships: self.monitor.leadership_digest(),
             has_upstream: self.monitor.has_upstream,
             follow,
@@ -220,7 +218,7 @@ impl LeaderFitness {
             point_at: probe
                 .index
                 .and_then(|index| self.chain.head_journal.lock().head_at_index(index)),
-            can_unwind: Some(self.monitor.can_unwind()),
+            can_unwind: self.monitor.can_unwind(),
         };
         let is_fit = self.unfit_reason.borrow().is_none();
         let unix_ms = BlockTimestampClock::wall_clock_ms();

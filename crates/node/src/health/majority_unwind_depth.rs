@@ -61,8 +61,8 @@ async fn query_voter_history(
     let probed = async {
         loop {
             let details = peers.request(id, &HealthProbe::default()).await.ok()?.details?;
-            if details.history.is_none() || details.point.index >= index {
-                return details.history;
+            if details.point.index >= index {
+                return Some(details.history);
             }
             sleep(VOTER_CATCH_UP_POLL_INTERVAL).await;
         }
@@ -70,8 +70,7 @@ async fn query_voter_history(
     if let Ok(Some(history)) = timeout(VOTER_CATCH_UP_TIMEOUT, probed).await {
         return Some(history);
     }
-    // The voter lags or runs an earlier release. This request suspends its pruning for a minute, so
-    // the response stays valid.
+    // The voter lags. This request suspends its pruning for a minute, so the response stays valid.
     match timeout(
         VOTER_SUMMARY_TIMEOUT,
         fetch_transfer_part(&peers.transport, id, StateTransferRequest::Summary),

@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     chain::{BlockSourceMode, ReplicatedChain},
-    compat::previous_release,
     peers::{PeerClient, PeerRequestError},
 };
 use blockraft_api::ChainFollowStatus;
@@ -169,7 +168,7 @@ impl PeerMonitor {
             received_at: Instant::now(),
         };
         self.update_table(|table| {
-            let confirmed_at = (details.leads == Some(true)).then_some(requested_at);
+            let confirmed_at = details.leads.then_some(requested_at);
             self.compare_peer_chain(table, peer, query, details.chain_report(), confirmed_at);
             table.clocks.record(peer, sample);
         });
@@ -265,11 +264,7 @@ impl PeerMonitor {
             ..HealthProbe::for_chain_point(&query.local_head_at_index)
         };
         let (_, details) = self.probe(leader, probe).await.ok()?;
-        let leads = match details.leads {
-            Some(leads) => leads,
-            None => previous_release::confirms_leadership(&self.peers, leader).await,
-        };
-        leads.then(|| {
+        details.leads.then(|| {
             self.update_table(|table| {
                 self.compare_peer_chain(
                     table,
@@ -304,16 +299,9 @@ impl PeerMonitor {
     /// Compares every member's features, including this one's, with those that the log requires.
     fn publish_exclusions(&self, table: &mut PeerTable) {
         let settings = self.chain.store.settings();
-        // Before the first settings entry, the allowlists of this member's genesis file are
-        // required as well.
-        if table.required_features.0 != settings.stored_form().index
-            || settings.stored_form().index == 0
-        {
+        if table.required_features.0 != settings.stored_form().index {
             let needed = ReleaseCapabilities::required_by_settings(settings.stored_form());
-            table.set_required_features(
-                settings.stored_form().index,
-                needed.with_allowlist_features(&settings.effective_allowlists()),
-            );
+            table.set_required_features(settings.stored_form().index, needed);
             let fault = ReleaseCapabilities::local()
                 .missing_features(&table.required_features.1)
                 .map(|missing| {

@@ -1,7 +1,7 @@
 //! The health probe that members send each other every second.
 //!
 //! The response is a [`PeerClockAndLeaderFitness`] in postcard, followed by [`HealthProbeDetails`]
-//! in JSON. Only releases before the upgrade window omit the details.
+//! in JSON. The details of a release before the upgrade window are missing or incomplete.
 
 use super::{retained_state_range::StateHistoryRange, supported_features::ReleaseCapabilities};
 use crate::peers::{MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages};
@@ -64,17 +64,12 @@ pub(crate) struct HealthProbeDetails {
     /// has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) point_at: Option<HeadAtLogIndex>,
-    /// Whether the member's chain can unwind blocks. Releases up to 0.3.0, which keep no journal,
-    /// omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) can_unwind: Option<bool>,
-    /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0
-    /// (aead74f) omits it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) leads: Option<bool>,
-    /// The range of states that the member retains. Releases up to 0.3.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) history: Option<StateHistoryRange>,
+    /// Whether the member's chain can unwind blocks.
+    pub(crate) can_unwind: bool,
+    /// Whether the member leads, and a majority has recently confirmed that.
+    pub(crate) leads: bool,
+    /// The range of states that the member retains.
+    pub(crate) history: StateHistoryRange,
     /// The digest of the ids of the leader terms that the member has applied, which are recorded
     /// from cluster version 5 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,6 +83,23 @@ pub(crate) struct HealthProbeDetails {
 }
 
 impl HealthProbeDetails {
+    /// Decodes the details. Returns `None` for those of an unsupported release.
+    fn decode(json: &[u8]) -> Result<Option<Self>, MalformedMessageError> {
+        #[derive(Deserialize)]
+        struct Release {
+            capabilities: ReleaseCapabilities,
+        }
+
+        if json.is_empty() {
+            return Ok(None);
+        }
+        let release: Release = wire_messages::from_json(json)?;
+        if !release.capabilities.is_supported_release() {
+            return Ok(None);
+        }
+        wire_messages::from_json(json).map(Some)
+    }
+
     /// Returns the fields that the comparison of chains evaluates.
     pub(super) fn chain_report(&self) -> PeerChainReport {
         PeerChainReport {
@@ -95,11 +107,9 @@ impl HealthProbeDetails {
             head_at_requested_index: self.point_at,
             requested_block_hash: self.block_hash,
             last_log_index: self.last_log_index,
-            // Any member of release 0.2.0 may be the leader.
-            is_leader: self.leads.unwrap_or(self.is_confirmed),
+            is_leader: self.leads,
             is_confirmed_by_majority: self.is_confirmed,
-            can_unwind: self.can_unwind == Some(true),
-            has_head_history: self.can_unwind.is_some(),
+            can_unwind: self.can_unwind,
             leadership_digest: self.leaderships,
         }
     }
@@ -109,6 +119,7 @@ impl HealthProbeDetails {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberHealthResponse {
     pub(crate) condition: PeerClockAndLeaderFitness,
+    /// The details; `None` if the member runs an unsupported release.
     pub(crate) details: Option<HealthProbeDetails>,
 }
 
@@ -135,14 +146,16 @@ impl TypedPeerRequest for HealthProbe {
     fn decode_response(bytes: Bytes) -> Result<MemberHealthResponse, MalformedMessageError> {
         let (condition, rest) =
             postcard::take_from_bytes(&bytes).map_err(MalformedMessageError::new)?;
-        let details = (!rest.is_empty()).then(|| wire_messages::from_json(rest)).transpose()?;
-        Ok(MemberHealthResponse { condition, details })
+        Ok(MemberHealthResponse { condition, details: HealthProbeDetails::decode(rest)? })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const CONDITION: PeerClockAndLeaderFitness =
+        PeerClockAndLeaderFitness { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
 
     #[test]
     fn peer_probe_wire_format_is_stable() {
@@ -151,45 +164,35 @@ mod tests {
             "request",
             &HealthProbe { block: Some(7), index: None, is_for_readiness: true }.encode(),
         );
-        let condition = PeerClockAndLeaderFitness {
-            unix_ms: 1_800_000_000_000,
-            is_fit: true,
-            entry_version: 4,
-        };
-        let unsupported = MemberHealthResponse { condition, details: None };
-        wire_messages::assert_golden_bytes(
-            PeerMessageKind::Fitness,
-            "response",
-            &unsupported.encode(),
-        );
-        let details = Some(HealthProbeDetails {
-            capabilities: serde_json::from_str(r#"["settings"]"#).unwrap(),
+        let unsupported = MemberHealthResponse { condition: CONDITION, details: None };
+        let details = HealthProbeDetails {
+            capabilities: serde_json::from_str(r#"["cluster version V4"]"#).unwrap(),
             point: HeadAtLogIndex { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
             last_log_index: 10,
             is_confirmed: true,
             block_hash: None,
             point_at: None,
-            can_unwind: None,
-            leads: None,
-            history: None,
+            can_unwind: false,
+            leads: true,
+            history: StateHistoryRange { blocks: 128, oldest: 1 },
             leaderships: None,
             has_upstream: false,
             follow: None,
-        });
-        let previous = MemberHealthResponse { condition, details };
-        wire_messages::assert_golden_bytes(
-            PeerMessageKind::Fitness,
-            "response_with_details",
-            &previous.encode(),
-        );
-        let details = previous
-            .details
-            .clone()
-            .map(|details| HealthProbeDetails { leads: Some(true), ..details });
-        let leader = MemberHealthResponse { condition, details };
-        assert!(leader.encode().ends_with(br#","leads":true}"#));
-        for response in [unsupported, previous, leader] {
+        };
+        let supported = MemberHealthResponse { condition: CONDITION, details: Some(details) };
+        for (name, response) in [("response", unsupported), ("response_with_details", supported)] {
+            wire_messages::assert_golden_bytes(PeerMessageKind::Fitness, name, &response.encode());
             assert_eq!(HealthProbe::decode_response(response.encode()), Ok(response));
         }
+    }
+
+    #[test]
+    fn release_without_cluster_version_4_has_no_details() {
+        let details = br#"{"capabilities":["settings","cluster version V3"],"leads":true}"#;
+        let bytes = [&wire_messages::to_postcard(&CONDITION)[..], details].concat();
+        assert_eq!(
+            HealthProbe::decode_response(bytes.into()),
+            Ok(MemberHealthResponse { condition: CONDITION, details: None })
+        );
     }
 }

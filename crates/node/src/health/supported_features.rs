@@ -3,10 +3,9 @@
 //! A feature is a name: the key of a setting or of a hardfork, or a cluster version. This program's
 //! names come from the types that it decodes, so a new setting is covered without a change here.
 
-use crate::compat::previous_release;
 use blockraft_primitives::{
-    Allowlists, BlockSourceChange, ClusterOptions, ClusterVersion, SettingsChange,
-    SettingsEntryContent, StoredClusterSettings, schedulable_hardfork_keys,
+    BlockSourceChange, ClusterOptions, ClusterVersion, SettingsChange, SettingsEntryContent,
+    StoredClusterSettings, schedulable_hardfork_keys,
 };
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -19,10 +18,18 @@ use std::{
 
 /// The protocol feature that a release needs to apply any settings entry of the log.
 const SETTINGS_FEATURE: &str = "settings";
-/// The feature needed to follow another chain or to take one over.
-const FOLLOW_CHAIN_FEATURE: &str = "follow";
-/// The feature needed to record the rule variants and transitions of another client's chain.
-const FOREIGN_RULES_FEATURE: &str = "foreign rules";
+/// Features without a key of their own. Every supported release has them, and releases up to 0.4.0
+/// exclude a member that does not report them.
+const NAMED_FEATURES: [&str; 3] = [SETTINGS_FEATURE, "follow", "foreign rules"];
+/// The cluster version that a member must support to share a cluster with this release.
+const OLDEST_SUPPORTED_VERSION: ClusterVersion = ClusterVersion::V4;
+/// The features of release 507ed04, separated by commas. Every member that is not refused has them.
+const OLDEST_SUPPORTED_FEATURES: &str = "settings,follow,foreign rules,fromBlock,gasLimit,blockTimeMs,emptyBlockTimeMs,\
+    minPriorityFee,feeRecipient,forks,blobSchedule,shards,gasless,engine,development,txGasCap,codeSizeLimit,installContracts,\
+    chainId,hardfork,freeGas,senders,deployers,dialect,signers,keepGenesisBaseFee,fork,firstHeader,ignoredKeys,homesteadBlock,\
+    eip150Block,eip155Block,eip158Block,byzantiumBlock,constantinopleBlock,petersburgBlock,istanbulBlock,muirGlacierBlock,\
+    berlinBlock,londonBlock,arrowGlacierBlock,grayGlacierBlock,shanghaiTime,cancunTime,pragueTime,osakaTime,bpo1Time,bpo2Time,\
+    bpo3Time,bpo4Time,bpo5Time,amsterdamTime,cluster version V1,cluster version V2,cluster version V3,cluster version V4";
 
 /// A set of named protocol features that a release supports, or that the log requires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,10 +43,8 @@ impl ReleaseCapabilities {
                 .iter()
                 .chain(serde_member_names::<ClusterOptions>())
                 .copied();
-            let keys = keys
-                .chain(schedulable_hardfork_keys())
-                .chain([SETTINGS_FEATURE, FOLLOW_CHAIN_FEATURE, FOREIGN_RULES_FEATURE])
-                .map(str::to_owned);
+            let keys =
+                keys.chain(schedulable_hardfork_keys()).chain(NAMED_FEATURES).map(str::to_owned);
             let versions = serde_member_names::<ClusterVersion>().iter().map(version_feature_name);
             ReleaseCapabilities(keys.chain(versions).collect())
         });
@@ -59,22 +64,14 @@ impl ReleaseCapabilities {
             SettingsEntryContent::Version(version) => {
                 needed.extend(required_version_feature(*version))
             }
-            SettingsEntryContent::Source(change) => {
-                needed.insert(FOLLOW_CHAIN_FEATURE.to_owned());
-                if matches!(
-                    change,
-                    BlockSourceChange::Variant(..) | BlockSourceChange::Transitions(_)
-                ) {
-                    needed.insert(FOREIGN_RULES_FEATURE.to_owned());
-                }
-                if let BlockSourceChange::Adopt { genesis, changes, .. } = change {
-                    needed.extend(genesis.iter().flat_map(serialized_keys));
-                    needed.extend(changes.iter().flat_map(serialized_keys));
-                    needed.extend(scheduled_hardfork_keys(
-                        changes.iter().flat_map(|change| &change.forks),
-                    ));
-                }
+            SettingsEntryContent::Source(BlockSourceChange::Adopt { genesis, changes, .. }) => {
+                needed.extend(genesis.iter().flat_map(serialized_keys));
+                needed.extend(changes.iter().flat_map(serialized_keys));
+                needed.extend(scheduled_hardfork_keys(
+                    changes.iter().flat_map(|change| &change.forks),
+                ));
             }
+            SettingsEntryContent::Source(_) => {}
         }
         Self(needed)
     }
@@ -89,27 +86,23 @@ impl ReleaseCapabilities {
             record.changes.iter().flat_map(|change| &change.forks),
         ));
         needed.extend(required_version_feature(record.version));
-        needed.extend((!record.source.is_unrecorded()).then(|| FOLLOW_CHAIN_FEATURE.to_owned()));
-        needed.extend((!record.foreign.is_empty()).then(|| FOREIGN_RULES_FEATURE.to_owned()));
-        Self(needed).with_allowlist_features(&record.allowlists)
+        Self(needed)
     }
 
-    /// Adds the features that a release needs to enforce these allowlists. A release that supports
-    /// one allowlist supports both.
-    pub(crate) fn with_allowlist_features(mut self, allowlists: &Allowlists) -> Self {
-        if !allowlists.allows_all_accounts() {
-            self.0.extend(["senders", "deployers"].map(str::to_owned));
-        }
-        self
+    /// Returns whether a release with these features can share a cluster with this one.
+    pub(crate) fn is_supported_release(&self) -> bool {
+        required_version_feature(OLDEST_SUPPORTED_VERSION)
+            .is_none_or(|feature| self.has_feature(&feature))
     }
 
-    /// Returns this set plus the features that it implies: a supported release that knows settings
-    /// entries has every feature of the previous release.
+    /// Returns this set plus the features that it implies: once the log has a settings entry, every
+    /// member that takes part has those of the oldest supported release.
     pub(crate) fn with_implied_features(&self) -> Self {
-        let previous = previous_release::PREVIOUS_RELEASE_FEATURES
-            .split(',')
-            .filter(|_| self.has_feature(SETTINGS_FEATURE));
-        Self(self.0.iter().cloned().chain(previous.map(str::to_owned)).collect())
+        let mut features = self.0.clone();
+        if self.has_feature(SETTINGS_FEATURE) {
+            features.extend(OLDEST_SUPPORTED_FEATURES.split(',').map(str::to_owned));
+        }
+        Self(features)
     }
 
     /// Returns whether the set contains a feature.
@@ -209,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn current_release_has_every_capability_of_the_previous_release() {
+    fn current_release_has_every_capability_of_the_oldest_supported_release() {
         assert_eq!(
             ReleaseCapabilities::local().with_implied_features(),
             *ReleaseCapabilities::local()
@@ -227,7 +220,8 @@ mod tests {
             (Change(SettingsChange { install_contracts: true, ..Default::default() }), None),
             (Change(hardfork_change("amsterdamTime", Some(9))), None),
             (Change(hardfork_change("laterTime", Some(9))), Some("laterTime")),
-            (Version(ClusterVersion::V2), None),
+            (Version(ClusterVersion::V4), None),
+            (Version(ClusterVersion::V5), Some("cluster version V5")),
         ] {
             let needed = ReleaseCapabilities::required_for_entry(&content);
             assert!(
@@ -240,71 +234,31 @@ mod tests {
             assert_eq!(previous.missing_features(&needed).as_deref(), missing, "{content:?}");
             assert_eq!(
                 ReleaseCapabilities::local().missing_features(&needed).as_deref(),
-                missing,
+                missing.filter(|feature| *feature == "laterTime"),
                 "{content:?}"
             );
         }
     }
 
     #[test]
-    fn older_release_lacks_the_allowlist_capability() {
-        use blockraft_primitives::{Allowlist, AllowlistChange};
-        let previous =
-            ReleaseCapabilities([SETTINGS_FEATURE.to_owned()].into()).with_implied_features();
-        let options = ClusterOptions { senders: Some(Allowlist::default()), ..Default::default() };
-        let change = SettingsChange { deployers: Some(AllowlistChange::Any), ..Default::default() };
-        let mut record = StoredClusterSettings::default();
-        record.set_genesis_options(options.clone());
-        for (needed, missing) in [
-            (
-                ReleaseCapabilities::required_for_entry(&SettingsEntryContent::Genesis(options)),
-                "senders",
-            ),
-            (
-                ReleaseCapabilities::required_for_entry(&SettingsEntryContent::Change(change)),
-                "deployers",
-            ),
-            (ReleaseCapabilities::required_by_settings(&record), "deployers, senders"),
-        ] {
-            assert_eq!(previous.missing_features(&needed).as_deref(), Some(missing));
-            assert_eq!(ReleaseCapabilities::local().missing_features(&needed), None);
-        }
+    fn release_is_supported_from_cluster_version_4_on() {
+        let release = |features| serde_json::from_str::<ReleaseCapabilities>(features).unwrap();
+        assert!(ReleaseCapabilities::local().is_supported_release());
+        assert!(release(r#"["cluster version V4"]"#).is_supported_release());
+        assert!(!release(r#"["settings","cluster version V3"]"#).is_supported_release());
     }
 
     #[test]
-    fn older_release_lacks_the_capability_required_by_cluster_version_3() {
-        let previous =
+    fn raised_cluster_version_excludes_the_oldest_supported_release() {
+        let oldest =
             ReleaseCapabilities([SETTINGS_FEATURE.to_owned()].into()).with_implied_features();
         let record = StoredClusterSettings {
-            version: ClusterVersion::V3,
+            version: ClusterVersion::V5,
             ..StoredClusterSettings::default()
         };
-        let raise = ReleaseCapabilities::required_for_entry(&SettingsEntryContent::Version(
-            ClusterVersion::V3,
-        ));
-        for needed in [raise, ReleaseCapabilities::required_by_settings(&record)] {
-            assert_eq!(previous.missing_features(&needed).as_deref(), Some("cluster version V3"));
-            assert_eq!(ReleaseCapabilities::local().missing_features(&needed), None);
-        }
-    }
-
-    #[test]
-    fn support_for_upstream_sync_does_not_imply_support_for_other_clients_consensus_rules() {
-        let needed =
-            |change| ReleaseCapabilities::required_for_entry(&SettingsEntryContent::Source(change));
-        let mut record = StoredClusterSettings::default();
-        record.foreign.set_variant(1, BTreeSet::new());
-        for foreign in [
-            needed(BlockSourceChange::Variant(1, BTreeSet::new())),
-            needed(BlockSourceChange::Transitions(Vec::new())),
-            ReleaseCapabilities::required_by_settings(&record),
-        ] {
-            let missing = needed(BlockSourceChange::Follow)
-                .with_implied_features()
-                .missing_features(&foreign);
-            assert_eq!(missing.as_deref(), Some(FOREIGN_RULES_FEATURE));
-            assert_eq!(ReleaseCapabilities::local().missing_features(&foreign), None);
-        }
+        let needed = ReleaseCapabilities::required_by_settings(&record);
+        assert_eq!(oldest.missing_features(&needed).as_deref(), Some("cluster version V5"));
+        assert_eq!(ReleaseCapabilities::local().missing_features(&needed), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use crate::{
     admin::cluster_report::ClusterReporter,
     blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
     chain::{BlockBuilder, ReplicatedChain},
-    compat::previous_release,
+    compat::unsupported_release,
     development::{DevCommandService, block_replay, fork_base},
     follow::FollowService,
     health::leader_fitness::LeaderFitness,
@@ -169,7 +169,7 @@ impl PeerServices {
                 PeerResponse::RecoveredSenders(senders.map_err(handler_error)?)
             }
             PeerRequest::Status => {
-                previous_release::respond_to_status(&self.chain.store, &self.cluster_status())
+                unsupported_release::respond_to_status(&self.chain.store, &self.cluster_status())
             }
             PeerRequest::ReadIndex => self.serve_barrier().await,
             PeerRequest::FetchPayload(hash) => {

@@ -100,12 +100,7 @@ impl MemberQuarantineReviewTask {
             request,
             LOG_COMPARISON_TIMEOUT,
         );
-        match sent.await {
-            Ok(response) => Some((voter, decode_postcard(&response).ok()?)),
-            // Release 0.2.0 cannot compare logs, so its state decides.
-            Err(PeerTransportError::Refused { .. }) => Some((voter, RaftLogComparison::Purged)),
-            Err(_) => None,
-        }
+        Some((voter, decode_postcard(&sent.await.ok()?).ok()?))
     }
 
     fn apply_responses(&self, responses: BTreeMap<NodeId, RaftLogComparison>) {

@@ -17,7 +17,7 @@ pub(super) const LEADERSHIP_TRANSFER_KIND: u8 = 4;
 /// [`HealthProbeResponse`](super::HealthProbeResponse).
 pub(super) const HEALTH_PROBE_KIND: u8 = 16;
 /// A log comparison. The request holds ids of committed entries, and the response is a
-/// [`RaftLogComparison`](blockraft_membership::RaftLogComparison). Release 0.2.0 refuses it.
+/// [`RaftLogComparison`](blockraft_membership::RaftLogComparison).
 pub(crate) const LOG_COMPARISON_KIND: u8 = 17;
 
 // Message kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent

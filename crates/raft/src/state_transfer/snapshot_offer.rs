@@ -45,7 +45,6 @@ pub(crate) enum SnapshotOfferResponse {
 
 impl SnapshotOfferResponse {
     /// Returns the wire form: the response, followed by whether the member waits for disk space.
-    /// Release 0.2.0 ignores that flag.
     pub(crate) fn into_wire_form(self) -> (Self, bool) {
         match self {
             Self::Busy(RaftStateTransferStatus::WaitsForSpace { percent }) => {
@@ -55,7 +54,7 @@ impl SnapshotOfferResponse {
         }
     }
 
-    /// Decodes the wire form of [`Self::into_wire_form`], or the bare response of release 0.2.0.
+    /// Decodes the wire form of [`Self::into_wire_form`].
     fn decode(bytes: &[u8]) -> Result<Self, RaftCodecError> {
         Ok(match postcard::take_from_bytes(bytes)? {
             (Self::Busy(RaftStateTransferStatus::Running { percent, .. }), [1, ..]) => {
@@ -144,19 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn member_waiting_for_disk_space_appears_busy_to_the_previous_release() {
+    fn waiting_for_disk_space_is_a_flag_after_the_response() {
         let waiting = RaftStateTransferStatus::WaitsForSpace { percent: 40 };
-        let running = RaftStateTransferStatus::Running { percent: 40, seconds_left: None };
         let bytes = encode_postcard(&SnapshotOfferResponse::Busy(waiting).into_wire_form());
         assert_eq!(hex::encode(&bytes), "0100280001");
-        for (response, expected) in [
-            (SnapshotOfferResponse::decode(&bytes), waiting),
-            (SnapshotOfferResponse::decode(&bytes[..4]), running),
-            (crate::codec::decode_postcard(&bytes), running),
-        ] {
-            assert!(
-                matches!(response, Ok(SnapshotOfferResponse::Busy(status)) if status == expected)
-            );
-        }
+        let decoded = SnapshotOfferResponse::decode(&bytes);
+        assert!(matches!(decoded, Ok(SnapshotOfferResponse::Busy(status)) if status == waiting));
     }
 }

@@ -16,18 +16,17 @@ use alloy_primitives::{
 };
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AccountEdit, AccountPartitionSet, BlockLogEntry,
-    ChainSpec, ClusterOptions, DevCommandLogEntry, DevelopmentCommand, DroppedTransaction,
-    ExecutedPayloadLogEntry, FinalityHashes, ForkchoiceEntry, InstantMiningLogEntry, LogEntry,
-    NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId,
-    PoolTransactionRecord, Receipt, SlotChange, StateDiff, SubmittedPayload, Transaction,
-    TransactionDropReason, TxAdmissionBatch, encode_state_diff, is_submitted_payload_entry,
+    Account, AccountChange, AccountDiff, AccountEdit, BlockLogEntry, ChainSpec, ClusterOptions,
+    DevCommandLogEntry, DevelopmentCommand, DroppedTransaction, ExecutedPayloadLogEntry,
+    FinalityHashes, ForkchoiceEntry, InstantMiningLogEntry, LogEntry, NewHeadLogEntry,
+    PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId, PoolTransactionRecord, Receipt,
+    SlotChange, StateDiff, SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
+    is_submitted_payload_entry,
 };
 use blockraft_scheduler::{
     ExecutionJobId, PayloadExecutionTask, PeerMessageError, PeerNodeStatus, PeerRequest,
-    PeerResponse, PoolExecutionTask, RefusedWorkUnit, SubtrieHashTask, WorkUnit,
-    WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
-    sender_recovery_input,
+    PeerResponse, PoolExecutionTask, RefusedWorkUnit, WorkUnit, WorkUnitFencingToken, WorkUnitId,
+    WorkUnitRefusal, WorkUnitResult, WorkUnitTask, sender_recovery_input,
 };
 use blockraft_txpool::{PoolError, TxAdmissionRules, TxBatchRefusal};
 use std::{fs, path::PathBuf, sync::Arc};
@@ -429,14 +428,6 @@ fn unit_refusals() -> Vec<WorkUnitRefusal> {
     ]
 }
 
-fn subtrie_unit() -> WorkUnit {
-    let diff = block().diff;
-    let partitions = AccountPartitionSet::from_iter([0, 7, 255]);
-    let task =
-        WorkUnitTask::Subtries(SubtrieHashTask { partitions, changes: encode_state_diff(&diff) });
-    WorkUnit { task, ..unit() }
-}
-
 #[test]
 fn encoding_of_execution_task_rejections_is_stable() {
     let mut all = Vec::new();
@@ -466,7 +457,6 @@ fn peer_request_encoding_is_stable() {
         ("request_propose", PeerRequest::ProposeEntry(LogEntry::Forkchoice(forkchoice()).encode())),
         ("request_execute", PeerRequest::ExecuteWorkUnit(unit())),
         ("request_execute_given", PeerRequest::ExecuteWorkUnit(payload_unit())),
-        ("request_hash", PeerRequest::ExecuteWorkUnit(subtrie_unit())),
         ("request_recover", PeerRequest::RecoverSenders(signed_hashes())),
         ("request_barrier", PeerRequest::ReadIndex),
         ("request_fetch_payload", PeerRequest::FetchPayload(WORD)),
@@ -517,15 +507,6 @@ fn peer_response_encoding_is_stable() {
                 executor: 3,
                 execution_time_us: 1_234,
                 encoded_outcomes: Bytes::from_static(&[2, 0xc0]),
-            }),
-        ),
-        (
-            "response_hashed",
-            PeerResponse::SubtriesHashed(WorkUnitResult {
-                unit_id: unit().id,
-                executor: 3,
-                execution_time_us: 1_234,
-                encoded_outcomes: Bytes::from_static(&hex!("c0")),
             }),
         ),
     ] {

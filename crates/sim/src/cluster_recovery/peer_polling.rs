@@ -304,7 +304,6 @@ impl RecoverySimulationMachine {
             is_leader: self.is_established_leader(env.now),
             is_confirmed_by_majority,
             can_unwind: env.can_unwind,
-            has_head_history: true,
             leadership_digest: LeadershipHistoryDigest::from_table(
                 &self.chain.ledger.settings.leaderships,
             ),

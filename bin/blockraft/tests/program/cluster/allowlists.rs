@@ -1,11 +1,8 @@
 //! Tests of the sender and deployer allowlists, on clusters of real processes.
 
-use super::{
-    harness::{
-        CHAIN_ID, Devnet, assert_same_chain, blockraft_command, eventually, http_client, rpc_call,
-        run_on_datadir, sign_transaction, signed_transfer, wait_for_receipt,
-    },
-    upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
+use super::harness::{
+    CHAIN_ID, Devnet, assert_same_chain, blockraft_command, eventually, http_client, rpc_call,
+    run_on_datadir, sign_transaction, signed_transfer, wait_for_receipt,
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, TxKind, address};
@@ -104,9 +101,9 @@ async fn allowlist_rejects_unlisted_accounts_on_every_path_without_a_log_entry()
     // The leader writes settings entries in the background. None is left once the version is raised
     // and a change has returned.
     let leader = &net.nodes[net.leader as usize - 1];
-    eventually("cluster version 5", POLL_TIMEOUT, async || {
+    eventually("cluster version 6", POLL_TIMEOUT, async || {
         let log = fs::read_to_string(leader.datadir.join("node.log")).ok()?;
-        log.contains("cluster version raised version=V5").then_some(())
+        log.contains("cluster version raised version=V6").then_some(())
     })
     .await;
     change_settings(&leader.datadir, &["--allow-deployer", &Address::repeat_byte(7).to_string()])
@@ -330,27 +327,4 @@ async fn dev_methods_neither_bypass_nor_revert_an_allowlist() {
     }
     assert_eq!(change_settings(datadir, &["--senders", "any"]).unwrap()["allowlists"], json!({}));
     send_transaction(&client, &pooled).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn allowlist_change_is_rejected_until_all_members_support_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
-    let mut net = Devnet::start_program(&program, 3, &dir.path().join("chain"), &[], &[]);
-    let datadir = net.node(1).datadir.clone();
-    let senders = ["--senders", &FIRST_ACCOUNT.to_string()];
-    for id in 1..=3 {
-        net.node(id).restart_gracefully().await;
-        let is_expected = |result: &Result<Value, String>| match result {
-            Ok(_) if id < 3 => panic!("a list is set although node 3 lacks it"),
-            Ok(_) => true,
-            Err(reason) => id < 3 && reason.contains("runs a release without"),
-        };
-        // The outcome is undetermined during an election.
-        eventually("the leader decides", POLL_TIMEOUT, async || {
-            is_expected(&change_settings(&datadir, &senders)).then_some(())
-        })
-        .await;
-    }
-    assert_eq!(current_allowlists(&datadir), Some(json!({ "senders": [FIRST_ACCOUNT] })));
 }

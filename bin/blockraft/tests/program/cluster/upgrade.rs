@@ -1,4 +1,4 @@
-//! Tests of the upgrade window: a cluster of the previous release is upgraded member by member, and
+//! Tests of the upgrade window: clusters of the last two releases are upgraded member by member, and
 //! older members are refused.
 
 use crate::cluster::harness::{
@@ -19,12 +19,13 @@ use std::{
     time::Duration,
 };
 
-/// The commit of the previous release, which reports 0.3.0.
-pub(super) const PREVIOUS_RELEASE: &str = "507ed04";
-/// The commit of the first release that reports 0.3.0.
-pub(super) const RELEASE_BEFORE_PREVIOUS: &str = "dfeb786";
-/// The commit of 0.2.0, the oldest release whose members can share a cluster with this version.
-pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "aead74f";
+/// The commit of the previous release, 0.4.0.
+pub(super) const PREVIOUS_RELEASE: &str = "c066b0ac";
+/// The commit of the oldest release whose members can share a cluster with this version. It reports
+/// 0.3.0, as dfeb786 does.
+pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "507ed04";
+/// The commits of the releases whose members are refused.
+const UNSUPPORTED_RELEASES: [&str; 4] = ["850412d", "86d84a7", "aead74f", "dfeb786"];
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the program of a release, or reports a skip. `BLOCKRAFT_PREVIOUS` overrides that of the
@@ -114,11 +115,6 @@ async fn rotate_leadership(net: &mut Devnet) {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_and_tls_rollout_keep_the_cluster_available() {
     upgrade_under_load(PREVIOUS_RELEASE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_the_release_before_the_previous_keeps_the_cluster_available() {
-    upgrade_under_load(RELEASE_BEFORE_PREVIOUS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -235,7 +231,7 @@ async fn assert_release_is_refused(commit: &str) {
     let status = async || rpc_call(&first, "blockraft_status", vec![]).await.ok();
     let fault = async || Some(status().await?["fault"].as_str()?.to_owned());
     let fault = eventually("the old members are refused", POLL_TIMEOUT, fault).await;
-    assert!(fault.contains("to 0.2.0") && fault.contains("stop all members"), "{fault}");
+    assert!(fault.contains("to 0.4.0") && fault.contains("stop all members"), "{fault}");
     acknowledged.push(send_first_transfer(&mut net, 2, 1).await);
     assert!(status().await.unwrap()["leader"].is_null());
 
@@ -250,7 +246,7 @@ async fn assert_release_is_refused(commit: &str) {
     .await;
     let refused =
         run_on_datadir(&datadir, &["settings", "set", "--gas-limit", "200000000"]).unwrap_err();
-    assert!(refused.starts_with("node 3 runs a release before 0.2.0"), "{refused}");
+    assert!(refused.starts_with("node 3 runs a release before 0.3.0"), "{refused}");
     let old = net.node(3).client();
     assert!(latest_block_number(&old).await < latest_block_number(&first).await);
 
@@ -278,6 +274,39 @@ async fn member_running_unsupported_release_850412d_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_running_unsupported_release_86d84a7_is_rejected() {
     assert_release_is_refused("86d84a7").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_running_unsupported_release_aead74f_is_rejected() {
+    assert_release_is_refused("aead74f").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_running_unsupported_release_dfeb786_is_rejected() {
+    assert_release_is_refused("dfeb786").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_of_an_unsupported_release_upgrades_with_all_members_stopped() {
+    for commit in UNSUPPORTED_RELEASES {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(program) = release_binary(commit) else { return };
+        let chain = dir.path().join("chain");
+        let settings = [("BLOCKRAFT_DRAIN", "0")];
+        let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0"], &settings);
+        let before = send_first_transfer(&mut net, 1, 0).await;
+        net.stop();
+
+        net.nodes.iter_mut().for_each(DevnetNode::restart);
+        let after = send_first_transfer(&mut net, 2, 1).await;
+
+        let clients: Vec<_> = net.nodes.iter().map(DevnetNode::client).collect();
+        for client in &clients {
+            wait_for_receipt(client, before).await;
+            wait_for_receipt(client, after).await;
+        }
+        assert_same_chain(&clients).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,7 @@ use blockraft_primitives::NodeId;
 use blockraft_storage::state_transfer::{DonorChainSummary, StateTransferReuseLevel};
 use std::collections::BTreeMap;
 
-/// Number of refusals after which a state transfer donor is skipped. A donor of release 0.2.0
-/// responds even while it waits for state itself.
+/// Number of refusals after which a state transfer donor is skipped.
 const DONOR_REFUSAL_COUNT_MAX: u32 = 3;
 
 /// The outcomes of the earlier attempts of one state transfer.

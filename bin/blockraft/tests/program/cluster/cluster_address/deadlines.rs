@@ -6,7 +6,7 @@ use super::{
 };
 use crate::cluster::{
     harness::{Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer},
-    upgrade::{PREVIOUS_RELEASE, release_binary},
+    upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
@@ -124,8 +124,8 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_and_a_leader_of_the_previous_release_work_behind_the_cluster_address() {
-    let Some(previous) = release_binary(PREVIOUS_RELEASE) else { return };
+async fn members_and_a_leader_without_deadlines_work_behind_the_cluster_address() {
+    let Some(previous) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_program(&previous, 3, dir.path(), &["--block-time", "0"], &[]);
     let upgraded = net.leader % 3 + 1;

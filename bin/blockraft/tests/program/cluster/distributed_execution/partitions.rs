@@ -9,7 +9,7 @@ use crate::cluster::{
         signed_transfer, wait_for_receipt,
     },
     serial_reexecution,
-    upgrade::{PREVIOUS_RELEASE, RELEASE_BEFORE_PREVIOUS, release_binary},
+    upgrade::{OLDEST_SUPPORTED_RELEASE, PREVIOUS_RELEASE, release_binary},
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
@@ -297,7 +297,7 @@ async fn outcomes_are_kept_during_an_upgrade_from_the_previous_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outcomes_are_kept_during_an_upgrade_from_the_release_before_the_previous() {
-    check_work_sharing_during_upgrade(RELEASE_BEFORE_PREVIOUS).await;
+    check_work_sharing_during_upgrade(OLDEST_SUPPORTED_RELEASE).await;
 }
 
 /// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
