@@ -316,6 +316,27 @@ pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;
 pub const ACCOUNT_EDIT_ENTRY_TARGET_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of blocks that a development RPC method may unwind. At the limit: refuses.
 pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = STATE_HISTORY_BLOCK_COUNT_DEFAULT;
+/// Maximum number of payments that the faucet makes at once, to all callers together. At the limit:
+/// refuses.
+pub const FAUCET_PAYMENT_BURST_MAX: u64 = 30;
+/// Milliseconds after which the faucet may make one more payment. At the limit: refuses.
+pub const FAUCET_PAYMENT_INTERVAL_MS: u64 = 2_000;
+/// Maximum size of an artifact's file; a larger one is skipped. At the limit: refuses.
+pub const ARTIFACT_FILE_BYTES_MAX: u64 = 128 * 1024 * 1024;
+/// Maximum length of the name of a contract, function, event, error or parameter in an artifact, in
+/// characters. At the limit: refuses.
+pub const ARTIFACT_NAME_LEN_MAX: usize = 256;
+/// Maximum size of the names and ABIs in one upload request; `blockraft artifacts` divides a
+/// project. At the limit: refuses.
+pub const ARTIFACT_UPLOAD_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of all names and ABIs that were uploaded to a chain. At the limit: refuses.
+pub const ARTIFACT_UPLOADS_TOTAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
+/// Maximum number of addresses, and of selectors, in `blockraft_contractNames`. At the limit:
+/// refuses.
+pub const CONTRACT_NAME_QUERY_LEN_MAX: usize = 2_048;
+/// Maximum size of the arguments that are decoded for a terminal; longer ones stay hexadecimal. At
+/// the limit: continues.
+pub const ABI_DECODED_BYTES_MAX: usize = 128 * 1024;
 
 // Forks.
 
