@@ -209,6 +209,9 @@ pub const LEARNER_PROMOTION_LAG_ENTRIES_MAX: u64 = 256;
 pub const UNPERSISTED_BLOCK_COUNT_MAX: usize = 256;
 /// Maximum number of changed accounts and slots in blocks that are visible but not yet persisted.
 pub const UNPERSISTED_STATE_KEY_COUNT_MAX: usize = 2_000_000;
+/// Maximum memory of changes that are visible but not yet persisted, in bytes. The limit is half of
+/// `--trie-memory` if that is less, but at least 128 MiB.
+pub const UNPERSISTED_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
 /// Default number of recent blocks whose historical state can be read.
 pub const STATE_HISTORY_BLOCK_COUNT_DEFAULT: u64 = 100_000;
 /// Number of recent blocks whose block access lists are retained: 14,299 epochs (EIP-7928).
@@ -354,8 +357,8 @@ pub const FORK_PREFETCH_KEY_COUNT_MAX: usize = 4096;
 /// Maximum total size of the remote chain's blocks and receipts that a forked chain caches, in
 /// bytes; later ones are requested each time. At the limit: continues.
 pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Maximum number of filters that can read logs from before the forked block; the oldest is evicted
-/// first. At the limit: evicts.
+/// Maximum number of filters whose first poll will include logs from before the forked block; the
+/// oldest is evicted first. At the limit: evicts.
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
 /// How long block building waits for state from a forked chain's remote node, in milliseconds; the
 /// transactions that need it are then deferred. At the limit: continues.
@@ -455,6 +458,8 @@ pub const RPC_SIMULATED_BLOCK_COUNT_MAX: u64 = 256;
 pub const RPC_SIMULATED_BLOCK_CALL_COUNT_MAX: usize = 5_000;
 /// Maximum number of calls in one `eth_simulateV1` (geth: 10,000). At the limit: refuses.
 pub const RPC_SIMULATED_CALL_COUNT_MAX: usize = 10_000;
+/// Maximum number of calls in one `trace_callMany`. At the limit: refuses.
+pub const RPC_TRACED_CALL_COUNT_MAX: usize = 100_000;
 /// Maximum total number of EVM steps in the traces of one response. At the limit: refuses.
 pub const RPC_TRACE_STEP_COUNT_MAX: u64 = 200_000;
 /// Maximum amount of EVM memory and input that the traces of one response may copy, in bytes.
