@@ -13,7 +13,7 @@ use super::{
     tx_forwarding_targets::ForwardingTargetState,
     upstream_head_watcher::UpstreamSource,
 };
-use crate::peers::{LeaderRequestError, PeerRequestError};
+use crate::peers::LeaderRequestError;
 use alloy_primitives::Bytes;
 use blockraft_api::{ChainFollowBackend, TxSubmitError, TxSubmitResult, async_trait};
 use blockraft_primitives::{FinalityHashes, limits::NO_LEADER_TIMEOUT_MS};

@@ -3,7 +3,7 @@
 
 use super::SharedMemberQuarantine;
 use crate::{
-    PeerTrafficClass, PeerTransport, PeerTransportError, RaftLogDevice, RaftStatus, TaskSpawner,
+    PeerTrafficClass, PeerTransport, RaftLogDevice, RaftStatus, TaskSpawner,
     codec::{decode_postcard, encode_postcard},
     network::LOG_COMPARISON_KIND,
     runtime_abstraction::{self, Instant, sleep},
