@@ -19,6 +19,7 @@ pub(crate) mod in_block_state;
 pub(crate) mod instructions;
 pub(crate) mod keccak_ecrecover_precomputation;
 pub(crate) mod opcode_overrides;
+pub(crate) mod oversized_fee;
 pub(crate) mod pre_post_execution;
 mod precompile_crypto;
 pub(crate) mod recording_database;

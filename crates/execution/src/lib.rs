@@ -54,6 +54,7 @@ pub use evm::{
     error::{ExecutionError, HeaderMismatch},
     execution_timeout::{ExecutionDeadline, TxTimeoutWatchdog},
     opcode_overrides::with_block_execution_opcodes,
+    oversized_fee::transact_as_in_block,
     pre_post_execution::{
         PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
         execution_request_contracts,

@@ -250,6 +250,14 @@ pub enum PoolError {
     /// text is ev-reth's.
     #[error("contract deployment not allowed")]
     DeploymentNotAllowed,
+
+    // Errors that only a gateway returns, and that are never sent to another member.
+    /// The gas limit times the fee cap has more than the 128 bits in which the EVM computes fees.
+    #[error("gas limit times max fee per gas is {fee} wei, and must be below 2^128: lower the fee")]
+    FeeOverflow {
+        /// The gas limit times the fee cap, in wei.
+        fee: U256,
+    },
 }
 
 impl PoolError {

@@ -199,6 +199,9 @@ pub fn parse_raw_transaction(
     check_gas_limit(&tx, rules)?;
     check_base_fee(&tx, rules)?;
     check_priority_fee(&tx, rules)?;
+    if fee > U256::from(u128::MAX) {
+        return Err(PoolError::FeeOverflow { fee });
+    }
     Ok(tx)
 }
 

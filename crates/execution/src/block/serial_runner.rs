@@ -13,6 +13,7 @@ use crate::{
         execution_timeout::{TxExecutionTimer, TxTimeoutWatchdog},
         handler::{self, BlockEvm, CalldataGasPrices, EvmTxResult, TipPaymentMode},
         instructions::new_instrumented_evm,
+        oversized_fee::{OversizedFeeTransfer, is_fee_overflow},
         pre_post_execution::{
             PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
         },
@@ -33,6 +34,7 @@ use revm::{
     DatabaseCommit, ExecuteEvm,
     context::ContextTr,
     context_interface::result::{EVMError, ResultAndState},
+    primitives::hardfork::SpecId,
     state::EvmState,
 };
 use std::{
@@ -122,6 +124,14 @@ pub(crate) struct BlockExecutionOutput {
     /// The block access list; `None` before Amsterdam. It is encoded and hashed later, in parallel
     /// with the roots.
     pub(crate) access_list: Option<BlockAccessListBuilder>,
+}
+
+impl TxResultAndState {
+    fn new(executed: ResultAndState, hardfork: SpecId) -> Self {
+        let ResultAndState { result, state } = executed;
+        let gas_used = GasUsed::from_result_gas(result.gas(), hardfork);
+        Self { success: result.is_success(), gas_used, logs: result.into_logs(), state }
+    }
 }
 
 impl EvmFastPathParams {
@@ -297,11 +307,23 @@ impl<'a> SerialBlockRunner<'a> {
     /// Runs a transaction without committing it. A value transfer on the fast path is the
     /// exception: it is committed at once and returns no accounts.
     fn transact(&mut self, tx: &Transaction) -> Result<TxResultAndState, EVMError<DatabaseError>> {
+        let result = self.transact_by_revm_rules(tx);
+        if result.as_ref().is_err_and(is_fee_overflow)
+            && let Some(transfer) = OversizedFeeTransfer::from_rejected(&mut self.evm.ctx)?
+        {
+            let executed = transfer.execute(|tx| self.evm.transact(tx))?;
+            return Ok(TxResultAndState::new(executed, self.evm.ctx.cfg.spec));
+        }
+        result
+    }
+
+    fn transact_by_revm_rules(
+        &mut self,
+        tx: &Transaction,
+    ) -> Result<TxResultAndState, EVMError<DatabaseError>> {
         let Some(EvmFastPathParams { transfer_rules, calldata_prices }) = &self.fast_paths else {
-            let ResultAndState { result, state } = self.evm.transact(tx.as_ref().to_tx_env())?;
-            let gas_used = GasUsed::from_result_gas(result.gas(), self.evm.ctx.cfg.spec);
-            let success = result.is_success();
-            return Ok(TxResultAndState { success, gas_used, logs: result.into_logs(), state });
+            let executed = self.evm.transact(tx.as_ref().to_tx_env())?;
+            return Ok(TxResultAndState::new(executed, self.evm.ctx.cfg.spec));
         };
         if let Some(logs) = self.evm.ctx.db_mut().try_value_transfer(transfer_rules, tx)? {
             let gas_used = GasUsed::before_amsterdam(VALUE_TRANSFER_GAS);

@@ -6,7 +6,7 @@
 //! and SELFDESTRUCT, and by creations. A call that sends ether only needs a balance that is large
 //! enough. The sender has [rules of its own](super::sender_state_precondition).
 
-use crate::rwset::{BalanceDelta, StateRead};
+use crate::rwset::{BalanceDelta, StateRead, requires_serial_execution};
 use alloy_primitives::{Address, U256};
 use revm::state::{Account as EvmAccount, EvmState};
 
@@ -44,7 +44,8 @@ impl BalanceReadTracker {
         }
     }
 
-    /// Records a contract creation, which depends on the creator's balance and nonce.
+    /// Records a contract creation by an instruction or by the transaction itself. It depends on the
+    /// creator's balance and nonce.
     pub(crate) fn record_creation(&mut self, creator: Address) {
         self.record_read(creator);
         self.attempted_creation = true;
@@ -79,7 +80,11 @@ impl BalanceReadTracker {
             let StateRead::Account(address, Some(seen)) = read else { continue };
             let address = *address;
             let seen = *seen;
-            if address == sender || seen.is_empty() || self.exact_reads.contains(&address) {
+            // A payment to a very large balance may overflow, and then depends on that balance.
+            if address == sender
+                || requires_serial_execution(seen)
+                || self.exact_reads.contains(&address)
+            {
                 continue;
             }
             if self.attempted_creation && !seen.has_code() {

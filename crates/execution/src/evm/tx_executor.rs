@@ -92,6 +92,9 @@ impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
         database.sender_requirement = is_speculative.then(|| RequiredNonceAndFunds::from_tx(tx));
         database.timer.restart();
         database.balance_reads.clear();
+        if tx.is_create() {
+            database.balance_reads.record_creation(tx.signer());
+        }
         database.sender = Some(tx.signer());
         database.clear_reads();
         let writes = &mut output.writes;
@@ -111,7 +114,6 @@ impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
             ..
         } = self.database();
         if let Some(sender_requirement) = sender_requirement
-            && !tx.is_create()
             && !balance_reads.is_observed(tx.signer())
         {
             sender_requirement.relax_sender_read(tx.signer(), reads);

@@ -170,7 +170,8 @@ impl ValueTransferRules {
         sender: &Account,
     ) -> Option<ValueTransferAmounts> {
         let value = tx.value();
-        let fee_max = U256::from(tx.max_fee_per_gas()) * U256::from(tx.gas_limit());
+        // revm rejects a product of more than 128 bits.
+        let fee_max = U256::from(tx.max_fee_per_gas().checked_mul(tx.gas_limit().into())?);
         let is_valid_sender = sender.nonce == tx.nonce()
             && sender.nonce < u64::MAX - 1
             && !sender.has_code()
@@ -200,6 +201,6 @@ fn add_balance(account: Option<Account>, wei: U256) -> Option<Option<Account>> {
 }
 
 /// Returns whether the address is in the low range that current and future precompiles use.
-fn is_in_precompile_range(address: &Address) -> bool {
+pub(super) fn is_in_precompile_range(address: &Address) -> bool {
     address.0[..18].iter().all(|byte| *byte == 0)
 }

@@ -32,6 +32,7 @@ use alloy_evm::EvmEnv;
 use alloy_primitives::{Address, U256, map::AddressMap};
 use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
+use revm::context_interface::result::InvalidTransaction;
 use std::{iter::repeat_with, mem::take, slice};
 
 /// CPU cache prefetch distance, in speculative transaction outcomes: a memory access takes about as
@@ -360,8 +361,16 @@ impl<'a> TxOutcomeCommitter<'a> {
             }
             let committed_executor =
                 committed_executor.get_or_insert_with(|| CommittedStateExecutor::new(state, self));
-            if let Err(rejection) = self.execute_next_transaction(committed_executor) {
-                self.progress.handle_rejection(&self.transactions[index], rejection);
+            match self.execute_next_transaction(committed_executor) {
+                Ok(()) => {}
+                // Only serial execution can tell whether a transfer with an oversized fee is valid.
+                Err(TxRejection::Invalid(InvalidTransaction::OverflowPaymentInTransaction)) => {
+                    state.require_serial_execution();
+                    return Vec::new();
+                }
+                Err(rejection) => {
+                    self.progress.handle_rejection(&self.transactions[index], rejection)
+                }
             }
         }
     }

@@ -62,7 +62,12 @@ impl<'a> CommittedBlockState<'a> {
         self.reader
     }
 
-    /// Returns whether an account was read that
+    /// Makes the block start again with serial execution.
+    pub(crate) fn require_serial_execution(&self) {
+        self.requires_serial_execution.set(true);
+    }
+
+    /// Returns whether the block must run serially, for example because an account was read that
     /// [needs serial execution](requires_serial_execution).
     pub(crate) fn requires_serial_execution(&self) -> bool {
         self.requires_serial_execution.get()

@@ -116,6 +116,11 @@ impl BlockTxSelection {
 
     /// Skips a rejected transaction, or drops it if it can never run.
     pub(crate) fn skip_or_drop(&mut self, index: usize, tx: &Transaction, rejection: TxRejection) {
+        // The pool removes a transaction whose nonce is used, and reports that reason. The sender's
+        // later ones can run.
+        if matches!(rejection, TxRejection::Invalid(InvalidTransaction::NonceTooLow { .. })) {
+            return self.skipped_indices.push(index);
+        }
         if matches!(rejection, TxRejection::BlockGasExceeded { .. })
             && !self.transactions.is_empty()
         {

@@ -1,5 +1,7 @@
 //! Generates seeded blocks whose transactions conflict in many different ways.
 
+pub(crate) mod extreme_values;
+
 use crate::{
     chain::{CHAIN_ID, ETHER, FEE_RECIPIENT, GWEI, InMemoryTestChain, call, sent_by, user},
     contracts::{
@@ -19,6 +21,7 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_execution::BlockAttributes;
 use blockraft_primitives::Transaction;
+use extreme_values::ExtremeValueFamily;
 use rand::{Rng, rngs::SmallRng};
 use std::collections::BTreeMap;
 
@@ -66,8 +69,10 @@ pub(crate) enum WorkloadFamily {
     DelegatedSenders,
     /// Repeated nonces, gaps and failed transactions between a sender's valid ones.
     Nonces,
-    /// A mix of all families.
+    /// A mix of all families above.
     Everything,
+    /// Extreme values, for which the chain must be [prepared](ExtremeValueFamily::prepare).
+    ExtremeValues(ExtremeValueFamily),
 }
 
 pub(crate) const WORKLOAD_FAMILIES: [WorkloadFamily; 21] = [
@@ -131,6 +136,7 @@ impl<'a> ConflictBlockGenerator<'a> {
                 WorkloadFamily::DelegatedSenders => self.delegated_sender(),
                 WorkloadFamily::Nonces => self.wrong_nonce(),
                 WorkloadFamily::Everything => self.any_family(),
+                WorkloadFamily::ExtremeValues(family) => self.extreme_value(family),
             }
         }
         self.transactions
@@ -222,8 +228,7 @@ impl<'a> ConflictBlockGenerator<'a> {
     fn take_nonce(&mut self, sender: Address) -> u64 {
         let first = self.chain.account(sender).nonce;
         let nonce = self.nonces.entry(sender).or_insert(first);
-        *nonce += 1;
-        *nonce - 1
+        std::mem::replace(nonce, nonce.saturating_add(1))
     }
 
     fn push(&mut self, sender: Address, tx: TxEip1559) {

@@ -244,13 +244,20 @@ fn permanently_invalid_transactions_are_dropped() {
         sent_by(user(4), foreign),
         sent_by(user(5), call(0, user(9), 1)),
         sent_by(user(6), call(0, user(9), 1)),
-        sent_by(user(6), call(0, user(9), 1)),
     ];
     let built = chain.build(&txs);
     assert_eq!(built.included_indices, [5]);
     let invalid = |index| (index, TransactionDropReason::Invalid);
-    assert_eq!(built.dropped_transactions, [0, 1, 2, 3, 4, 6].map(invalid));
+    assert_eq!(built.dropped_transactions, [0, 1, 2, 3, 4].map(invalid));
     assert!(built.skipped_indices.is_empty());
+}
+
+#[test]
+fn transaction_with_a_used_nonce_is_left_to_the_pool_and_holds_back_no_other() {
+    let mut chain = InMemoryTestChain::new(osaka());
+    let built = chain.build(&[0, 0, 1].map(|nonce| sent_by(user(1), call(nonce, user(9), 1))));
+    assert_eq!((built.included_indices, built.skipped_indices), (vec![0, 2], vec![1]));
+    assert_eq!(built.dropped_transactions, []);
 }
 
 #[test]

@@ -24,7 +24,11 @@ use alloy_trie::{
 use blockraft_execution::{
     BlockAttributes, BlockExecutionInput, BuiltBlock, build_block, execute_block,
 };
-use blockraft_primitives::{Account, ChainSpec, MemoryState, Transaction, fixture_network_config};
+use blockraft_primitives::{
+    Account, ChainSpec, ClusterGenesis, MemoryState, ReplicatedSettings, StoredClusterSettings,
+    Transaction, fixture_network_config,
+};
+use serde_json::json;
 use std::sync::Arc;
 
 pub(crate) const CHAIN_ID: u64 = 1337;
@@ -43,6 +47,17 @@ pub(crate) struct InMemoryTestChain {
 /// Returns a chain spec in which a hardfork, named as in the test suites, is active from genesis.
 pub(crate) fn hardfork_spec(hardfork: &str) -> ChainSpec {
     ChainSpec::new(&fixture_network_config(hardfork, CHAIN_ID).unwrap()).unwrap()
+}
+
+/// Returns the rules of a development chain, on which accounts with code may send transactions.
+pub(crate) fn development_spec(hardfork: &str) -> ChainSpec {
+    let mut config = json!(fixture_network_config(hardfork, CHAIN_ID).unwrap());
+    config["blockraft"] = json!({ "development": true });
+    let genesis = json!({ "config": config, "gasLimit": "0x1c9c380", "alloc": {} });
+    let genesis = ClusterGenesis::from_json(&genesis.to_string()).unwrap();
+    let settings = ReplicatedSettings::new(&genesis, StoredClusterSettings::default()).unwrap();
+    assert!(settings.spec().rules().skips_sender_checks);
+    ChainSpec::clone(settings.spec())
 }
 
 /// The rules of Osaka from the genesis on.
@@ -97,7 +112,12 @@ impl InMemoryTestChain {
 
     /// Sets a balance.
     pub(crate) fn fund(&mut self, address: Address, wei: u128) {
-        self.state.accounts.entry(address).or_default().balance = U256::from(wei);
+        self.set_balance(address, U256::from(wei));
+    }
+
+    /// Sets a balance of any size.
+    pub(crate) fn set_balance(&mut self, address: Address, wei: U256) {
+        self.state.accounts.entry(address).or_default().balance = wei;
     }
 
     /// Puts code at an address.

@@ -9,7 +9,7 @@ use crate::{
     chain::{InMemoryTestChain, call, hardfork_spec, osaka, sent_by, user},
     contracts::{CONTRACTS, COUNTER, EMPTY_CREATION_CODE, EMPTY_FACTORY, deploy_test_contracts},
 };
-use alloy_consensus::TxEip1559;
+use alloy_consensus::{Transaction as _, TxEip1559};
 use alloy_eips::eip6110::MAINNET_DEPOSIT_CONTRACT_ADDRESS;
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY, TxKind, U256, bytes, keccak256};
 use blockraft_execution::{
@@ -31,7 +31,7 @@ fn block_count() -> usize {
 }
 
 /// Returns the seeds to test. `BLOCKRAFT_CONFLICT_SEED` selects a single one.
-fn seeds() -> std::ops::Range<u64> {
+pub(crate) fn seeds() -> std::ops::Range<u64> {
     match std::env::var("BLOCKRAFT_CONFLICT_SEED") {
         Ok(seed) => {
             let seed = seed.parse().unwrap();
@@ -206,8 +206,12 @@ fn check_early_outcomes(
     let groups = &mut input.transactions[..len].chunks(rng.random_range(1..12));
     let pre_executed_tx_outcomes =
         execute_block_prefix(input, parent, groups, Default::default()).unwrap();
+    // A worker may reject a valid transaction of a block that has to run serially.
+    let has_extreme_values = has_oversized_fee(input)
+        || parent.accounts.values().any(|account| account.balance.bit_len() > 192);
     assert!(
-        pre_executed_tx_outcomes.is_empty()
+        has_extreme_values
+            || pre_executed_tx_outcomes.is_empty()
             || pre_executed_tx_outcomes.iter().map(|(index, _)| *index).eq(0..len)
     );
     let members = rng.random_range(0..3);
@@ -336,7 +340,7 @@ fn check_seed(seed: u64, pool: &rayon::ThreadPool, stats: &mut GeneratedBlockSta
 }
 
 /// Makes the chain's next block from a number of candidates of a family, and checks it.
-fn check_next_block(
+pub(crate) fn check_next_block(
     rng: &mut SmallRng,
     chain: &mut InMemoryTestChain,
     family: WorkloadFamily,
@@ -369,16 +373,23 @@ fn check_next_block(
     stats.executed_again += again;
     stats.retried += retried;
     check_build(rng, &to_build, &parent, &block);
-    if block.access_list.is_some() {
+    // Such a fee makes execution by the access list fall back to serial execution.
+    if block.access_list.is_some() && !has_oversized_fee(&input) {
         amsterdam_tests::check_bal(&input, &parent);
     }
 }
 
+/// Returns whether a transaction's gas limit times fee cap has more than 128 bits.
+fn has_oversized_fee(input: &BlockExecutionInput<'_>) -> bool {
+    let mut transactions = input.transactions.iter();
+    transactions.any(|tx| tx.max_fee_per_gas().checked_mul(tx.gas_limit().into()).is_none())
+}
+
 /// Statistics about the generated blocks.
 #[derive(Debug, Default)]
-struct GeneratedBlockStats {
-    candidates: usize,
-    included: usize,
+pub(crate) struct GeneratedBlockStats {
+    pub(crate) candidates: usize,
+    pub(crate) included: usize,
     reverted: usize,
     executed_again: usize,
     retried: usize,

@@ -333,3 +333,18 @@ fn amsterdam_intrinsic_gas_depends_on_recipient_and_value() {
     };
     assert_eq!(create(60_000), Ok(()));
 }
+
+#[test]
+fn gas_limit_times_fee_cap_must_fit_into_128_bits() {
+    let mut rules = rules();
+    rules.submission_rules.fee_cap = None;
+    let highest = u128::MAX / 21_000;
+    for price in [highest, highest + 1, u128::MAX] {
+        let fee = U256::from(price) * U256::from(21_000);
+        let expected = (price > highest).then_some(PoolError::FeeOverflow { fee });
+        let typed = TxEip1559 { gas_limit: 21_000, max_fee_per_gas: price, ..eip1559() };
+        for tx in [sign(TxLegacy { gas_price: price, ..legacy() }), sign(typed)] {
+            assert_eq!(decode_raw_transaction(&tx.encoded_2718(), &rules).err(), expected);
+        }
+    }
+}

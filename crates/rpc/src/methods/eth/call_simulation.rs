@@ -371,7 +371,7 @@ impl<'a> CallSimulation<'a> {
             evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
             apply_precompile_overrides(evm.precompiles_mut(), &self.overridden_accounts)?;
         }
-        let outcome = evm.transact_raw(tx);
+        let outcome = blockraft_execution::transact_as_in_block(&mut evm, tx);
         self.check_not_cancelled()?;
         match outcome {
             Ok(executed) => Ok(Ok(executed)),

@@ -67,7 +67,8 @@ fn trace_with_script(
     let mut evm = blockraft_execution::with_block_execution_opcodes(evm, true);
     // The node has already validated the overrides.
     let _ = apply_precompile_overrides(evm.precompiles_mut(), &job.overridden);
-    let executed = evm.transact_raw(job.tx.clone()).map_err(ScriptError::failed)?;
+    let executed = blockraft_execution::transact_as_in_block(&mut evm, job.tx.clone())
+        .map_err(ScriptError::failed)?;
     drop(evm);
     inspector.tracer.finish(job, executed).map_err(describe)
 }
