@@ -61,8 +61,7 @@ pub enum TxLocalExecutionReason {
     /// Only the builder had the block's inputs: state fetched from a fork's upstream, overrides of
     /// test methods, or a parent outside the chain.
     LocalState,
-    /// The sender is the block's fee recipient, and members that run release 0.3 would read its
-    /// exact balance, which every earlier fee changes.
+    /// The sender is the block's fee recipient. Only leaders of releases before 0.5.0 report this.
     FeeRecipient,
     /// A reason that only a later release knows.
     #[serde(other)]

@@ -60,7 +60,7 @@ pub use evm::{
         execution_request_contracts,
     },
 };
-pub use parallel::worker::{execute_block_prefix, execute_tx_subset, execute_tx_subset_legacy};
+pub use parallel::worker::{execute_block_prefix, execute_tx_subset};
 pub use reference::{execute_block, execute_block_with_intermediate_roots, execute_transaction};
 pub use revm::context_interface::result::InvalidTransaction;
 pub use rules::gas::GasUsed;

@@ -23,7 +23,8 @@ pub enum ClusterVersion {
     /// From this version on, every leader logs a random id for its term, and members execute a
     /// sender's transactions for the leader without depending on their order.
     V5,
-    /// From this version on, every member runs release 0.5.0 or later.
+    /// From this version on, every member runs release 0.5.0 or later, so its execution outcomes
+    /// are exact for the largest balances and for creations by impersonated senders.
     V6,
 }
 

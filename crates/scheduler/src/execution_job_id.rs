@@ -14,15 +14,13 @@ impl ExecutionJobId {
     /// releases echo a job's id without interpreting it.
     pub(crate) const PROBE_BIT: u64 = 1 << 63;
 
-    /// The bit of a job id that requests execution outcomes in the current format; leaders of
-    /// release 0.3 never set it. The sender chooses the format, because members learn of a new
-    /// cluster version at different times, and two responses to one work unit must be equal.
-    pub(crate) const CURRENT_OUTCOMES_BIT: u64 = 1 << 62;
+    /// The bit of a job id that requests outcomes in the current format. Leaders before cluster
+    /// version 6 never set it, and use bit 62 for the format of 0.4.0.
+    pub(crate) const CURRENT_OUTCOMES_BIT: u64 = 1 << 61;
 
-    /// Returns whether the job's transaction execution outcomes must be encoded as members of
-    /// release 0.3 encode them.
-    pub const fn uses_legacy_outcome_encoding(self) -> bool {
-        self.0 & Self::CURRENT_OUTCOMES_BIT == 0
+    /// Returns whether the job's leader can decode this release's outcomes.
+    pub(crate) const fn accepts_current_outcomes(self) -> bool {
+        self.0 & Self::CURRENT_OUTCOMES_BIT != 0
     }
 
     /// Returns whether the execution job only measures members' speed, so that its results are

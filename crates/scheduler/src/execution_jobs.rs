@@ -38,7 +38,7 @@ use crate::{
     execution_job_id::ExecutionJobId,
     execution_plan::{
         AvailableExecutorNode, ExecutionDistributionPolicy, ExecutionPlanner, LocalExecutionReason,
-        TxConflictGroupSummary, has_legacy_outcomes,
+        TxConflictGroupSummary,
     },
     remote_work_unit::{
         RefusedWorkUnit, WorkUnit, WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal,
@@ -47,7 +47,7 @@ use crate::{
 };
 use alloy_primitives::{B256, Bytes};
 use block_execution::DistributedBlock;
-use blockraft_primitives::{ClusterVersion, NodeId, limits};
+use blockraft_primitives::{NodeId, limits};
 use job_state::{DistributedExecutionJob, WorkUnitAttempt, WorkUnitResultComparison};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use worker_speed::{WorkUnitDurationSample, WorkerSpeedSamples};
@@ -212,7 +212,6 @@ pub(crate) struct ExecutionJobBlock {
     pub(crate) term: u64,
     pub(crate) height: u64,
     pub(crate) parent: B256,
-    pub(crate) version: ClusterVersion,
 }
 
 /// The state machine that distributes the execution of blocks.
@@ -221,7 +220,7 @@ pub struct ExecutionJobTracker {
     planner: ExecutionPlanner,
     /// The conflict group of each transaction in the latest block; empty if no plan was made for
     /// it.
-    groups: Vec<Option<TxConflictGroupSummary>>,
+    groups: Vec<TxConflictGroupSummary>,
     /// Number of execution threads on each member.
     threads: usize,
     node: NodeId,
@@ -499,7 +498,7 @@ impl ExecutionJobTracker {
         &mut self,
         target: ExecutionJobBlock,
     ) -> (ExecutionJobId, WorkUnitFencingToken) {
-        let ExecutionJobBlock { term, height, parent, version } = target;
+        let ExecutionJobBlock { term, height, parent } = target;
         let epoch = self.partition_map.as_ref().map_or(0, PartitionOwnerMap::epoch);
         let fence = WorkUnitFencingToken {
             cluster: self.cluster,
@@ -509,9 +508,7 @@ impl ExecutionJobTracker {
             parent,
             epoch,
         };
-        let format =
-            if has_legacy_outcomes(version) { 0 } else { ExecutionJobId::CURRENT_OUTCOMES_BIT };
-        let id = ExecutionJobId(self.next_job | format);
+        let id = ExecutionJobId(self.next_job | ExecutionJobId::CURRENT_OUTCOMES_BIT);
         self.next_job += 1;
         (id, fence)
     }

@@ -20,7 +20,7 @@ mod write_prediction;
 
 use crate::account_partitions::{AccountPartitionId, PartitionOwnerMap};
 use alloy_primitives::{Address, U256};
-use blockraft_primitives::{ClusterVersion, NodeId, Transaction};
+use blockraft_primitives::{NodeId, Transaction};
 use cost_model::{PredictedTxCost, TxCostModel};
 use partition_affinity::{PartitionAffinityResolver, repeated_senders};
 use worker_placement::{EstimatedExecutionPlan, TxGroupScheduler};
@@ -176,41 +176,20 @@ pub struct ExecutionPlannerOptions<'a> {
     pub threads: usize,
     /// The rule by which the block's transactions are assigned to members.
     pub tx_placement: TxPlacementMode,
-    /// The version of the replicated protocol, which selects the format of the members' execution
-    /// results.
-    pub cluster_version: ClusterVersion,
 }
 
-/// Returns whether members return execution results in the format of release 0.3 under a cluster
-/// version.
-pub(crate) fn has_legacy_outcomes(version: ClusterVersion) -> bool {
-    version < ClusterVersion::V5
-}
-
-/// The format of the speculative execution results that members return for a block's transactions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TxOutcomeFormat {
-    /// Execution assumes that a sender's nonce and funds are valid, so its transactions can run in
-    /// any order.
-    Current,
-    /// The format of release 0.3, in which a transaction's result depends on its sender's exact
-    /// nonce and balance.
-    Legacy { fee_recipient: Address },
-}
-
-/// The assignment of a block's transactions to the members that execute them. With legacy outcomes,
-/// the fee recipient's transactions are in no share and no group.
+/// The assignment of a block's transactions to the members that execute them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DistributedExecutionPlan {
     /// The non-empty sets of transactions that one thread each executes, in the order of the
     /// members.
     pub tx_assignments: Vec<AssignedTxSubset>,
     /// The conflict group of each transaction.
-    pub conflict_group_by_tx: Vec<Option<TxConflictGroupSummary>>,
+    pub conflict_group_by_tx: Vec<TxConflictGroupSummary>,
 }
 
 /// The group of conflicting transactions that a transaction was scheduled in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TxConflictGroupSummary {
     /// Number of transactions in the conflict group.
     pub tx_count: u32,
@@ -277,7 +256,6 @@ impl ExecutionPlanner {
     pub fn plan(
         &self,
         transactions: &[Transaction],
-        fee_recipient: Address,
         options: ExecutionPlannerOptions<'_>,
     ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
         let mode = options.tx_placement;
@@ -300,12 +278,7 @@ impl ExecutionPlanner {
             reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_OVERHEAD_DIVISOR);
         }
         let costs_ns = costs.iter().map(|cost| cost.run_ns).collect();
-        let format = if has_legacy_outcomes(options.cluster_version) {
-            TxOutcomeFormat::Legacy { fee_recipient }
-        } else {
-            TxOutcomeFormat::Current
-        };
-        let conflicts = self.writes.predict_conflicts(transactions, costs_ns, format);
+        let conflicts = self.writes.predict_conflicts(transactions, costs_ns);
         let anchors =
             PartitionAffinityResolver::new(transactions, options.partition_map, options.workers);
         let is_by_partition = mode == TxPlacementMode::ByPartition;
@@ -385,9 +358,8 @@ impl ExecutionPlanner {
             anchors: None,
             is_by_partition: true,
         };
-        let EstimatedExecutionPlan { plan, finish_ns, stale_ns, .. } = placer.place(
-            &self.writes.predict_conflicts(transactions, costs_ns, TxOutcomeFormat::Current),
-        );
+        let EstimatedExecutionPlan { plan, finish_ns, stale_ns, .. } =
+            placer.place(&self.writes.predict_conflicts(transactions, costs_ns));
         if !saves_enough_time(finish_ns + stale_ns, work_ns) {
             return None;
         }
@@ -395,8 +367,7 @@ impl ExecutionPlanner {
         let mut assigned = vec![None; transactions.len()];
         for AssignedTxSubset { node, tx_indices, .. } in plan.tx_assignments {
             for index in tx_indices {
-                let is_grouped =
-                    plan.conflict_group_by_tx[index].is_some_and(|group| group.tx_count > 1);
+                let is_grouped = plan.conflict_group_by_tx[index].tx_count > 1;
                 let is_repeated = repeated_senders.contains(&transactions[index].signer());
                 assigned[index] = (is_grouped || is_repeated).then_some(node as usize);
             }

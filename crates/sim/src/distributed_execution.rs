@@ -17,7 +17,7 @@ use alloy_primitives::B256;
 use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BlockExecutionInput, ExecutionOptions, SpeculativeTxOutcome,
     build_block_parallel, decode_tx_outcomes, encode_tx_outcomes, execute_tx_subset,
-    execute_tx_subset_legacy, next_block_header,
+    next_block_header,
 };
 use blockraft_primitives::{MemoryState, NodeId, ReplicatedSettings, Transaction};
 use blockraft_replica::{
@@ -83,23 +83,14 @@ impl DistributedExecutionState {
 }
 
 impl BlockExecutionInputs {
-    fn execute(
-        &self,
-        job: ExecutionJobId,
-        indices: &[usize],
-    ) -> Vec<(usize, SpeculativeTxOutcome)> {
+    fn execute(&self, indices: &[usize]) -> Vec<(usize, SpeculativeTxOutcome)> {
         let spec = self.settings.spec();
         let transactions = &self.transactions[..];
         let header = &next_block_header(spec, &self.parent, &self.attributes);
         let input =
             BlockExecutionInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
         let state = state_after_unapplied_blocks(self.state.clone(), &self.unapplied_blocks);
-        let execute = if job.uses_legacy_outcome_encoding() {
-            execute_tx_subset_legacy
-        } else {
-            execute_tx_subset
-        };
-        execute(&input, &state, indices, ExecutionOptions::with_threads(1))
+        execute_tx_subset(&input, &state, indices, ExecutionOptions::with_threads(1))
             .expect("the state is in memory")
     }
 }
@@ -136,7 +127,6 @@ impl SimulatedNode {
         let work = BlockToExecute {
             height: parent.number + 1,
             parent_hash: parent.hash(),
-            cluster_version: self.chain.settings().cluster_version(),
             source,
             transactions: candidate_transactions.to_vec(),
         };
@@ -236,7 +226,7 @@ impl SimulatedNode {
             (ExecutionJobCommand::RunLocalShare { job, share, indices }, Some(open_job))
                 if open_job.id == job =>
             {
-                open_job.outcomes.insert(share, open_job.inputs.execute(open_job.id, &indices));
+                open_job.outcomes.insert(share, open_job.inputs.execute(&indices));
                 ctx.schedule(
                     0..=3,
                     SimulatedNodeEvent::JobTrackerInput(ExecutionJobEvent::LocalShareDone {
@@ -417,7 +407,5 @@ fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>,
         attributes,
         transactions,
     };
-    Ok(encode_tx_outcomes(
-        &inputs.execute(unit.id.job, &Vec::from_iter(0..work.transactions.len())),
-    ))
+    Ok(encode_tx_outcomes(&inputs.execute(&Vec::from_iter(0..work.transactions.len()))))
 }

@@ -44,8 +44,8 @@ impl BalanceReadTracker {
         }
     }
 
-    /// Records a contract creation by an instruction or by the transaction itself. It depends on the
-    /// creator's balance and nonce.
+    /// Records a contract creation by an instruction or by the transaction itself. It depends on
+    /// the creator's balance and nonce.
     pub(crate) fn record_creation(&mut self, creator: Address) {
         self.record_read(creator);
         self.attempted_creation = true;

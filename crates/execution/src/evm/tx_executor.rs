@@ -40,9 +40,6 @@ pub(crate) enum TxExecutorMode {
     /// Transactions run speculatively on a worker's private state, and the
     /// [sender's nonce and funds](super::sender_state_precondition) are assumed.
     Speculative,
-    /// Transactions run speculatively on a worker's private state, and outcomes match those of
-    /// release 0.3: see [`execute_tx_subset_legacy`](crate::execute_tx_subset_legacy).
-    Legacy,
 }
 
 /// An EVM that records the reads and writes of each transaction.
@@ -166,17 +163,10 @@ impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
         state: &mut EvmState,
         writes: &mut TxWriteSet,
     ) {
-        let is_legacy = self.mode == TxExecutorMode::Legacy;
-        if !(is_legacy && tx.is_eip7702()) {
-            self.record_authority_reads();
-            let ReadRecordingDatabase { balance_reads, reads, .. } = self.database();
-            balance_reads.relax_unread_balances(
-                tx.signer(),
-                reads,
-                state,
-                &mut writes.balance_deltas,
-            );
-        }
+        self.record_authority_reads();
+        let ReadRecordingDatabase { balance_reads, reads, .. } = self.database();
+        balance_reads.relax_unread_balances(tx.signer(), reads, state, &mut writes.balance_deltas);
+
         let fee_recipient = self.fee_recipient();
         // If the fee recipient self-destructs in this transaction, the tip is destroyed too; not
         // from Amsterdam on (EIP-8246).
@@ -184,9 +174,8 @@ impl<'a, S: PendingBlockState> TxExecutor<'a, S> {
             && state.get(&fee_recipient).is_some_and(|a| a.is_selfdestructed());
         self.record_created_slot_reads(state);
         writes.add_evm_state(state);
-        if !is_legacy {
-            remove_deletions_of_absent_accounts(&self.database().reads, writes);
-        }
+        remove_deletions_of_absent_accounts(&self.database().reads, writes);
+
         let tip = self.tip(tx, gas_used);
         if !tip.is_zero() && !is_destroyed {
             writes.balance_deltas.reserve_exact(1);

@@ -42,33 +42,11 @@ pub fn execute_tx_subset(
     indices: &[usize],
     options: ExecutionOptions,
 ) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
-    execute_share_in_mode(input, state, indices, options, TxExecutorMode::Speculative)
-}
-
-/// Runs one member's subset of a block's transactions like [`execute_tx_subset`], but returns the
-/// outcomes that a member running release 0.3 returns, byte for byte. They read the sender's
-/// account exactly, and count every touched empty account as written.
-pub fn execute_tx_subset_legacy(
-    input: &BlockExecutionInput<'_>,
-    state: &dyn StateReader,
-    indices: &[usize],
-    options: ExecutionOptions,
-) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
-    execute_share_in_mode(input, state, indices, options, TxExecutorMode::Legacy)
-}
-
-fn execute_share_in_mode(
-    input: &BlockExecutionInput<'_>,
-    state: &dyn StateReader,
-    indices: &[usize],
-    options: ExecutionOptions,
-    mode: TxExecutorMode,
-) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
     let account_count =
         estimate_account_count(indices.iter().map(|index| &input.transactions[*index]));
     let deadline = options.deadline.clone();
     let should_stop = || deadline.as_ref().is_some_and(ExecutionDeadline::has_passed);
-    with_worker(input, state, options, mode, account_count, &mut |worker, outcomes| {
+    with_worker(input, state, options, account_count, &mut |worker, outcomes| {
         outcomes.reserve(indices.len());
         worker.run(input.transactions, indices, outcomes, should_stop);
     })
@@ -83,7 +61,7 @@ pub fn execute_block_prefix(
     groups: &mut dyn Iterator<Item = &[Transaction]>,
     options: ExecutionOptions,
 ) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
-    with_worker(input, state, options, TxExecutorMode::Speculative, 0, &mut |worker, outcomes| {
+    with_worker(input, state, options, 0, &mut |worker, outcomes| {
         for group in &mut *groups {
             let first_index = outcomes.len();
             let indices = Vec::from_iter(0..group.len());
@@ -102,7 +80,6 @@ fn with_worker(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     options: ExecutionOptions,
-    mode: TxExecutorMode,
     account_count: usize,
     run: &mut dyn FnMut(&mut SpeculativeWorker<'_, '_>, &mut IndexedTxOutcomes),
 ) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> {
@@ -114,7 +91,7 @@ fn with_worker(
     let state = CachedBlockState::new(state, parent, options.code_cache, account_count);
     let state = RefCell::new(state);
     run_pre_execution_calls(input, &env, &state, &mut None)?;
-    let executor = TxExecutor::new(&state, mode, env, options.watchdog);
+    let executor = TxExecutor::new(&state, TxExecutorMode::Speculative, env, options.watchdog);
     let mut outcomes = Vec::new();
     run(&mut SpeculativeWorker::new(executor), &mut outcomes);
     let with_outcome =

@@ -14,16 +14,12 @@ use alloy_primitives::{Bytes, Log, keccak256};
 use alloy_rlp::{Decodable, Encodable, Error, Header, RlpEncodable};
 
 /// Version of the wire encoding of transaction outcomes, including their read and write sets.
-pub const TX_OUTCOME_ENCODING_VERSION: u8 = 10;
+/// Outcomes of the earlier versions are refused, because they may lack a read.
+pub const TX_OUTCOME_ENCODING_VERSION: u8 = 12;
 
 /// Wire format version of transaction outcomes that include Amsterdam's execution gas and state
 /// gas.
-const AMSTERDAM_OUTCOMES_VERSION: u8 = 11;
-
-/// Wire format versions of transaction outcomes that depend on the sender's exact nonce and
-/// balance. Members running release 0.3 decode only these.
-const LEGACY_OUTCOMES_VERSION: u8 = 8;
-const LEGACY_AMSTERDAM_OUTCOMES_VERSION: u8 = 9;
+const AMSTERDAM_OUTCOMES_VERSION: u8 = 13;
 
 /// An error in decoding the transaction outcomes that another member sent.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -41,8 +37,7 @@ pub enum TxOutcomeDecodeError {
     Rlp(#[from] alloy_rlp::Error),
 }
 
-/// Encodes speculative execution outcomes with the indices of their transactions, in the oldest
-/// version that fits them.
+/// Encodes speculative execution outcomes with the indices of their transactions.
 pub fn encode_tx_outcomes(outcomes: &[(usize, SpeculativeTxOutcome)]) -> Vec<u8> {
     let has_gas_dimensions = outcomes.iter().any(|(_, outcome)| {
         let gas_used = outcome.result.gas_used;
@@ -53,12 +48,10 @@ pub fn encode_tx_outcomes(outcomes: &[(usize, SpeculativeTxOutcome)]) -> Vec<u8>
         .map(|(index, outcome)| RlpTxOutcome::new(*index, outcome, has_gas_dimensions));
     let encoded: Vec<RlpTxOutcome<'_>> = encoded.collect();
     let mut bytes = Vec::with_capacity(1 + encoded.length());
-    let has_sender_reads = outcomes.iter().any(|(_, outcome)| outcome.rwset.has_sender_read());
-    bytes.push(match (has_sender_reads, has_gas_dimensions) {
-        (false, false) => LEGACY_OUTCOMES_VERSION,
-        (false, true) => LEGACY_AMSTERDAM_OUTCOMES_VERSION,
-        (true, false) => TX_OUTCOME_ENCODING_VERSION,
-        (true, true) => AMSTERDAM_OUTCOMES_VERSION,
+    bytes.push(if has_gas_dimensions {
+        AMSTERDAM_OUTCOMES_VERSION
+    } else {
+        TX_OUTCOME_ENCODING_VERSION
     });
     encoded.encode(&mut bytes);
     bytes
@@ -69,10 +62,8 @@ pub fn decode_tx_outcomes(
     bytes: &[u8],
 ) -> Result<Vec<(usize, SpeculativeTxOutcome)>, TxOutcomeDecodeError> {
     let (has_gas_dimensions, mut rlp) = match bytes.split_first() {
-        Some((&(LEGACY_OUTCOMES_VERSION | TX_OUTCOME_ENCODING_VERSION), rlp)) => (false, rlp),
-        Some((&(LEGACY_AMSTERDAM_OUTCOMES_VERSION | AMSTERDAM_OUTCOMES_VERSION), rlp)) => {
-            (true, rlp)
-        }
+        Some((&TX_OUTCOME_ENCODING_VERSION, rlp)) => (false, rlp),
+        Some((&AMSTERDAM_OUTCOMES_VERSION, rlp)) => (true, rlp),
         other => {
             return Err(TxOutcomeDecodeError::Version { got: other.map(|(version, _)| *version) });
         }

@@ -16,7 +16,7 @@ use blockraft_execution::{
     BlockBuildInput, BlockExecutionInput, BuiltBlock, ExecutedBlock, ExecutionOptions,
     SpeculativeTxOutcome, build_block, build_block_parallel, decode_tx_outcomes,
     encode_tx_outcomes, execute_block, execute_block_parallel, execute_block_prefix,
-    execute_tx_subset, execute_tx_subset_legacy, next_block_header,
+    execute_tx_subset, next_block_header,
 };
 use blockraft_primitives::{MemoryState, StateReader};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -117,10 +117,6 @@ pub(crate) fn unreliable_remote_outcomes(
                 outcomes.extend(remote_outcomes_for(input, parent, &indices[..indices.len() / 2]));
                 outcomes.extend(remote_outcomes_for(input, parent, &indices));
             }
-            // From a member of the previous release.
-            3 => outcomes.extend(
-                execute_tx_subset_legacy(input, parent, &indices, Default::default()).unwrap(),
-            ),
             _ => outcomes.extend(remote_outcomes_for(input, parent, &indices)),
         }
     }

@@ -17,8 +17,8 @@ use alloy_eips::eip4844::DATA_GAS_PER_BLOB;
 use alloy_primitives::{Address, B256, TxKind, U256};
 use blockraft_execution::{
     BlockBuildInput, BlockExecutionInput, ExecutionDeadline, ExecutionOptions, build_block,
-    build_block_parallel, encode_tx_outcomes, execute_block, execute_block_parallel,
-    execute_tx_subset, execute_tx_subset_legacy, next_block_header,
+    build_block_parallel, execute_block, execute_block_parallel, execute_tx_subset,
+    next_block_header,
 };
 use blockraft_primitives::{Account, Transaction};
 
@@ -309,32 +309,6 @@ fn deletion_of_an_empty_account_that_exists_is_a_write() {
     let outcomes = remote_outcomes_for(&chain.input(&block), &chain.state, &[0]);
     assert!(outcomes[0].1.written_locations().any(|write| write == (IDENTITY_PRECOMPILE, None)));
     assert_eq!(accepted_outcomes(&chain, &txs), [0; 0], "such a block runs serially");
-}
-
-#[test]
-fn legacy_share_assumes_nothing_and_keeps_the_previous_encoding() {
-    for (hardfork, version) in [("Osaka", 8), ("Amsterdam", 9)] {
-        let chain = chain_at_hardfork(hardfork);
-        let txs = nonce_sequence(
-            user(1),
-            0,
-            [
-                call(0, IDENTITY_PRECOMPILE, 0),
-                pay(CONTRACTS[COUNTER].0),
-                pay(user(2)),
-                pay(user(2)),
-            ],
-        );
-        let block = chain.clone().build(&txs);
-        let input = chain.input(&block);
-        let indices = [0, 1, 3];
-        let legacy =
-            execute_tx_subset_legacy(&input, &chain.state, &indices, Default::default()).unwrap();
-        assert_eq!((encode_tx_outcomes(&legacy)[0], legacy.len()), (version, 2));
-        assert!(legacy[0].1.written_locations().any(|write| write == (IDENTITY_PRECOMPILE, None)));
-        let current = remote_outcomes_for(&input, &chain.state, &indices);
-        assert_eq!((encode_tx_outcomes(&current)[0], current.len()), (version + 2, 3));
-    }
 }
 
 #[test]

@@ -474,7 +474,6 @@ impl BlockBuilder {
         let work = || BlockToExecute {
             height: input.header.number,
             parent_hash: input.header.parent_hash,
-            cluster_version: self.chain.store.settings().cluster_version(),
             source: source(input.transactions.len()),
             transactions: input.transactions.to_vec(),
         };

@@ -76,7 +76,6 @@ impl BlockBuilder {
         let work = || BlockToExecute {
             height: REPLAY_SENTINEL_HEIGHT,
             parent_hash: upload_hash,
-            cluster_version: self.chain.store.settings().cluster_version(),
             source: ExecutionJobBlockSource::Payload(header.clone()),
             transactions: transactions.clone(),
         };

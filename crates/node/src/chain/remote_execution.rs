@@ -5,7 +5,7 @@ use super::{BlockBuilder, ReplicatedChain, block_replay::REPLAY_SENTINEL_HEIGHT}
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{
     BlockAttributes, BlockExecutionInput, ExecutionDeadline, ExecutionOptions, encode_tx_outcomes,
-    execute_tx_subset, execute_tx_subset_legacy, next_block_header,
+    execute_tx_subset, next_block_header,
 };
 use blockraft_primitives::{ChainSpec, StateReader, Transaction};
 use blockraft_raft::RaftStatus;
@@ -67,12 +67,8 @@ impl BlockBuilder {
                     .then(|| ExecutionDeadline::new(move || status.borrow().term > id.fence.term)),
                 ..self.base_execution_options()
             };
-            let execute = if id.job.uses_legacy_outcome_encoding() {
-                execute_tx_subset_legacy
-            } else {
-                execute_tx_subset
-            };
-            let outcomes = execute(&input, state, &all, options).map_err(|e| log_failure(&e))?;
+            let outcomes =
+                execute_tx_subset(&input, state, &all, options).map_err(|e| log_failure(&e))?;
             // Incomplete outcomes are not sent, because they would differ from another member's.
             let known = raft.borrow().term;
             if is_pool && known > fence.term {

@@ -23,13 +23,8 @@ const SETTINGS_FEATURE: &str = "settings";
 const NAMED_FEATURES: [&str; 3] = [SETTINGS_FEATURE, "follow", "foreign rules"];
 /// The cluster version that a member must support to share a cluster with this release.
 const OLDEST_SUPPORTED_VERSION: ClusterVersion = ClusterVersion::V4;
-/// The features of release 507ed04, separated by commas. Every member that is not refused has them.
-const OLDEST_SUPPORTED_FEATURES: &str = "settings,follow,foreign rules,fromBlock,gasLimit,blockTimeMs,emptyBlockTimeMs,\
-    minPriorityFee,feeRecipient,forks,blobSchedule,shards,gasless,engine,development,txGasCap,codeSizeLimit,installContracts,\
-    chainId,hardfork,freeGas,senders,deployers,dialect,signers,keepGenesisBaseFee,fork,firstHeader,ignoredKeys,homesteadBlock,\
-    eip150Block,eip155Block,eip158Block,byzantiumBlock,constantinopleBlock,petersburgBlock,istanbulBlock,muirGlacierBlock,\
-    berlinBlock,londonBlock,arrowGlacierBlock,grayGlacierBlock,shanghaiTime,cancunTime,pragueTime,osakaTime,bpo1Time,bpo2Time,\
-    bpo3Time,bpo4Time,bpo5Time,amsterdamTime,cluster version V1,cluster version V2,cluster version V3,cluster version V4";
+/// The features of release 507ed04, one per line. Every member that is not refused has them.
+const OLDEST_SUPPORTED_FEATURES: &str = include_str!("../compat/oldest_supported_features.txt");
 
 /// A set of named protocol features that a release supports, or that the log requires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,8 +86,12 @@ impl ReleaseCapabilities {
 
     /// Returns whether a release with these features can share a cluster with this one.
     pub(crate) fn is_supported_release(&self) -> bool {
-        required_version_feature(OLDEST_SUPPORTED_VERSION)
-            .is_none_or(|feature| self.has_feature(&feature))
+        self.has_version(OLDEST_SUPPORTED_VERSION)
+    }
+
+    /// Returns whether a release with these features supports a cluster version.
+    pub(crate) fn has_version(&self, version: ClusterVersion) -> bool {
+        required_version_feature(version).is_none_or(|feature| self.has_feature(&feature))
     }
 
     /// Returns this set plus the features that it implies: once the log has a settings entry, every
@@ -100,7 +99,7 @@ impl ReleaseCapabilities {
     pub(crate) fn with_implied_features(&self) -> Self {
         let mut features = self.0.clone();
         if self.has_feature(SETTINGS_FEATURE) {
-            features.extend(OLDEST_SUPPORTED_FEATURES.split(',').map(str::to_owned));
+            features.extend(OLDEST_SUPPORTED_FEATURES.lines().map(str::to_owned));
         }
         Self(features)
     }

@@ -37,8 +37,8 @@ pub(crate) struct BlockExecutionRecord {
     pub(crate) local_reason: Option<TxLocalExecutionReason>,
     pub(crate) partition_map: Option<PlannedAccountPartitions>,
     /// The group (transactions placed on one member together) of each candidate that the execution
-    /// plan covered; `None` for the fee recipient's transactions.
-    pub(crate) groups: Vec<Option<TxConflictGroupSummary>>,
+    /// plan covered.
+    pub(crate) groups: Vec<TxConflictGroupSummary>,
     /// The shares of the block's work: each has the member that executed it, and its ascending
     /// candidate indices.
     pub(crate) shares: Vec<(NodeId, Vec<usize>)>,
@@ -62,9 +62,6 @@ impl BlockExecutionRecord {
         position: usize,
     ) -> Option<(NodeId, Option<TxLocalExecutionReason>)> {
         let index = *self.included_candidates.get(position)?;
-        if self.groups.get(index) == Some(&None) {
-            return Some((self.builder_id, Some(TxLocalExecutionReason::FeeRecipient)));
-        }
         if self.local_reason.is_some() {
             return Some((self.builder_id, self.local_reason));
         }
@@ -93,7 +90,7 @@ impl BlockExecutionRecord {
     /// Returns the group (transactions placed on one member together) of the block's transaction at
     /// `position`.
     pub(super) fn group_of(&self, position: usize) -> Option<TxConflictGroupSummary> {
-        *self.groups.get(*self.included_candidates.get(position)?)?
+        self.groups.get(*self.included_candidates.get(position)?).copied()
     }
 
     /// Returns the number of transactions that other members ran and how many of those outcomes
@@ -153,9 +150,7 @@ impl BlockExecutionRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use TxLocalExecutionReason::{
-        FeeRecipient, Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned,
-    };
+    use TxLocalExecutionReason::{Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned};
     use blockraft_scheduler::AccountPartitionId;
 
     const LOCAL_PARTITION: AccountPartitionId = AccountPartitionId(0);
@@ -170,13 +165,7 @@ mod tests {
                 map: PartitionOwnerMap::split_evenly(&[1, 2]),
                 is_binding,
             }),
-            groups: vec![
-                Some(TxConflictGroupSummary {
-                    tx_count: 2,
-                    anchor_partition: Some(anchor)
-                });
-                6
-            ],
+            groups: vec![TxConflictGroupSummary { tx_count: 2, anchor_partition: Some(anchor) }; 6],
             shares: vec![(1, vec![0]), (2, vec![1, 2, 3]), (1, vec![4]), (3, Vec::new())],
             used_outcomes: vec![0, 2, 4],
             included_candidates: vec![0, 2, 3, 4, 5, 6],
@@ -208,11 +197,6 @@ mod tests {
             ..BlockExecutionRecord::local(1, Light)
         };
         assert_eq!(local.executor_of(0), Some((1, Some(Light))));
-        let payout = BlockExecutionRecord {
-            groups: vec![None; 6],
-            ..distributed_block(true, REMOTE_PARTITION)
-        };
-        assert_eq!(payout.executor_of(4), Some((1, Some(FeeRecipient))));
     }
 
     #[test]

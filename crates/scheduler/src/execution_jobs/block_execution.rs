@@ -21,7 +21,7 @@ use crate::{
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256};
-use blockraft_primitives::{ClusterVersion, NodeId, PoolAdmissionId, Transaction};
+use blockraft_primitives::{NodeId, PoolAdmissionId, Transaction};
 use std::sync::Arc;
 
 /// Target execution time, on this node, of the sample of transactions that probes another member's
@@ -37,8 +37,6 @@ pub struct BlockToExecute {
     pub height: u64,
     /// Hash of the parent block.
     pub parent_hash: B256,
-    /// The version of the replicated protocol that the cluster runs, as this node knows it.
-    pub cluster_version: ClusterVersion,
     /// Whether the leader builds the block from the pool, or it is a consensus client's payload.
     pub source: ExecutionJobBlockSource,
     /// The transactions, in block order.
@@ -73,13 +71,6 @@ pub struct PoolBlockBuildParams {
 }
 
 impl BlockToExecute {
-    fn fee_recipient(&self) -> Address {
-        match &self.source {
-            ExecutionJobBlockSource::Pool(block) => block.fee_recipient,
-            ExecutionJobBlockSource::Payload(header) => header.beneficiary,
-        }
-    }
-
     /// Returns the Raft term in which the block is built; `None` for a payload.
     fn term(&self) -> Option<u64> {
         match &self.source {
@@ -147,7 +138,6 @@ impl ExecutionJobTracker {
             term: work.term().unwrap_or_default(),
             height: work.height,
             parent: work.parent_hash,
-            version: work.cluster_version,
         };
         let shares = match self.plan_shares(&work) {
             Ok(shares) => shares,
@@ -200,7 +190,7 @@ impl ExecutionJobTracker {
 
     /// Returns the conflict group of each transaction in the most recently started block; empty if
     /// no plan was made for it.
-    pub fn tx_conflict_groups(&self) -> &[Option<TxConflictGroupSummary>] {
+    pub fn tx_conflict_groups(&self) -> &[TxConflictGroupSummary] {
         &self.groups
     }
 
@@ -301,9 +291,8 @@ impl ExecutionJobTracker {
             workers: &workers,
             threads: self.threads,
             tx_placement,
-            cluster_version: work.cluster_version,
         };
-        let plan = self.planner.plan(&work.transactions, work.fee_recipient(), options)?;
+        let plan = self.planner.plan(&work.transactions, options)?;
         self.groups = plan.conflict_group_by_tx;
         if plan.tx_assignments.iter().all(|share| share.node == self.node) {
             return Err(if is_by_partition {

@@ -1,11 +1,7 @@
 //! Groups transactions that are predicted to conflict.
 
 use super::flattened_vec::FlattenedPerTxLists;
-use alloy_primitives::{
-    Address,
-    map::{AddressMap, HashMap},
-};
-use blockraft_primitives::Transaction;
+use alloy_primitives::map::HashMap;
 use std::cmp::Reverse;
 
 /// The predicted conflicts of a block: two transactions conflict if they have a conflict key in
@@ -19,10 +15,6 @@ pub(super) struct PredictedTxConflicts {
     /// nanoseconds.
     key_costs_ns: Vec<u64>,
     costs_ns: Vec<u64>,
-    /// Pairs of transactions that must be executed in the same conflict group.
-    inseparable: Vec<(usize, usize)>,
-    /// Ascending indices of the transactions that join no conflict group. They have no keys.
-    unplanned: Vec<usize>,
 }
 
 /// Transactions that are predicted to conflict, and therefore run on one thread.
@@ -51,25 +43,7 @@ impl PredictedTxConflicts {
                 key
             }));
         }
-        Self { keys, key_costs_ns, costs_ns, inseparable: Vec::new(), unplanned: Vec::new() }
-    }
-
-    /// Adds the grouping constraints that apply when members return execution results in the format
-    /// of release 0.3. A member can run a transaction only after the earlier ones of its sender,
-    /// and only the committer knows the fee recipient's balance.
-    pub(super) fn add_legacy_constraints(
-        &mut self,
-        transactions: &[Transaction],
-        fee_recipient: Address,
-    ) {
-        let mut last_sent = AddressMap::default();
-        for (index, tx) in transactions.iter().enumerate() {
-            if tx.signer() == fee_recipient {
-                self.unplanned.push(index);
-            } else if let Some(previous) = last_sent.insert(tx.signer(), index) {
-                self.inseparable.push((previous, index));
-            }
-        }
+        Self { keys, key_costs_ns, costs_ns }
     }
 
     /// Groups the transactions that are predicted to conflict, and returns the most expensive group
@@ -81,9 +55,6 @@ impl PredictedTxConflicts {
         let len = self.costs_ns.len();
         let mut sets =
             DisjointSets { parents: (0..len).collect(), costs_ns: self.costs_ns.clone() };
-        for (previous, index) in &self.inseparable {
-            sets.join(*previous, *index, u64::MAX);
-        }
         let mut last_used = vec![None; self.key_costs_ns.len()];
         let mut links = Vec::new();
         for (index, keys) in self.keys.iter().enumerate() {
@@ -100,7 +71,7 @@ impl PredictedTxConflicts {
         }
         let mut groups = Vec::new();
         let mut positions = vec![None; len];
-        for index in (0..len).filter(|index| self.unplanned.binary_search(index).is_err()) {
+        for index in 0..len {
             let root = sets.root(index);
             let position = *positions[root].get_or_insert_with(|| {
                 groups

@@ -7,7 +7,6 @@ use blockraft_test_support::{test_sender_address, unsigned_transaction};
 use std::sync::Arc;
 
 pub(super) const CONTRACT: Address = Address::repeat_byte(0xc0);
-const FEE_RECIPIENT: u64 = 999_999;
 /// Gas of a call that is predicted to take 100 microseconds.
 const HEAVY_GAS: u64 = 400_000;
 
@@ -87,14 +86,9 @@ fn plan(
     tx_placement: TxPlacementMode,
     threads: usize,
 ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
-    let options = ExecutionPlannerOptions {
-        partition_map: &map_of(workers),
-        workers,
-        threads,
-        tx_placement,
-        cluster_version: ClusterVersion::LATEST,
-    };
-    planner.plan(transactions, holder(FEE_RECIPIENT), options)
+    let options =
+        ExecutionPlannerOptions { partition_map: &map_of(workers), workers, threads, tx_placement };
+    planner.plan(transactions, options)
 }
 
 fn count_on(plan: &DistributedExecutionPlan, node: NodeId) -> usize {
@@ -111,11 +105,7 @@ fn independent_calls_are_split_in_proportion_to_worker_speed() {
     let even = plan(&heavy_planner(), &calls(300), &workers, TxPlacementMode::IfFaster, 1).unwrap();
     assert!((1..=3).all(|node| (80..=120).contains(&count_on(&even, node))));
     assert!(
-        even.conflict_group_by_tx
-            .iter()
-            .flatten()
-            .filter(|group| group.anchor_partition.is_some())
-            .count()
+        even.conflict_group_by_tx.iter().filter(|group| group.anchor_partition.is_some()).count()
             > 250
     );
     workers[2].relative_run_time_permille = 8_000;
@@ -192,16 +182,12 @@ fn scheduler_gives_a_worker_one_task_per_thread_plus_spares_if_work_can_be_rebal
     }
 }
 
-/// Returns the size of each transaction's group, or zero if it has none.
-fn group_sizes(block: &[Transaction], version: ClusterVersion) -> Vec<u32> {
-    group_sizes_by(&ExecutionPlanner::default(), block, version)
+/// Returns the size of each transaction's group.
+fn group_sizes(block: &[Transaction]) -> Vec<u32> {
+    group_sizes_by(&ExecutionPlanner::default(), block)
 }
 
-fn group_sizes_by(
-    planner: &ExecutionPlanner,
-    block: &[Transaction],
-    cluster_version: ClusterVersion,
-) -> Vec<u32> {
+fn group_sizes_by(planner: &ExecutionPlanner, block: &[Transaction]) -> Vec<u32> {
     // With this many other transactions, no group is cut.
     let others = (100..200).map(|from| payment(from, test_sender_address(from)));
     let all = Vec::from_iter(block.iter().cloned().chain(others));
@@ -212,21 +198,16 @@ fn group_sizes_by(
         workers,
         threads: 1,
         tx_placement: TxPlacementMode::ByPartition,
-        cluster_version,
     };
-    let plan = planner.plan(&all, holder(FEE_RECIPIENT), options).unwrap();
-    plan.conflict_group_by_tx[..block.len()]
-        .iter()
-        .map(|group| group.map_or(0, |it| it.tx_count))
-        .collect()
+    let plan = planner.plan(&all, options).unwrap();
+    plan.conflict_group_by_tx[..block.len()].iter().map(|group| group.tx_count).collect()
 }
 
 #[test]
-fn senders_and_payments_to_them_form_groups_only_with_legacy_outcomes() {
-    let pairs = [(1, 2), (2, 9), (3, 9), (FEE_RECIPIENT, 3), (4, FEE_RECIPIENT), (5, 8), (5, 9)];
+fn senders_and_payments_to_them_form_no_group() {
+    let pairs = [(1, 2), (2, 9), (3, 9), (7, 3), (4, 7), (5, 8), (5, 9)];
     let block = pairs.map(|(from, to)| payment(from, holder(to)));
-    assert_eq!(group_sizes(&block, ClusterVersion::V4), [2, 2, 1, 0, 1, 2, 2]);
-    assert_eq!(group_sizes(&block, ClusterVersion::V5), [1; 7]);
+    assert_eq!(group_sizes(&block), [1; 7]);
 }
 
 #[test]
@@ -235,7 +216,7 @@ fn sender_that_is_observed_forms_a_group_with_the_payments_to_it() {
         let input = vec![1, 2, 3, 4].into();
         let observer = sent_by(1, TxEip1559 { to, input, gas_limit: 60_000, ..Default::default() });
         let block = [payment(2, holder(1)), payment(1, holder(3)), observer, payment(2, holder(3))];
-        assert_eq!(group_sizes(&block, ClusterVersion::V5), [3, 3, 3, 1], "{to:?}");
+        assert_eq!(group_sizes(&block), [3, 3, 3, 1], "{to:?}");
     }
 }
 
@@ -249,12 +230,12 @@ fn calls_that_name_one_address_form_a_group_wherever_it_is_in_their_input() {
     let shared = holder(50).into_word();
     for offset in [0, 4, 11 * 32, 12 * 32, 20 * 32 + 8, 4_000] {
         let block = [passing(1, 32, shared), passing(2, offset, shared)];
-        assert_eq!(group_sizes(&block, ClusterVersion::V5), [2, 2], "offset {offset}");
+        assert_eq!(group_sizes(&block), [2, 2], "offset {offset}");
     }
     // An amount with the padding after it is not an address.
     let with_amount =
         |from: u64| call(from, &[holder(from).into_word(), number(u64::MAX), B256::ZERO]);
-    assert_eq!(group_sizes(&[1, 2].map(with_amount), ClusterVersion::V5), [1, 1]);
+    assert_eq!(group_sizes(&[1, 2].map(with_amount)), [1, 1]);
 }
 
 #[test]
@@ -267,7 +248,7 @@ fn nested_addresses_are_assumed_to_conflict_only_after_their_kind_was_observed()
     };
     let block = [batch(1, 50), batch(2, 50), batch(3, 51), batch(4, 51)];
     let mut planner = ExecutionPlanner::default();
-    assert_eq!(group_sizes_by(&planner, &block, ClusterVersion::V5), [1; 4]);
+    assert_eq!(group_sizes_by(&planner, &block), [1; 4]);
     // Calls that name 51 turn out to be independent; 50 has not been seen.
     let observed = [5, 6, 7].map(|from| batch(from, 51));
     let writes = (0..3).map(|index| (index, CONTRACT, Some(U256::from(index)))).collect();
@@ -275,7 +256,7 @@ fn nested_addresses_are_assumed_to_conflict_only_after_their_kind_was_observed()
         &observed,
         &BlockExecutionFeedback { writes, ..BlockExecutionFeedback::default() },
     );
-    assert_eq!(group_sizes_by(&planner, &block, ClusterVersion::V5), [2, 2, 1, 1]);
+    assert_eq!(group_sizes_by(&planner, &block), [2, 2, 1, 1]);
 }
 
 #[test]

@@ -97,7 +97,7 @@ impl TxGroupScheduler<'_> {
             self.workers.iter().map(|_| Vec::new()).collect();
         let mut plan = DistributedExecutionPlan {
             tx_assignments: Vec::new(),
-            conflict_group_by_tx: vec![None; tx_count],
+            conflict_group_by_tx: vec![TxConflictGroupSummary::default(); tx_count],
         };
         let mut finish_ns = 0;
         for (group, anchors) in groups {
@@ -122,10 +122,7 @@ impl TxGroupScheduler<'_> {
                 anchor_partition.map(|anchor_partition| anchor_partition.partition);
             let summary =
                 TxConflictGroupSummary { tx_count: group.indices.len() as u32, anchor_partition };
-            group
-                .indices
-                .iter()
-                .for_each(|index| plan.conflict_group_by_tx[*index] = Some(summary));
+            group.indices.iter().for_each(|index| plan.conflict_group_by_tx[*index] = summary);
             assigned[worker].push(group);
         }
         for (worker, groups) in self.workers.iter().zip(assigned) {

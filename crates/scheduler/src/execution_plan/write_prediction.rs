@@ -8,7 +8,7 @@
 //! earlier values of its parameter predicted locations.
 
 use super::{
-    ObservedStateWrite, TxOutcomeFormat,
+    ObservedStateWrite,
     call_conflict_hints::{
         BlockTxConflictHints, ConflictPredictionFeature, callee, location_fingerprint,
     },
@@ -82,35 +82,24 @@ impl StateWritePredictor {
         &self,
         transactions: &[Transaction],
         costs_ns: Vec<u64>,
-        format: TxOutcomeFormat,
     ) -> PredictedTxConflicts {
         let hints = BlockTxConflictHints::new(transactions.iter());
         let sender_key = |tx: &Transaction| location_fingerprint(tx.signer(), None);
         let senders: HashSet<u32> = transactions.iter().map(sender_key).collect();
         let hint_keys = self.keys_by_hint(&hints, &costs_ns, &senders);
         let hint_keys: Vec<&[u32]> = hint_keys.iter().collect();
-        let is_exact = |tx: &&Transaction| match format {
-            TxOutcomeFormat::Current => observes_sender(tx),
-            TxOutcomeFormat::Legacy { fee_recipient } => tx.signer() != fee_recipient,
-        };
-        let exact: HashSet<u32> = transactions.iter().filter(is_exact).map(sender_key).collect();
+        let observing = transactions.iter().filter(|tx| observes_sender(tx));
+        let exact: HashSet<u32> = observing.map(sender_key).collect();
+
         let mut keys = FlattenedPerTxLists::default();
         for (tx, tx_hints) in transactions.iter().zip(hints.by_transaction.iter()) {
-            if format == (TxOutcomeFormat::Legacy { fee_recipient: tx.signer() }) {
-                keys.push([]);
-                continue;
-            }
             let paid =
                 tx.to().filter(|_| !tx.value().is_zero()).map(|to| location_fingerprint(to, None));
             let accounts = paid.into_iter().chain([sender_key(tx)]);
             let hinted = tx_hints.iter().flat_map(|hint| hint_keys[*hint as usize]).copied();
             keys.push(accounts.filter(|account| exact.contains(account)).chain(hinted));
         }
-        let mut conflicts = PredictedTxConflicts::new(&keys, costs_ns);
-        if let TxOutcomeFormat::Legacy { fee_recipient } = format {
-            conflicts.add_legacy_constraints(transactions, fee_recipient);
-        }
-        conflicts
+        PredictedTxConflicts::new(&keys, costs_ns)
     }
 
     /// Returns, for each distinct call feature, the fingerprints of the state on which its calls

@@ -23,9 +23,7 @@ use blockraft_node::{
     AvailableExecutorNode, BlockExecutionFeedback, ExecutionPlanner, ExecutionPlannerOptions,
     PartitionOwnerMap, TxPlacementMode, gas_used_per_transaction,
 };
-use blockraft_primitives::{
-    ChainSpec, ClusterVersion, PoaClientDeviationSet, Receipt, Transaction,
-};
+use blockraft_primitives::{ChainSpec, PoaClientDeviationSet, Receipt, Transaction};
 use blockraft_upstream::ExecutionWitnessState;
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
@@ -330,9 +328,8 @@ impl BlockReplayer {
             workers,
             threads: 1,
             tx_placement: TxPlacementMode::Balanced,
-            cluster_version: ClusterVersion::LATEST,
         };
-        let plan = self.lock_planner().plan(input.transactions, input.header.beneficiary, options);
+        let plan = self.lock_planner().plan(input.transactions, options);
         let mut planned = vec![Vec::new(); self.executor_count];
         for share in plan.into_iter().flat_map(|plan| plan.tx_assignments) {
             planned[share.node as usize].extend(share.tx_indices);

@@ -1,5 +1,5 @@
-//! Tests of the upgrade window: clusters of the last two releases are upgraded member by member, and
-//! older members are refused.
+//! Tests of the upgrade window: clusters of the last two releases are upgraded member by member,
+//! and older members are refused.
 
 use crate::cluster::harness::{
     Devnet, DevnetNode, assert_same_chain, eventually, latest_block_number, rpc_call,

@@ -370,13 +370,6 @@ impl PackedReadWriteSet {
         ReadWriteSetCursor(&self.0[SET_HEADER_LEN..])
     }
 
-    /// Returns whether the set has a relaxed read of the sender ([`StateRead::Sender`]).
-    pub(crate) fn has_sender_read(&self) -> bool {
-        self.records().any(
-            |record| matches!(record, PackedStateAccess::Account(account) if account.is_sender()),
-        )
-    }
-
     #[inline]
     fn header(&self) -> &[u8; SET_HEADER_LEN] {
         self.0.first_chunk().expect(LENGTHS_CHECKED_ON_DECODE)

@@ -114,23 +114,19 @@ fn with_sender_read(
 #[test]
 fn read_write_set_wire_format_is_stable() {
     let hex = |outcomes: &[_]| alloy_primitives::hex::encode(encode_tx_outcomes(outcomes));
-    let golden = include_str!("../../../testdata/outcomes-v8.hex").trim();
-    assert_eq!(hex(&outcomes(false)), golden);
-    let golden = include_str!("../../../testdata/outcomes-v9.hex").trim();
-    assert_eq!(hex(&outcomes_of_amsterdam()), golden);
     let current =
         [outcomes(false), outcomes_of_amsterdam()].map(|sample| hex(&with_sender_read(sample)));
     let golden = [
-        include_str!("../../../testdata/outcomes-v10.hex").trim(),
-        include_str!("../../../testdata/outcomes-v11.hex").trim(),
+        include_str!("../../../testdata/outcomes-v12.hex").trim(),
+        include_str!("../../../testdata/outcomes-v13.hex").trim(),
     ];
     assert_eq!(current, golden);
 }
 
 #[test]
 fn read_write_set_encoding_round_trips() {
-    let legacy = [outcomes(false), outcomes_of_amsterdam()];
-    for outcomes in legacy.clone().map(with_sender_read).into_iter().chain(legacy) {
+    let samples = [outcomes(false), outcomes_of_amsterdam()];
+    for outcomes in samples.clone().map(with_sender_read).into_iter().chain(samples) {
         let bytes = encode_tx_outcomes(&outcomes);
         let decoded = decode_tx_outcomes(&bytes).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{outcomes:?}"));
@@ -147,7 +143,7 @@ fn read_write_set_wire_encoding_is_independent_of_write_order() {
 fn malformed_read_write_set_is_rejected() {
     let version = |got| TxOutcomeDecodeError::Version { got };
     assert_eq!(decode_tx_outcomes(&[]).unwrap_err(), version(None));
-    assert_eq!(decode_tx_outcomes(&[1, 0xc0]).unwrap_err(), version(Some(1)));
+    assert_eq!(decode_tx_outcomes(&[11, 0xc0]).unwrap_err(), version(Some(11)));
     let bytes = encode_tx_outcomes(&outcomes(false));
     for end in 1..bytes.len() {
         assert!(decode_tx_outcomes(&bytes[..end]).is_err(), "cut at {end}");

@@ -41,7 +41,6 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockToExecute {
     BlockToExecute {
         height,
         parent_hash: B256::with_last_byte(height as u8),
-        cluster_version: ClusterVersion::LATEST,
         source,
         transactions: (0..count).map(call).collect(),
     }

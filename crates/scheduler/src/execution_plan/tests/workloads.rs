@@ -128,7 +128,7 @@ fn check_plan(
         let partitions = Vec::from_iter(accounts.map(AccountPartitionId::of_address));
         for index in tx_indices {
             assert_eq!(share_of[*index].replace(number), None);
-            let anchor = plan.conflict_group_by_tx[*index].unwrap().anchor_partition;
+            let anchor = plan.conflict_group_by_tx[*index].anchor_partition;
             assert!(anchor.is_none_or(|it| map.owner(it) == *node && partitions.contains(&it)));
         }
     }
@@ -177,11 +177,7 @@ impl PlannedChain {
         let (is_kept, busiest) = if let Ok(plan) = planned {
             assert!(
                 !is_by_partition
-                    || plan
-                        .conflict_group_by_tx
-                        .iter()
-                        .flatten()
-                        .all(|it| it.anchor_partition.is_some())
+                    || plan.conflict_group_by_tx.iter().all(|it| it.anchor_partition.is_some())
             );
             let is_kept = validate(&slots, &check_plan(&plan, &block, &map_of(&self.workers)));
             feedback.speculation_results = is_kept.iter().copied().enumerate().collect();

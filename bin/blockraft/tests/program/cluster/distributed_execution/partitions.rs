@@ -291,17 +291,17 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outcomes_are_kept_during_an_upgrade_from_the_previous_release() {
+async fn only_upgraded_members_share_execution_with_the_previous_release_mixed_in() {
     check_work_sharing_during_upgrade(PREVIOUS_RELEASE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outcomes_are_kept_during_an_upgrade_from_the_release_before_the_previous() {
+async fn only_upgraded_members_share_execution_with_the_oldest_supported_release_mixed_in() {
     check_work_sharing_during_upgrade(OLDEST_SUPPORTED_RELEASE).await;
 }
 
-/// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
-/// sender are spread over the members.
+/// Lets an old and a new member lead a mixed cluster, in which members execute only for a leader of
+/// their own release. Once all are upgraded, the payments of one sender are spread over them.
 async fn check_work_sharing_during_upgrade(commit: &str) {
     let Some(program) = release_binary(commit) else { return };
     let dir = tempfile::tempdir().unwrap();
@@ -310,12 +310,15 @@ async fn check_work_sharing_during_upgrade(commit: &str) {
         Devnet::start_program(&program, 3, dir.path(), &["--block-time", "0.1"], &variables);
     let mut nonces = vec![0; net.keys.len()];
     net.node(2).restart_gracefully().await;
-    for leader in [1, 2] {
-        pay_until_all_members_execute(&net, leader, &mut nonces, 3).await;
-    }
+    pay_until_members_execute(&net, 1, &[1, 3], &mut nonces, 3).await;
+    assert_eq!(read_metric(&net.node(2).url, "blockraft_execution_unit_txs_total"), 0);
+
     net.node(1).restart_gracefully().await;
+    pay_until_members_execute(&net, 2, &[1, 2], &mut nonces, 3).await;
+    assert_eq!(read_metric(&net.node(2).url, &kept_outcomes_metric(3)), 0);
+
     net.node(3).restart_gracefully().await;
-    pay_until_all_members_execute(&net, 3, &mut nonces[..1], 30).await;
+    pay_until_members_execute(&net, 3, &[1, 2, 3], &mut nonces[..1], 30).await;
     net.stop();
     assert_eq!(
         serial_reexecution::reexecute_chain(&net.node(3).datadir).transaction_count,
@@ -323,12 +326,22 @@ async fn check_work_sharing_during_upgrade(commit: &str) {
     );
 }
 
+fn kept_outcomes_metric(member: u64) -> String {
+    format!("blockraft_execution_outcomes_kept_total{{member=\"{member}\"}}")
+}
+
 /// Sends rounds of `count` payments from each sender that has an entry in `nonces`, until `leader`
-/// has kept outcomes of every member. No outcome may be stale or disputed.
-async fn pay_until_all_members_execute(net: &Devnet, leader: u64, nonces: &mut [u64], count: u64) {
+/// has kept outcomes of each of `members`. No outcome may be stale or disputed.
+async fn pay_until_members_execute(
+    net: &Devnet,
+    leader: u64,
+    members: &[u64],
+    nonces: &mut [u64],
+    count: u64,
+) {
     let node = &net.nodes[leader as usize - 1];
     let client = node.client();
-    eventually("every member's outcomes are kept", POLL_TIMEOUT, async || {
+    eventually("the members' outcomes are kept", POLL_TIMEOUT, async || {
         if client.status().await.ok()?.cluster.leader != Some(leader) {
             // It is refused until the members know a leader.
             let _ = run_on_datadir(&node.datadir, &["member", "move-leader", &leader.to_string()]);
@@ -343,8 +356,10 @@ async fn pay_until_all_members_execute(net: &Devnet, leader: u64, nonces: &mut [
             *next += count;
         }
         send_and_confirm_all(&client, payments).await;
-        let kept = |id| format!("blockraft_execution_outcomes_kept_total{{member=\"{id}\"}}");
-        (1..=3).all(|id: u64| read_metric(&node.url, &kept(id)) > 0).then_some(())
+        members
+            .iter()
+            .all(|id| read_metric(&node.url, &kept_outcomes_metric(*id)) > 0)
+            .then_some(())
     })
     .await;
     assert_eq!(read_metric(&node.url, "blockraft_execution_executed_again_txs_total"), 0);

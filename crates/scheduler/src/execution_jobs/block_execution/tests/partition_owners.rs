@@ -190,17 +190,14 @@ fn predecessor_gets_no_work_until_it_responds_to_the_new_leader() {
 }
 
 #[test]
-fn units_ask_for_legacy_outcomes_until_the_cluster_version_is_raised() {
-    for (cluster_version, is_legacy) in [(ClusterVersion::V4, true), (ClusterVersion::V5, false)] {
-        // The empty block sends probes.
-        for work in [work(4, 9, 60), payload_work(9, 60), work(4, 9, 0)] {
-            let commands = leader(1)
-                .start_block(MonotonicMicros(0), BlockToExecute { cluster_version, ..work });
-            let requested = commands.iter().filter_map(|command| match command {
-                SendWorkUnit { unit, .. } => Some(unit.id.job.uses_legacy_outcome_encoding()),
-                _ => None,
-            });
-            assert_eq!(requested.collect::<Vec<_>>(), [is_legacy; 2], "{cluster_version:?}");
-        }
+fn work_units_and_probes_request_the_current_outcomes() {
+    // The empty block sends probes.
+    for work in [work(4, 9, 60), payload_work(9, 60), work(4, 9, 0)] {
+        let commands = leader(1).start_block(MonotonicMicros(0), work);
+        let requested = commands.iter().filter_map(|command| match command {
+            SendWorkUnit { unit, .. } => Some(unit.id.job.accepts_current_outcomes()),
+            _ => None,
+        });
+        assert_eq!(requested.collect::<Vec<_>>(), [true; 2]);
     }
 }
