@@ -39,11 +39,11 @@ const MINT_GAS_LIMIT: u64 = 100_000;
 /// Gas limit of a token transfer. One to a new holder needs about 51,000 gas.
 const TOKEN_TRANSFER_GAS_LIMIT: u64 = 65_000;
 const VALUE_TRANSFER_GAS: u64 = 21_000;
-/// Creation code of a contract that hashes 64 bytes as often as the first word of its input says,
-/// adds the result to four slots that follow the second word, and logs it.
+/// Creation code of a contract that hashes the third word of its input as often as the first word
+/// says, adds the result to four slots that follow the second word, and logs it.
 const HASHING_CONTRACT_CREATION_CODE: [u8; 101] = hex!(
     "605c8060095f395ff3"
-    "6020355f52"
+    "6040355f52"
     "5f355b801560 1b57 60405f20602052 60019003 600756 5b"
     "602035600001805460205101905560203560010180546020510190556020356002018054602051019055"
     "6020356003018054602051019055"
@@ -358,7 +358,9 @@ fn hashing_contract_calls(
         let sender = index % senders.len() as u64;
         let owner = if args.workload == WorkloadKind::Hot { 0 } else { sender };
         let slots = keccak256(owner.to_be_bytes());
-        let input = [U256::from(hashes).to_be_bytes::<32>(), slots.0].concat();
+        // No two calls compute the same hashes, so a cache of hashes cannot serve them.
+        let seed = U256::from(index).to_be_bytes();
+        let input = [U256::from(hashes).to_be_bytes::<32>(), slots.0, seed].concat();
         UnsignedCall {
             sender_index: sender as usize,
             to: TxKind::Call(deployer.create(args.nonce + owner % HASHING_CONTRACT_COUNT)),
