@@ -71,12 +71,13 @@ methods:
     params: []
     result: {name: Settings, schema: {type: object, required: [index, changes]}}
   - name: blockraft_evidence
-    summary: Members that gave different answers to one unit of work while this node led; the latest last.
+    summary: Evidence of faulty execution that this node has found since it started.
     description: >-
-      One of the two computes or stores wrongly. The last eight cases since the node started; `outcomes` are as the
-      member encoded them.
+      First come the last eight cases in which two members gave different answers to one unit of work while this node led. One
+      of the two computes or stores wrongly; `outcomes` are as the member encoded them. Then come the first eight blocks that
+      differ from serial execution, with `kind` `audit` and the first differing transaction, account or slot.
     params: []
-    result: {name: Evidence, schema: {$ref: '#/components/schemas/Disagreements'}}
+    result: {name: Evidence, schema: {$ref: '#/components/schemas/Evidence'}}
   - name: blockraft_txStatus
     summary: Where a transaction is, or why it will get no receipt.
     description: >-
@@ -546,27 +547,44 @@ schemas:
     additionalProperties:
       type: object
       additionalProperties: {type: object, additionalProperties: {type: string}}
-  Disagreements:
+  Evidence:
     type: array
     items:
-      type: object
-      required: [leader, term, blockNumber, parentHash, transactions, answers]
-      additionalProperties: false
-      properties:
-        leader: {type: integer}
-        term: {type: integer}
-        blockNumber: {type: integer}
-        parentHash: {$ref: '#/components/schemas/hash32'}
-        transactions: {type: array, items: {$ref: '#/components/schemas/hash32'}}
-        answers:
-          type: array
-          items:
-            type: object
-            required: [node, outcomes]
-            additionalProperties: false
-            properties:
-              node: {type: integer}
-              outcomes: {$ref: '#/components/schemas/bytes'}
+      oneOf:
+        - {$ref: '#/components/schemas/Disagreement'}
+        - {$ref: '#/components/schemas/AuditedBlockDifference'}
+  Disagreement:
+    type: object
+    required: [leader, term, blockNumber, parentHash, transactions, answers]
+    additionalProperties: false
+    properties:
+      leader: {type: integer}
+      term: {type: integer}
+      blockNumber: {type: integer}
+      parentHash: {$ref: '#/components/schemas/hash32'}
+      transactions: {type: array, items: {$ref: '#/components/schemas/hash32'}}
+      answers:
+        type: array
+        items:
+          type: object
+          required: [node, outcomes]
+          additionalProperties: false
+          properties:
+            node: {type: integer}
+            outcomes: {$ref: '#/components/schemas/bytes'}
+  AuditedBlockDifference:
+    type: object
+    required: [kind, blockNumber, blockHash, difference]
+    additionalProperties: false
+    properties:
+      kind: {type: string, enum: [audit]}
+      blockNumber: {type: integer}
+      blockHash: {$ref: '#/components/schemas/hash32'}
+      transactionIndex: {type: integer}
+      transactionHash: {$ref: '#/components/schemas/hash32'}
+      address: {$ref: '#/components/schemas/address'}
+      slot: {$ref: '#/components/schemas/hash32'}
+      difference: {type: string}
   TxTimelineOrNull:
     oneOf:
       - type: 'null'

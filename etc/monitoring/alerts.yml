@@ -129,6 +129,13 @@ groups:
           summary: "{{ $labels.instance }} has damaged blocks that no other member has replaced."
           action: Repair them from a backup, and check the disk. docs/operate/failures.md
 
+      - alert: BlockraftExecutionDiffers
+        expr: blockraft_audit_differences_total > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} found a committed block that differs from serial execution."
+          action: Save the result of `blockraft_evidence` before a restart. docs/operate/failures.md
+
       - alert: BlockraftLeaderChanges
         expr: max by (job) (increase(blockraft_raft_leader_changes_seen_total[15m])) > 5
         labels: { severity: warning }

@@ -182,3 +182,17 @@ tests:
             exp_annotations:
               summary: No URL of the followed chain answers. Reads are stale, and transactions fail.
               action: Ask `blockraft status` for the error. docs/operate/follow.md
+
+  # The execution audit finds a difference after a minute.
+  - interval: 5s
+    input_series:
+      - { series: 'blockraft_audit_differences_total{job="blockraft", instance="node1:8545"}', values: "0x12 1x60" }
+    alert_rule_test:
+      - { eval_time: 55s, alertname: BlockraftExecutionDiffers }
+      - eval_time: 3m
+        alertname: BlockraftExecutionDiffers
+        exp_alerts:
+          - exp_labels: { job: blockraft, instance: "node1:8545", severity: critical }
+            exp_annotations:
+              summary: "node1:8545 found a committed block that differs from serial execution."
+              action: Save the result of `blockraft_evidence` before a restart. docs/operate/failures.md

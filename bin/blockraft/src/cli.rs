@@ -45,7 +45,7 @@ pub(crate) use import_export_args::{
     BlockReplayArgs, ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayPreStateSource,
 };
 pub(crate) use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
-pub(crate) use node::NodeArgs;
+pub(crate) use node::{ExecutionAuditModeArg, NodeArgs};
 
 use crate::system::terminal_output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};

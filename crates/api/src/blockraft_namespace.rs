@@ -1,6 +1,6 @@
 //! The `blockraft` namespace.
 
-use crate::{ClusterReport, ExecutionDisagreement, NodeStatus, Quantity, TxStatus, TxTimeline};
+use crate::{ClusterReport, ExecutionEvidence, NodeStatus, Quantity, TxStatus, TxTimeline};
 use alloy_primitives::B256;
 use blockraft_primitives::StoredClusterSettings;
 use jsonrpsee::{core::RpcResult, proc_macros::rpc};
@@ -33,7 +33,7 @@ pub trait BlockraftApi {
     #[method(name = "settings")]
     fn settings(&self) -> RpcResult<StoredClusterSettings>;
 
-    /// Returns the conflicting execution results of members that this node found as leader.
+    /// Returns the evidence of faulty execution that this node has found.
     #[method(name = "evidence")]
-    fn evidence(&self) -> RpcResult<Vec<ExecutionDisagreement>>;
+    fn evidence(&self) -> RpcResult<Vec<ExecutionEvidence>>;
 }

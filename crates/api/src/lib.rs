@@ -45,7 +45,9 @@ pub use dev_console_log::{DevConsoleLine, DevConsoleLineKind};
 pub use engine_api::{
     BuiltPayload, EngineApiCall, EngineApiError, EngineApiResponder, EngineApiResultSender,
 };
-pub use execution_mismatch_evidence::{DisagreeingMemberResult, ExecutionDisagreement};
+pub use execution_mismatch_evidence::{
+    AuditedBlockDifference, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
+};
 pub use head_history::{
     HeadChange, HeadChangeNotification, HeadChangePosition, HeadChangeRecord, HeadHistory,
     HeadHistoryCursor,

@@ -2,7 +2,7 @@
 
 use crate::{
     BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus, DevelopmentBackend,
-    ExecutionDisagreement, HeadChange, HeadHistory, RpcBackendError, TxSubmission, TxTimeline,
+    ExecutionEvidence, HeadChange, HeadHistory, RpcBackendError, TxSubmission, TxTimeline,
     async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -89,9 +89,9 @@ pub trait RpcBackend: Send + Sync {
     /// Returns the payloads that this node found invalid.
     fn bad_blocks(&self) -> &BadBlockCache;
 
-    /// Returns the execution disagreements between members that this node found as leader since it
-    /// started, oldest first.
-    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement>;
+    /// Returns the evidence of faulty execution since this node started: the disagreements between
+    /// members that it found as leader, then the blocks that failed its audit, each oldest first.
+    fn execution_evidence(&self) -> Vec<ExecutionEvidence>;
 
     /// Returns the connection to the upstream while the chain follows another one.
     fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {

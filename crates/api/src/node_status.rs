@@ -64,7 +64,8 @@ pub struct ClusterStatus {
     /// The local failure that keeps this node from leading, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
-    /// A warning about a risky configuration of this node. It does not affect readiness.
+    /// A warning about a risky configuration of this node, or about a block that failed its
+    /// execution audit. It does not affect readiness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The range of blocks still to be synced; `None` while this node is in sync with its leader.

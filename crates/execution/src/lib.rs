@@ -61,7 +61,10 @@ pub use evm::{
     },
 };
 pub use parallel::worker::{execute_block_prefix, execute_tx_subset};
-pub use reference::{execute_block, execute_block_with_intermediate_roots, execute_transaction};
+pub use reference::{
+    execute_block, execute_block_with_inspector, execute_block_with_intermediate_roots,
+    execute_transaction,
+};
 pub use revm::context_interface::result::InvalidTransaction;
 pub use rules::gas::GasUsed;
 pub use rwset::{

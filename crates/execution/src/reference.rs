@@ -13,6 +13,7 @@ use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::B256;
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
+use std::ops::ControlFlow;
 
 /// Executes a block serially and checks the header's gas used, receipts root, bloom, blob gas,
 /// requests hash and access list hash. The caller checks the state root, which needs a trie.
@@ -60,6 +61,29 @@ pub fn execute_block_with_intermediate_roots(
     let output = runner.finish(ommers, withdrawals)?;
     let receipt_roots = receipts_root_and_bloom(transactions, &output.receipts);
     serial_execution::verify_block_output(spec, header, output, receipt_roots, None)
+}
+
+/// Executes a block serially without checking its header, and returns its state diff. `inspect`
+/// receives the index and the receipt of each transaction, and may end the execution.
+pub fn execute_block_with_inspector<B>(
+    input: &BlockExecutionInput<'_>,
+    state: &dyn StateReader,
+    inspect: &mut dyn FnMut(usize, &Receipt) -> ControlFlow<B>,
+) -> Result<ControlFlow<B, StateDiff>, ExecutionError> {
+    let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = *input;
+    let env = evm_env(spec, header);
+    let options = SerialRunnerOptions::reference(transactions.len());
+    let mut runner = SerialBlockRunner::start_block(spec, env, state, header, options)?;
+
+    for (index, tx) in transactions.iter().enumerate() {
+        runner
+            .execute_transaction(tx)
+            .map_err(|rejection| rejection.into_execution_error(index, tx))?;
+        if let ControlFlow::Break(reason) = inspect(index, &runner.receipts()[index]) {
+            return Ok(ControlFlow::Break(reason));
+        }
+    }
+    Ok(ControlFlow::Continue(runner.finish(ommers, withdrawals)?.diff))
 }
 
 /// Executes a single transaction without a block's pre- and post-execution steps, as the public

@@ -5,6 +5,7 @@
 //! which may be some blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader
 //! plans.
 
+pub(crate) mod execution_audit;
 pub(crate) mod persister;
 pub(crate) mod proposed_entry_cache;
 pub(crate) mod raft_state_machine;
@@ -30,6 +31,7 @@ use blockraft_scheduler::AccountPartitionId;
 use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
 use blockraft_txpool::{PrecheckedTxBatch, TransactionPool};
 use blockraft_upstream::ForkBackend;
+use execution_audit::ExecutionAudit;
 use parking_lot::{Mutex, RwLock};
 use state_divergence::StateDivergenceReporter;
 use state_prefetch::StateReadAhead;
@@ -76,6 +78,7 @@ pub(crate) struct ReplicatedChain {
     pub(crate) head_journal: Mutex<AppliedHeadHistory>,
     pub(crate) trie: HeadStateTrie,
     pub(crate) divergence: StateDivergenceReporter,
+    pub(crate) audit: ExecutionAudit,
     pub(crate) read_ahead: StateReadAhead,
     /// Access to the upstream chain's state, if this chain is a fork.
     fork_backend: RwLock<Option<ForkBackend>>,
@@ -110,6 +113,7 @@ pub(crate) fn open_chain(
         head_journal: Mutex::default(),
         trie,
         divergence: StateDivergenceReporter::new(store.clone()),
+        audit: ExecutionAudit::default(),
         read_ahead: StateReadAhead::default(),
         fork_backend: RwLock::default(),
         next_fork_backend: Mutex::default(),
@@ -248,6 +252,7 @@ impl std::fmt::Debug for ReplicatedChain {
 
 mod account_prefetch;
 mod apply_log_entry;
+mod audit_budget;
 mod bal_execution;
 mod block_builder;
 mod block_capacity_estimate;

@@ -128,13 +128,22 @@ pub fn unix_now_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
+/// Returns the CPU time that all threads of this process have used.
+pub(crate) fn process_cpu_time() -> Option<Duration> {
+    ClockId::CLOCK_PROCESS_CPUTIME_ID.now().ok().map(Duration::from)
+}
+
+/// Returns the CPU time that the calling thread has used.
+pub(crate) fn thread_cpu_time() -> Option<Duration> {
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().ok().map(Duration::from)
+}
+
 /// Runs a function and measures its duration and the process's CPU usage.
 pub(crate) fn measure_run_time<T>(run: impl FnOnce() -> T) -> (T, ExecutionTime) {
-    let cpu_time = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().ok().map(Duration::from);
     let stopwatch = Stopwatch::start();
-    let cpu_start = cpu_time();
+    let cpu_start = process_cpu_time();
     let result = run();
-    let cpu = cpu_time().zip(cpu_start).map(|(end, start)| end.saturating_sub(start));
+    let cpu = process_cpu_time().zip(cpu_start).map(|(end, start)| end.saturating_sub(start));
     let wall_ns = stopwatch.elapsed_ns();
     let cpu_permille = cpu.and_then(|cpu| (cpu.as_nanos() as u64 * 1000).checked_div(wall_ns));
     (result, ExecutionTime { wall_ns, cpu_permille: cpu_permille.unwrap_or(1000) })

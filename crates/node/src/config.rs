@@ -214,6 +214,20 @@ pub struct BlockProductionOptions {
     pub sender_recovery_policy: SenderRecoveryPolicy,
     /// This node's requirements for transactions beyond the chain's rules.
     pub submission_rules: LocalTxSubmissionRules,
+    /// Which blocks this node executes again, to compare them with serial execution.
+    pub audit: ExecutionAuditMode,
+}
+
+/// Which blocks a member executes again with the reference executor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExecutionAuditMode {
+    /// None.
+    Off,
+    /// As many as a small share of the member's CPU time allows.
+    #[default]
+    Sample,
+    /// Every block with transactions.
+    All,
 }
 
 impl Default for BlockProductionOptions {
@@ -227,6 +241,7 @@ impl Default for BlockProductionOptions {
             root_sharing_flag_given: false,
             sender_recovery_policy: SenderRecoveryPolicy::Gateway,
             submission_rules: LocalTxSubmissionRules::default(),
+            audit: ExecutionAuditMode::default(),
         }
     }
 }

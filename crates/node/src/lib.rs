@@ -49,8 +49,8 @@ pub use chain::read_only_mode::is_read_only_chain;
 pub use clock::unix_now_seconds;
 pub use config::{
     BlockProductionOptions, DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS,
-    DevelopmentNodeOptions, FollowChainOptions, NodeServicesConfig, PersistentForkOptions,
-    RaftOptions, RpcServerInfo, StorageOptions,
+    DevelopmentNodeOptions, ExecutionAuditMode, FollowChainOptions, NodeServicesConfig,
+    PersistentForkOptions, RaftOptions, RpcServerInfo, StorageOptions,
 };
 pub use error::{DevelopmentCommandError, NodeError};
 pub use follow::settings_lost_by_chain_take_over;

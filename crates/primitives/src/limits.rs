@@ -158,6 +158,15 @@ pub const RETIRED_GENERATION_COUNT_MAX: usize = 3;
 /// Maximum number of retained records of disagreements between members that executed the same
 /// transactions.
 pub const EXECUTION_MISMATCH_RECORD_COUNT_MAX: usize = 8;
+/// Maximum number of retained records of blocks that differ from serial execution. The first ones
+/// are kept.
+pub const AUDIT_DIFFERENCE_RECORD_COUNT_MAX: usize = 8;
+/// Maximum number of blocks that wait for the execution audit with `--audit all`. Further blocks
+/// are skipped.
+pub const AUDIT_QUEUE_LEN_MAX: usize = 16_384;
+/// Maximum estimated memory of the blocks that wait for the execution audit with `--audit all`, in
+/// bytes. Further blocks are skipped.
+pub const AUDIT_QUEUE_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of transaction kinds (callee and selector) whose execution costs are remembered.
 pub const TX_COST_PREDICTION_COUNT_MAX: usize = 4_096;
 /// Maximum memory of the table that predicts which accounts and slots calls write, in bytes.

@@ -204,7 +204,29 @@ pub(crate) enum AppendedBlockContent {
     Restored(ExecutedPayloadLogEntry),
 }
 
+/// Where an appended block was built.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendedBlockSource {
+    /// A leader of this cluster built it.
+    Leader,
+    /// It comes from a consensus client or a followed chain, and a leader has executed it.
+    External,
+    /// It comes from a state dump, and no member has executed it.
+    StateDump,
+}
+
 impl AppendBlockStep {
+    /// Returns where the block was built.
+    pub fn source(&self) -> AppendedBlockSource {
+        match self.content {
+            AppendedBlockContent::FromPool(_) | AppendedBlockContent::Instant(_) => {
+                AppendedBlockSource::Leader
+            }
+            AppendedBlockContent::Payload(_) => AppendedBlockSource::External,
+            AppendedBlockContent::Restored(_) => AppendedBlockSource::StateDump,
+        }
+    }
+
     /// Returns the block's hash.
     pub fn hash(&self) -> B256 {
         self.hash

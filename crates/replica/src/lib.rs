@@ -15,6 +15,7 @@
 //! - Producing blocks: [`BlockProducer`] decides what a leader proposes. It drives
 //!   [`LeaderStateMachine`], the state machine for admission and block timing. [`BlockBuildPlan`]
 //!   selects and seals the content of a block.
+//! - Auditing blocks: [`BlockAudit`] compares a committed block with serial execution.
 //! - The Engine API: [`SubmittedPayloadStore`] holds the payloads that consensus clients have
 //!   submitted, and [`PayloadTree`] those that this member has validated. [`plan_forkchoice`] finds
 //!   the path to a requested head.
@@ -35,6 +36,7 @@
 //! *instant block* shares one log entry with its transactions, which never enter the pool.
 
 mod automine_log_entry;
+mod block_audit;
 mod block_entry_validation;
 mod block_planning;
 mod block_producer;
@@ -57,6 +59,7 @@ mod tx_admission;
 mod tx_batch_forwarding;
 mod unapplied_blocks;
 
+pub use block_audit::{BlockAudit, BlockAuditVerdict, ExecutionDifference};
 pub use block_planning::{
     BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
 };
@@ -72,8 +75,8 @@ pub use engine_payload_tree::{
     plan_forkchoice,
 };
 pub use entry_apply_steps::{
-    AppendBlockStep, LogEntryApplyStep, LogEntryStepEffects, NonBlockUpdateStep, ReplaceChainStep,
-    RestoreSavedBlockStep, UnwindChainStep,
+    AppendBlockStep, AppendedBlockSource, LogEntryApplyStep, LogEntryStepEffects,
+    NonBlockUpdateStep, ReplaceChainStep, RestoreSavedBlockStep, UnwindChainStep,
 };
 pub use error::ReplicaError;
 pub use follow_upstream::{

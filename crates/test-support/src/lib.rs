@@ -15,6 +15,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
 mod child_process;
+mod execution_audit;
 mod markdown_scripts;
 mod node_process;
 mod ports;
@@ -27,6 +28,7 @@ mod unrelated_file_check;
 mod wait_until;
 
 pub use child_process::{ChildProcessGuard, send_signal, wait_for_pid_exit};
+pub use execution_audit::{assert_no_audit_findings, audit_every_block, wait_for_audit};
 pub use markdown_scripts::{extract_shell_lines, run_shell_script};
 pub use node_process::NodeProcess;
 pub use ports::{has_loopback_aliases, reserve_ports};

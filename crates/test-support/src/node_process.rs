@@ -1,6 +1,8 @@
 //! A node under test: its process, its captured output, and methods that wait for it to start.
 
-use crate::{ChildProcessGuard, RpcClient, wait_until};
+use crate::{
+    ChildProcessGuard, RpcClient, assert_no_audit_findings, audit_every_block, wait_until,
+};
 use serde_json::{Deserializer, Value, json};
 use std::{
     fs,
@@ -11,7 +13,8 @@ use std::{
 use tempfile::NamedTempFile;
 
 /// A node or devnet process that a test has spawned. Its output is captured, and printed if the
-/// test fails. Every wait ends as soon as the process exits.
+/// test fails. Every wait ends as soon as the process exits. It audits every block, and a finding
+/// fails the test.
 #[derive(Debug)]
 pub struct NodeProcess {
     process: ChildProcessGuard,
@@ -84,7 +87,7 @@ impl NodeProcess {
         let stdout = NamedTempFile::new().unwrap();
         let stderr = NamedTempFile::new().unwrap();
         command.stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
-        Self { process: spawn(command), stdout, stderr }
+        Self { process: spawn(audit_every_block(command)), stdout, stderr }
     }
 }
 
@@ -107,6 +110,8 @@ impl Drop for NodeProcess {
     fn drop(&mut self) {
         if thread::panicking() {
             println!("output of process {}:\n{}", self.id(), self.output());
+        } else {
+            assert_no_audit_findings(&self.stderr());
         }
     }
 }

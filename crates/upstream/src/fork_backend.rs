@@ -1,9 +1,11 @@
 //! The upstream's state at the origin block. Values are cached, and concurrent readers of a missing
 //! key share one fetch.
 
+mod cached_reader;
 mod persistence;
 mod senders_awaiting_state;
 
+pub use cached_reader::CachedForkStateReader;
 pub use persistence::BaseValueLogQueue;
 
 use crate::{

@@ -42,7 +42,9 @@ pub use chain_identity::UpstreamChainIdentity;
 pub use client_options::{UpstreamOptions, UpstreamRetryPolicy};
 pub use error::{UpstreamError, UpstreamRpcError};
 pub use execution_witness::ExecutionWitnessState;
-pub use fork_backend::{BaseValueLogQueue, ForkBackend, PersistForkValuesCallback};
+pub use fork_backend::{
+    BaseValueLogQueue, CachedForkStateReader, ForkBackend, PersistForkValuesCallback,
+};
 pub use fork_origin::{ForkBlockSelector, ForkOriginBlock};
 pub use hardfork_detection::DetectedHardforkRules;
 pub use rpc_call::{UpstreamCall, UpstreamCallResult};

@@ -1,6 +1,6 @@
 //! Arguments of `blockraft anvil`, which has the same flags and defaults as Foundry's anvil.
 
-use super::{BlockTimeMs, ForkArgs, parse_block_time, parse_ether_as_wei};
+use super::{BlockTimeMs, ExecutionAuditModeArg, ForkArgs, parse_block_time, parse_ether_as_wei};
 use crate::accounts::{DEV_DERIVATION_PATH, DEV_MNEMONIC};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AnvilOptions, Hardfork};
@@ -130,6 +130,9 @@ pub(crate) struct AnvilArgs {
     /// Let no pages from elsewhere call.
     #[arg(long)]
     pub(crate) no_cors: bool,
+    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
+    pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// The chain that this one continues.
     #[command(flatten)]
     pub(crate) fork: ForkArgs,

@@ -1,9 +1,9 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, TestKeyArg, hardfork_parser,
-    node::DistributedExecutionModeArg, parse_block_time, parse_ether_as_wei, parse_retention,
-    transactions::tps_parser,
+    AuthRpcArgs, BlockRetention, BlockTimeMs, ExecutionAuditModeArg, FollowArgs, ForkArgs,
+    TestKeyArg, hardfork_parser, node::DistributedExecutionModeArg, parse_block_time,
+    parse_ether_as_wei, parse_retention, transactions::tps_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
@@ -72,6 +72,9 @@ pub(crate) struct DevNodeArgs {
     /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
+    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
+    pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// The Engine API.
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
@@ -124,6 +127,9 @@ pub(crate) struct DevnetArgs {
     /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
+    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
+    pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// The Engine API.
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,

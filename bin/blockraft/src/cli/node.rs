@@ -8,7 +8,9 @@ use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
-use blockraft_node::{ExecutionDistributionPolicy, LocalTxSubmissionRules, SenderRecoveryPolicy};
+use blockraft_node::{
+    ExecutionAuditMode, ExecutionDistributionPolicy, LocalTxSubmissionRules, SenderRecoveryPolicy,
+};
 use blockraft_primitives::NodeId;
 use clap::{Args, ValueEnum, builder::BoolishValueParser};
 use std::{
@@ -175,6 +177,9 @@ pub(crate) struct NodeArgs {
     /// The member that recovers the senders of transactions sent to this node.
     #[arg(long, env = "BLOCKRAFT_RECOVER_AT", ignore_case = true)]
     pub(crate) recover_at: Option<SenderRecoveryPolicyArg>,
+    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
+    pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// Stop when standard input ends, so that a parent process leaves no children behind.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
@@ -234,6 +239,28 @@ impl From<SenderRecoveryPolicyArg> for SenderRecoveryPolicy {
             SenderRecoveryPolicyArg::Auto => Self::Auto,
             SenderRecoveryPolicyArg::Gateway => Self::Gateway,
             SenderRecoveryPolicyArg::Leader => Self::Leader,
+        }
+    }
+}
+
+/// The blocks that the execution audit checks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ExecutionAuditModeArg {
+    /// None.
+    Off,
+    /// As many as 1 % of the node's CPU time allows.
+    #[default]
+    Sample,
+    /// Every block with transactions, at the cost of up to one core.
+    All,
+}
+
+impl From<ExecutionAuditModeArg> for ExecutionAuditMode {
+    fn from(arg: ExecutionAuditModeArg) -> Self {
+        match arg {
+            ExecutionAuditModeArg::Off => Self::Off,
+            ExecutionAuditModeArg::Sample => Self::Sample,
+            ExecutionAuditModeArg::All => Self::All,
         }
     }
 }
@@ -302,6 +329,7 @@ impl NodeArgs {
             distribution: self.distribution.or(file.distribution),
             root_sharing: self.root_sharing.or(file.root_sharing),
             recover_at: self.recover_at.or(file.recover_at),
+            audit: self.audit.or(file.audit),
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             devnet_keys: self.devnet_keys.or(file.devnet_keys),
             log_json: self.log_json.or(file.log_json),

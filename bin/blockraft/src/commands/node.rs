@@ -358,6 +358,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             root_sharing_flag_given: args.root_sharing.is_some(),
             sender_recovery_policy: args.recover_at.unwrap_or_default().into(),
             submission_rules,
+            audit: args.audit.unwrap_or_default().into(),
         },
         engine_api,
         development: None,

@@ -97,6 +97,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         accounts,
         history_blocks: BlockRetention::Full.block_count(),
         retained_blocks: None,
+        audit: args.audit.unwrap_or_default().into(),
         is_temporary: true,
         cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },
         // Containers address each other by arbitrary host names.

@@ -29,7 +29,7 @@ use anyhow::Context;
 use blockraft_api::{DevConsoleLine, ForkOpener};
 use blockraft_launch::{EngineApiConfig, LaunchedNode, NodeConfig, RpcOptions};
 use blockraft_node::{
-    BlockProductionOptions, DEFAULT_RAFT_HEARTBEAT_MS, DevelopmentNodeOptions,
+    BlockProductionOptions, DEFAULT_RAFT_HEARTBEAT_MS, DevelopmentNodeOptions, ExecutionAuditMode,
     LocalTxSubmissionRules, MemberAddresses, PersistentForkOptions, RaftOptions, StorageOptions,
 };
 use blockraft_primitives::ClusterGenesis;
@@ -94,6 +94,7 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
         block_time_ms,
         history_blocks: history.block_count(),
         retained_blocks: args.chain.blocks.map(BlockRetention::block_count),
+        audit: args.audit.unwrap_or_default().into(),
         is_temporary: false,
         cors_domains: vec!["*".to_owned()],
         virtual_hosts: allowed_virtual_hosts(args.host, args.http_vhosts.as_deref()),
@@ -164,6 +165,7 @@ pub(crate) struct DevNodeConfig {
     pub(crate) block_time_ms: u64,
     pub(crate) history_blocks: u64,
     pub(crate) retained_blocks: Option<u64>,
+    pub(crate) audit: ExecutionAuditMode,
     /// Whether the chain is discarded when the process exits.
     pub(crate) is_temporary: bool,
     /// The browser origins that CORS allows.
@@ -253,6 +255,7 @@ impl DevNodeConfig {
                     allows_unprotected: true,
                     ..LocalTxSubmissionRules::default()
                 },
+                audit: self.audit,
                 ..BlockProductionOptions::default()
             },
             engine_api: self.engine_api.clone(),

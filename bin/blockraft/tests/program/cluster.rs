@@ -14,6 +14,7 @@ mod disk_corruption;
 pub(crate) mod distributed_execution;
 mod engine_api;
 mod engine_driven_chains;
+mod execution_audit;
 mod failover;
 mod full_disk;
 mod hardfork_activation;

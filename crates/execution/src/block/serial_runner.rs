@@ -55,8 +55,8 @@ pub(crate) struct SerialBlockRunner<'a> {
 /// Selects whether transactions run on unmodified revm or with fast paths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum EvmHandlerKind {
-    /// Uses revm's unmodified handler and instructions. Tests compare the fast paths with its
-    /// results.
+    /// Uses revm's unmodified handler, with the instruction table that all paths share. Tests and
+    /// the execution audit compare the fast paths with its results.
     #[default]
     Reference,
     /// Uses fast paths: value transfers bypass the EVM, and contract calls skip their cached
@@ -200,6 +200,11 @@ impl<'a> SerialBlockRunner<'a> {
     /// Returns the current values of all accounts and slots read or written so far.
     pub(crate) fn touched_values(&mut self) -> StateDiff {
         self.database().state.touched_values()
+    }
+
+    /// Returns the receipts of the transactions that have run.
+    pub(crate) fn receipts(&self) -> &[Receipt] {
+        &self.progress.receipts
     }
 
     /// Gives the last receipt a state root in place of a status (before EIP-658).

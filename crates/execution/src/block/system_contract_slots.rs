@@ -2,6 +2,7 @@
 //! every block overwrites.
 
 use crate::BlockBuildInput;
+use alloy_consensus::Header;
 use alloy_eips::{eip2935, eip4788};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -31,6 +32,14 @@ impl<S: StateReader> SystemSlotSkippingReader<S> {
                 input.attributes.timestamp,
             )
         });
+        Self { state, overwritten_slots }
+    }
+
+    /// Wraps the parent state of an existing block of a forked chain.
+    pub fn for_header(state: S, spec: &ChainSpec, header: &Header) -> Self {
+        let parent_number = header.number.saturating_sub(1);
+        let overwritten_slots =
+            slots_overwritten_by_system_calls(&state, spec, parent_number, header.timestamp);
         Self { state, overwritten_slots }
     }
 }

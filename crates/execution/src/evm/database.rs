@@ -32,6 +32,14 @@ impl DatabaseError {
     /// only typed error that an instruction can raise.
     pub(super) const TX_TIMEOUT: Self = Self(DatabaseErrorKind::TxTimeout);
 
+    /// Returns the failed state read, unless a transaction has exceeded its time limit.
+    pub fn state_error(&self) -> Option<&StateReadError> {
+        match &self.0 {
+            DatabaseErrorKind::State(error) => Some(error),
+            DatabaseErrorKind::TxTimeout => None,
+        }
+    }
+
     pub(super) fn is_tx_timeout(&self) -> bool {
         matches!(self.0, DatabaseErrorKind::TxTimeout)
     }

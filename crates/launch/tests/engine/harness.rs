@@ -15,8 +15,8 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_launch::{EngineApiConfig, LaunchedNode, NodeConfig, RpcOptions};
 use blockraft_node::{
-    BlockProductionOptions, ExecutionDistributionPolicy, MemberAddresses, RaftOptions,
-    SenderRecoveryPolicy,
+    BlockProductionOptions, ExecutionAuditMode, ExecutionDistributionPolicy, MemberAddresses,
+    RaftOptions, SenderRecoveryPolicy,
     import::{ChainFileReader, ImportParallelism, import_chain},
 };
 use blockraft_primitives::{ClusterGenesis, fixture_network_config};
@@ -215,6 +215,7 @@ impl EngineCluster {
             block_production: BlockProductionOptions {
                 execution_distribution: self.distribution,
                 sender_recovery_policy: SenderRecoveryPolicy::Auto,
+                audit: ExecutionAuditMode::All,
                 ..BlockProductionOptions::default()
             },
             engine_api: Some(EngineApiConfig {
@@ -240,8 +241,12 @@ impl EngineCluster {
         self.nodes[id as usize - 1].take().unwrap().shutdown().await;
     }
 
-    /// Stops all nodes.
+    /// Stops all nodes, and asserts that none has found faulty execution.
     pub(crate) async fn stop(mut self) {
+        for id in (1..=self.nodes.len()).filter(|id| self.nodes[id - 1].is_some()) {
+            let client = self.public_client(id as u64);
+            assert_eq!(client.call("blockraft_evidence", json!([])).await, json!([]), "node {id}");
+        }
         for node in self.nodes.iter_mut().filter_map(Option::take) {
             node.shutdown().await;
         }

@@ -170,6 +170,7 @@ impl ReplicatedChain {
         append: AppendBlockStep,
     ) -> Result<AppliedEntryStepOutput, NodeError> {
         let hash = append.hash();
+        let source = append.source();
         let header = append.header();
         let diff = append.diff();
         self.read_ahead.prefetch_changed_keys(diff);
@@ -190,7 +191,9 @@ impl ReplicatedChain {
         let mut pool = TimedLockGuard::new(self.pool.write(), TxPoolLockStage::IncludeBlock);
         let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
             append.apply(self, &mut pool);
-        let block = storage_changes.block.as_ref().expect("the step appends a block").block.clone();
+        let appended = storage_changes.block.as_ref().expect("the step appends a block");
+        let block = appended.block.clone();
+        self.offer_block_for_audit(appended, source);
         self.store.apply(storage_changes);
         drop((pool, trie));
         self.timelines.record_applied(&block, committed);

@@ -23,7 +23,7 @@ use blockraft_execution::{
     execute_block_parallel, execute_tx_subset, next_block_header,
 };
 use blockraft_primitives::{
-    ChainSpec, StateReader, Transaction, TransactionDropReason,
+    ChainSpec, ReplicatedSettings, StateReader, Transaction, TransactionDropReason,
     limits::{ENGINE_PAYLOAD_BUILD_MS_MAX, TX_EXECUTION_SECONDS_MAX},
 };
 use blockraft_replica::{
@@ -130,6 +130,22 @@ fn post_merge_spec(spec: &ChainSpec) -> ChainSpec {
     ChainSpec::new(&config).unwrap_or_else(|_| spec.clone())
 }
 
+/// Returns the rules of a block from outside the cluster. A followed chain has the rules of its
+/// settings, and may have blocks from before the merge.
+pub(super) fn spec_for_external_block(
+    settings: &ReplicatedSettings,
+    header: &Header,
+) -> Arc<ChainSpec> {
+    let spec = settings.spec();
+    if !settings.is_following_upstream() {
+        return Arc::new(post_merge_spec(spec));
+    }
+    // The upstream is trusted for the height of the merge.
+    let merge = header.difficulty.is_zero().then_some(header.number);
+    let merged = spec.terminal_total_difficulty().and_then(|_| spec.with_merge_block(merge).ok());
+    merged.map_or_else(|| spec.clone(), Arc::new)
+}
+
 impl BlockBuilder {
     pub(super) fn new(chain: Arc<ReplicatedChain>, workers: Arc<ThreadPool>) -> Self {
         Self {
@@ -160,19 +176,15 @@ impl BlockBuilder {
         }
     }
 
-    /// Returns the rules of a block from outside the cluster. A followed chain has the rules of its
-    /// settings, and may have blocks from before the merge.
+    /// Returns the rules of a block from outside the cluster, as [`spec_for_external_block`] does,
+    /// but cached for payloads.
     pub(crate) fn spec_for_external_block(&self, header: &Header) -> Arc<ChainSpec> {
         let settings = self.chain.store.settings();
-        let spec = settings.spec();
-        if !settings.is_following_upstream() {
-            return self.payload_spec();
+        if settings.is_following_upstream() {
+            spec_for_external_block(&settings, header)
+        } else {
+            self.payload_spec()
         }
-        // The upstream is trusted for the height of the merge.
-        let merge = header.difficulty.is_zero().then_some(header.number);
-        let merged =
-            spec.terminal_total_difficulty().and_then(|_| spec.with_merge_block(merge).ok());
-        merged.map_or_else(|| spec.clone(), Arc::new)
     }
 
     /// Lets other members execute parts of the blocks that this node builds from now on.

@@ -22,6 +22,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 mod block_limits;
 mod development;
+mod execution_audit;
 mod instant_blocks;
 mod large_blocks;
 mod rejected_entries;

@@ -83,6 +83,7 @@ impl ClusterStatusTask {
         let mut raft = self.monitor.raft.clone();
         let mut faults = self.faults.subscribe();
         let mut polls = self.monitor.leader_polls.subscribe();
+        let mut audit_differences = self.chain.audit.differences.subscribe();
         let mut leader_change = None;
         let mut followers = BTreeSet::new();
         loop {
@@ -95,12 +96,22 @@ impl ClusterStatusTask {
             tokio::select! {
                 changed = raft.changed() => if changed.is_err() { return },
                 Ok(()) = faults.changed() => {}
+                Ok(()) = audit_differences.changed() => {}
                 Ok(()) = polls.changed() => {
                     let last = self.monitor.lock_table().sync.last_response;
                     record_lag_metrics(&status, last, MemberSyncProgress::from_store(&self.chain.store), &mut followers);
                 }
             }
         }
+    }
+
+    /// Returns this member's warnings as one text.
+    fn warning(&self, status: &ClusterStatus) -> Option<String> {
+        let mut warnings = Vec::from_iter(self.chain.audit.warning());
+        if self.bootstraps_without_peers {
+            warnings.extend(bootstrap_warning(status));
+        }
+        if warnings.is_empty() { None } else { Some(warnings.join("; ")) }
     }
 
     fn publish(&self, raft: &RaftStatus) {
@@ -112,8 +123,7 @@ impl ClusterStatusTask {
         let fault = self.faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
-        status.warning =
-            self.bootstraps_without_peers.then(|| bootstrap_warning(&status)).flatten();
+        status.warning = self.warning(&status);
         let awaits_upstream =
             self.chain.store.settings().expects_upstream_blocks(self.monitor.has_upstream);
         if awaits_upstream

@@ -21,6 +21,11 @@ const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The help text of every metric, one per line. The `tidy.rs` test checks that every metric in the
 /// code is listed here.
 const HELP: &str = "\
+blockraft_audit_blocks_total Blocks that the execution audit has compared with serial execution.
+blockraft_audit_cpu_microseconds_total CPU time of the execution audit.
+blockraft_audit_differences_total Audited blocks that differ from serial execution.
+blockraft_audit_pending_blocks Blocks that wait for the execution audit or are being audited.
+blockraft_audit_skipped_blocks_total Blocks that the execution audit selected and could not execute, by reason.
 blockraft_block_age_seconds Time since the timestamp of the last block, by this member's clock.
 blockraft_block_dropped_txs_total Transactions that left the pool because no block could include them, by reason.
 blockraft_block_gas_used Gas of the last block.

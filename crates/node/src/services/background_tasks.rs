@@ -32,6 +32,7 @@ use crate::{
     },
     maintenance::{
         block_storage::BlockMaintenanceTask,
+        execution_audit::audit_blocks,
         state_scrub::{StateScrubTask, StateScrubThrottle},
     },
     membership::{
@@ -131,6 +132,7 @@ impl NodeTaskHandles {
         let launcher =
             TaskLauncher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
 
+        launcher.start_audit();
         let (introducer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
         let divergence_failure = launcher.start_divergence_detection(split_brain);
         let cluster = launcher.start_status();
@@ -500,6 +502,14 @@ impl TaskLauncher<'_> {
         };
         spawn_guarded(self.spawner, "follow task", task.run());
         service
+    }
+
+    /// Starts the task that compares applied blocks with serial execution, unless it is turned off.
+    fn start_audit(&self) {
+        if let Some(jobs) = self.chain.audit.start(self.config.block_production.audit) {
+            let task = audit_blocks(self.chain.clone(), jobs, self.spawner.clone());
+            spawn_guarded(self.spawner, "execution audit", task);
+        }
     }
 
     /// Starts the task that checks the state on disk.

@@ -12,7 +12,7 @@ use crate::{
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
-    ExecutionDisagreement, ExecutionWitness, ForkOpener, HeadHistory, ProofError, RpcBackend,
+    ExecutionEvidence, ExecutionWitness, ForkOpener, HeadHistory, ProofError, RpcBackend,
     RpcBackendError, RpcContext, TxTimeline, async_trait,
 };
 use blockraft_primitives::{
@@ -123,8 +123,13 @@ impl RpcBackend for NodeRpcBackend {
         &self.chain.bad_blocks
     }
 
-    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement> {
-        self.builder.execution_disagreements()
+    fn execution_evidence(&self) -> Vec<ExecutionEvidence> {
+        let disagreements = self.builder.execution_disagreements().into_iter();
+        let differences = self.chain.audit.differences.borrow().clone().into_iter();
+        disagreements
+            .map(ExecutionEvidence::Disagreement)
+            .chain(differences.map(ExecutionEvidence::Audit))
+            .collect()
     }
 
     fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {

@@ -8,7 +8,7 @@ use super::{
 use crate::{context::shared_state::RpcApi, error::RpcResult};
 use alloy_primitives::B256;
 use blockraft_api::{
-    BlockraftApiServer, ClusterReport, ExecutionDisagreement, NodeStatus, Quantity, TxStatus,
+    BlockraftApiServer, ClusterReport, ExecutionEvidence, NodeStatus, Quantity, TxStatus,
     TxTimeline, async_trait,
 };
 use blockraft_primitives::{ClusterVersion, StoredClusterSettings};
@@ -134,7 +134,7 @@ impl BlockraftApiServer for BlockraftNamespace {
         })
     }
 
-    fn evidence(&self) -> Result<Vec<ExecutionDisagreement>, ErrorObjectOwned> {
-        Ok(self.0.backend.disagreement_evidence())
+    fn evidence(&self) -> Result<Vec<ExecutionEvidence>, ErrorObjectOwned> {
+        Ok(self.0.backend.execution_evidence())
     }
 }

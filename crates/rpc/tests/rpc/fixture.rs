@@ -12,10 +12,11 @@ use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak2
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{
-    BadBlockCache, BlockBuildReport, BlockReport, ClusterReport, ClusterStatus,
-    DisagreeingMemberResult, ExecutionDisagreement, ExecutionWitness, HeadChange,
-    MemberExecutionReport, MemberReport, MemberStatus, NodeReport, NodeRole, ProofError,
-    RpcBackend, RpcContext, TxStageTimes, TxSubmission, TxSubmitError, TxTimeline, async_trait,
+    AuditedBlockDifference, BadBlockCache, BlockBuildReport, BlockReport, ClusterReport,
+    ClusterStatus, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
+    ExecutionWitness, HeadChange, MemberExecutionReport, MemberReport, MemberStatus, NodeReport,
+    NodeRole, ProofError, RpcBackend, RpcContext, TxStageTimes, TxSubmission, TxSubmitError,
+    TxTimeline, async_trait,
 };
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
@@ -233,8 +234,20 @@ impl RpcBackend for StubBackend {
         &self.bad_blocks
     }
 
-    fn disagreement_evidence(&self) -> Vec<ExecutionDisagreement> {
-        vec![stub_disagreement()]
+    fn execution_evidence(&self) -> Vec<ExecutionEvidence> {
+        let difference = AuditedBlockDifference {
+            block_number: 3,
+            block_hash: B256::repeat_byte(3),
+            transaction_index: Some(0),
+            transaction_hash: Some(B256::repeat_byte(7)),
+            address: None,
+            slot: None,
+            difference: "status 0, expected 1".to_owned(),
+        };
+        vec![
+            ExecutionEvidence::Disagreement(stub_disagreement()),
+            ExecutionEvidence::Audit(difference),
+        ]
     }
 
     async fn cluster_report(&self) -> Arc<ClusterReport> {

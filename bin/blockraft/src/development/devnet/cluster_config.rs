@@ -26,6 +26,7 @@ use anyhow::Context;
 use blockraft_node::ExecutionDistributionPolicy;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
 use blockraft_storage::datadir_has_chain;
+use clap::ValueEnum;
 use serde::Serialize;
 use std::{
     net::SocketAddr,
@@ -146,6 +147,9 @@ impl DevnetLaunchPlan {
         // An inherited variable would override the flag, which is in the nodes' files.
         let hosts = args.http_vhosts.as_ref().map(|hosts| hosts.join(","));
         env_vars.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
+        // Earlier releases would refuse this key in `node.toml`.
+        let audit = args.audit.and_then(|mode| mode.to_possible_value());
+        env_vars.extend(audit.map(|mode| ("BLOCKRAFT_AUDIT", mode.get_name().to_owned())));
         let followed_hosts =
             args.follow.to_options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_genesis_balances(&genesis.accounts, &mut accounts);

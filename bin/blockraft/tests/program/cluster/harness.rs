@@ -5,7 +5,10 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, TxKind, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::{ChildProcessGuard, NodeProcess, WAIT_TIMEOUT, wait_for_pid_exit};
+use blockraft_test_support::{
+    ChildProcessGuard, NodeProcess, WAIT_TIMEOUT, assert_no_audit_findings, audit_every_block,
+    wait_for_audit, wait_for_pid_exit,
+};
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
     http_client::{HttpClient, HttpClientBuilder},
@@ -25,7 +28,8 @@ pub(crate) const BINARY_PATH: &str = env!("CARGO_BIN_EXE_blockraft");
 /// Chain id of the built-in genesis.
 pub(crate) const CHAIN_ID: u64 = 1337;
 
-/// A running `blockraft devnet` process and its nodes.
+/// A running `blockraft devnet` process and its nodes. They audit every block, and a finding fails
+/// the test when this is dropped.
 pub(crate) struct Devnet {
     pub(crate) nodes: Vec<DevnetNode>,
     supervisor: NodeProcess,
@@ -174,6 +178,7 @@ impl Devnet {
 
     /// Stops all nodes.
     pub(crate) fn stop(&mut self) {
+        self.nodes.iter().for_each(|node| wait_for_audit(&node.url));
         for node in &mut self.nodes {
             if node.child_process.is_some() {
                 node.terminate();
@@ -185,6 +190,20 @@ impl Devnet {
     /// Sends SIGINT to the devnet process, and returns its exit status.
     pub(crate) fn interrupt(&mut self) -> ExitStatus {
         self.supervisor.stop("INT")
+    }
+}
+
+impl Drop for Devnet {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            return;
+        }
+        for node in &self.nodes {
+            wait_for_audit(&node.url);
+            // The test may have removed the directory.
+            let log = std::fs::read(node.datadir.join("node.log")).unwrap_or_default();
+            assert_no_audit_findings(&String::from_utf8_lossy(&log));
+        }
     }
 }
 
@@ -250,7 +269,7 @@ impl DevnetNode {
             .open(self.datadir.join("node.log"))
             .expect("the node's log");
         let child = ChildProcessGuard::spawn(
-            command_with_clean_env(program)
+            audit_every_block(&mut command_with_clean_env(program))
                 .args(["node", "--config"])
                 .arg(self.datadir.join("node.toml"))
                 .envs(self.env_vars.iter().map(|(name, value)| (name, value)))

@@ -2,17 +2,17 @@
 //! block must have the root of a from-scratch trie.
 
 use super::{
-    CONTRACT_INIT_CODE, CONTRACT_RUNTIME_CODE, CREATE2_DEPLOYER, ChainTestHarness, open_test_chain,
-    root_from_scratch,
+    CONTRACT_INIT_CODE, CONTRACT_RUNTIME_CODE, CREATE2_DEPLOYER, ChainTestHarness,
+    execution_audit::verdict, open_test_chain, root_from_scratch,
 };
-use crate::chain::ReplicatedChain;
+use crate::{chain::ReplicatedChain, config::ExecutionAuditMode};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
     AccountEdit, DevCommandLogEntry, DevelopmentCommand as Command, DevelopmentCommandOutcome,
     DevelopmentControlChange, LogEntry, SettingsEntryContent, SettingsLogEntry, StateReader,
     TxAdmissionBatch,
 };
-use blockraft_replica::AppliedEntryResult;
+use blockraft_replica::{AppliedEntryResult, BlockAuditVerdict};
 use blockraft_storage::{SegmentSealPolicy, Store, StoreOptions};
 use rand::{Rng, seq::IndexedRandom};
 use std::{path::Path, sync::Arc};
@@ -205,9 +205,17 @@ fn members_have_the_same_state_after_any_sequence_of_dev_rpc_calls() {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = TwoMemberTestCluster::new(dir.path(), hardforks, seed);
         cluster.enable_development_mode();
+        let mut audits = cluster.follower.audit.start(ExecutionAuditMode::All).unwrap();
+        let mut audited_count = 0;
         for _ in 0..STEP_COUNT {
             cluster.step();
+            while let Ok(job) = audits.try_recv() {
+                assert_eq!(verdict(&job), BlockAuditVerdict::Equal, "{:?}", job.committed);
+                audited_count += 1;
+            }
         }
+        assert!(audited_count > 20, "{audited_count}");
+        drop(audits);
         let TwoMemberTestCluster { blocks, rejected_blocks, reverts, .. } = cluster;
         assert!(blocks > 60 && rejected_blocks > 5 && reverts > 5, "{blocks} {reverts}");
         cluster.mine();

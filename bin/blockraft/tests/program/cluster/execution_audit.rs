@@ -1,0 +1,116 @@
+//! Members audit the blocks of a development chain, and the blocks that release 0.4.0 built with
+//! oversized fees stay valid on every path.
+
+use crate::cluster::{
+    distributed_execution::read_metric,
+    harness::{
+        CHAIN_ID, Devnet, latest_block_number, rpc_call, run_on_datadir, sign_transaction,
+        signed_transfer, wait_for_receipt,
+    },
+    upgrade::{PREVIOUS_RELEASE, release_binary},
+};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{Address, B256, TxKind, U256, hex};
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_test_support::{RpcClient, wait_for_audit};
+use serde_json::json;
+use std::fs;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_member_audits_blocks_after_test_methods() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let rpc = RpcClient::new(&net.nodes[0].url);
+    let [sender, contract] = [0x51, 0x52].map(Address::repeat_byte);
+
+    // The sender has code and the largest balance; the contract increments slot 0.
+    rpc.call("anvil_setBalance", json!([sender, U256::MAX]));
+    rpc.call("anvil_setCode", json!([sender, "0x00"]));
+    rpc.call("anvil_setCode", json!([contract, "0x60015f54015f55"]));
+    rpc.call("anvil_impersonateAccount", json!([sender]));
+    let mut last = B256::ZERO;
+    for round in 0..4_u8 {
+        rpc.call("anvil_setStorageAt", json!([contract, "0x0", B256::with_last_byte(10 * round)]));
+        let tx = json!({ "from": sender, "to": contract, "gas": "0x20000" });
+        last = serde_json::from_value(rpc.call("eth_sendTransaction", json!([tx]))).unwrap();
+        wait_for_receipt(&net.nodes[0].client(), last).await;
+    }
+
+    for node in &net.nodes {
+        wait_for_receipt(&node.client(), last).await;
+        wait_for_audit(&node.url);
+        assert_eq!(read_metric(&node.url, "blockraft_audit_blocks_total"), 4, "node {}", node.id);
+        assert_eq!(RpcClient::new(&node.url).call("blockraft_evidence", json!([])), json!([]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_flag_turns_the_audit_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0", "--audit", "off"], &[]);
+    let node = &net.nodes[0];
+    let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    rpc_call(&node.client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    wait_for_receipt(&node.client(), hash).await;
+
+    wait_for_audit(&node.url);
+    assert_eq!(read_metric(&node.url, "blockraft_audit_blocks_total"), 0);
+}
+
+/// Signs a transfer whose gas limit times fee cap exceeds 128 bits.
+fn oversized_fee_transfer(key: &PrivateKeySigner, nonce: u64, value: u64) -> (B256, String) {
+    let tx = TxEip1559 {
+        chain_id: CHAIN_ID,
+        nonce,
+        gas_limit: 21_000,
+        max_fee_per_gas: u128::MAX,
+        max_priority_fee_per_gas: 1,
+        to: TxKind::Call(Address::repeat_byte(0x22)),
+        value: U256::from(value),
+        ..Default::default()
+    };
+    sign_transaction(key, tx)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_fees_in_blocks_of_the_previous_release_open_trace_and_import() {
+    let Some(previous) = release_binary(PREVIOUS_RELEASE) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("devnet");
+    let flags = ["--block-time", "0", "--balance", &format!("1{}", "0".repeat(32))];
+    let mut net = Devnet::start_program(&previous, 1, &datadir, &flags, &[]);
+    let client = net.nodes[0].client();
+    let mut hashes = Vec::new();
+    for value in [0, 1] {
+        let (hash, raw) = oversized_fee_transfer(&net.keys[0], value, value);
+        rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        assert_eq!(wait_for_receipt(&client, hash).await["status"], "0x1");
+        hashes.push(hash);
+    }
+    net.stop();
+
+    let net = Devnet::start_nodes(1, &datadir, &flags[..2], &[]);
+    let node = &net.nodes[0];
+    let rpc = RpcClient::new(&node.url);
+    for hash in hashes {
+        let trace = rpc.call("debug_traceTransaction", json!([hash, { "tracer": "callTracer" }]));
+        assert_eq!((&trace["gasUsed"], trace.get("error")), (&json!("0x5208"), None));
+    }
+    let (_, raw) = oversized_fee_transfer(&net.keys[0], 2, 1);
+    let refusal = rpc.try_call("eth_sendRawTransaction", json!([raw])).unwrap_err();
+    assert!(refusal.contains("2^128"), "{refusal}");
+
+    let head = latest_block_number(&node.client()).await.unwrap();
+    let blocks = (1..=head).flat_map(|number| {
+        let raw = rpc.call("debug_getRawBlock", json!([format!("{number:#x}")]));
+        hex::decode(raw.as_str().unwrap()).unwrap()
+    });
+    let chain = dir.path().join("chain.rlp");
+    fs::write(&chain, blocks.collect::<Vec<u8>>()).unwrap();
+    let genesis = node.datadir.join("genesis.json");
+    let [genesis, chain] = [&genesis, &chain].map(|path| path.to_str().unwrap());
+    for executors in ["1", "4"] {
+        let args = ["import", "--genesis", genesis, "--chain", chain, "--executors", executors];
+        run_on_datadir(&dir.path().join(executors), &args).unwrap();
+    }
+}
