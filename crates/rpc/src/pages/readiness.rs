@@ -27,6 +27,7 @@ pub(crate) fn check_readiness(api: &RpcApi, probes: &DrainState) -> ReadinessRep
     let cluster = api.cluster_status();
     let mut reasons = cluster.unready_reasons();
     if probes.is_stopping() {
+        // The shipped HAProxy configuration matches this text.
         reasons.push("this node is stopping".to_owned());
     }
     ReadinessReport {
