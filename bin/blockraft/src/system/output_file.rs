@@ -17,8 +17,9 @@ pub(crate) fn write_output_file(path: &Path, bytes: impl AsRef<[u8]>) -> anyhow:
     write_output_file_with(path, |out| Ok(out.write_all(bytes.as_ref())?))
 }
 
-/// Replaces a file durably and in one step, and keeps its mode. Links are followed. A path that
-/// cannot be replaced is overwritten once the new content is complete.
+/// Replaces a file durably and in one step, and keeps its mode, owner and group where it may.
+/// Links are followed. A path that cannot be replaced is overwritten once the new content is
+/// complete.
 pub(crate) fn write_output_file_with<T>(
     path: &Path,
     content: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,
@@ -86,8 +87,8 @@ pub(crate) fn write_buffered<T>(
     Ok(result)
 }
 
-/// Creates the temporary file that will replace `target`, with the same permissions. Returns `None`
-/// for a dangling link, and for an existing file in a folder that cannot be written.
+/// Creates the temporary file that will replace `target`, with the same owner and permissions.
+/// Returns `None` for a dangling link, and for an existing file in a folder that cannot be written.
 fn create_replacement_file(target: &Path) -> Result<Option<AtomicFileWriter>, StorageError> {
     let Ok(existing) = target.symlink_metadata() else {
         return AtomicFileWriter::create(target).map(Some);
@@ -97,6 +98,8 @@ fn create_replacement_file(target: &Path) -> Result<Option<AtomicFileWriter>, St
     }
     match AtomicFileWriter::create_with_mode(target, existing.permissions().mode()) {
         Ok(pending) => {
+            // The owner comes first, because changing it clears some bits of the mode.
+            pending.try_copy_owner(&existing);
             // File systems without modes refuse this.
             let _ = pending.set_permissions(existing.permissions());
             Ok(Some(pending))
@@ -123,7 +126,7 @@ mod tests {
     use super::*;
     use std::{
         fs::{self, Permissions},
-        os::unix::fs::symlink,
+        os::unix::fs::{MetadataExt, chown, symlink},
     };
 
     #[test]
@@ -143,6 +146,19 @@ mod tests {
         assert!(failed.is_err());
         assert_eq!(fs::read(&file).unwrap(), b"second");
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn replacement_preserves_the_owner_and_the_group() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("file");
+        write_output_file(&file, "first").unwrap();
+        if chown(&file, Some(4321), Some(4322)).is_err() {
+            return blockraft_test_support::report_skipped_test("root", None);
+        }
+        write_output_file(&file, "second").unwrap();
+        let metadata = fs::metadata(&file).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (4321, 4322));
     }
 
     #[test]

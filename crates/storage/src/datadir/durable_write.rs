@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt, fchown},
     path::{Path, PathBuf},
 };
 
@@ -76,6 +76,13 @@ impl AtomicFileWriter {
     /// Sets the permissions that the file is published with, regardless of the umask.
     pub fn set_permissions(&self, permissions: fs::Permissions) -> Result<(), StorageError> {
         self.file.set_permissions(permissions).map_err(|error| StorageError::io(&self.path, error))
+    }
+
+    /// Gives the file the owner and the group of another one, as far as this process may.
+    pub fn try_copy_owner(&self, other: &fs::Metadata) {
+        // Only root may give a file away, but an owner may choose among its own groups.
+        let _ = fchown(&self.file, Some(other.uid()), Some(other.gid()))
+            .or_else(|_| fchown(&self.file, None, Some(other.gid())));
     }
 
     /// Appends `bytes` to the temporary file.
