@@ -50,7 +50,9 @@ pub(super) fn list_templates(method: &str) -> Vec<(String, &'static str)> {
         "eth_callMany" | "debug_traceCallMany" => {
             single_template(r#"[[{"transactions":[LIST]}]]"#, "{}")
         }
-        "trace_callMany" => in_request("[[", ",[]]]"),
+        "trace_callMany" => {
+            [single_template("[[LIST]]", "[{},[]]"), in_request("[[", ",[]]]")].concat()
+        }
         "eth_callBundle" => single_template(r#"[{"txs":[LIST]}]"#, r#""""#),
         "eth_feeHistory" => single_template(r#"["0x1","latest",[LIST]]"#, "0"),
         "eth_getProof" => single_template(r#"["ALICE",[LIST]]"#, r#""""#),
@@ -196,12 +198,17 @@ fn log_filter_takes_the_last_value_of_a_repeated_key() {
 }
 
 #[test]
-fn traced_calls_are_limited_only_by_the_size_of_their_results() {
+fn traced_calls_are_refused_only_in_numbers_that_cannot_finish() {
     let home = tempfile::tempdir().unwrap();
     let node = RunningNode::start(home.path(), "dev --datadir data");
     let calls = |call: &str, count| format!("[[{}]]", vec![call; count].join(","));
     let too_many = calls(r#"[{},["trace","stateDiff"]]"#, 102_000);
     assert!(is_list_limit_error(&call_error_message(&node, "trace_callMany", &too_many)));
+    let empty_calls = calls("[{},[]]", 250_000);
+    assert_eq!(
+        call_error_message(&node, "trace_callMany", &empty_calls),
+        "too many calls: 250000 > 100000"
+    );
     // The first call fails, which shows that the list is admitted.
     let admitted = calls(r#"[{"gas":"0x1"},[]]"#, 30_000);
     assert!(

@@ -19,8 +19,9 @@ use crate::{
         },
         method_metadata::{
             BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MINED_TX_READ,
-            block_read_at_param, read_with_block_param, state_read_at_param,
+            RpcMethodProperties, block_read_at_param, read_with_block_param, state_read_at_param,
         },
+        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
         params::{LazyParamList, decode_transaction},
         registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
         transaction_args::TransactionArgs,
@@ -39,7 +40,8 @@ use alloy_rpc_types_trace::{
     },
 };
 use blockraft_primitives::{
-    ChainSpec, SealedBlock, Transaction, limits::RPC_TRACE_FILTER_COUNT_MAX,
+    ChainSpec, SealedBlock, Transaction,
+    limits::{RPC_TRACE_FILTER_COUNT_MAX, RPC_TRACED_CALL_COUNT_MAX},
 };
 use revm::{DatabaseCommit, context::TxEnv, state::EvmState};
 use revm_inspectors::tracing::{TracingInspector, TracingInspectorConfig};
@@ -47,6 +49,18 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 type TraceTypeSet = HashSet<TraceType>;
+
+/// The limit on the calls of one `trace_callMany`. It is about as many as run within the timeout.
+const TRACED_CALL_LIMIT: ParamListLimit = ParamListLimit {
+    item_name: "calls",
+    count_max: RPC_TRACED_CALL_COUNT_MAX,
+    path: &[JsonPathStep::Index(0)],
+    scope: JsonArrayLimitScope::AllLists,
+    error: |count| {
+        let text = format!("too many calls: {count} > {RPC_TRACED_CALL_COUNT_MAX}");
+        RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text)
+    },
+};
 
 pub(super) fn register(module: &mut MethodRegistry) {
     let range = read_with_block_param(
@@ -91,7 +105,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
         RpcMethodThreadPolicy::EvmCall,
         "trace_callMany",
-        state_read_at_param(1),
+        RpcMethodProperties { param_list_limits: &[TRACED_CALL_LIMIT], ..state_read_at_param(1) },
         trace_call_many,
     );
     module.add_cancellable(
@@ -253,23 +267,13 @@ pub(crate) fn trace_call(
     Ok(trace_with_parity_tracer(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
 }
 
-/// Traces calls in sequence, each on the state left by the previous ones. Only the size of the
-/// response limits their number.
+/// Traces calls in sequence, each on the state left by the previous ones.
 fn trace_call_many(
     api: &RpcApi,
     (calls, block): (LazyParamList<(TransactionArgs, TraceTypeSet)>, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<Box<RawValue>>> {
     let bytes_max = api.rules.response_bytes_max as usize;
-    let mut bytes_min = 0;
-    calls.try_for_each(|call| {
-        bytes_min += trace_result_bytes_min(&call.1);
-        if bytes_min > bytes_max {
-            let text = format!("too many calls: their results take more than {bytes_max} bytes");
-            return Err(RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text));
-        }
-        Ok(())
-    })?;
     let mut simulation =
         CallSimulation::at_block(api, block.unwrap_or_default(), (None, None), cancel)?;
     let mut traces = Vec::new();
@@ -293,17 +297,6 @@ fn trace_call_many(
         Ok(())
     })?;
     Ok(traces)
-}
-
-/// Returns a lower bound on the size of the JSON of one call's results.
-fn trace_result_bytes_min(types: &TraceTypeSet) -> usize {
-    const EMPTY_RESULT_BYTES: usize =
-        r#"{"output":"0x","stateDiff":null,"trace":[],"vmTrace":null}"#.len();
-    /// The minimum JSON size of one trace type's result. A frame names its sender, gas, value and
-    /// input, and a state diff the nonce of the sender.
-    const TRACE_TYPE_BYTES_MIN: usize = 100;
-    EMPTY_RESULT_BYTES
-        + TRACE_TYPE_BYTES_MIN * types.iter().filter(|kind| **kind != TraceType::VmTrace).count()
 }
 
 /// Traces a signed transaction without submitting it.
