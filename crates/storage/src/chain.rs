@@ -9,6 +9,7 @@ mod base_values;
 mod block_chunks;
 mod block_index;
 pub(crate) mod block_location_catalog;
+pub(crate) mod block_logs;
 pub(crate) mod block_record;
 pub(crate) mod block_search;
 pub(crate) mod block_search_order;

@@ -40,13 +40,12 @@ mod store;
 mod tables;
 mod types;
 
+pub use chain::block_logs::{EventLogMatcher, IncludedLog, MatchingBlockLogs};
 pub use chain::block_record::EncodedBlockRecord;
 pub use chain::block_search::MatchingBlockIterator;
 pub use chain::block_search_order::BlockSearchOrder;
 pub use chain::maintenance::SegmentSealPolicy;
-pub use chain::partial_block_read::{
-    EventLogMatcher, IncludedTransaction, PartialBlock, TransactionSelector,
-};
+pub use chain::partial_block_read::{IncludedTransaction, PartialBlock, TransactionSelector};
 pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
 pub use chain::size_bounded_cache::BoundedCache;
 pub use damage::DataCorruptionReport;

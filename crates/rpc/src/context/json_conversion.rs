@@ -1,5 +1,9 @@
 //! Converts blocks, transactions and receipts to the JSON that geth returns.
 
+mod log_list;
+
+pub(crate) use log_list::RpcLogList;
+
 use alloy_consensus::{
     Header, Receipt, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _,
 };
@@ -161,7 +165,7 @@ pub(crate) fn to_rpc_receipts(spec: &ChainSpec, block: &SealedBlock) -> Vec<Tran
 }
 
 /// Converts a transaction's logs to their RPC form, in order, given its block's header.
-pub(crate) fn to_rpc_logs(
+fn to_rpc_logs(
     header: &Sealed<Header>,
     included: IncludedTransaction,
 ) -> impl Iterator<Item = Log> {
@@ -189,7 +193,8 @@ pub(crate) fn to_rpc_log(
     )
 }
 
-fn to_rpc_log_with_header(
+/// Converts a log to its RPC form, given its block's header and its transaction's hash.
+pub(crate) fn to_rpc_log_with_header(
     header: &Sealed<Header>,
     tx_index: usize,
     tx_hash: B256,

@@ -39,6 +39,8 @@ pub(crate) enum ReadCostClass {
     General,
     /// A search with few results, while the pool of general reads is busy.
     SmallSearch,
+    /// A search of about the cost of one receipt, while the pool of general reads is busy.
+    QuickSearch,
     /// A read of a whole block or the whole mempool, whose encoding cannot yield.
     Bulk,
 }
@@ -52,7 +54,7 @@ pub(crate) struct RpcWorkers {
     /// threads, so that reads that wait for the disk cannot occupy all of them.
     inline_read_permits: Arc<Semaphore>,
     /// One pool for each [`ReadCostClass`].
-    read_pools: [Arc<WorkerPool>; 5],
+    read_pools: [Arc<WorkerPool>; 6],
     call_pool: Arc<WorkerPool>,
     /// Limits the calls that may run as long as a trace, so that others can always start.
     trace_permits: Arc<TrackedSemaphore>,

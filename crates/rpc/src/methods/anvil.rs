@@ -24,7 +24,7 @@ use crate::{
         development::{
             AnvilMiningInterval, mine_at_intervals, node_info, reset_chain, set_rpc_url,
         },
-        eth::logs::{LogFilter, is_small_log_search},
+        eth::logs::{LogFilter, is_log_search_within},
         method_metadata::{LOCAL_READ, TEST_COMMAND},
         params::{FreeFormParam, IgnoredParam},
         registry::{
@@ -87,7 +87,7 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
         gas_estimation::estimate_gas,
     );
     module.add_cancellable(
-        RpcMethodThreadPolicy::Search(is_small_log_search),
+        RpcMethodThreadPolicy::Search(is_log_search_within),
         "eth_getLogs",
         Replacement,
         |api, (filter,): (LogFilter,), cancel| {

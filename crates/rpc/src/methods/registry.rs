@@ -57,10 +57,10 @@ pub(crate) enum RpcMethodThreadPolicy {
     Read,
     /// Runs once on a read worker. For reads of many blocks, which check their [`CancelToken`].
     Scan,
-    /// Runs like [`Self::Scan`]. While the read workers are busy, a call for which the predicate
-    /// holds runs on a worker for small searches. The predicate runs there too, so its cost must be
-    /// bounded.
-    Search(fn(&RpcApi, &Params<'_>, &CancelToken) -> bool),
+    /// Runs like [`Self::Scan`]. While the read workers are busy, a call runs in the first of
+    /// [`SEARCH_TIERS`] whose limits the predicate confirms. The predicate runs there too, so it
+    /// must cost no more than a search within those limits.
+    Search(fn(&RpcApi, &Params<'_>, SearchLimits) -> bool),
     /// Runs on a call worker, within the time limit of `eth_call`. For the EVM and the trie.
     EvmCall,
     /// Runs like [`Self::EvmCall`], for methods that obey `timeout`. Fewer of them are started at
@@ -72,6 +72,28 @@ impl RpcMethodThreadPolicy {
     /// The run mode of a read of a whole block or the mempool that always runs on a worker thread.
     pub(crate) const LONG_BULK_READ: Self = Self::BulkRead(|_, _| false);
 }
+
+/// The size up to which a search may run on the workers of one of [`SEARCH_TIERS`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SearchLimits {
+    pub(crate) param_bytes_max: usize,
+    /// The maximum number of blocks that the index selects.
+    pub(crate) block_count_max: usize,
+    pub(crate) result_count_max: usize,
+}
+
+/// The worker pools for searches that bypass the general reads, cheapest first. With the first, a
+/// typical poll does not wait behind hundreds of searches of a millisecond each.
+const SEARCH_TIERS: [(ReadCostClass, SearchLimits); 2] = [
+    (
+        ReadCostClass::QuickSearch,
+        SearchLimits { param_bytes_max: 2048, block_count_max: 2, result_count_max: 50 },
+    ),
+    (
+        ReadCostClass::SmallSearch,
+        SearchLimits { param_bytes_max: usize::MAX, block_count_max: 64, result_count_max: 999 },
+    ),
+];
 
 /// The name of a method, or an array of its name and aliases.
 pub(crate) trait RpcMethodNames {
@@ -480,18 +502,23 @@ impl BoundSyncMethod {
         is_short: bool,
     ) -> RpcResult<MethodResponse> {
         let workers = &self.api.workers;
-        if let RpcMethodThreadPolicy::Search(is_small) = self.run_mode
+        if let RpcMethodThreadPolicy::Search(is_within) = self.run_mode
             && workers.is_busy(ReadCostClass::General)
         {
-            let method = self.clone();
-            let params = params.clone();
-            let responder = responder.clone();
-            let search = workers.run_read_in_class(ReadCostClass::SmallSearch, move |cancel| {
-                let is_small = is_small(&method.api, &params, cancel);
-                Ok(is_small.then(|| method.handle(&params, cancel, &responder)))
-            });
-            if let Some(response) = Box::pin(cancel_if_abandoned(workers, search)).await? {
-                return Ok(response);
+            for (class, limits) in SEARCH_TIERS {
+                if params.len_bytes() > limits.param_bytes_max {
+                    continue;
+                }
+                let method = self.clone();
+                let params = params.clone();
+                let responder = responder.clone();
+                let search = workers.run_read_in_class(class, move |cancel| {
+                    let is_within = is_within(&method.api, &params, limits);
+                    Ok(is_within.then(|| method.handle(&params, cancel, &responder)))
+                });
+                if let Some(response) = Box::pin(cancel_if_abandoned(workers, search)).await? {
+                    return Ok(response);
+                }
             }
         }
         let method = self.clone();

@@ -1,15 +1,13 @@
 //! Reads selected transactions of a block with their receipts, and decodes no others.
 
 use super::{
-    block_chunks::{
-        BlockSliceDirectory, SlicedBlock, TxLookupFingerprint, malformed_block_error, tag_of_key,
-    },
+    block_chunks::{BlockSliceDirectory, SlicedBlock, malformed_block_error},
     block_record::{self, StoredBlockPart},
     blocks::{BlockLocation, BlockStore, none_if_pruned},
     index_keys,
-    zero_copy_rlp::{RlpItems, RlpReceiptView, RlpTransactionView, parse_log},
+    zero_copy_rlp::{RlpItems, RlpReceiptView, RlpTransactionView},
 };
-use crate::{EventLogQuery, StorageError, TransactionLocation};
+use crate::{StorageError, TransactionLocation};
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
@@ -55,35 +53,6 @@ pub enum TransactionSelector<'a> {
     Nonce(Address, u64),
     /// The transaction with a hash.
     Hash(&'a B256),
-    /// The transactions with a matching log.
-    Logs(&'a EventLogMatcher),
-}
-
-/// The addresses and topics of a [`EventLogQuery`], prepared for matching in many blocks.
-#[derive(Debug)]
-pub struct EventLogMatcher {
-    /// The log filter, with its addresses and topics sorted.
-    query: EventLogQuery,
-    tags: Vec<Vec<TxLookupFingerprint>>,
-}
-
-impl EventLogMatcher {
-    /// Prepares a log filter for matching. Its block range is ignored.
-    pub fn new(mut query: EventLogQuery) -> Self {
-        query.addresses.sort_unstable();
-        query.topics.iter_mut().for_each(|topics| topics.sort_unstable());
-        let constraints = index_keys::log_constraints(&query).into_iter();
-        let tags = constraints.map(|keys| keys.into_iter().map(tag_of_key).collect()).collect();
-        Self { query, tags }
-    }
-
-    fn matches(&self, address: Address, mut topics: impl Iterator<Item = B256>) -> bool {
-        fn allows<T: Ord>(list: &[T], value: Option<T>) -> bool {
-            list.is_empty() || value.is_some_and(|value| list.binary_search(&value).is_ok())
-        }
-        allows(&self.query.addresses, Some(address))
-            && self.query.topics.iter().all(|list| allows(list, topics.next()))
-    }
 }
 
 impl IncludedTransaction {
@@ -113,9 +82,6 @@ impl PartialBlock {
                     tx.signer() == sender && (transactions.is_empty() || tx.nonce() == nonce)
                 }
                 TransactionSelector::Hash(hash) => block.transactions[index].tx_hash() == hash,
-                TransactionSelector::Logs(matcher) => logs
-                    .iter()
-                    .any(|log| matcher.matches(log.address, log.topics().iter().copied())),
             };
             if is_selected {
                 transactions.push(IncludedTransaction::from_block(block, index, log_count));
@@ -150,6 +116,18 @@ impl BlockStore {
         number: u64,
         selector: TransactionSelector<'_>,
     ) -> Result<Option<PartialBlock>, StorageError> {
+        self.read_sliced(number, |header, outline, read_slice| {
+            build_excerpt(header, outline, selector, read_slice)
+        })
+    }
+
+    /// Calls `read` with a block's header, its outline and a reader of its slices. A block that is
+    /// stored whole is divided in memory first.
+    pub(super) fn read_sliced<T>(
+        &self,
+        number: u64,
+        read: impl Fn(Sealed<Header>, &BlockSliceDirectory, &SliceReader<'_>) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
         let unwind_count = self.unwind_count.load(Ordering::Acquire);
         self.read_block_with(number, |tx, location| {
             let value = |part| self.read_part(tx, &self.segments, location, number, part);
@@ -157,7 +135,7 @@ impl BlockStore {
             if let BlockLocation::Segment(id, _) = location
                 && let Some(stored) = self.segments.read_outline(id, number)?
             {
-                build_excerpt(header, &stored.outline, selector, &|slice_index| {
+                read(header, &stored.outline, &|slice_index| {
                     self.segments.read_slice(id, &stored, slice_index)
                 })
             } else {
@@ -168,13 +146,14 @@ impl BlockStore {
                     let bytes = (body.len() + receipts.len()) * 11 / 10 + size_of::<SlicedBlock>();
                     SlicedBlock::new(number, &body, &receipts).map(|block| (block, bytes))
                 })?;
-                build_excerpt(header, &block.outline, selector, &|slice_index| {
-                    Ok(block.slices[slice_index].clone())
-                })
+                read(header, &block.outline, &|slice_index| Ok(block.slices[slice_index].clone()))
             }
         })
     }
 }
+
+/// Returns the slice of a stored block that has this index in its outline.
+pub(super) type SliceReader<'a> = dyn Fn(usize) -> Result<Bytes, StorageError> + 'a;
 
 /// Decodes the selected transactions of a block, reading only the slices (groups of consecutive
 /// transactions) that may hold them.
@@ -182,7 +161,7 @@ fn build_excerpt(
     header: Sealed<Header>,
     outline: &BlockSliceDirectory,
     selector: TransactionSelector<'_>,
-    read_slice: &dyn Fn(usize) -> Result<Bytes, StorageError>,
+    read_slice: &SliceReader<'_>,
 ) -> Result<PartialBlock, StorageError> {
     let mut selected = Vec::new();
     let mut scan = |slice_index: usize, is_selected: &TransactionPredicate<'_>| {
@@ -193,7 +172,7 @@ fn build_excerpt(
     let mut scan_indices = |indices: &Range<usize>| {
         outline
             .slices_containing(indices)
-            .try_for_each(|slice_index| scan(slice_index, &|index, _, _| indices.contains(&index)))
+            .try_for_each(|slice_index| scan(slice_index, &|index, _| indices.contains(&index)))
     };
     let mut slice_indices = 0..outline.slices.len();
     match selector {
@@ -211,18 +190,8 @@ fn build_excerpt(
                 tx.sender == sender && (is_first.take() || tx.nonce() == Some(nonce))
             };
             slice_indices.try_for_each(|slice_index| {
-                scan(slice_index, &|_, tx, _| RlpTransactionView::parse(tx).is_some_and(is_wanted))
+                scan(slice_index, &|_, tx| RlpTransactionView::parse(tx).is_some_and(is_wanted))
             })?;
-        }
-        TransactionSelector::Logs(matcher) => {
-            for slice_index in slice_indices
-                .filter(|slice_index| outline.slices[*slice_index].may_match(&matcher.tags))
-            {
-                scan(slice_index, &|_, _, logs| {
-                    logs.filter_map(parse_log)
-                        .any(|(address, topics)| matcher.matches(address, topics))
-                })?;
-            }
         }
     }
     Ok(PartialBlock {
@@ -232,8 +201,8 @@ fn build_excerpt(
     })
 }
 
-/// Selects a transaction by its index, its stored bytes and its stored logs.
-type TransactionPredicate<'a> = dyn Fn(usize, &[u8], RlpItems<'_>) -> bool + 'a;
+/// Selects a transaction by its index and its stored bytes.
+type TransactionPredicate<'a> = dyn Fn(usize, &[u8]) -> bool + 'a;
 
 /// Decodes the selected transactions in one slice (a group of consecutive transactions) of a stored
 /// block; `None` if it is malformed.
@@ -252,7 +221,7 @@ fn scan_slice(
         (info.first_index..).zip(RlpItems(transactions).zip(RlpItems(receipts)))
     {
         let RlpReceiptView { cumulative_gas_used, logs } = RlpReceiptView::parse(receipt)?;
-        if is_selected(index, tx, logs.clone()) {
+        if is_selected(index, tx) {
             selected.push(IncludedTransaction {
                 index,
                 first_log_index,

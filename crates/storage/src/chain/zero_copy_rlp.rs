@@ -88,8 +88,13 @@ impl<'a> RlpReceiptView<'a> {
     }
 }
 
+/// Returns the data of a stored log.
+pub(super) fn parse_log_data(item: &[u8]) -> Option<&[u8]> {
+    rlp_payload(RlpItems(rlp_payload(item)?).nth(2)?)
+}
+
 /// Returns the address and the topics of a stored log.
-pub(super) fn parse_log(item: &[u8]) -> Option<(Address, impl Iterator<Item = B256>)> {
+pub(super) fn parse_log(item: &[u8]) -> Option<(Address, impl Iterator<Item = B256> + Clone)> {
     let mut fields = rlp_payload(item)?;
     let address = Address::decode(&mut fields).ok()?;
     let (topics, _) = rlp_payload(fields)?.as_chunks::<33>();

@@ -8,8 +8,9 @@ use super::{
 };
 use crate::{
     BlockRecordFetcher, BlockScrubCursor, BlockSearchOrder, DataCorruptionReport,
-    EncodedBlockRecord, EventLogQuery, MaintenanceStore, MatchingBlockIterator, PartialBlock,
-    SegmentSealPolicy, StorageError, TransactionSelector, chain::block_search::BlockSearchCriteria,
+    EncodedBlockRecord, EventLogMatcher, EventLogQuery, MaintenanceStore, MatchingBlockIterator,
+    MatchingBlockLogs, PartialBlock, SegmentSealPolicy, StorageError, TransactionSelector,
+    chain::block_search::BlockSearchCriteria,
 };
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::SealedBlock;
@@ -58,6 +59,40 @@ impl Store {
         match recent {
             Some(block) => Ok(Some(PartialBlock::from_block(&block, selector))),
             None => database.chain.blocks.excerpt(number, selector),
+        }
+    }
+
+    /// Returns the header and the matching logs of a block; `None` above the head.
+    ///
+    /// # Errors
+    /// [`StorageError::BlockPruned`] below [`Self::first_available_block`].
+    pub fn matching_logs(
+        &self,
+        number: u64,
+        matcher: &EventLogMatcher,
+    ) -> Result<Option<MatchingBlockLogs>, StorageError> {
+        let database = self.database();
+        database.ensure_block_retained(number)?;
+        let recent = database.recent_blocks.read().block(number).cloned();
+        match recent {
+            Some(block) => Ok(Some(matcher.logs_in_block(&block))),
+            None => database.chain.blocks.matching_logs(number, matcher),
+        }
+    }
+
+    /// Counts the matching logs of a block up to `count_max`, to estimate the cost of a search. It
+    /// decodes and hashes nothing, and may not notice a damaged block.
+    pub fn count_matching_logs(
+        &self,
+        number: u64,
+        matcher: &EventLogMatcher,
+        count_max: usize,
+    ) -> Result<usize, StorageError> {
+        let database = self.database();
+        let recent = database.recent_blocks.read().block(number).cloned();
+        match recent {
+            Some(block) => Ok(matcher.matches_in_block(&block).take(count_max).count()),
+            None => database.chain.blocks.count_matching_logs(number, matcher, count_max),
         }
     }
 

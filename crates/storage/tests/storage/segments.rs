@@ -2,11 +2,12 @@
 
 use crate::common::{ModelChain, addresses, options, passes_in_own_process, topics};
 use alloy_consensus::Transaction as _;
+use alloy_primitives::Log;
 use blockraft_primitives::SealedBlock;
 use blockraft_storage::{
     BlockScrubCursor, BlockSearchOrder, DataCorruptionReport, EncodedBlockRecord, EventLogMatcher,
-    EventLogQuery, IncludedTransaction, SegmentSealPolicy, StateMachineUpdate, StorageError, Store,
-    StoreOptions, TransactionSelector, compact_datadir,
+    EventLogQuery, IncludedLog, IncludedTransaction, SegmentSealPolicy, StateMachineUpdate,
+    StorageError, Store, StoreOptions, TransactionSelector, compact_datadir,
 };
 use rand::Rng;
 use std::{
@@ -127,12 +128,36 @@ fn check_excerpts(store: &Store, block: &SealedBlock) -> Result<(), StorageError
             ..EventLogQuery::default()
         };
         query.topics[position].push(topic);
-        check(TransactionSelector::Logs(&EventLogMatcher::new(query.clone())), &|at| {
-            block.receipts[*at].logs.iter().any(|log| {
-                log.topics().get(position) == Some(&topic)
-                    && (position == 0 || query.addresses.contains(&log.address))
-            })
+        check_logs(store, block, query.clone(), &|log| {
+            log.topics().get(position) == Some(&topic)
+                && (position == 0 || query.addresses.contains(&log.address))
         })?;
+    }
+    check_logs(store, block, EventLogQuery::default(), &|_| true)
+}
+
+/// Asserts that a query finds and counts those logs of the model's block that `is_match` selects.
+fn check_logs(
+    store: &Store,
+    block: &SealedBlock,
+    query: EventLogQuery,
+    is_match: &dyn Fn(&Log) -> bool,
+) -> Result<(), StorageError> {
+    let mut logs = Vec::new();
+    for (tx_index, receipt) in block.receipts.iter().enumerate() {
+        let tx_hash = *block.transactions[tx_index].tx_hash();
+        for (log_index, log) in (block.first_log_index(tx_index)..).zip(&receipt.logs) {
+            if is_match(log) {
+                logs.push(IncludedLog { tx_index, tx_hash, log_index, log: log.clone() });
+            }
+        }
+    }
+    let matcher = EventLogMatcher::new(query);
+    let found = store.matching_logs(block.number(), &matcher)?.unwrap();
+    assert_eq!((&found.header, &found.logs), (&block.header, &logs));
+    for count_max in [0, 2, usize::MAX] {
+        let count = store.count_matching_logs(block.number(), &matcher, count_max)?;
+        assert_eq!(count, logs.len().min(count_max));
     }
     Ok(())
 }

@@ -35,8 +35,8 @@ async fn call_is_cancelled_when_its_caller_is_dropped() {
 async fn read_is_not_blocked_by_the_workers_of_costlier_classes() {
     let workers = RpcWorkers::new(Handle::current(), 1, 1);
     let mut busy = vec![workers.call_pool.thread_permits.acquire().await];
-    use ReadCostClass::{Bulk, General, Lookup, SingleTransaction, SmallSearch};
-    for class in [Bulk, General, SmallSearch, SingleTransaction, Lookup] {
+    use ReadCostClass::{Bulk, General, Lookup, QuickSearch, SingleTransaction, SmallSearch};
+    for class in [Bulk, General, SmallSearch, QuickSearch, SingleTransaction, Lookup] {
         assert!(!workers.is_busy(class));
         assert_eq!(workers.run_read_in_class(class, |_| Ok(7)).await.ok(), Some(7));
         busy.push(workers.read_pools[class as usize].thread_permits.acquire().await);

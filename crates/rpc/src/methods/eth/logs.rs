@@ -4,7 +4,7 @@
 use crate::{
     context::{
         head_event::{EventLogPosition, LogFilterValues},
-        json_conversion,
+        json_conversion::{self, RpcLogList},
         shared_state::RpcApi,
         workers::{CancelToken, read_timeout_error},
     },
@@ -15,7 +15,7 @@ use crate::{
             RpcMethodProperties, read_with_block_param,
         },
         params,
-        registry::{MethodRegistry, RpcMethodThreadPolicy},
+        registry::{MethodRegistry, RpcMethodThreadPolicy, SearchLimits},
     },
 };
 use alloy_eips::BlockNumberOrTag;
@@ -28,7 +28,7 @@ use blockraft_primitives::{
         RPC_RESPONSE_BYTES_MAX,
     },
 };
-use blockraft_storage::{EventLogMatcher, EventLogQuery, PartialBlock, TransactionSelector};
+use blockraft_storage::{EventLogMatcher, EventLogQuery, IncludedLog, MatchingBlockLogs};
 use jsonrpsee::types::Params;
 use serde::{
     Deserialize, Deserializer,
@@ -44,9 +44,6 @@ const LOG_JSON_BYTES_MIN: usize = 400;
 /// The number of results from which a log search yields its thread before encoding them, because
 /// encoding takes milliseconds and cannot yield.
 const YIELDING_LOG_COUNT_MIN: usize = 1000;
-/// Maximum number of blocks that a log search may read and still run in the worker pool for small
-/// searches.
-const SMALL_SEARCH_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let range = read_with_block_param(
@@ -56,16 +53,20 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     let declaration =
         RpcMethodProperties { response_limit: ResponseSizeLimit::WholeBlock, ..range };
     module.add_cancellable(
-        RpcMethodThreadPolicy::Search(is_small_log_search),
+        RpcMethodThreadPolicy::Search(is_log_search_within),
         "eth_getLogs",
         declaration,
         |api, (filter,): (LogFilter,), cancel| api.get_logs(&filter.validated()?, cancel),
     );
 }
 
-/// Returns whether a log search reads few blocks and finds few logs. A call that will fail is small
-/// too.
-pub(crate) fn is_small_log_search(api: &RpcApi, params: &Params<'_>, cancel: &CancelToken) -> bool {
+/// Returns whether a log search reads no more blocks and finds no more logs than `limits` allow,
+/// as a call that will fail does. It builds no log.
+pub(crate) fn is_log_search_within(
+    api: &RpcApi,
+    params: &Params<'_>,
+    limits: SearchLimits,
+) -> bool {
     let check = || -> RpcResult<bool> {
         let (filter,): (LogFilter,) = params::parse_with_server_rules(api, params)?;
         let head = api.store.head_number();
@@ -83,16 +84,22 @@ pub(crate) fn is_small_log_search(api: &RpcApi, params: &Params<'_>, cancel: &Ca
         if from > to {
             return Ok(true);
         }
-        let mut candidates = api.store.blocks_with_logs(&filter.index_query(from, to))?;
-        if candidates.nth(SMALL_SEARCH_BLOCK_COUNT_MAX).is_some() {
+
+        let query = filter.index_query(from, to);
+        let candidates = api.store.blocks_with_logs(&query)?.take(limits.block_count_max + 1);
+        let candidates = candidates.collect::<Result<Vec<u64>, _>>()?;
+        if candidates.len() > limits.block_count_max {
             return Ok(false);
         }
-        let mut count = 0;
-        for found in api.logs_by_block(&filter, from, to, cancel)? {
-            count += found?.1.len();
-            if count >= YIELDING_LOG_COUNT_MIN {
+
+        let matcher = EventLogMatcher::new(query);
+        let mut count_left = limits.result_count_max;
+        for number in candidates {
+            let count = api.store.count_matching_logs(number, &matcher, count_left + 1)?;
+            if count > count_left {
                 return Ok(false);
             }
+            count_left -= count;
         }
         Ok(true)
     };
@@ -191,13 +198,17 @@ impl LogFilter {
             && self.filter.matches_topics(log.topics())
     }
 
-    fn matching_logs_in_excerpt(
-        &self,
-        PartialBlock { header, transactions, .. }: PartialBlock,
-    ) -> Vec<Log> {
-        let logs =
-            transactions.into_iter().flat_map(|tx| json_conversion::to_rpc_logs(&header, tx));
-        logs.filter(|log| self.matches(&log.inner)).collect()
+    /// Converts the logs that the store has found, which ignores empty topic positions.
+    fn to_rpc_logs(&self, MatchingBlockLogs { header, logs }: MatchingBlockLogs) -> Vec<Log> {
+        let mut converted = Vec::with_capacity(logs.len());
+        for IncludedLog { tx_index, tx_hash, log_index, log } in logs {
+            if log.topics().len() >= self.topic_count {
+                converted.push(json_conversion::to_rpc_log_with_header(
+                    &header, tx_index, tx_hash, log_index, log,
+                ));
+            }
+        }
+        converted
     }
 
     /// Returns the query for the log index, sorted so that equal filters give equal queries.
@@ -215,12 +226,16 @@ impl LogFilter {
 
 impl RpcApi {
     /// Returns the logs that match a filter, in chain order.
-    pub(crate) fn get_logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
+    pub(crate) fn get_logs(
+        &self,
+        filter: &LogFilter,
+        cancel: &CancelToken,
+    ) -> RpcResult<RpcLogList> {
         let logs = self.find_logs(filter, cancel)?;
         if logs.len() >= YIELDING_LOG_COUNT_MIN {
             cancel.yield_now();
         }
-        Ok(logs)
+        Ok(RpcLogList(logs))
     }
 
     fn find_logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
@@ -229,11 +244,9 @@ impl RpcApi {
                 let unknown = || RpcError::server("unknown block");
                 let number = self.store.block_number_by_hash(&hash)?.ok_or_else(unknown)?;
                 let matcher = EventLogMatcher::new(filter.index_query(number, number));
-                let excerpt =
-                    self.store.partial_block(number, TransactionSelector::Logs(&matcher))?;
-                Ok(filter.matching_logs_in_excerpt(
-                    excerpt.filter(|it| it.header.hash() == hash).ok_or_else(unknown)?,
-                ))
+                let found = self.store.matching_logs(number, &matcher)?;
+                let found = found.filter(|it| it.header.hash() == hash).ok_or_else(unknown)?;
+                Ok(filter.to_rpc_logs(found))
             }
             FilterBlockOption::Range { from_block, to_block } => {
                 let head = self.store.head_number();
@@ -261,6 +274,11 @@ impl RpcApi {
         to: u64,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
+        // The filter of a fork may begin below its first block.
+        let from = from.max(self.store.genesis().header.number);
+        if from > to {
+            return Ok(Vec::new());
+        }
         // With an address or a topic, the index makes the cost depend on the results and not on the
         // range.
         if filter.filter.address.is_empty() && !filter.filter.has_topics() {
@@ -337,11 +355,8 @@ impl RpcApi {
                 return Err(read_timeout_error());
             }
             let number = number?;
-            let excerpt = self.store.partial_block(number, TransactionSelector::Logs(&matcher))?;
-            Ok((
-                number,
-                excerpt.map_or_else(Vec::new, |excerpt| filter.matching_logs_in_excerpt(excerpt)),
-            ))
+            let found = self.store.matching_logs(number, &matcher)?;
+            Ok((number, found.map_or_else(Vec::new, |found| filter.to_rpc_logs(found))))
         }))
     }
 
