@@ -242,6 +242,11 @@ pub struct DevelopmentChainState {
 }
 
 impl DevelopmentChainState {
+    /// Estimates the memory of the account edits that the last command added to `previous`.
+    pub(crate) fn edit_bytes_added_since(&self, previous: &Self) -> usize {
+        self.edits.bytes_added_since(&previous.edits)
+    }
+
     /// Returns a development chain's state before any development RPC method is called. The clock
     /// of a fork continues from the forked block's time.
     pub fn from_genesis(genesis: &ClusterGenesis) -> Self {

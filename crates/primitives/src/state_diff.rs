@@ -50,6 +50,12 @@ pub enum AccountChange {
 }
 
 impl StateDiff {
+    /// Estimates the memory of the diff, and of an index over its keys, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        const BYTES_PER_KEY: usize = 256;
+        self.key_count() * BYTES_PER_KEY + self.codes.iter().map(|code| code.len()).sum::<usize>()
+    }
+
     /// Returns whether the diff changes no account.
     pub fn is_empty(&self) -> bool {
         self.accounts.is_empty()

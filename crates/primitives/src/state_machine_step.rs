@@ -2,9 +2,9 @@
 
 use crate::{
     AppliedLogPosition, CommittedBlock, DevelopmentChainState, StoredClusterSettings,
-    StoredPoolChange,
+    StoredPoolChange, block_body_memory_bytes,
 };
-use std::sync::Arc;
+use std::{slice, sync::Arc};
 
 /// One step of the replicated state machine: the effects of one or more log entries.
 #[derive(Clone, Debug)]
@@ -32,5 +32,25 @@ impl StateMachineUpdate {
             settings: None,
             dev_chain_state: None,
         }
+    }
+
+    /// Estimates the memory that this step occupies until it is persisted, in bytes. `previous` is
+    /// the development state before it, with which it shares most account edits.
+    pub fn memory_bytes(&self, previous: &DevelopmentChainState) -> usize {
+        let mut bytes = size_of::<Self>() + size_of_val(&self.pool_changes[..]);
+        for change in &self.pool_changes {
+            if let StoredPoolChange::Put(record) = change {
+                bytes += block_body_memory_bytes(slice::from_ref(&record.transaction), &[]);
+                bytes += record.transaction.as_eip4844().map_or(0, |blob_tx| blob_tx.tx().size());
+            }
+        }
+        if let Some(CommittedBlock { block, diff, access_list }) = &self.block {
+            bytes += block_body_memory_bytes(&block.transactions, &block.receipts);
+            bytes += diff.memory_bytes() + access_list.as_ref().map_or(0, |list| list.len());
+        }
+        if let Some(state) = &self.dev_chain_state {
+            bytes += size_of::<DevelopmentChainState>() + state.edit_bytes_added_since(previous);
+        }
+        bytes
     }
 }

@@ -296,7 +296,8 @@ impl Store {
     pub fn apply(&self, step: StateMachineUpdate) {
         let settings = step.settings.clone();
         let development = step.dev_chain_state.clone();
-        self.database_with_log().apply(step);
+        let memory_bytes = step.memory_bytes(&self.development_state());
+        self.database_with_log().apply(step, memory_bytes);
         self.set_development_state(development);
         if let Some(record) = settings {
             let settings =

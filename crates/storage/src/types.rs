@@ -53,6 +53,8 @@ pub struct PersistBacklog {
     pub block_count: usize,
     /// The number of accounts and slots that the unpersisted blocks changed.
     pub key_count: usize,
+    /// The estimated memory of all unpersisted steps, with or without a block, in bytes.
+    pub memory_bytes: usize,
 }
 
 /// The result of [`crate::Store::persist`].

@@ -2,7 +2,9 @@
 //! shard.
 
 use crate::{clock::Stopwatch, error::NodeError};
-use blockraft_primitives::limits::{UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX};
+use blockraft_primitives::limits::{
+    UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
+};
 use blockraft_storage::{PersistBacklog, Store};
 use parking_lot::{Condvar, Mutex};
 use std::{
@@ -23,6 +25,10 @@ const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
 const TRIE_BYTES_PER_PENDING_KEY: usize = 5 << 10;
 /// Number of changed keys that may accumulate regardless of the memory limit.
 const BATCH_KEY_COUNT_MIN: usize = 50_000;
+/// The trie's memory limit divided by this is the limit on the memory of unpersisted changes.
+const BACKLOG_MEMORY_DIVISOR: usize = 2;
+/// The memory that unpersisted changes may use regardless of the trie's limit.
+const BACKLOG_BYTES_MIN: usize = 128 << 20;
 /// Number of persister rounds without a block after which pool changes are persisted anyway. Until
 /// then the next block would usually delete them again, and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -39,14 +45,43 @@ const SHARD_WRITER_COUNT_MAX: usize = 4;
 
 /// Writes applied blocks to disk in the background, and blocks the applying thread while the
 /// backlog is too large.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct PersistenceService {
+    trie_memory_bytes: usize,
+    pub(crate) backlog_limit: PersistBacklogLimit,
     requests: Mutex<PersistenceRequests>,
     /// Wakes the thread that writes applied blocks to disk.
     request_signal: Condvar,
     /// Wakes the threads that wait for the backlog of unpersisted blocks to shrink.
     persisted_signal: Condvar,
     is_disk_full: AtomicBool,
+}
+
+/// The limit on applied but unpersisted changes: in blocks, in keys, and in bytes of memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PersistBacklogLimit {
+    bytes_max: usize,
+}
+
+impl PersistBacklogLimit {
+    /// Derives the limit from that of the trie's memory.
+    pub(crate) fn new(trie_memory_bytes: usize) -> Self {
+        let bytes = trie_memory_bytes / BACKLOG_MEMORY_DIVISOR;
+        Self { bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX) }
+    }
+
+    /// Returns whether the backlog is small enough to apply another entry.
+    pub(crate) fn has_capacity(self, backlog: PersistBacklog) -> bool {
+        backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
+            && backlog.key_count < UNPERSISTED_STATE_KEY_COUNT_MAX
+            && backlog.memory_bytes < self.bytes_max
+    }
+
+    /// Returns whether a write should begin now, so that applying can continue while it runs.
+    pub(crate) fn is_half_full(self, backlog: PersistBacklog) -> bool {
+        backlog.block_count > UNPERSISTED_BLOCK_COUNT_MAX / 2
+            || backlog.memory_bytes > self.bytes_max / 2
+    }
 }
 
 /// Pending requests to the persister thread.
@@ -81,7 +116,7 @@ impl WriteBatchingPolicy {
     fn should_wait(
         &mut self,
         elapsed: Duration,
-        PersistBacklog { block_count, key_count }: PersistBacklog,
+        PersistBacklog { block_count, key_count, .. }: PersistBacklog,
     ) -> bool {
         let has_grown = block_count > std::mem::replace(&mut self.last_block_count, block_count);
         has_grown && elapsed < self.batch_duration && key_count < self.key_count_max
@@ -116,10 +151,22 @@ impl IdleWriteBackoff {
 }
 
 impl PersistenceService {
+    /// Creates the service of a node whose trie may use this much memory.
+    pub(crate) fn new(trie_memory_bytes: usize) -> Self {
+        Self {
+            trie_memory_bytes,
+            backlog_limit: PersistBacklogLimit::new(trie_memory_bytes),
+            requests: Mutex::default(),
+            request_signal: Condvar::new(),
+            persisted_signal: Condvar::new(),
+            is_disk_full: AtomicBool::new(false),
+        }
+    }
+
     /// Runs the persister until it is stopped, and then persists once more. It writes every half
     /// second (less often under load or while idle), or on request. A full disk pauses persisting,
     /// and with it applying, until there is free space.
-    pub(crate) fn run(&self, store: &Store, trie_memory_bytes: usize) -> Result<(), NodeError> {
+    pub(crate) fn run(&self, store: &Store) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX))
@@ -128,7 +175,7 @@ impl PersistenceService {
             .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
         let mut rounds = 0;
         let mut since_last_write = Stopwatch::start();
-        let mut batching = WriteBatchingPolicy::new(trie_memory_bytes);
+        let mut batching = WriteBatchingPolicy::new(self.trie_memory_bytes);
         let mut idle = IdleWriteBackoff::default();
         loop {
             let PersistenceRequests { persist_now, stop: stopping } =
@@ -147,7 +194,9 @@ impl PersistenceService {
                 continue;
             }
             since_last_write = Stopwatch::start();
-            let persists_all = stopping || rounds >= ROUNDS_WITHOUT_BLOCK_MAX;
+            let persists_all = stopping
+                || rounds >= ROUNDS_WITHOUT_BLOCK_MAX
+                || (backlog.block_count == 0 && self.backlog_limit.is_half_full(backlog));
             let persist = || if persists_all { store.persist() } else { store.persist_blocks() };
             match pool.install(persist) {
                 Ok(persisted) if persists_all || persisted.block_count > 0 => rounds = 0,
@@ -212,7 +261,7 @@ impl PersistenceService {
 
     /// Blocks while the backlog of applied but unpersisted changes exceeds its limit.
     pub(crate) fn wait_for_backlog_capacity(&self, store: &Store) {
-        while !has_backlog_capacity(store) {
+        while !self.backlog_limit.has_capacity(store.unpersisted_backlog()) {
             let mut state = self.requests.lock();
             if state.stop {
                 return;
@@ -222,13 +271,6 @@ impl PersistenceService {
             self.persisted_signal.wait_for(&mut state, PERSIST_INTERVAL);
         }
     }
-}
-
-/// Returns whether the backlog of unpersisted blocks is small enough to apply another entry.
-pub(crate) fn has_backlog_capacity(store: &Store) -> bool {
-    let backlog = store.unpersisted_backlog();
-    backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
-        && backlog.key_count < UNPERSISTED_STATE_KEY_COUNT_MAX
 }
 
 #[cfg(test)]
@@ -244,10 +286,24 @@ mod tests {
             let blocks = block_count.min(*round as usize);
             !batching.should_wait(
                 PERSIST_INTERVAL * *round,
-                PersistBacklog { block_count: blocks, key_count: blocks * keys },
+                PersistBacklog { block_count: blocks, key_count: blocks * keys, memory_bytes: 0 },
             )
         };
         (1..).find(&mut is_written).unwrap()
+    }
+
+    #[test]
+    fn backlog_is_limited_in_bytes_by_the_memory_of_the_trie() {
+        for (trie_bytes, expected) in
+            [(8 << 20, 128 << 20), (1 << 30, 512 << 20), (usize::MAX, UNPERSISTED_BYTES_MAX)]
+        {
+            let limit = PersistBacklogLimit::new(trie_bytes);
+            let backlog = |memory_bytes| PersistBacklog { memory_bytes, ..Default::default() };
+            assert!(limit.has_capacity(backlog(expected - 1)));
+            assert!(!limit.has_capacity(backlog(expected)));
+            assert!(!limit.is_half_full(backlog(expected / 2)));
+            assert!(limit.is_half_full(backlog(expected / 2 + 1)));
+        }
     }
 
     #[test]

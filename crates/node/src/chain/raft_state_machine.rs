@@ -7,7 +7,7 @@ pub(crate) use state_replacement::VerifiedReplacementState;
 use crate::{
     chain::{
         ReplicatedChain,
-        persister::{PersistenceService, has_backlog_capacity},
+        persister::PersistenceService,
         skipped_log_entries::{SkippedLogEntryTracker, is_pruned_error},
         state_transfer_donor::StateTransferDonorService,
     },
@@ -16,7 +16,7 @@ use crate::{
 use alloy_primitives::B64;
 use blockraft_primitives::{
     AppliedLogPosition, ClusterVersion, DevelopmentCommand, LogEntry, NodeId, is_dev_command_entry,
-    is_tx_admission_entry, limits::UNPERSISTED_BLOCK_COUNT_MAX,
+    is_tx_admission_entry,
 };
 use blockraft_raft::{
     CommittedEntry, CommittedEntryPayload, PeerHandlerError, RaftApplication, StateMachineError,
@@ -247,7 +247,7 @@ impl RaftApplication for ChainRaftApplication {
             entries.into_iter().map(|entry| self.apply_or_skip(entry)).collect();
         let responses =
             responses.map_err(|e| StateMachineError::new("apply a committed Raft log entry", e))?;
-        if self.chain.store.unpersisted_backlog().block_count > UNPERSISTED_BLOCK_COUNT_MAX / 2 {
+        if self.persistence.backlog_limit.is_half_full(self.chain.store.unpersisted_backlog()) {
             self.persistence.persist_soon();
         }
         Ok(responses)
@@ -257,7 +257,7 @@ impl RaftApplication for ChainRaftApplication {
         let bytes: Option<usize> = entries.iter().map(|entry| self.inline_entry_len(entry)).sum();
         bytes.is_some_and(|bytes| bytes <= INLINE_APPLY_BYTES_MAX)
             && self.skipped_entries.is_idle()
-            && has_backlog_capacity(&self.chain.store)
+            && self.persistence.backlog_limit.has_capacity(self.chain.store.unpersisted_backlog())
             && !self.chain.pool.is_locked()
     }
 

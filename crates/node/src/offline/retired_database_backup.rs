@@ -2,7 +2,7 @@
 
 use crate::{
     NodeError, PersistentForkOptions,
-    chain::{self, BlockBuilderOptions, ReplicatedChain, persister::has_backlog_capacity, trie},
+    chain::{self, BlockBuilderOptions, ReplicatedChain, persister::PersistBacklogLimit, trie},
     development::fork_base::ForkBaseTask,
 };
 use blockraft_primitives::{LogEntry, RaftLogPosition};
@@ -84,7 +84,9 @@ fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
     }
     let local = LocalBlockOptions { block_time_ms: None, fee_recipient: None };
     let options = BlockBuilderOptions { local, threads: None };
-    let (chain, _) = chain::open_chain(store.clone(), options, trie::default_trie_memory_bytes())?;
+    let trie_memory_bytes = trie::default_trie_memory_bytes();
+    let backlog_limit = PersistBacklogLimit::new(trie_memory_bytes);
+    let (chain, _) = chain::open_chain(store.clone(), options, trie_memory_bytes)?;
     chain.set_fork_backend(base);
     chain.restore_submitted_payloads()?;
     let committed = read_committed_index(&log)?;
@@ -104,7 +106,7 @@ fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
             }
             chain.apply_raft_entry(entry)?;
             index += 1;
-            while !has_backlog_capacity(store) {
+            while !backlog_limit.has_capacity(store.unpersisted_backlog()) {
                 store.persist()?;
             }
         }

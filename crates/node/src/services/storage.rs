@@ -157,15 +157,14 @@ pub(super) struct BlockPersistenceHandle {
 
 impl BlockPersistenceHandle {
     pub(super) fn start(config: &NodeServicesConfig, store: &Store) -> Result<Self, NodeError> {
-        let trie_memory_bytes = trie_memory_bytes(config);
-        let persistence = Arc::new(PersistenceService::default());
+        let persistence = Arc::new(PersistenceService::new(trie_memory_bytes(config)));
         let (failure, failure_receiver) = oneshot::channel();
         let store = store.clone();
         let running = persistence.clone();
         let thread = std::thread::Builder::new()
             .name("persister".to_owned())
             .spawn(move || {
-                if let Err(error) = running.run(&store, trie_memory_bytes) {
+                if let Err(error) = running.run(&store) {
                     tracing::error!(
                         %error,
                         "failed to persist the state, so the node is shutting down; check the disk before restarting it"

@@ -82,6 +82,15 @@ impl StateEditsByBlock {
         }
     }
 
+    /// Estimates the memory of the newest layer of edits in bytes, unless `previous` shares it.
+    pub(super) fn bytes_added_since(&self, previous: &Self) -> usize {
+        let Some((number, edits)) = &self.latest_block else { return 0 };
+        if previous.get(*number).is_some_and(|old| Arc::ptr_eq(&old.top_layer, &edits.top_layer)) {
+            return 0;
+        }
+        edits.top_layer.memory_bytes()
+    }
+
     /// Returns each block's account edits, in ascending block order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, DevChainStateEdits)> {
         let lower = self.earlier_blocks.iter().map(|(number, edits)| (*number, edits.clone()));

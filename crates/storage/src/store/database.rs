@@ -26,7 +26,7 @@ use parking_lot::{Mutex, RwLock};
 use std::{
     collections::VecDeque,
     fmt,
-    ops::RangeInclusive,
+    ops::{RangeBounds, RangeInclusive},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -74,7 +74,36 @@ pub(crate) struct LiveChainState {
     pub(crate) applied: AppliedLogPosition,
     /// Applied state machine steps that are not on disk yet, oldest first.
     pub(crate) unpersisted_steps: VecDeque<Arc<StateMachineUpdate>>,
+    /// The estimated memory of each of those steps, in bytes.
+    step_bytes: VecDeque<usize>,
     pub(crate) backlog: PersistBacklog,
+}
+
+impl LiveChainState {
+    /// Queues a step for persisting, and adds it to the backlog.
+    pub(crate) fn push_step(&mut self, step: Arc<StateMachineUpdate>, memory_bytes: usize) {
+        if let Some(committed) = &step.block {
+            self.backlog.block_count += 1;
+            self.backlog.key_count += committed.diff.key_count();
+        }
+        self.backlog.memory_bytes += memory_bytes;
+        self.step_bytes.push_back(memory_bytes);
+        self.unpersisted_steps.push_back(step);
+    }
+
+    /// Removes the steps at these positions from the queue and from the backlog, and returns them.
+    pub(crate) fn remove_steps(
+        &mut self,
+        positions: impl RangeBounds<usize> + Clone,
+    ) -> Vec<Arc<StateMachineUpdate>> {
+        self.backlog.memory_bytes -= self.step_bytes.drain(positions.clone()).sum::<usize>();
+        let steps: Vec<_> = self.unpersisted_steps.drain(positions).collect();
+        for committed in steps.iter().filter_map(|step| step.block.as_ref()) {
+            self.backlog.block_count -= 1;
+            self.backlog.key_count -= committed.diff.key_count();
+        }
+        steps
+    }
 }
 
 /// The state of the chain that a fork continues.
@@ -164,6 +193,7 @@ impl GenerationDatabase {
             head: Arc::new(head),
             applied: meta.applied.clone(),
             unpersisted_steps: VecDeque::new(),
+            step_bytes: VecDeque::new(),
             backlog: PersistBacklog::default(),
         };
         Ok(Self {
@@ -189,7 +219,7 @@ impl GenerationDatabase {
 
     /// Applies a state machine step in memory and queues it for persisting. See
     /// [`crate::Store::apply`].
-    pub(crate) fn apply(&self, step: StateMachineUpdate) {
+    pub(crate) fn apply(&self, step: StateMachineUpdate, memory_bytes: usize) {
         let step = Arc::new(step);
         if let Some(committed) = &step.block {
             let header = &committed.block.header;
@@ -204,8 +234,6 @@ impl GenerationDatabase {
         let mut live = self.live_state.write();
         if let Some(committed) = &step.block {
             live.head = Arc::new(committed.block.header.clone());
-            live.backlog.block_count += 1;
-            live.backlog.key_count += committed.diff.key_count();
         }
         live.applied = step.applied_position.clone();
         // Each step holds the complete development state, so of consecutive commands only the last
@@ -215,11 +243,14 @@ impl GenerationDatabase {
         };
         if is_command(&step)
             && let Some(_writer) = self.write_lock.try_lock()
+            && let Some(last) = live.unpersisted_steps.back()
+            && is_command(last)
+            && last.pool_changes.is_empty()
         {
-            live.unpersisted_steps
-                .pop_back_if(|last| is_command(last) && last.pool_changes.is_empty());
+            let last = live.unpersisted_steps.len() - 1;
+            live.remove_steps(last..);
         }
-        live.unpersisted_steps.push_back(step);
+        live.push_step(step, memory_bytes);
     }
 
     /// Returns the diff that reverts a persisted block. See [`crate::Store::reverse_diff`].

@@ -97,7 +97,8 @@ impl Store {
             inner.dir_lock.clone(),
         )?;
         database.fork_base = base.map(ForkBaseReader).map(Into::into).unwrap_or_default();
-        database.apply(step);
+        let memory_bytes = step.memory_bytes(&self.development_state());
+        database.apply(step, memory_bytes);
         database.persist()?;
         self.install_generation(self.stage_database(database, genesis)?)
     }

@@ -161,13 +161,7 @@ impl GenerationDatabase {
     /// Evicts the blocks and state changes that have been written to disk from memory.
     fn evict_persisted(&self, steps: &[Arc<StateMachineUpdate>], meta: ChainMeta, oldest: u64) {
         self.oldest_state_block.fetch_max(oldest, Ordering::AcqRel);
-        let mut live = self.live_state.write();
-        live.unpersisted_steps.drain(..steps.len());
-        for block in steps.iter().filter_map(|step| step.block.as_ref()) {
-            live.backlog.block_count -= 1;
-            live.backlog.key_count -= block.diff.key_count();
-        }
-        drop(live);
+        self.live_state.write().remove_steps(..steps.len());
         // Drop overlay entries at or below the persisted head. Each is removed by the first of
         // these blocks that touches it.
         for block in steps.iter().filter_map(|step| step.block.as_ref()) {

@@ -99,7 +99,7 @@ impl GenerationDatabase {
             .iter()
             .position(is_unwound)
             .unwrap_or(live.unpersisted_steps.len());
-        let unwound: Vec<Arc<StateMachineUpdate>> = live.unpersisted_steps.drain(first..).collect();
+        let unwound = live.remove_steps(first..);
         let mut merged = StateMachineUpdate::applied_position_only(step.applied_position.clone());
         for step in unwound.iter().map(|step| &**step).chain([step]) {
             merged.pool_changes.extend(step.pool_changes.iter().cloned());
@@ -107,11 +107,11 @@ impl GenerationDatabase {
             merged.dev_chain_state = step.dev_chain_state.clone().or(merged.dev_chain_state);
         }
         let blocks = || unwound.iter().filter_map(|step| step.block.as_ref());
-        live.backlog.block_count -= blocks().count();
-        live.backlog.key_count -= blocks().map(|block| block.diff.key_count()).sum::<usize>();
         live.head = header.into();
         live.applied = merged.applied_position.clone();
-        live.unpersisted_steps.push_back(Arc::new(merged));
+        // An unwind restores account edits, and adds none.
+        let memory_bytes = merged.memory_bytes(&merged.dev_chain_state.clone().unwrap_or_default());
+        live.push_step(Arc::new(merged), memory_bytes);
         drop(live);
         self.recent_blocks.write().truncate(to);
         blocks().for_each(|block| self.overlay.unwind(to, &block.diff));

@@ -191,7 +191,7 @@ fn persisting_blocks_advances_the_durable_applied_index_only_up_to_the_last_bloc
 }
 
 #[test]
-fn persistence_backlog_counts_blocks_and_keys() {
+fn persistence_backlog_counts_blocks_keys_and_bytes() {
     let dir = TempDir::new().unwrap();
     let mut chain = ModelChain::new(4, 2);
     chain.init(dir.path());
@@ -201,6 +201,7 @@ fn persistence_backlog_counts_blocks_and_keys() {
         let step = chain.extend();
         expected.block_count += 1;
         expected.key_count += step.block.as_ref().unwrap().diff.key_count();
+        expected.memory_bytes += step.memory_bytes(&store.development_state());
         store.apply(step);
         assert_eq!(store.unpersisted_backlog(), expected);
     }

@@ -189,7 +189,7 @@ impl Store {
         *inner.settings.write() = staged.settings();
         *inner.development.write() = staged.development_state();
         // A persist that waits for the lock above finds nothing to do.
-        old.live_state.write().unpersisted_steps.clear();
+        old.live_state.write().remove_steps(..);
         inner.dir.install_staged_genesis()?;
         if let Some(retirement) = retirement {
             retirement.finish_switch_to_successor(&inner.dir, inner.options)?;
