@@ -12,6 +12,9 @@ pub(crate) const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) const APPLY_ENTRY_COUNT_MAX: usize = 256;
 /// The maximum number of replication requests in flight to one follower.
 pub(crate) const APPEND_PIPELINE_LEN_MAX: usize = 8;
+/// The size of unanswered replication requests above which a follower admits no more than one
+/// pipeline of them.
+pub(crate) const APPEND_BACKLOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The size limit of the in-memory log cache. Entries that are not durable yet may exceed it.
 pub(crate) const LOG_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The maximum number of writes queued for the log writer.

@@ -14,6 +14,7 @@ mod writer;
 
 pub(crate) use cache::RaftLogCache;
 pub use discarded_entries::read_application_entries;
+pub(crate) use reader::{LogReader, is_placeholder};
 pub use storage_trait::RaftLogDevice;
 #[cfg(test)]
 pub(crate) use store::load_log_cache_with_terms;

@@ -1,6 +1,7 @@
 //! Raft's own messages over the [`PeerTransport`](crate::PeerTransport): [`client`] sends them,
 //! [`handler`] responds to them.
 
+mod append_backlog;
 mod client;
 mod commit_index_delay;
 mod handler;

@@ -98,9 +98,10 @@ impl RaftNode {
         let hold_lifetime = Duration::from_millis(config.log_retention_lease_ms);
         let log_holds = Arc::new(LogRetentionHolds::new(hold_lifetime));
         let state_transfers = Arc::<StateTransferRegistry>::default();
-        let machine = StateMachineAdapter::start(
+        let mut machine = StateMachineAdapter::start(
             application.clone(),
             log.clone(),
+            store.reader.clone(),
             log_holds.clone(),
             &spawner,
             fatal_error.clone(),
@@ -123,6 +124,11 @@ impl RaftNode {
             state_transfers: Arc::clone(&state_transfers),
             quarantine: Arc::clone(&quarantine),
         };
+        let unapplied = log_cache.lock().committed_after(applied);
+        if let Err(error) = machine.reapply(unapplied).await {
+            let cause = fatal_error.first_error().map(|first| first.to_string());
+            return Err(RaftError::Stopped(cause.unwrap_or_else(|| error.to_string())));
+        }
         let raft =
             Raft::new(id, openraft_config, network, store, machine).await.map_err(|error| {
                 match error {
@@ -220,6 +226,7 @@ impl RaftNode {
             leader_contact,
             prober,
             quarantine,
+            append_backlog: Arc::default(),
             application_handler,
         })
     }

@@ -1,13 +1,15 @@
 //! openraft's state machine contract over an [`RaftApplication`].
 //!
 //! Applying and installing happen on one worker thread, in order, off the async runtime. Its queue
-//! holds one job, so openraft waits and its read-ahead stays bounded.
+//! holds one job, and the payloads of the next batch are read from the log only when that has
+//! ended. Memory therefore does not grow with the number of entries that wait.
 
 use crate::{
     CommittedEntry, CommittedEntryPayload, DownloadedStateSnapshot, RaftApplication, RaftError,
     RaftLogDevice, StateMachineError, StateMachineResponse, TaskSpawner,
-    codec::{decode_postcard, encode_postcard, estimate_entry_bytes},
-    config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
+    codec::{decode_postcard, encode_postcard},
+    config::APPLY_ENTRY_COUNT_MAX,
+    log::{LogReader, is_placeholder},
     node::FatalErrorSlot,
     runtime_abstraction::{self, Instant},
     state_transfer::log_retention::LogRetentionHolds,
@@ -18,12 +20,16 @@ use crate::{
     },
 };
 use blockraft_primitives::{AppliedLogPosition, NodeId};
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, stream};
 use openraft::{
     OptionalSend,
     storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine},
 };
-use std::{fmt, io, ops::ControlFlow, sync::Arc};
+use std::{
+    fmt, io,
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
 use tokio::sync::{mpsc, oneshot};
 
 /// The data of an openraft snapshot.
@@ -40,6 +46,7 @@ pub(crate) enum SnapshotData {
 pub(crate) struct StateMachineAdapter {
     application: Arc<dyn RaftApplication>,
     log: Arc<dyn RaftLogDevice>,
+    log_reader: LogReader,
     worker_queue: mpsc::Sender<StateMachineJob>,
     /// The worker thread's activity, for stall detection.
     pub(crate) worker_activity: runtime_abstraction::WorkerThreadActivity,
@@ -70,6 +77,7 @@ impl StateMachineAdapter {
     pub(crate) fn start(
         application: Arc<dyn RaftApplication>,
         log: Arc<dyn RaftLogDevice>,
+        log_reader: LogReader,
         log_holds: Arc<LogRetentionHolds>,
         spawner: &TaskSpawner,
         fatal_error: FatalErrorSlot,
@@ -86,12 +94,41 @@ impl StateMachineAdapter {
         Self {
             application,
             log,
+            log_reader,
             worker_queue,
             worker_activity,
             log_holds,
             fatal_error,
             spawner: spawner.clone(),
         }
+    }
+
+    /// Applies the committed entries that the application lost in a restart. openraft would do so
+    /// too, but with 64 entries of any size in memory.
+    pub(crate) async fn reapply(&mut self, range: Range<u64>) -> io::Result<()> {
+        let entries = self.log_reader.placeholders(range).map(|entry| Ok((entry?, None)));
+        self.apply(stream::iter(entries)).await
+    }
+
+    /// Removes a batch of bounded size from the front of `queued`, which must not be empty, and
+    /// replaces its placeholders with the entries of the log.
+    async fn take_batch(&self, queued: &mut Vec<RaftEntry>) -> io::Result<Vec<RaftEntry>> {
+        // openraft's storage suite passes whole entries that are not in the log.
+        if !queued.iter().any(is_placeholder) {
+            return Ok(std::mem::take(queued));
+        }
+
+        let first = queued[0].log_id.index;
+        let batch = self.log_reader.read_apply_batch(first..first + queued.len() as u64).await?;
+        for (entry, placeholder) in batch.iter().zip(queued.drain(..batch.len())) {
+            if entry.log_id != placeholder.log_id {
+                return Err(io::Error::other(format!(
+                    "the log has entry {} in place of committed entry {}",
+                    entry.log_id, placeholder.log_id
+                )));
+            }
+        }
+        Ok(batch)
     }
 
     async fn run_on_worker<T>(
@@ -179,20 +216,21 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut queued = Vec::new();
+        let mut responders = Vec::new();
         loop {
-            let mut batch = Vec::new();
-            let mut responders = Vec::new();
-            let mut bytes = 0;
-            while batch.len() < APPLY_ENTRY_COUNT_MAX && bytes < APPLY_BYTES_MAX {
+            while queued.len() < APPLY_ENTRY_COUNT_MAX {
                 let Some(item) = entries.next().await else { break };
                 let (entry, responder) = item?;
-                bytes += estimate_entry_bytes(&entry);
-                batch.push(to_committed_entry(entry));
+                queued.push(entry);
                 responders.push(responder);
             }
-            if batch.is_empty() {
+            if queued.is_empty() {
                 return Ok(());
             }
+
+            let batch = self.take_batch(&mut queued).await?;
+            let batch: Vec<_> = batch.into_iter().map(to_committed_entry).collect();
             let responses = if self.application.can_apply_inline(&batch) {
                 // The worker is idle: all work that it was given has been awaited.
                 let application = Arc::clone(&self.application);
@@ -202,7 +240,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
                 let (done, applied) = oneshot::channel();
                 self.run_on_worker(StateMachineJob::Apply { entries: batch, done }, applied).await?
             };
-            for (responder, response) in responders.into_iter().zip(responses) {
+            for (responder, response) in responders.drain(..responses.len()).zip(responses) {
                 if let Some(responder) = responder {
                     responder.send(response);
                 }

@@ -1,6 +1,7 @@
 //! Tests of whole members: openraft's storage suite, clusters over loopback and in a simulator, and
 //! malformed network input.
 
+mod apply_backlog;
 mod cluster;
 mod dns_resolution;
 mod harness;

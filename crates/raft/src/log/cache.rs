@@ -4,7 +4,7 @@
 use crate::{
     codec::estimate_entry_bytes,
     config::LOG_CACHE_BYTES_MAX,
-    types::{LogId, RaftEntry, Vote},
+    types::{EntryData, EntryPayload, LogId, RaftEntry, Vote},
 };
 use std::{collections::VecDeque, ops::Range};
 
@@ -14,6 +14,8 @@ use std::{collections::VecDeque, ops::Range};
 pub(crate) struct RaftLogCache {
     /// The cached entries, contiguous and ending at `last_log_id`.
     entries: VecDeque<RaftEntry>,
+    /// The membership entries that were appended since the log was opened, including evicted ones.
+    memberships: Vec<RaftEntry>,
     /// Total size of `entries`, in bytes.
     cached_bytes: usize,
     /// The index of the first entry that is not durable. All earlier entries are on disk.
@@ -49,6 +51,7 @@ impl RaftLogCache {
         let term_starts = Vec::new();
         Self {
             entries,
+            memberships: Vec::new(),
             cached_bytes,
             next_durable_index,
             first_index,
@@ -68,10 +71,29 @@ impl RaftLogCache {
         self.last_purged_id
     }
 
+    /// Returns the indexes of the committed entries after `applied`. The range is empty if the log
+    /// does not continue from there.
+    pub(crate) fn committed_after(&self, applied: Option<LogId>) -> Range<u64> {
+        if applied < self.last_purged_id || applied >= self.committed {
+            return 0..0;
+        }
+        next_log_index(&applied)..next_log_index(&self.committed)
+    }
+
     /// Returns the id of the entry at `index`, if it is in the log or was purged last.
     pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
         let in_log = || Some(LogId::new(*self.term_start(index)?.committed_leader_id(), index));
         self.last_purged_id.filter(|purged| purged.index == index).or_else(in_log)
+    }
+
+    /// Returns the entry at `index` with an empty payload. A membership that this process may have
+    /// proposed stays whole, because openraft copies it into the response.
+    pub(super) fn placeholder_at(&self, index: u64) -> Option<RaftEntry> {
+        if let Ok(at) = self.memberships.binary_search_by_key(&index, |entry| entry.log_id.index) {
+            return Some(self.memberships[at].clone());
+        }
+        let payload = EntryPayload::Normal(EntryData::default());
+        Some(RaftEntry { log_id: self.log_id_at(index)?, payload })
     }
 
     /// Returns the first known entry of the term of the entry at `index`, if that entry is in the
@@ -107,6 +129,9 @@ impl RaftLogCache {
             self.term_starts.push(entry.log_id);
         }
         self.last_log_id = Some(entry.log_id);
+        if matches!(entry.payload, EntryPayload::Membership(_)) {
+            self.memberships.push(entry.clone());
+        }
         self.cached_bytes += estimate_entry_bytes(&entry);
         self.entries.push_back(entry);
         self.evict();
@@ -150,6 +175,7 @@ impl RaftLogCache {
         }
         self.next_durable_index = self.next_durable_index.min(next);
         self.term_starts.retain(|start| start.index < next);
+        self.memberships.retain(|entry| entry.log_id.index < next);
         if next < next_log_index(&self.last_log_id) {
             self.last_log_id = last.or(self.last_purged_id);
         }
@@ -163,6 +189,7 @@ impl RaftLogCache {
         while self.entries.front().is_some_and(|entry| entry.log_id.index <= upto.index) {
             self.pop_front();
         }
+        self.memberships.retain(|entry| entry.log_id.index > upto.index);
         self.last_purged_id = Some(upto);
         self.first_index = upto.index + 1;
         let started_term_count =
@@ -215,7 +242,7 @@ pub(super) fn next_log_index(id: &Option<LogId>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{CommittedLeaderId, EntryData, EntryPayload};
+    use crate::types::CommittedLeaderId;
     use bytes::Bytes;
 
     fn id(index: u64) -> LogId {

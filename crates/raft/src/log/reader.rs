@@ -1,12 +1,20 @@
 //! The log reader used by replication and by the state machine.
+//!
+//! openraft holds all entries of an apply command in memory, and reads further ones ahead, with no
+//! limit in bytes. It therefore gets *placeholders*, which have an id and an empty payload. The
+//! state machine reads the real entries in bounded batches when it applies them. openraft purges
+//! the log only behind a snapshot, which the state machine builds or installs after those entries.
 
-use super::{cache::RaftLogCache, storage_trait::RaftLogDevice};
+use super::{
+    cache::{RaftLogCache, next_log_index},
+    storage_trait::RaftLogDevice,
+};
 use crate::{
     TaskSpawner,
     codec::{corruption_error, decode_entry},
     config::{APPEND_BYTES_MAX, APPLY_BYTES_MAX},
     runtime_abstraction,
-    types::{RaftEntry, TypeConfig, Vote},
+    types::{EntryPayload, RaftEntry, TypeConfig, Vote},
 };
 use blockraft_storage::{RaftLogRecord, StorageError};
 use futures::{Stream, stream};
@@ -41,6 +49,29 @@ impl LogReader {
         spawner: TaskSpawner,
     ) -> Self {
         Self { device, cache, spawner }
+    }
+
+    /// Reads the next batch of committed entries for the state machine, which begins at
+    /// `range.start`.
+    pub(crate) async fn read_apply_batch(&self, range: Range<u64>) -> io::Result<Vec<RaftEntry>> {
+        let start = range.start;
+        let entries = self.read_without_gap(range, APPLY_BYTES_MAX).await?;
+        if entries.is_empty() {
+            return Err(missing_entry_error(start));
+        }
+        Ok(entries)
+    }
+
+    /// Returns a placeholder for each entry of `range` up to the end of the log.
+    pub(crate) fn placeholders(
+        &self,
+        range: Range<u64>,
+    ) -> impl Iterator<Item = io::Result<RaftEntry>> + use<> {
+        let cache = Arc::clone(&self.cache);
+        let end = range.end.min(next_log_index(&cache.lock().last_log_id()));
+        (range.start..end).map(move |index| {
+            cache.lock().placeholder_at(index).ok_or_else(|| missing_entry_error(index))
+        })
     }
 
     /// Returns the entries of `range` that the log holds, in order, up to about `bytes_max`.
@@ -131,6 +162,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.read_without_gap(start..end, APPEND_BYTES_MAX).await
     }
 
+    /// Returns placeholders. openraft passes them to the state machine, and replicates none.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -138,20 +170,18 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let pieces = stream::try_unfold(
-            (self.clone(), to_index_range(&range)),
-            |(reader, rest)| async move {
-                if rest.is_empty() {
-                    return Ok::<_, io::Error>(None);
-                }
-                let entries = reader.read_without_gap(rest.clone(), APPLY_BYTES_MAX).await?;
-                let Some(last) = entries.last() else { return Ok(None) };
-                let rest = last.log_id.index + 1..rest.end;
-                Ok(Some((stream::iter(entries.into_iter().map(Ok)), (reader, rest))))
-            },
-        );
-        Box::pin(futures::TryStreamExt::try_flatten(pieces))
+        stream::iter(self.placeholders(to_index_range(&range)))
     }
+}
+
+/// Returns whether an entry must be read from the log before it is applied. A real entry with an
+/// empty payload is merely read again.
+pub(crate) fn is_placeholder(entry: &RaftEntry) -> bool {
+    matches!(&entry.payload, EntryPayload::Normal(data) if data.0.is_empty())
+}
+
+fn missing_entry_error(index: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("committed entry {index} is not in the log"))
 }
 
 fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {

@@ -31,7 +31,7 @@ const INLINE_WRITE_BYTES_MAX: usize = 64 * 1024;
 
 /// One member's log, as openraft's log storage. Dropping it stops the writer thread.
 pub(crate) struct LogStore {
-    reader: LogReader,
+    pub(crate) reader: LogReader,
     pub(crate) cache: Arc<Mutex<RaftLogCache>>,
     writer_queue: mpsc::Sender<LogWriterAction>,
     device: Arc<dyn RaftLogDevice>,

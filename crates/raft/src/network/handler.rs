@@ -2,6 +2,7 @@
 
 use super::{
     HealthProber, LastLeaderContact,
+    append_backlog::AppendBacklog,
     message::{
         APPEND_REQUEST_KIND, HEALTH_PROBE_KIND, LEADERSHIP_TRANSFER_KIND, LOG_COMPARISON_KIND,
         LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
@@ -12,7 +13,7 @@ use super::{
 use crate::{
     PeerHandlerError, PeerRequestHandler, PeerTrafficClass, RaftApplication, StateTransferHandle,
     TaskSpawner,
-    codec::{decode_postcard, encode_postcard},
+    codec::{decode_postcard, encode_postcard, estimate_entry_bytes},
     diverged_log_quarantine::{SharedMemberQuarantine, quarantine_error},
     runtime_abstraction,
     state_machine::StateMachineAdapter,
@@ -34,6 +35,7 @@ pub(crate) struct RaftRequestHandler {
     pub(crate) leader_contact: Arc<LastLeaderContact>,
     pub(crate) prober: Arc<HealthProber>,
     pub(crate) quarantine: Arc<SharedMemberQuarantine>,
+    pub(crate) append_backlog: Arc<AppendBacklog>,
     pub(crate) application_handler: Arc<dyn PeerRequestHandler>,
 }
 
@@ -63,10 +65,12 @@ impl PeerRequestHandler for RaftRequestHandler {
                 let raft = self.raft.clone();
                 let contact = Arc::clone(&self.leader_contact);
                 let quarantine = Arc::clone(&self.quarantine);
+                let backlog = Arc::clone(&self.append_backlog);
                 async move {
                     match kind {
                         APPEND_REQUEST_KIND => {
-                            handle_append_request(&raft, &contact, &quarantine, payload).await
+                            handle_append_request(&raft, &contact, &quarantine, &backlog, payload)
+                                .await
                         }
                         _ => handle_election_request(&raft, &quarantine, peer, kind, payload).await,
                     }
@@ -86,6 +90,7 @@ async fn handle_append_request(
     raft: &Raft<TypeConfig, StateMachineAdapter>,
     contact: &LastLeaderContact,
     quarantine: &SharedMemberQuarantine,
+    backlog: &AppendBacklog,
     payload: Bytes,
 ) -> Result<Bytes, PeerHandlerError> {
     let mut request = decode_append_request(payload).map_err(to_handler_error)?;
@@ -101,8 +106,15 @@ async fn handle_append_request(
         }
         LeaderMessageVerdict::Ignore => return Err(quarantine_error()),
     }
+
+    let entry_bytes = request.entries.iter().map(estimate_entry_bytes).sum();
+    let Some(position) = backlog.try_admit(entry_bytes) else {
+        return Err(PeerHandlerError("earlier entries are still waiting for the disk".to_owned()));
+    };
     let leader = request.vote.leader_id().voted_for;
     let response = raft.append_entries(request).await.map(WireAppendResponse::new);
+    backlog.record_response(position);
+
     if !matches!(response, Err(_) | Ok(WireAppendResponse::HigherVote(_))) {
         contact.record_message_from(leader);
         if admission == LeaderMessageVerdict::ObserveVoteOnly {

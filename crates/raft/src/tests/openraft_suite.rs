@@ -35,8 +35,14 @@ impl StoreBuilder<TypeConfig, LogStore, PullingStateMachine, TempDir> for SuiteS
         let store = LogStore::open(log.clone(), spawner.clone(), failure.clone(), false).unwrap();
         let application = Arc::new(MemoryApplication::with_gaps());
         let holds = Arc::new(LogRetentionHolds::new(Duration::ZERO));
-        let machine =
-            StateMachineAdapter::start(application.clone(), log, holds, &spawner, failure);
+        let machine = StateMachineAdapter::start(
+            application.clone(),
+            log,
+            store.reader.clone(),
+            holds,
+            &spawner,
+            failure,
+        );
         Ok((dir, store, PullingStateMachine(machine, application)))
     }
 }

@@ -1,0 +1,68 @@
+//! Entries that wait to be applied: openraft holds none of their payloads.
+
+use super::{harness::open_log, in_memory::MemoryApplication};
+use crate::{
+    TaskSpawner,
+    codec::estimate_entry_bytes,
+    config::APPLY_BYTES_MAX,
+    log::{LogStore, is_placeholder},
+    node::FatalErrorSlot,
+    state_machine::StateMachineAdapter,
+    state_transfer::log_retention::LogRetentionHolds,
+    types::{CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig},
+};
+use bytes::Bytes;
+use futures::{TryStreamExt, stream};
+use openraft::{
+    storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine},
+    type_config::TypeConfigExt,
+};
+use std::{sync::Arc, time::Duration};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payloads_are_read_in_bounded_batches_when_they_are_applied() {
+    let sizes = [0, 1, APPLY_BYTES_MAX / 2, APPLY_BYTES_MAX / 2, APPLY_BYTES_MAX + 1, 0];
+    let sizes = sizes.into_iter().chain([9; 600]);
+    let payloads: Vec<Bytes> =
+        sizes.enumerate().map(|(n, len)| vec![n as u8; len].into()).collect();
+    let entries = payloads.iter().enumerate().map(|(index, payload)| RaftEntry {
+        log_id: LogId::new(CommittedLeaderId::new(1 + index as u64 / 4), index as u64),
+        payload: EntryPayload::Normal(EntryData(payload.clone())),
+    });
+    let entries: Vec<_> = entries.collect();
+    let end = entries.len() as u64;
+
+    let dir = tempfile::tempdir().unwrap();
+    let log = Arc::new(open_log(dir.path()));
+    let spawner = TaskSpawner::default();
+    let open = || LogStore::open(log.clone(), spawner.clone(), FatalErrorSlot::default(), false);
+    let mut cached = open().unwrap();
+    let (sender, flushed) = TypeConfig::oneshot();
+    cached.append(entries, IOFlushed::signal(sender)).await.unwrap();
+    flushed.await.unwrap().unwrap();
+
+    // A store that has just been opened reads every entry from the disk.
+    for mut store in [cached, open().unwrap()] {
+        let queued: Vec<_> = store.reader.entries_stream(0..end).await.try_collect().await.unwrap();
+        assert!(queued.iter().all(is_placeholder));
+        for start in 0..6 {
+            let batch = store.reader.read_apply_batch(start..end).await.unwrap();
+            let bytes: usize = batch.iter().map(estimate_entry_bytes).sum();
+            assert!(batch.len() == 1 || bytes <= APPLY_BYTES_MAX, "{bytes} bytes from {start}");
+        }
+
+        let application = Arc::new(MemoryApplication::new());
+        let mut machine = StateMachineAdapter::start(
+            application.clone(),
+            log.clone(),
+            store.reader.clone(),
+            Arc::new(LogRetentionHolds::new(Duration::ZERO)),
+            &spawner,
+            FatalErrorSlot::default(),
+        );
+        machine.reapply(0..3).await.unwrap();
+        let rest = queued.into_iter().skip(3).map(|entry| Ok((entry, None)));
+        machine.apply(stream::iter(rest)).await.unwrap();
+        assert!(application.items() == payloads);
+    }
+}
