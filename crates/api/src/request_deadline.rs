@@ -1,5 +1,4 @@
-//! The deadline of a request that must not be repeated: no leader appends its log entries
-//! afterwards.
+//! The deadline of a request that writes: no leader appends its log entries afterwards.
 //!
 //! Wall clocks of different machines may be far apart, so a deadline is always a time of the
 //! monotonic clock of the process that checks it. A sender converts it with a
@@ -52,6 +51,13 @@ impl RemoteClockReading {
     pub fn to_remote_time(self, local: ProcessClockTime) -> ProcessClockTime {
         ProcessClockTime(self.remote.0.saturating_add(local.0).saturating_sub(self.local.0))
     }
+
+    /// Returns a sample for use at the local time `now`. It is set back by a thousandth of its age,
+    /// which is the most by which NTP lets two clocks drift apart.
+    pub fn with_drift_margin(self, now: ProcessClockTime) -> Self {
+        let margin_ms = now.0.saturating_sub(self.local.0) / 1000;
+        Self { remote: ProcessClockTime(self.remote.0.saturating_sub(margin_ms)), ..self }
+    }
 }
 
 /// The deadline of a request, on this process's clock. Clones share it, so they all see an
@@ -95,13 +101,6 @@ impl RequestDeadline {
     }
 }
 
-/// Two deadlines are equal if they belong to the same request.
-impl PartialEq for RequestDeadline {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -129,5 +128,7 @@ mod tests {
         let converted =
             [0, 8_900, 9_100].map(|local| sample.to_remote_time(ProcessClockTime(local)).0);
         assert_eq!(converted, [0, 400, 600]);
+        let minute_later = ProcessClockTime(69_000);
+        assert_eq!(sample.with_drift_margin(minute_later).to_remote_time(minute_later).0, 60_440);
     }
 }

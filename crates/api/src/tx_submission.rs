@@ -16,6 +16,9 @@ pub struct TxSubmission {
     /// The time after which no leader may append the transactions to the Raft log, if the request
     /// has a deadline.
     pub deadline: Option<RequestDeadline>,
+    /// Whether the node has chosen the nonce. The transaction then succeeds only if this
+    /// submission is the one that admits it, and never replaces another.
+    pub needs_unused_nonce: bool,
     /// Sends one result for each transaction: its hash, once it is in a committed entry. The
     /// receiver may have been dropped.
     pub result_sender: oneshot::Sender<Vec<TxSubmitResult>>,
@@ -43,7 +46,9 @@ pub enum TxSubmitError {
     },
     /// The leader was lost, or lost its majority, after the transaction was sent to it: it may or
     /// may not be in the log. Sending it again is safe.
-    #[error("outcome unknown: the leader did not answer in time; send the transaction again")]
+    #[error(
+        "outcome unknown: the leader did not answer in time; send the same signed transaction again"
+    )]
     OutcomeUnknown {
         /// The transaction hash.
         hash: B256,
@@ -57,6 +62,11 @@ pub enum TxSubmitError {
         /// The transaction hash.
         hash: B256,
     },
+    /// Another transaction has the nonce that the node chose. This submission has no effect.
+    #[error(
+        "other transactions have taken the sender's next nonce, and this one was not sent; repeat the call"
+    )]
+    NonceTaken,
     /// The node serves an imported, read-only chain.
     #[error("this chain was imported and is served for reading alone: transactions are not taken")]
     ReadOnly,
@@ -83,4 +93,42 @@ pub enum TxSubmitError {
     /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
+}
+
+impl TxSubmitError {
+    /// Returns whether the error describes only one attempt to submit a transaction, so that
+    /// another attempt with the same bytes may still be admitted.
+    pub fn is_temporary_refusal(&self) -> bool {
+        use PoolError as E;
+        match self {
+            Self::NoLeader { .. }
+            | Self::ForkReadFailed(_)
+            | Self::QueueFull
+            | Self::StateReadFailed
+            | Self::ShuttingDown
+            | Self::RefusedByUpstream(_) => true,
+            Self::Pool(error) => matches!(
+                error,
+                E::NonceTooHigh { .. }
+                    | E::Funds { .. }
+                    | E::QueuedFunds { .. }
+                    | E::BumpedFunds { .. }
+                    | E::ReplacementUnderpriced
+                    | E::AccountLimit { .. }
+                    | E::PoolFull
+                    | E::AddressReserved
+                    | E::Underpriced
+                    | E::BelowBaseFee { .. }
+                    | E::AuthorityReserved
+                    | E::SenderNotAuthorized
+                    | E::DeploymentNotAllowed
+            ),
+            Self::OutcomeUnknown { .. }
+            | Self::NotAppliedInTime { .. }
+            | Self::NonceTaken
+            | Self::ReadOnly
+            | Self::UpstreamUnreachable
+            | Self::TestKeyRequired => false,
+        }
+    }
 }

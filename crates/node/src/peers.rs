@@ -14,5 +14,5 @@ pub(crate) mod wire_messages;
 
 pub(crate) use client::{PeerClient, PeerRequestError, send_peer_request};
 pub(crate) use leader_requests::{LeaderRequest, LeaderRequestError, serve_read_barrier};
-pub(crate) use typed_requests::{TxAdmissionResultsFuture, serve_proposal};
+pub(crate) use typed_requests::{TxAdmissionConditions, TxAdmissionResultsFuture, serve_proposal};
 pub(crate) use wire_messages::{MalformedMessageError, PeerMessageKind, TypedPeerRequest};

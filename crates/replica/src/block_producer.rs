@@ -18,11 +18,11 @@ use crate::{
     NextBlockOptions, ParentBlockRef, ProposalFailure, TxBatchProposalId, TxSubmissionId,
     UnappliedBlock, chain_view::applied_index_or_zero, next_block_options::next_base_fee,
 };
-use alloy_consensus::{Header, Sealed};
+use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
-    BlockLogEntry, BlockTiming, ClusterVersion, LogEntry, NodeId, TxAdmissionBatch,
+    BlockLogEntry, BlockTiming, ClusterVersion, LogEntry, NodeId, Transaction, TxAdmissionBatch,
     limits::{BLOCK_BUILD_BUDGET_MS_MAX, BLOCK_BUILD_BUDGET_MS_MIN},
 };
 use blockraft_scheduler::ExecutionDistributionPolicy;
@@ -148,6 +148,19 @@ impl<C> BlockProducer<C> {
             is_expired(client) && self.leader.withdraw_submission(*submission_id)
         });
         withdrawn.map(|(_, (client, _))| client).collect()
+    }
+
+    /// Returns whether this member leads, and a pooled or submitted transaction has the sender and
+    /// the nonce of `tx`. Otherwise `tx` replaces no transaction if it is submitted next.
+    pub fn is_nonce_taken(&self, chain: &impl ChainView, tx: &Transaction) -> bool {
+        if self.leading_term().is_none() {
+            return false;
+        }
+        let (sender, nonce) = (tx.signer(), tx.nonce());
+        let is_pooled = chain.pool().pending_nonce(sender, nonce, u128::MAX) != nonce;
+        let mut submitted =
+            self.pending_submissions.values().flat_map(|(_, batch)| &batch.passed_transactions);
+        is_pooled || submitted.any(|other| other.signer() == sender && other.nonce() == nonce)
     }
 
     /// Advances the block producer by one input event, and returns the actions that follow from it.

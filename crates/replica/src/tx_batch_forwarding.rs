@@ -9,6 +9,8 @@ use blockraft_txpool::{PoolError, TxBatchRefusal};
 pub enum TxSubmissionFailure {
     /// The pool refused the transaction.
     Refused(PoolError),
+    /// Another transaction has the nonce that the node chose, and no attempt had an effect.
+    NonceTaken,
     /// The leader's queue of submitted transactions is full.
     Busy,
     /// The leader could not read the sender's account.
@@ -25,9 +27,18 @@ pub enum TxSubmissionFailure {
 pub struct TxForwardingRetryState {
     /// Whether an earlier attempt to forward the batch may have reached the Raft log.
     maybe_proposed: bool,
+    /// Whether the node has chosen the nonce. Another call may then have signed the same bytes, so
+    /// a known transaction is no success.
+    needs_unused_nonce: bool,
 }
 
 impl TxForwardingRetryState {
+    /// Creates the state of a batch that has not been sent. `needs_unused_nonce` means that the
+    /// node has chosen its nonce.
+    pub fn new(needs_unused_nonce: bool) -> Self {
+        Self { maybe_proposed: false, needs_unused_nonce }
+    }
+
     /// Handles the leader's response to one attempt to forward a transaction batch. Returns one
     /// result for each transaction, or `None` if the batch is to be sent again. `is_late` means
     /// that the clients cannot wait for another attempt.
@@ -38,34 +49,100 @@ impl TxForwardingRetryState {
         response: TxBatchAdmissionResponse,
         is_late: bool,
     ) -> Option<Vec<Result<(), TxSubmissionFailure>>> {
-        let fail_all = |failure| Some(vec![Err(failure); transactions.len()]);
-        match response {
-            Ok(verdicts) => return Some(verdicts.into_iter().map(verdict_for_client).collect()),
+        let failure = match response {
+            Ok(verdicts) => {
+                return Some(verdicts.into_iter().map(|it| self.result_of_verdict(it)).collect());
+            }
             Err(TxBatchRefusal::QueueFull | TxBatchRefusal::BatchTooLarge) => {
-                return fail_all(TxSubmissionFailure::Busy);
+                TxSubmissionFailure::Busy
             }
-            Err(TxBatchRefusal::StateRead) => {
-                return fail_all(TxSubmissionFailure::StateReadFailed);
+            Err(TxBatchRefusal::StateRead) => TxSubmissionFailure::StateReadFailed,
+            Err(refusal @ (TxBatchRefusal::OutcomeUnknown | TxBatchRefusal::NotLeader { .. })) => {
+                self.maybe_proposed |= refusal == TxBatchRefusal::OutcomeUnknown;
+                return is_late.then(|| self.give_up(chain, transactions));
             }
-            Err(TxBatchRefusal::OutcomeUnknown) => self.maybe_proposed = true,
-            Err(TxBatchRefusal::NotLeader { .. }) => {}
+        };
+        Some(vec![Err(self.unless_proposed(failure)); transactions.len()])
+    }
+
+    /// Returns the results of transactions that have no verdict, and are not sent again.
+    pub fn give_up(
+        &self,
+        chain: &impl ChainView,
+        transactions: &[Transaction],
+    ) -> Vec<Result<(), TxSubmissionFailure>> {
+        let result = |tx: &Transaction| {
+            if !self.needs_unused_nonce && is_transaction_known(chain, tx.tx_hash()) {
+                Ok(())
+            } else {
+                Err(self.unless_proposed(TxSubmissionFailure::NoLeader))
+            }
+        };
+        transactions.iter().map(result).collect()
+    }
+
+    /// Converts the pool's verdict on the last attempt into the client's result.
+    fn result_of_verdict(&self, verdict: Result<(), PoolError>) -> Result<(), TxSubmissionFailure> {
+        let Err(error) = verdict else { return Ok(()) };
+        match error {
+            PoolError::AlreadyKnown
+            | PoolError::NonceTooLow { .. }
+            | PoolError::ReplacementUnderpriced
+                if self.needs_unused_nonce =>
+            {
+                Err(self.unless_proposed(TxSubmissionFailure::NonceTaken))
+            }
+            // The client may have sent the transaction before.
+            PoolError::AlreadyKnown => Ok(()),
+            // Another transaction has used the nonce, so no attempt can take effect.
+            PoolError::NonceTooLow { .. } => Err(TxSubmissionFailure::Refused(error)),
+            _ => Err(self.unless_proposed(TxSubmissionFailure::Refused(error))),
         }
-        let failure = if self.maybe_proposed {
-            TxSubmissionFailure::OutcomeUnknown
-        } else {
-            TxSubmissionFailure::NoLeader
-        };
-        let last_result = |tx: &Transaction| {
-            if is_transaction_known(chain, tx.tx_hash()) { Ok(()) } else { Err(failure.clone()) }
-        };
-        is_late.then(|| transactions.iter().map(last_result).collect())
+    }
+
+    /// Returns `failure`, which says that nothing happened, unless an earlier attempt may still
+    /// take effect.
+    fn unless_proposed(&self, failure: TxSubmissionFailure) -> TxSubmissionFailure {
+        if self.maybe_proposed { TxSubmissionFailure::OutcomeUnknown } else { failure }
     }
 }
 
-/// Converts the pool's verdict for a client, which may have sent the transaction before.
-fn verdict_for_client(verdict: Result<(), PoolError>) -> Result<(), TxSubmissionFailure> {
-    match verdict {
-        Ok(()) | Err(PoolError::AlreadyKnown) => Ok(()),
-        Err(error) => Err(TxSubmissionFailure::Refused(error)),
+#[cfg(test)]
+mod tests {
+    use super::{TxSubmissionFailure::*, *};
+
+    #[test]
+    fn verdict_is_a_success_or_a_refusal_only_if_no_other_attempt_or_call_can_explain_it() {
+        let used = PoolError::NonceTooLow { next: 1, nonce: 0 };
+        let underpriced = PoolError::ReplacementUnderpriced;
+        let refused = |error: &PoolError| Err(Refused(error.clone()));
+        let unknown = || Err(OutcomeUnknown);
+        // The columns are a client's nonce and the node's, each first without and then with an
+        // earlier attempt that may be in the log.
+        for (verdict, expected) in [
+            (Ok(()), [Ok(()), Ok(()), Ok(()), Ok(())]),
+            (Err(PoolError::AlreadyKnown), [Ok(()), Ok(()), Err(NonceTaken), unknown()]),
+            (Err(used.clone()), [refused(&used), refused(&used), Err(NonceTaken), unknown()]),
+            (
+                Err(underpriced.clone()),
+                [refused(&underpriced), unknown(), Err(NonceTaken), unknown()],
+            ),
+            (
+                Err(PoolError::PoolFull),
+                [
+                    refused(&PoolError::PoolFull),
+                    unknown(),
+                    refused(&PoolError::PoolFull),
+                    unknown(),
+                ],
+            ),
+        ] {
+            let states = [(false, false), (false, true), (true, false), (true, true)];
+            let results = states.map(|(needs_unused_nonce, maybe_proposed)| {
+                TxForwardingRetryState { maybe_proposed, needs_unused_nonce }
+                    .result_of_verdict(verdict.clone())
+            });
+            assert_eq!(results, expected, "{verdict:?}");
+        }
     }
 }

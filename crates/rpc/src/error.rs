@@ -291,6 +291,7 @@ impl From<TxSubmitError> for RpcError {
                 Self::new(UNAVAILABLE_CODE, message).with_data(&serde_json::json!({ "hash": hash }))
             }
             TxSubmitError::QueueFull
+            | TxSubmitError::NonceTaken
             | TxSubmitError::StateReadFailed
             | TxSubmitError::ShuttingDown => Self::new(UNAVAILABLE_CODE, message),
         }

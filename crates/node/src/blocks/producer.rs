@@ -6,10 +6,9 @@ use crate::{
     clock::BlockTimestampClock,
     health::leader_fitness::LeaderFitness,
     observe::block_timeline::BlockBuildTimes,
-    peers::request_deadline::InFlightLeaderWriteGuard,
+    peers::{TxAdmissionConditions, request_deadline::InFlightLeaderWriteGuard},
 };
 use alloy_primitives::{B256, Bytes};
-use blockraft_api::RequestDeadline;
 use blockraft_primitives::{
     LogEntry, MonotonicMillis, NodeId, Transaction, limits::TX_SUBMISSION_QUEUE_LEN_MAX,
     node_number_from_raft_id,
@@ -21,7 +20,7 @@ use blockraft_replica::{
     TxBatchAdmissionResponse,
 };
 use blockraft_scheduler::ExecutionDistributionPolicy;
-use blockraft_txpool::TxBatchRefusal;
+use blockraft_txpool::{PoolError, TxBatchRefusal};
 use futures::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
@@ -69,11 +68,7 @@ pub(crate) struct BlockProducerHandle {
 
 #[derive(Debug)]
 enum BlockProducerMessage {
-    SubmitBatch(
-        Vec<Transaction>,
-        Option<RequestDeadline>,
-        oneshot::Sender<TxBatchAdmissionResponse>,
-    ),
+    SubmitBatch(Vec<Transaction>, TxAdmissionConditions, oneshot::Sender<TxBatchAdmissionResponse>),
     BuildFinished(BlockBuildId, Option<(BlockProposal, BlockBuildTimes)>),
     Input(BlockProducerInput<TxBatchSubmitter>),
 }
@@ -97,19 +92,18 @@ impl BlockProducerHandle {
         &self,
         transactions: Vec<Transaction>,
     ) -> Option<oneshot::Receiver<TxBatchAdmissionResponse>> {
-        self.submit_with_deadline(transactions, None).await
+        self.submit_with_conditions(transactions, TxAdmissionConditions::default()).await
     }
 
-    /// Submits a batch like [`Self::submit`]. If its deadline passes before it is proposed, it is
-    /// refused as on a follower.
-    pub(crate) async fn submit_with_deadline(
+    /// Submits a batch like [`Self::submit`], which is proposed only under these conditions.
+    pub(crate) async fn submit_with_conditions(
         &self,
         transactions: Vec<Transaction>,
-        deadline: Option<RequestDeadline>,
+        conditions: TxAdmissionConditions,
     ) -> Option<oneshot::Receiver<TxBatchAdmissionResponse>> {
         let (response_sender, verdicts) = oneshot::channel();
         self.messages
-            .send(BlockProducerMessage::SubmitBatch(transactions, deadline, response_sender))
+            .send(BlockProducerMessage::SubmitBatch(transactions, conditions, response_sender))
             .await
             .ok()?;
         Some(verdicts)
@@ -262,9 +256,19 @@ impl BlockProducerTask {
         message: BlockProducerMessage,
     ) -> Option<BlockProducerInput<TxBatchSubmitter>> {
         match message {
-            BlockProducerMessage::SubmitBatch(transactions, deadline, response_sender) => {
+            BlockProducerMessage::SubmitBatch(transactions, conditions, response_sender) => {
+                let TxAdmissionConditions { deadline, needs_unused_nonce } = conditions;
                 let pending_write = deadline.map(|it| self.chain.pending_writes.register(it));
                 let client = TxBatchSubmitter { response_sender, pending_write };
+                if needs_unused_nonce
+                    && transactions.iter().any(|tx| self.producer.is_nonce_taken(&*self.chain, tx))
+                {
+                    // No fee lets such a transaction replace another.
+                    let verdict = Err(PoolError::ReplacementUnderpriced);
+                    client.respond(Ok(vec![verdict; transactions.len()]));
+                    return None;
+                }
+
                 let is_long = transactions.len() > INLINE_PRECHECK_TX_COUNT_MAX;
                 match block_in_place_if(is_long, || self.chain.precheck_batch(transactions)) {
                     Ok(_) if client.is_expired() => {

@@ -3,7 +3,7 @@
 //!
 //! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited
 //! concurrently. Only requests with blobs may be overtaken, because their proofs take up to
-//! seconds, and requests with a deadline, which first read the leader's clock. A batch whose leader
+//! seconds, and batches that first read the leader's clock for their deadline. A batch whose leader
 //! was lost is sent again: admitting is idempotent, because the pool knows each transaction by its
 //! hash.
 //!
@@ -17,7 +17,7 @@ use crate::{
     blocks::producer::BlockProducerHandle,
     chain::ReplicatedChain,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
-    peers::{PeerClient, TxAdmissionResultsFuture},
+    peers::{PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
@@ -47,6 +47,9 @@ use tokio::{
 const DECODING_BATCH_COUNT_MAX: usize = 8;
 /// Delay before a transaction batch is submitted again after a leader was lost.
 const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// The least time that an attempt to submit a batch gets. A last one that cannot connect then
+/// fails as not sent, instead of timing out with an unknown outcome.
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 /// How long a follower waits for an accepted transaction to be applied locally before it falls back
 /// to a read barrier at the leader.
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -77,6 +80,8 @@ struct TransactionResponder {
     index: usize,
     /// The deadline of the submission, if it has one.
     deadline: Option<RequestDeadline>,
+    /// See [`TxSubmission::needs_unused_nonce`].
+    needs_unused_nonce: bool,
 }
 
 impl TransactionResponder {
@@ -85,6 +90,7 @@ impl TransactionResponder {
     fn for_submission(
         count: usize,
         deadline: Option<RequestDeadline>,
+        needs_unused_nonce: bool,
         response_sender: oneshot::Sender<Vec<TxSubmitResult>>,
     ) -> impl Iterator<Item = Self> {
         let verdicts = (0..count).map(|_| None).collect();
@@ -98,6 +104,7 @@ impl TransactionResponder {
             collector: collector.clone(),
             index,
             deadline: deadline.clone(),
+            needs_unused_nonce,
         })
     }
 
@@ -124,10 +131,34 @@ struct DecodedTransactionBatch {
 }
 
 impl DecodedTransactionBatch {
-    /// Returns the batch's deadline. The batch must come from [`split_into_entry_batches`], so that
-    /// all its transactions have the same one.
-    fn deadline(&self) -> Option<&RequestDeadline> {
-        self.responders.first()?.deadline.as_ref()
+    /// Returns whether the node has chosen the nonce. The batch must come from
+    /// [`split_into_entry_batches`], which gives such a transaction a batch of its own.
+    fn needs_unused_nonce(&self) -> bool {
+        self.responders.first().is_some_and(|responder| responder.needs_unused_nonce)
+    }
+
+    /// Returns the conditions of the next attempt to submit the batch. It has the earliest deadline
+    /// of its transactions, so that requests with different deadlines still share a message.
+    fn admission_conditions(&self) -> TxAdmissionConditions {
+        let deadlines = self.responders.iter().filter_map(|responder| responder.deadline.as_ref());
+        let earliest = deadlines.map(RequestDeadline::expires_at).min();
+        TxAdmissionConditions {
+            deadline: earliest.map(RequestDeadline::expiring_at),
+            needs_unused_nonce: self.needs_unused_nonce(),
+        }
+    }
+
+    /// Removes and returns the transactions whose deadline has passed.
+    fn take_expired(&mut self) -> Self {
+        let all = std::mem::take(self);
+        let mut expired = Self::default();
+        for (tx, responder) in all.transactions.into_iter().zip(all.responders) {
+            let is_expired = responder.deadline.as_ref().is_some_and(RequestDeadline::is_expired);
+            let batch = if is_expired { &mut expired } else { &mut *self };
+            batch.transactions.push(tx);
+            batch.responders.push(responder);
+        }
+        expired
     }
 }
 
@@ -299,7 +330,7 @@ impl TransactionGateway {
     }
 
     /// Responds to transactions that are already in the pool or the chain: resending one to any
-    /// member returns the same hash.
+    /// member returns the same hash. One whose nonce the node has chosen is another call's.
     fn respond_to_known_transactions(&self, decoded: &mut DecodedTransactionBatch) {
         let known = self.chain.are_pooled_or_included(&decoded.transactions);
         if !known.contains(&true) {
@@ -308,7 +339,7 @@ impl TransactionGateway {
         let all = std::mem::take(decoded);
         for ((tx, responder), known) in all.transactions.into_iter().zip(all.responders).zip(known)
         {
-            if known {
+            if known && !responder.needs_unused_nonce {
                 responder.send(Ok(*tx.tx_hash()));
             } else {
                 decoded.transactions.push(tx);
@@ -321,14 +352,15 @@ impl TransactionGateway {
     /// calls. The admission results arrive later.
     async fn submit_to_leader(&self, part: &DecodedTransactionBatch) -> TxAdmissionResultsFuture {
         let transactions = &part.transactions;
-        let deadline = part.deadline().cloned();
+        let conditions = part.admission_conditions();
         let leader = self.raft_status.borrow().leader.filter(|_| !self.is_removed_from_cluster());
         let not_proposed =
             || futures::future::ready(Err(TxBatchRefusal::NotLeader { leader })).boxed();
         match leader {
             None => not_proposed(),
             Some(id) if id == self.node_id => {
-                let submitted = self.producer.submit_with_deadline(transactions.clone(), deadline);
+                let submitted =
+                    self.producer.submit_with_conditions(transactions.clone(), conditions);
                 let Some(verdicts) = submitted.await else {
                     return not_proposed();
                 };
@@ -338,7 +370,7 @@ impl TransactionGateway {
                 metrics::counter!("blockraft_rpc_server_forwarded_total")
                     .increment(transactions.len() as u64);
                 let batch = TxAdmissionBatch { transactions: transactions.clone() };
-                let mut pending = self.peers.submit_transactions(id, batch, deadline);
+                let mut pending = self.peers.submit_transactions(id, batch, conditions);
                 match (&mut pending).now_or_never() {
                     Some(verdicts) => futures::future::ready(verdicts).boxed(),
                     None => pending,
@@ -349,28 +381,34 @@ impl TransactionGateway {
 
     /// Waits for the leader's admission results for a transaction batch and responds to its
     /// clients. If the leader is lost, the batch is submitted again until [`NO_LEADER_TIMEOUT_MS`]
-    /// has passed.
+    /// has passed, without the transactions whose deadline has passed.
     async fn await_verdicts(
         &self,
-        part: DecodedTransactionBatch,
+        mut part: DecodedTransactionBatch,
         first_attempt: TxAdmissionResultsFuture,
     ) {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let mut pending = first_attempt;
-        let mut forwarding = TxForwardingRetryState::default();
+        let mut forwarding = TxForwardingRetryState::new(part.needs_unused_nonce());
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
-            let response = timeout_at(deadline, pending).await;
+            let attempt_deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
+            let response = timeout_at(attempt_deadline, pending).await;
             let response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
-            let is_expired = part.deadline().is_some_and(RequestDeadline::is_expired);
-            let is_late =
-                is_expired || Instant::now() >= deadline || self.is_removed_from_cluster();
+            let is_late = Instant::now() >= deadline || self.is_removed_from_cluster();
             if let Some(results) =
                 forwarding.on_response(&*self.chain, &part.transactions, response, is_late)
             {
                 return self.respond(part, results, deadline).await;
             }
+
             tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
+            let expired = part.take_expired();
+            let results = forwarding.give_up(&*self.chain, &expired.transactions);
+            self.respond(expired, results, deadline).await;
+            if part.transactions.is_empty() {
+                return;
+            }
             pending = self.submit_to_leader(&part).await;
         }
     }
@@ -395,6 +433,7 @@ impl TransactionGateway {
             };
             responder.send(Err(match failure {
                 TxSubmissionFailure::Refused(error) => error.into(),
+                TxSubmissionFailure::NonceTaken => TxSubmitError::NonceTaken,
                 TxSubmissionFailure::Busy => TxSubmitError::QueueFull,
                 TxSubmissionFailure::StateReadFailed => TxSubmitError::StateReadFailed,
                 TxSubmissionFailure::NoLeader => self.no_leader_error(),
@@ -481,15 +520,17 @@ fn refuse_invalid_transactions(
     batch: Vec<TxSubmission>,
     results: TransactionDecodeResults,
 ) -> (DecodedTransactionBatch, Vec<(Bytes, PoolError, TransactionResponder)>) {
-    let all =
-        batch.into_iter().flat_map(|TxSubmission { raw_transactions, deadline, result_sender }| {
-            let responders = TransactionResponder::for_submission(
-                raw_transactions.len(),
-                deadline,
-                result_sender,
-            );
-            raw_transactions.into_iter().zip(responders)
-        });
+    let all = batch.into_iter().flat_map(|submission| {
+        let TxSubmission { raw_transactions, deadline, needs_unused_nonce, result_sender } =
+            submission;
+        let responders = TransactionResponder::for_submission(
+            raw_transactions.len(),
+            deadline,
+            needs_unused_nonce,
+            result_sender,
+        );
+        raw_transactions.into_iter().zip(responders)
+    });
     let mut decoded = DecodedTransactionBatch::default();
     let mut deferred = Vec::new();
     for ((raw_transactions, result_sender), result) in all.zip(results) {
@@ -507,8 +548,8 @@ fn refuse_invalid_transactions(
     (decoded, deferred)
 }
 
-/// Splits a batch into parts that each fit one `Admit` entry and whose transactions share a
-/// deadline.
+/// Splits a batch into parts that each fit one `Admit` entry. A transaction whose nonce the node
+/// has chosen gets a part of its own.
 fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTransactionBatch> {
     let mut parts: Vec<DecodedTransactionBatch> = Vec::new();
     let mut bytes = 0;
@@ -517,7 +558,8 @@ fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTran
         let fits = parts.last().is_some_and(|part| {
             bytes + length <= ADMISSION_BATCH_BYTES_MAX
                 && part.transactions.len() < ADMISSION_BATCH_TX_COUNT_MAX
-                && part.deadline() == responder.deadline.as_ref()
+                && !part.needs_unused_nonce()
+                && !responder.needs_unused_nonce
         });
         if !fits {
             parts.push(DecodedTransactionBatch::default());

@@ -1,6 +1,6 @@
 //! The client for requests to one member.
 
-use super::{MalformedMessageError, TypedPeerRequest};
+use super::{MalformedMessageError, TypedPeerRequest, request_deadline::LeaderClockCache};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTransport, PeerTransportError, RaftNode};
 use tokio::sync::watch;
@@ -12,6 +12,7 @@ pub(crate) struct PeerClient {
     pub(crate) raft: RaftNode,
     /// Index of the last entry that was applied here.
     pub(crate) applied_index: watch::Receiver<u64>,
+    pub(crate) leader_clock: LeaderClockCache,
 }
 
 /// The reason why a request to another member failed.

@@ -2,6 +2,7 @@
 //!
 //! The sender first reads the leader's clock, and then wraps its request with the deadline on that
 //! clock. A leader of an earlier release refuses the first message, and gets the plain request.
+//! Signed transactions reuse the last reading, so their deadline costs no round trip.
 
 use super::{
     MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
@@ -10,6 +11,7 @@ use blockraft_api::{ProcessClockTime, RemoteClockReading, RequestDeadline};
 use blockraft_primitives::NodeId;
 use blockraft_raft::{PeerTrafficClass, ProposeError, RaftNode, StateMachineResponse};
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -22,6 +24,29 @@ use tokio::sync::watch;
 
 /// How long a leader may take to report its clock.
 const LEADER_CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a reading of the leader's clock is reused, in milliseconds. Its margin for drift then
+/// shortens a deadline by 0.3 s.
+const LEADER_CLOCK_AGE_MS_MAX: u64 = 300_000;
+
+/// The last reading of a leader's clock, with that leader and its term; cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LeaderClockCache(Arc<Mutex<Option<(NodeId, u64, RemoteClockReading)>>>);
+
+impl LeaderClockCache {
+    /// Returns the reading of this leader's clock, if there is a recent one from this term.
+    fn get(&self, leader: NodeId, term: u64, now: ProcessClockTime) -> Option<RemoteClockReading> {
+        let (read_leader, read_term, reading) = (*self.0.lock())?;
+        let is_recent = now.0.saturating_sub(reading.local.0) < LEADER_CLOCK_AGE_MS_MAX;
+        let is_valid = is_recent && (read_leader, read_term) == (leader, term);
+        is_valid.then(|| reading.with_drift_margin(now))
+    }
+
+    /// Forgets the reading. A leader that has restarted has another clock, and refuses every
+    /// deadline that was computed for the former one.
+    pub(super) fn clear(&self) {
+        *self.0.lock() = None;
+    }
+}
 
 /// A message of [`PeerMessageKind::Deadline`], as its receiver sees it.
 #[derive(Debug)]
@@ -112,15 +137,37 @@ impl PeerClient {
         deadline: Option<&RequestDeadline>,
     ) -> Result<R::Response, PeerRequestError> {
         let Some(deadline) = deadline else { return self.request(leader, request).await };
+        let term = self.raft.status().borrow().term;
         match self.request(leader, &ReadClockRequest).await {
             Ok(remote) => {
-                let sample = RemoteClockReading { remote, local: ProcessClockTime::now() };
-                let deadline = sample.to_remote_time(deadline.expires_at());
+                let reading = RemoteClockReading { remote, local: ProcessClockTime::now() };
+                *self.leader_clock.0.lock() = Some((leader, term, reading));
+                let deadline = reading.to_remote_time(deadline.expires_at());
                 self.request(leader, &RequestWithDeadline { deadline, request }).await
             }
             Err(PeerRequestError::Refused(_)) => self.request(leader, request).await,
             Err(PeerRequestError::NoResponse(error)) => Err(PeerRequestError::NotSent(error)),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Sends a request like [`Self::request_with_deadline`], but reads the leader's clock only if
+    /// there is no recent reading. A request that must not be repeated does not use this, because
+    /// the reading also shows that the leader is alive.
+    pub(super) async fn request_with_cached_clock<R: TypedPeerRequest>(
+        &self,
+        leader: NodeId,
+        request: &R,
+        deadline: Option<&RequestDeadline>,
+    ) -> Result<R::Response, PeerRequestError> {
+        let Some(deadline) = deadline else { return self.request(leader, request).await };
+        let term = self.raft.status().borrow().term;
+        match self.leader_clock.get(leader, term, ProcessClockTime::now()) {
+            Some(reading) => {
+                let deadline = reading.to_remote_time(deadline.expires_at());
+                self.request(leader, &RequestWithDeadline { deadline, request }).await
+            }
+            None => self.request_with_deadline(leader, request, Some(deadline)).await,
         }
     }
 }
@@ -155,7 +202,8 @@ impl InFlightLeaderWrites {
 
     /// Returns whether any write is past its deadline.
     pub(crate) fn has_overdue(&self) -> bool {
-        self.deadlines.borrow().values().any(RequestDeadline::is_expired)
+        let earliest = self.deadlines.borrow().values().map(RequestDeadline::expires_at).min();
+        earliest.is_some_and(|earliest| ProcessClockTime::now() >= earliest)
     }
 
     /// Completes when no write is past its deadline.
@@ -216,6 +264,23 @@ mod tests {
             (kind, payload),
             (PeerMessageKind::Protocol, TypedPeerRequest::encode(&PeerRequest::ReadIndex))
         );
+    }
+
+    #[test]
+    fn clock_reading_is_reused_only_for_its_leader_and_term_and_while_it_is_recent() {
+        let reading =
+            RemoteClockReading { remote: ProcessClockTime(900), local: ProcessClockTime(0) };
+        let cache = LeaderClockCache(Arc::new(Mutex::new(Some((1, 5, reading)))));
+        for (leader, term, now_ms, expected) in [
+            (1, 5, 0, Some(900)),
+            (1, 5, 100_000, Some(800)),
+            (1, 5, LEADER_CLOCK_AGE_MS_MAX, None),
+            (1, 6, 0, None),
+            (2, 5, 0, None),
+        ] {
+            let found = cache.get(leader, term, ProcessClockTime(now_ms));
+            assert_eq!(found.map(|it| it.remote.0), expected, "{leader} {term} {now_ms}");
+        }
     }
 
     #[test]

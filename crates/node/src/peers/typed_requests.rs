@@ -31,6 +31,36 @@ const PEER_LOOKUP_TIMEOUT_MS: u64 = 1000;
 pub(crate) type TxAdmissionResultsFuture =
     BoxFuture<'static, Result<Vec<Result<(), PoolError>>, TxBatchRefusal>>;
 
+/// The conditions under which a leader may propose a batch of transactions.
+#[derive(Debug, Default)]
+pub(crate) struct TxAdmissionConditions {
+    /// The time after which the batch is refused as on a follower.
+    pub(crate) deadline: Option<RequestDeadline>,
+    /// Whether the batch is refused if a pooled or submitted transaction has one of its nonces.
+    pub(crate) needs_unused_nonce: bool,
+}
+
+/// A submission with [`TxAdmissionConditions::needs_unused_nonce`]. Leaders before release 0.5.0
+/// refuse the message.
+struct UnusedNonceSubmission<'a>(&'a TxAdmissionBatch);
+
+impl TypedPeerRequest for UnusedNonceSubmission<'_> {
+    const KIND: PeerMessageKind = PeerMessageKind::UnusedNonce;
+    type Response = PeerResponse;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(NO_LEADER_TIMEOUT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        self.0.encode().into()
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<PeerResponse, MalformedMessageError> {
+        PeerRequest::decode_response(bytes)
+    }
+}
+
 impl TypedPeerRequest for PeerRequest {
     const KIND: PeerMessageKind = PeerMessageKind::Protocol;
     type Response = PeerResponse;
@@ -94,33 +124,48 @@ impl TypedPeerRequest for ForwardedRpcCall {
 }
 
 impl PeerClient {
-    /// Sends a batch of transactions to the leader. Without a deadline it is queued, in order, once
-    /// the future has been polled.
+    /// Sends a batch of transactions to the leader. Unless the leader's clock must be read first,
+    /// it is queued, in order, once the future has been polled.
     pub(crate) fn submit_transactions(
         &self,
         leader: NodeId,
         batch: TxAdmissionBatch,
-        deadline: Option<RequestDeadline>,
+        conditions: TxAdmissionConditions,
     ) -> TxAdmissionResultsFuture {
         let peers = self.clone();
         async move {
-            match peers
-                .request_with_deadline(
-                    leader,
-                    &PeerRequest::SubmitTransactions(batch),
-                    deadline.as_ref(),
-                )
-                .await
+            let refusal = match peers.request_admission(leader, batch, &conditions).await {
+                Ok(PeerResponse::AdmissionVerdicts(verdicts)) => return Ok(verdicts),
+                Ok(PeerResponse::Refused(refusal)) => refusal,
+                Err(PeerRequestError::NotSent(_)) => TxBatchRefusal::NotLeader { leader: None },
+                Ok(_) | Err(_) => TxBatchRefusal::OutcomeUnknown,
+            };
+            if matches!(refusal, TxBatchRefusal::NotLeader { .. } | TxBatchRefusal::OutcomeUnknown)
             {
-                Ok(PeerResponse::AdmissionVerdicts(verdicts)) => Ok(verdicts),
-                Ok(PeerResponse::Refused(refusal)) => Err(refusal),
-                Err(PeerRequestError::NotSent(_)) => {
-                    Err(TxBatchRefusal::NotLeader { leader: None })
-                }
-                Ok(_) | Err(_) => Err(TxBatchRefusal::OutcomeUnknown),
+                peers.leader_clock.clear();
             }
+            Err(refusal)
         }
         .boxed()
+    }
+
+    async fn request_admission(
+        &self,
+        leader: NodeId,
+        batch: TxAdmissionBatch,
+        conditions: &TxAdmissionConditions,
+    ) -> Result<PeerResponse, PeerRequestError> {
+        let deadline = conditions.deadline.as_ref();
+        if conditions.needs_unused_nonce {
+            let request = UnusedNonceSubmission(&batch);
+            match self.request_with_deadline(leader, &request, deadline).await {
+                // A leader of an earlier release has not executed it, and gets a plain submission.
+                Err(PeerRequestError::Refused(_)) => {}
+                response => return response,
+            }
+        }
+        self.request_with_cached_clock(leader, &PeerRequest::SubmitTransactions(batch), deadline)
+            .await
     }
 
     /// Requests sender recovery from a member. Returns `None` if it does not respond in time.
@@ -191,6 +236,11 @@ mod tests {
             PeerMessageKind::Protocol,
             "request",
             &TypedPeerRequest::encode(&PeerRequest::ReadIndex),
+        );
+        assert_golden_bytes(
+            PeerMessageKind::UnusedNonce,
+            "request",
+            &UnusedNonceSubmission(&TxAdmissionBatch { transactions: Vec::new() }).encode(),
         );
         let call = r#"{"jsonrpc":"2.0","id":1,"method":"eth_uninstallFilter","params":["0x1"]}"#;
         assert_golden_bytes(

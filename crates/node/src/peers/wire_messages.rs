@@ -53,6 +53,8 @@ kinds! {
     Follow = 68,
     /// A request of another kind with a client's deadline, or a reading of the receiver's clock.
     Deadline = 80,
+    /// A transaction for the pool, which the leader refuses if another one has its nonce.
+    UnusedNonce = 81,
 }
 
 impl TryFrom<u8> for PeerMessageKind {

@@ -12,7 +12,7 @@ use crate::{
     membership::{changes, discovery_handshake::PeerAddressAnnouncer},
     observe::remote_work_totals::WorkForPeersTotals,
     peers::{
-        MalformedMessageError, PeerMessageKind,
+        MalformedMessageError, PeerMessageKind, TxAdmissionConditions,
         request_deadline::{PeerDeadlineMessage, encode_clock_response},
         serve_proposal, serve_read_barrier,
     },
@@ -135,6 +135,11 @@ impl PeerServices {
                 }
                 Err(malformed) => futures::future::ready(Err(malformed.into())).boxed(),
             },
+            PeerMessageKind::UnusedNonce => async move {
+                let batch = TxAdmissionBatch::decode(&payload).map_err(handler_error)?;
+                Ok(self.serve_submission(peer, batch, true).await.encode().into())
+            }
+            .boxed(),
             PeerMessageKind::Replay => async move {
                 block_replay::respond_to_stage_request(self.builder.clone(), payload).await
             }
@@ -156,10 +161,7 @@ impl PeerServices {
         })?;
         let response = match request {
             PeerRequest::SubmitTransactions(batch) => {
-                let response = self.serve_submission(batch).await;
-                // The follower responds to its client only after it has applied the admission.
-                self.raft.announce_commit(peer);
-                response
+                self.serve_submission(peer, batch, false).await
             }
             PeerRequest::ProposeEntry(entry) => serve_proposal(&self.raft, entry.into()).await,
             PeerRequest::ExecuteWorkUnit(unit) => self.executor.execute(unit).await,
@@ -194,18 +196,27 @@ impl PeerServices {
         }
     }
 
-    async fn serve_submission(&self, batch: TxAdmissionBatch) -> PeerResponse {
+    async fn serve_submission(
+        &self,
+        peer: NodeId,
+        batch: TxAdmissionBatch,
+        needs_unused_nonce: bool,
+    ) -> PeerResponse {
         // The sender has not applied the entry that began following, and no block would include its
         // transactions.
         if self.follow.is_following() {
             return PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: None });
         }
-        let submitted =
-            self.producer.submit_with_deadline(batch.transactions, RequestDeadline::current());
+        let conditions =
+            TxAdmissionConditions { deadline: RequestDeadline::current(), needs_unused_nonce };
+        let submitted = self.producer.submit_with_conditions(batch.transactions, conditions);
         let Some(verdicts) = submitted.await else {
             return PeerResponse::Refused(TxBatchRefusal::NotLeader { leader: None });
         };
-        match verdicts.await {
+        let verdicts = verdicts.await;
+        // The follower responds to its client only after it has applied the admission.
+        self.raft.announce_commit(peer);
+        match verdicts {
             Ok(Ok(verdicts)) => PeerResponse::AdmissionVerdicts(verdicts),
             Ok(Err(refusal)) => PeerResponse::Refused(refusal),
             // The producer dropped the batch when this node lost the lead.

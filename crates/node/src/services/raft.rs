@@ -75,7 +75,7 @@ impl RaftService {
         )
         .await?;
         Ok(Self {
-            peers: PeerClient { transport, raft, applied_index },
+            peers: PeerClient { transport, raft, applied_index, leader_clock: Default::default() },
             restored,
             application,
             listener,

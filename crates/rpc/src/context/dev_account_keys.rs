@@ -5,14 +5,15 @@ use alloy_dyn_abi::TypedData;
 use alloy_primitives::{Address, Bytes};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
 /// The private keys with which a development node signs for its clients.
 #[derive(Debug, Default)]
 pub(crate) struct DevelopmentWallet {
     signers: Vec<PrivateKeySigner>,
-    /// Serialises the sending of transactions, so that each gets the next nonce.
-    pub(crate) send_lock: Mutex<()>,
+    /// Serialises the sending of transactions, so that each gets the next nonce. It holds the time
+    /// at which a call last gave up waiting for a leader.
+    pub(crate) send_lock: Mutex<Option<Instant>>,
 }
 
 impl DevelopmentWallet {

@@ -8,17 +8,50 @@ use super::{
 };
 use crate::{
     error::{RpcError, UNAVAILABLE_CODE},
-    methods::ALL_METHODS,
+    methods::{
+        ALL_METHODS,
+        method_metadata::{RpcMethodSideEffect, UpstreamRpcRouting},
+    },
 };
 use jsonrpsee::{MethodResponse, core::middleware::BatchEntry};
 
-/// Returns whether executing a request twice changes the chain no more than executing it once.
-pub(crate) fn is_repeatable_request(text: &[u8]) -> bool {
-    parse_request(text, None).entries().iter().flatten().all(|entry| {
-        ALL_METHODS
-            .get(entry.method_name())
-            .is_some_and(|method| method.declaration.is_idempotent())
-    })
+/// The strongest effect of a request's calls on the chain, ordered from weakest to strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RequestEffect {
+    Read,
+    /// The request submits transactions that the client has signed.
+    SignedTransaction,
+    /// The request submits a transaction that the node signs, each time with the next nonce.
+    NodeSignedTransaction,
+    /// The request has a test method, another command, or a method that this release does not know.
+    Command,
+}
+
+impl RequestEffect {
+    /// Returns the effect of a request's text.
+    pub(crate) fn of_request(text: &[u8]) -> Self {
+        let request = parse_request(text, None);
+        let entries = request.entries().iter().flatten();
+        entries.map(|entry| Self::of_method(entry.method_name())).max().unwrap_or(Self::Read)
+    }
+
+    /// Returns whether executing the request twice changes the chain no more than executing it
+    /// once.
+    pub(crate) fn is_repeatable(self) -> bool {
+        self <= Self::SignedTransaction
+    }
+
+    fn of_method(name: &str) -> Self {
+        let Some(method) = ALL_METHODS.get(name) else { return Self::Command };
+        match (method.declaration.effect, method.declaration.follower_route) {
+            (RpcMethodSideEffect::Read, _) => Self::Read,
+            (RpcMethodSideEffect::SubmitTransaction, _) => Self::SignedTransaction,
+            (RpcMethodSideEffect::ChangeChain, UpstreamRpcRouting::Submission) => {
+                Self::NodeSignedTransaction
+            }
+            (RpcMethodSideEffect::ChangeChain, _) => Self::Command,
+        }
+    }
 }
 
 /// Returns the response in which every call of a request fails with this message.
@@ -43,28 +76,28 @@ pub(crate) fn fail_all_calls(text: &[u8], message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{RequestEffect::*, *};
 
     #[test]
-    fn request_with_any_side_effecting_call_is_not_retryable() {
+    fn request_has_the_strongest_effect_of_its_calls() {
         for (method, expected) in [
-            ("eth_call", true),
-            ("eth_sendRawTransactionSync", true),
-            ("eth_getFilterChanges", true),
-            ("eth_signTypedData_v4", true),
-            ("anvil_nodeInfo", true),
-            ("eth_sendTransaction", false),
-            (r"eth_\u0073endTransaction", false),
-            ("evm_mine", false),
-            ("debug_setHead", false),
-            ("perm_addAccountsToAllowlist", false),
-            ("eth_futureMethod", false),
+            ("eth_call", Read),
+            ("eth_sendRawTransactionSync", SignedTransaction),
+            ("eth_getFilterChanges", Read),
+            ("eth_signTypedData_v4", Read),
+            ("anvil_nodeInfo", Read),
+            ("eth_sendTransaction", NodeSignedTransaction),
+            (r"eth_\u0073endTransaction", NodeSignedTransaction),
+            ("evm_mine", Command),
+            ("debug_setHead", Command),
+            ("perm_addAccountsToAllowlist", Command),
+            ("eth_futureMethod", Command),
         ] {
             let call = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
             let notification = call.replace(r#""id":1,"#, "");
             let batch = format!(r#"[{{"jsonrpc":"2.0","id":2,"method":"eth_chainId"}},7,{call}]"#);
             for text in [call, notification, batch] {
-                assert_eq!(is_repeatable_request(text.as_bytes()), expected, "{text}");
+                assert_eq!(RequestEffect::of_request(text.as_bytes()), expected, "{text}");
             }
         }
     }

@@ -32,7 +32,7 @@ use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
-use delivery_tracking::PollDeliveryRecord;
+use delivery_tracking::{NewestFilterPolls, PollDeliveryRecord};
 use failover_checkpoint::FilterCheckpoint;
 use failover_records::{FilterRecord, MemberProcessId};
 use parking_lot::Mutex;
@@ -184,6 +184,7 @@ struct FilterProgressSnapshot {
     sequence: u64,
     checkpoint: FilterCheckpoint,
     delivered: Option<PollDeliveryRecord>,
+    newest_polls: NewestFilterPolls,
 }
 
 impl InstalledFilter {
@@ -194,6 +195,7 @@ impl InstalledFilter {
             sequence: self.sequence,
             checkpoint,
             delivered: self.progress.delivery_record(api),
+            newest_polls: self.progress.newest_polls.clone(),
         }
     }
 }
@@ -223,7 +225,8 @@ impl LocalEthFilters {
     }
 
     /// Takes over a filter whose owning member has failed. It continues after the last response if
-    /// the forwarder of `request` has tracked that.
+    /// the forwarder of `request` has tracked that, unless it was the response to `request` itself,
+    /// which the owner has not relayed.
     fn adopt(
         &self,
         api: &RpcApi,
@@ -232,13 +235,15 @@ impl LocalEthFilters {
         request: Option<ForwardedRequestId>,
         cancel: &CancelToken,
     ) -> RpcResult<()> {
-        let FilterRecord { id, criteria, checkpoint, delivered, .. } = record;
+        let FilterRecord { id, criteria, checkpoint, delivered, newest_polls, .. } = record;
         let log_filter = criteria.as_deref();
-        let progress = if let (Some(delivered), Some(request)) = (delivered, request)
+        let mut progress = if let (Some(delivered), Some(request)) = (delivered, request)
             && delivered.deliveries.is_tracked_by(request)
+            && delivered.deliveries.first_block_of(request).is_none()
             && let Some(progress) = EthFilterProgress::resume_after_delivery(
                 api,
                 delivered,
+                checkpoint.next_block,
                 unwind_count,
                 log_filter,
                 cancel,
@@ -253,6 +258,7 @@ impl LocalEthFilters {
                 cancel,
             )?
         };
+        progress.newest_polls = newest_polls;
         self.insert(api, id, criteria.map_or(FilterKind::Blocks, FilterKind::Logs), progress);
         Ok(())
     }

@@ -3,7 +3,8 @@
 
 use crate::{
     context::{
-        proxy_retry::idempotency_key::current_unknown_outcome_advice, shared_state::RpcApi,
+        proxy_retry::{idempotency_key::current_unknown_outcome_advice, is_retried_request},
+        shared_state::RpcApi,
         workers::CancelToken,
     },
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
@@ -28,10 +29,18 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
-use blockraft_api::{Quantity, TxSubmitError};
-use blockraft_primitives::{StateReader, impersonated_signature};
+use blockraft_api::{Quantity, TxSubmitError, TxSubmitResult};
+use blockraft_primitives::{StateReader, impersonated_signature, limits::NO_LEADER_TIMEOUT_MS};
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// How long a call waits for a leader, and how long it competes for a nonce.
+const SEND_TIMEOUT: Duration = Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+/// The maximum number of times that one call is signed, when other transactions take its nonce.
+const SIGNING_COUNT_MAX: u32 = 64;
+/// The step by which the delay before a call is signed again grows.
+const SIGNING_DELAY_STEP: Duration = Duration::from_millis(2);
 
 /// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
 pub(crate) fn register_fill_transaction(module: &mut MethodRegistry) {
@@ -133,16 +142,29 @@ impl RpcApi {
         request: TransactionArgs,
         unsigned: bool,
     ) -> RpcResult<B256> {
-        let send_guard = self.wallet.send_lock.lock().await;
-        let tx = sign_transaction(self, request, unsigned).await?;
-        if self.rules.refuses_known_transactions {
-            refuse_known_transaction(self, tx.tx_hash())?;
+        let arrived_at = Instant::now();
+        let mut timed_out_at = self.wallet.send_lock.lock().await;
+        // Without a leader, queued calls fail together instead of waiting one after the other.
+        if *timed_out_at > Some(arrived_at) {
+            let status = self.cluster_status.borrow();
+            let (term, last_leader) = (status.term, status.leader);
+            return Err(TxSubmitError::NoLeader { term, last_leader, retry_after_ms: 1000 }.into());
         }
-        let submitted = self.admit_transactions(vec![tx.encoded_2718().into()]).await;
+
+        let started_at = Instant::now();
+        let result = self.sign_and_admit(request, unsigned).await?;
+        let lacks_leader = matches!(
+            result,
+            Err(TxSubmitError::NoLeader { .. } | TxSubmitError::OutcomeUnknown { .. })
+        );
+        if lacks_leader && started_at.elapsed() >= SEND_TIMEOUT {
+            *timed_out_at = Some(Instant::now());
+        }
         // The next transaction takes its nonce from this member's pool, which now contains this
         // one.
-        drop(send_guard);
-        match self.wait_for_inclusion(submitted).await.pop() {
+        drop(timed_out_at);
+
+        match self.wait_for_inclusion(vec![result]).await.pop() {
             // The usual advice is to send the transaction again, but a second call would sign
             // another one.
             Some(Err(TxSubmitError::OutcomeUnknown { hash })) => {
@@ -153,11 +175,46 @@ impl RpcApi {
             result => Ok(result.unwrap_or(Err(TxSubmitError::ShuttingDown))?),
         }
     }
+
+    /// Signs a transaction and waits for its admission to the pool. If the request names no nonce,
+    /// and a call at another member takes the chosen one first, it is signed again with the next.
+    async fn sign_and_admit(
+        self: &Arc<Self>,
+        request: TransactionArgs,
+        unsigned: bool,
+    ) -> RpcResult<TxSubmitResult> {
+        let needs_unused_nonce = request.fields().nonce.is_none();
+        let started_at = Instant::now();
+        for attempt in 0..SIGNING_COUNT_MAX {
+            let tx = sign_transaction(self, request.clone(), unsigned).await?;
+            if self.rules.refuses_known_transactions && !needs_unused_nonce {
+                refuse_known_transaction(self, tx.tx_hash())?;
+            }
+            let raw = vec![tx.encoded_2718().into()];
+            match self.admit_transactions(raw, needs_unused_nonce).await.pop() {
+                Some(Err(TxSubmitError::NonceTaken)) => {}
+                result => return Ok(result.unwrap_or(Err(TxSubmitError::ShuttingDown))),
+            }
+            if started_at.elapsed() >= SEND_TIMEOUT {
+                break;
+            }
+
+            // The other transaction may not be committed yet, or not applied on this member. If
+            // the barrier fails, the next attempt reports that there is no leader.
+            sleep(SIGNING_DELAY_STEP * attempt).await;
+            let _no_leader = self.backend.read_barrier().await;
+        }
+        Ok(Err(TxSubmitError::NonceTaken))
+    }
 }
 
 /// Refuses a transaction that was already sent. A cluster would return its hash, but tests of
 /// replay protection expect an error.
 pub(super) fn refuse_known_transaction(api: &RpcApi, hash: &B256) -> RpcResult<()> {
+    // The client has sent it once, and the proxy's earlier attempt has made it known.
+    if is_retried_request() {
+        return Ok(());
+    }
     if api.pool.read().get_by_hash(hash).is_some() {
         return Err(RpcError::server("already known").with_kind(RpcErrorKind::AlreadyKnown));
     }

@@ -12,6 +12,7 @@ mod idempotency_keys;
 mod member_connections;
 mod member_websocket;
 mod proxy_headers;
+mod request_attempts;
 mod routing;
 mod subscriptions;
 mod websocket_bridge;
@@ -32,16 +33,22 @@ use http_relay::HttpRelay;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use member_connections::RpcForwarderBackends;
+use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit};
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 /// Delay before the forwarding proxy retries a request on the same member.
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
-/// How long a forwarded request or WebSocket waits for a working member after its first failure.
+/// How long a forwarded request or WebSocket waits for a working member.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(RPC_FORWARDER_RETRY_TIMEOUT_MS);
 /// The error message for a client when no member has responded within [`FAILOVER_TIMEOUT`].
 const NO_MEMBER_MESSAGE: &str = "no member of the cluster is available";
+/// The open files that one client may need: its own socket, two handles of its connection to a
+/// member, and one of a connection to a former member.
+const FILES_PER_CLIENT: u64 = 4;
+/// The open files that are left to the rest of the process, and to health probes.
+const RESERVED_FILE_COUNT: u64 = 64;
 
 /// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future
 /// is dropped.
@@ -58,7 +65,9 @@ pub fn run_rpc_forwarder(
         let stopped = CancellationToken::new();
         let _stop = stopped.drop_guard_ref();
         let members = RpcForwarderBackends::start(addresses, &stopped);
-        let connections = RpcPortConnections::new(RPC_CONNECTION_COUNT_MAX, stopped.clone());
+        let file_count_max = getrlimit(RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+        let connections =
+            RpcPortConnections::new(client_count_max(file_count_max), stopped.clone());
         loop {
             match listener.accept().await {
                 Ok((socket, _)) => match connections.register() {
@@ -77,6 +86,12 @@ pub fn run_rpc_forwarder(
             }
         }
     })
+}
+
+/// Returns the number of clients that a process with this limit on open files can serve.
+fn client_count_max(file_count_max: u64) -> usize {
+    let count = file_count_max.saturating_sub(RESERVED_FILE_COUNT) / FILES_PER_CLIENT;
+    count.clamp(1, RPC_CONNECTION_COUNT_MAX as u64) as usize
 }
 
 /// Serves the requests of one client, and then its WebSocket if it opens one.

@@ -25,7 +25,11 @@ use crate::{
         websocket_session::WebSocketMessageContext,
         workers::ReadCostClass,
     },
-    dispatch::{RpcDispatcher, null_id_error_response},
+    dispatch::{
+        RpcDispatcher,
+        idempotent_requests::{RequestEffect, fail_all_calls},
+        null_id_error_response,
+    },
     error::{PARSE_ERROR_CODE, RpcError, UNAVAILABLE_CODE},
     methods::anvil::RecentBlobCache,
     pages::{
@@ -48,6 +52,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use soketto::handshake::http::is_upgrade_request;
 use std::{
     convert::Infallible,
+    mem::take,
     pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -65,6 +70,9 @@ const GZIP_BYTES_MIN: usize = 8 * 1024;
 /// The response size from which compression takes milliseconds, and so runs in the worker pool for
 /// bulk reads.
 const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
+/// The maximum number of headers of a request: the 100 that the cluster address accepts, and those
+/// that it adds.
+const REQUEST_HEADER_COUNT_MAX: usize = 108;
 /// Delay after a failure to accept a connection: the process may have too many files open.
 pub(super) const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(20);
 /// The response to a new client while every connection is busy.
@@ -221,6 +229,7 @@ impl RpcPort {
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.timeouts.idle)
+            .max_headers(REQUEST_HEADER_COUNT_MAX)
             // A client may close its sending side and still read (RFC 9112, 9.6). The reads of one
             // that has disconnected are cancelled separately, as abandoned.
             .half_close(true)
@@ -347,7 +356,7 @@ async fn handle_rpc_request(
     let is_retry = request.headers().contains_key(RETRY_HEADER);
     let stamp = from_json_header(request.headers(), STAMP_HEADER);
     let compresses = port.compresses_responses && accepts_gzip(request.headers());
-    let text = match RequestBuffer::read(
+    let mut text = match RequestBuffer::read(
         request,
         request_bytes_max,
         port.timeouts.request_body,
@@ -377,11 +386,13 @@ async fn handle_rpc_request(
     let calls = || cancel_on_disconnect::run_with_abandonment_check(connection.clone(), respond());
     let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
     let response = response.unwrap_or_default();
+    let request = take(&mut text.bytes);
     drop(text);
     if response.len() < GZIP_BYTES_MIN {
         return new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, response);
     }
-    Box::pin(large_response(port, response.into(), compresses, connection)).await
+    let response = Box::pin(large_response(port, response.into(), compresses, connection)).await;
+    response.unwrap_or_else(|| response_dropped_error(&request))
 }
 
 /// Serves a path of the Beacon API.
@@ -398,10 +409,11 @@ async fn handle_beacon_request(
         move || Ok(beacon_api::respond_to_beacon_request(&api, &blobs, &head.uri, &head.headers));
     match port.filter.api.workers.run_read(read).await {
         Ok(Ok((content_type, body))) => {
-            let mut response = large_response(port, body.into(), false, connection).await;
-            if response.status().is_success() {
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-            }
+            let Some(mut response) = large_response(port, body.into(), false, connection).await
+            else {
+                return memory_exhausted_response();
+            };
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
             response
         }
         Ok(Err(error)) => error.into(),
@@ -410,45 +422,39 @@ async fn handle_beacon_request(
 }
 
 /// Builds the HTTP response for a large body, which may need compression, or memory from the port's
-/// budget.
+/// budget. Returns `None` if the port has no capacity for either.
 async fn large_response(
     port: &RpcPort,
     text: Bytes,
     compresses: bool,
     connection: &Arc<ClientConnection>,
-) -> HttpResponse {
+) -> Option<HttpResponse> {
     let encode =
         move |text: Bytes| if compresses { gzip(&text, Compression::fast()) } else { text };
     let body = if text.len() < LARGE_BUFFER_BYTES {
         HttpResponseBody::unreserved(encode(text))
     } else {
-        let Some(mut reservation) = connection.reserve_response(text.len()).await else {
-            return response_dropped_error();
-        };
+        let mut reservation = connection.reserve_response(text.len()).await?;
         let class = if text.len() < GZIP_BULK_BYTES_MIN {
             ReadCostClass::General
         } else {
             ReadCostClass::Bulk
         };
         let bytes = if compresses {
-            port.filter.api.workers.run_read_in_class(class, move |_| Ok(encode(text))).await
+            let workers = &port.filter.api.workers;
+            workers.run_read_in_class(class, move |_| Ok(encode(text))).await.ok()?
         } else {
-            Ok(text)
+            text
         };
-        match bytes {
-            Ok(bytes) => {
-                reservation.shrink_to(bytes.len());
-                HttpResponseBody::reserved(bytes, reservation)
-            }
-            Err(error) => return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error),
-        }
+        reservation.shrink_to(bytes.len());
+        HttpResponseBody::reserved(bytes, reservation)
     };
     let mut response = new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, "").map(|_| body);
     if compresses {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         response.headers_mut().insert(VARY, HeaderValue::from_static("accept-encoding"));
     }
-    response
+    Some(response)
 }
 
 /// Returns whether the request has a JSON content type that geth accepts, with any parameters.
@@ -481,12 +487,37 @@ fn memory_exhausted_response() -> HttpResponse {
 }
 
 /// Returns the error for a request that has run, and whose response exceeds the free memory.
-pub(super) fn response_dropped_error() -> HttpResponse {
-    let text = "too much waits for slow clients: the request has run, but its response was dropped. Try again \
-                only if it does not change the chain";
-    http_error_response(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE_CODE, text))
+pub(super) fn response_dropped_error(request: &[u8]) -> HttpResponse {
+    let cause = "the request has run, but its response was dropped because slow clients hold too \
+                 much memory";
+    if RequestEffect::of_request(request).is_repeatable() {
+        let error =
+            RpcError::new(UNAVAILABLE_CODE, format!("{cause}; send the same request again"));
+        return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error);
+    }
+    // The status is 200, because clients repeat a request after 503.
+    let message = format!("outcome unknown: {cause}; check the chain before repeating it");
+    new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, fail_all_calls(request, &message))
 }
 
 pub(super) fn http_error_response(status: StatusCode, error: RpcError) -> HttpResponse {
     new_http_response(status, JSON_CONTENT_TYPE, null_id_error_response(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropped_response_has_a_status_that_clients_repeat_only_if_the_request_may_be_repeated() {
+        for (method, status) in [
+            ("eth_getLogs", 503),
+            ("eth_sendRawTransactionSync", 503),
+            ("eth_sendTransactionSync", 200),
+            ("evm_mine", 200),
+        ] {
+            let request = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
+            assert_eq!(response_dropped_error(request.as_bytes()).status(), status, "{method}");
+        }
+    }
 }

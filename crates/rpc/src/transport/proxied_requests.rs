@@ -32,7 +32,12 @@ impl RpcPort {
     ) -> Option<String> {
         let calls = self.respond(text, connection, message);
         let response = self.filter.deadlines.run(&self.filter.api.store, stamp, calls).await;
-        let expired = "the request reached the member after its deadline, and was not executed";
+        let expired = if stamp.id.attempt == 0 {
+            "the request reached the member after its deadline, and was not executed"
+        } else {
+            "outcome unknown: an earlier attempt had no response, and this one reached the member \
+             after its deadline; send the same signed transaction again"
+        };
         response.unwrap_or_else(|| Some(fail_all_calls(text, expired)))
     }
 }

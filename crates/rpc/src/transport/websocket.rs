@@ -35,12 +35,15 @@ use tokio::{
     io::{AsyncWrite, AsyncWriteExt, BufWriter},
     sync::mpsc,
     task::JoinSet,
-    time::{Instant, interval_at, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval_at, sleep, timeout},
 };
 
 /// Interval between pings. A client that stays silent until the next ping is considered
 /// disconnected.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// A ping that is sent this much too late shows that the process was paused. The client's last
+/// frames may then be unread, so its silence proves nothing.
+const PING_DELAY_MAX: Duration = Duration::from_millis(100);
 /// How long running calls may delay the close frame, and how long the client may then take to
 /// close.
 const CLOSE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -132,6 +135,7 @@ pub(super) async fn run_websocket_loop<F: Future<Output = ()> + Send + 'static>(
     let mut writing = pin!(write_frames_to_client(BufWriter::new(writer), queued));
     let mut running = JoinSet::new();
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_received_frame = true;
     let code = loop {
         let may_read = running.is_empty()
@@ -142,8 +146,9 @@ pub(super) async fn run_websocket_loop<F: Future<Output = ()> + Send + 'static>(
             close = &mut closing => break close.0,
             Some(_) = running.join_next() => continue,
             () = sleep(CAPACITY_POLL_INTERVAL), if !may_read => continue,
-            _ = pings.tick() => {
-                if !has_received_frame && connection.idle_time() > PING_INTERVAL {
+            due_at = pings.tick() => {
+                let was_paused = due_at.elapsed() > PING_DELAY_MAX;
+                if !was_paused && !has_received_frame && connection.idle_time() > PING_INTERVAL {
                     return;
                 }
                 has_received_frame = false;

@@ -1,11 +1,13 @@
 //! Tests of the cluster address, and of filters when the member that holds them fails.
 
 mod deadlines;
+mod late_members;
 mod websockets;
 
 use super::harness::{
-    Devnet, blockraft_command, eventually, http_client, http_client_with_timeout, parse_quantity,
-    rpc_call, run_on_datadir, send_signal, signed_transfer, wait_for_receipt,
+    BINARY_PATH, Devnet, blockraft_command, eventually, http_client, http_client_with_timeout,
+    parse_quantity, reserve_ports, rpc_call, run_on_datadir, send_signal, signed_transfer,
+    wait_for_receipt,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
@@ -15,7 +17,12 @@ use jsonrpsee::{
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    process::{Command, Stdio},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -306,12 +313,15 @@ async fn shared_rpc_endpoint_enforces_the_same_access_checks_as_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_nodes(1, dir.path(), &["--test-key", "the-test-key"], &[]);
     let mine = |path, header| raw_post_request(path, header, "evm_mine", 0);
+    // With the content's type and length, the request has 100 headers.
+    let many_headers: String = (0..98).map(|index| format!("x-{index}: 1\r\n")).collect();
     for (request, status, text) in [
         (mine("", ""), 200, "test key"),
         (mine("the-test-key", ""), 200, "\"result\""),
         // The previous client's key does not stay with a shared connection.
         (mine("", ""), 200, "test key"),
         (mine("", "authorization: Bearer the-test-key\r\n"), 200, "\"result\""),
+        (mine("the-test-key", &many_headers), 200, "\"result\""),
         (mine("", "host: page.example.org\r\n"), 403, "invalid host"),
         (mine("", ORIGIN_HEADER), 200, "allow-origin: *"),
         (headers_with_length(RPC_REQUEST_BYTES_MAX + 1), 413, "\"error\""),
@@ -355,4 +365,53 @@ async fn shared_rpc_endpoint_adopts_the_request_size_limit_of_its_chain() {
         let long = raw_post_request("", "", "eth_chainId", RPC_REQUEST_BYTES_MAX as usize + 1);
         assert_eq!(send_raw_http(url, &long).await.unwrap().0, 200, "{url}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_clients_leave_the_forwarder_enough_files_to_reach_its_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(1, dir.path(), &[], &[]);
+    let port = reserve_ports(1);
+    let script = format!(r#"ulimit -n 128 && exec "$0" forward --cluster-port {port} "$1""#);
+    let member = net.nodes[0].url.trim_start_matches("http://");
+    let _forwarder = ChildProcessGuard::spawn(
+        Command::new("sh").args(["-c", &script, BINARY_PATH, member]).stderr(Stdio::null()),
+    );
+    let url = format!("http://127.0.0.1:{port}");
+    wait_until_ready(&url).await;
+
+    let mut idle = Vec::new();
+    for _ in 0..120 {
+        idle.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
+    }
+    let mut sockets = Vec::new();
+    for _ in 0..10 {
+        sockets.push(websockets::WebSocketClient::connect(&url, "/").await);
+    }
+    for socket in &mut sockets {
+        assert_eq!(socket.call("eth_chainId", json!([])).await, "0x539");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_calls_of_one_sender_at_all_members_each_pay_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0.2"]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let payee = Address::repeat_byte(0x8d);
+    let mut hashes = Vec::new();
+    // The calls of a round are equal, or their fees are far enough apart for a replacement.
+    for gwei in [[5, 5, 5], [5, 10, 20], [20, 10, 5]].repeat(3) {
+        let calls = clients.iter().zip(gwei).map(|(client, gwei): (_, u64)| {
+            let price = format!("{:#x}", gwei * 1_000_000_000);
+            let payment = json!({ "from": ALICE, "to": payee, "value": "0x1", "gasPrice": price });
+            expect_result(client, "eth_sendTransaction", json!([payment]))
+        });
+        hashes.extend(futures::future::join_all(calls).await);
+    }
+    for hash in &hashes {
+        wait_for_receipt(&clients[0], serde_json::from_value(hash.clone()).unwrap()).await;
+    }
+    let paid = expect_result(&clients[0], "eth_getBalance", json!([payee, "pending"])).await;
+    assert_eq!(parse_quantity(&paid), hashes.len() as u64);
 }

@@ -1,7 +1,7 @@
 //! The identity and the deadline that the cluster address gives each request (decision 0030).
 //!
-//! A request that must not be repeated has a short deadline. The forwarder extends it with each
-//! probe for as long as it waits for the response, so a slow request succeeds, and an abandoned one
+//! Each attempt of a request that writes has a short deadline. The forwarder extends it with each
+//! probe for as long as it waits for the response, so a slow attempt succeeds, and an abandoned one
 //! soon becomes unable to write.
 
 use blockraft_api::{ProcessClockTime, RequestDeadline};
@@ -50,7 +50,7 @@ pub(crate) struct ForwardedRequestId {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestStamp {
     pub(crate) id: ForwardedRequestId,
-    /// The deadline on the member's clock; `None` if the request may be repeated.
+    /// The deadline on the member's clock; `None` if the request only reads.
     pub(crate) deadline: Option<ProcessClockTime>,
 }
 
@@ -76,14 +76,14 @@ struct RunningRequest {
     has_enforced_deadline: bool,
 }
 
-/// The deadlines of a port's running requests, by forwarder and sequence number.
+/// The deadlines of a port's running requests, by forwarder, sequence number and attempt.
 #[derive(Debug, Default)]
-pub(crate) struct RequestDeadlines(Mutex<BTreeMap<(u64, u64), RequestDeadline>>);
+pub(crate) struct RequestDeadlines(Mutex<BTreeMap<(u64, u64, u32), RequestDeadline>>);
 
 /// Removes a deadline from [`RequestDeadlines`] when it is dropped.
 struct DeadlineRegistration<'a> {
     deadlines: &'a RequestDeadlines,
-    key: (u64, u64),
+    key: (u64, u64, u32),
 }
 
 impl RequestDeadlines {
@@ -102,7 +102,7 @@ impl RequestDeadlines {
             return Some(calls.await);
         };
         let registration =
-            DeadlineRegistration { deadlines: self, key: (id.forwarder, id.sequence) };
+            DeadlineRegistration { deadlines: self, key: (id.forwarder, id.sequence, id.attempt) };
         self.0.lock().insert(registration.key, deadline.clone());
         let arrived_at = Instant::now();
         while deadline.is_expired() {
@@ -117,7 +117,8 @@ impl RequestDeadlines {
     pub(crate) fn extend(&self, extension: &DeadlineExtension) {
         let deadlines = self.0.lock();
         for sequence in &extension.sequences {
-            if let Some(deadline) = deadlines.get(&(extension.forwarder, *sequence)) {
+            let key = |attempt| (extension.forwarder, *sequence, attempt);
+            if let Some((_, deadline)) = deadlines.range(key(0)..=key(u32::MAX)).next_back() {
                 deadline.extend_to(extension.until);
             }
         }

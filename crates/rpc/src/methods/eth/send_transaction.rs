@@ -3,7 +3,8 @@
 
 use crate::{
     context::{
-        head_event::HeadEvent, json_conversion, shared_state::RpcApi, workers::ReadCostClass,
+        head_event::HeadEvent, json_conversion, proxy_retry::is_retried_request,
+        shared_state::RpcApi, workers::ReadCostClass,
     },
     error::{RpcError, RpcResult, SEND_SYNC_NOT_READY_CODE, SEND_SYNC_TIMEOUT_CODE},
     methods::{method_metadata::TX_SUBMISSION, registry::MethodRegistry},
@@ -53,7 +54,15 @@ impl RpcApi {
         self: &Arc<Self>,
         raw: Vec<Bytes>,
     ) -> Vec<TxSubmitResult> {
-        self.wait_for_inclusion(self.admit_transactions(raw).await).await
+        let retried = is_retried_request().then(|| raw.clone());
+        let mut verdicts = self.admit_transactions(raw, false).await;
+        // The proxy's earlier attempt may have reached the log, or may still do so.
+        for (verdict, raw) in verdicts.iter_mut().zip(retried.iter().flatten()) {
+            if verdict.as_ref().is_err_and(TxSubmitError::is_temporary_refusal) {
+                *verdict = Err(TxSubmitError::OutcomeUnknown { hash: raw_transaction_hash(raw) });
+            }
+        }
+        self.wait_for_inclusion(verdicts).await
     }
 
     /// On a development chain that mines a block for each submission, waits until this node has the
@@ -124,10 +133,12 @@ impl RpcApi {
     }
 
     /// Hands raw transactions to the gateway, which forwards them to the leader. Returns each one's
-    /// admission result once they are in a committed log entry.
+    /// admission result once they are in a committed log entry. For `needs_unused_nonce`, see
+    /// [`TxSubmission::needs_unused_nonce`].
     pub(crate) async fn admit_transactions(
         self: &Arc<Self>,
         raw_transactions: Vec<Bytes>,
+        needs_unused_nonce: bool,
     ) -> Vec<TxSubmitResult> {
         let count = raw_transactions.len();
         let refuse_all = |error: fn() -> TxSubmitError| (0..count).map(|_| Err(error())).collect();
@@ -158,15 +169,19 @@ impl RpcApi {
             return verdicts;
         }
         match self.tx_submissions.try_send(TxSubmission {
-            raw_transactions,
+            raw_transactions: raw_transactions.clone(),
             deadline: RequestDeadline::current(),
+            needs_unused_nonce,
             result_sender,
         }) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return refuse_all(|| TxSubmitError::QueueFull),
             Err(TrySendError::Closed(_)) => return refuse_all(|| TxSubmitError::ShuttingDown),
         }
-        verdicts.await.unwrap_or_else(|_| refuse_all(|| TxSubmitError::ShuttingDown))
+        // A gateway that has stopped may have sent the transactions to the leader.
+        let unknown =
+            |raw: &Bytes| TxSubmitError::OutcomeUnknown { hash: raw_transaction_hash(raw) };
+        verdicts.await.unwrap_or_else(|_| raw_transactions.iter().map(unknown).map(Err).collect())
     }
 }
 

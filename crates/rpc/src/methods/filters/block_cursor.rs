@@ -1,7 +1,10 @@
 //! The position of a log or block filter in a chain that may be unwound.
 
 use super::{
-    delivery_tracking::{FilterPollDeliveryStatus, PollDeliveryRecord, PollDeliveryTracker},
+    delivery_tracking::{
+        FilterPollDeliveryStatus, FilterPollOrder, NewestFilterPolls, PollDeliveryRecord,
+        PollDeliveryTracker,
+    },
     failover_checkpoint::{FilterCheckpoint, parent_hash},
     filter_not_found_error,
 };
@@ -33,6 +36,7 @@ pub(super) struct EthFilterProgress {
     /// received.
     unconfirmed_removed_logs: Vec<Log>,
     deliveries: PollDeliveryTracker,
+    pub(super) newest_polls: NewestFilterPolls,
     next_block: u64,
     /// How many times the chain had been unwound at the filter's last poll.
     unwind_count: usize,
@@ -102,10 +106,11 @@ impl EthFilterProgress {
 
     /// Resumes a filter after another member's last poll response, like
     /// [`Self::resume_from_checkpoint`]. Returns `None` if this member cannot tell which of the
-    /// reported blocks are still in the chain.
+    /// reported blocks are still in the chain. That response began at `unconfirmed_block`.
     pub(super) fn resume_after_delivery(
         api: &RpcApi,
         record: PollDeliveryRecord,
+        unconfirmed_block: u64,
         unwind_count: usize,
         log_filter: Option<&LogFilter>,
         cancel: &CancelToken,
@@ -125,7 +130,8 @@ impl EthFilterProgress {
         }
         let progress = Self::resume_from_checkpoint(api, end, current_count, log_filter, cancel)?;
         deliveries.unwind(progress.next_block);
-        Ok(Some(Self { deliveries, head_cursor, ..progress }))
+        let unconfirmed_block = unconfirmed_block.min(progress.next_block);
+        Ok(Some(Self { unconfirmed_block, deliveries, head_cursor, ..progress }))
     }
 
     /// Returns the position from which another member resumes the filter if the last poll response
@@ -140,7 +146,7 @@ impl EthFilterProgress {
         self.deliveries.to_record(self.head_cursor, || self.checkpoint_at(api, self.next_block))
     }
 
-    /// Prepares a poll of the filter, and returns `false` if its response will be discarded.
+    /// Prepares a poll of the filter, and returns `false` if its response may be discarded.
     /// `may_be_lost` decides whether the last response is repeated, unless the forwarder of
     /// `request` has tracked it.
     pub(super) fn start_poll(
@@ -149,17 +155,26 @@ impl EthFilterProgress {
         request: Option<ForwardedRequestId>,
         may_be_lost: bool,
     ) -> RpcResult<bool> {
-        match request.map_or(FilterPollDeliveryStatus::Untracked, |request| {
-            self.deliveries.classify_poll(request)
-        }) {
-            FilterPollDeliveryStatus::Untracked if may_be_lost => self.repeat_last_response(api)?,
-            FilterPollDeliveryStatus::Untracked | FilterPollDeliveryStatus::Continue => {}
-            FilterPollDeliveryStatus::Repeat { first_block, removed } => {
+        let order = request.map_or(FilterPollOrder::Next, |it| self.newest_polls.record(it));
+        let status = request
+            .map_or(FilterPollDeliveryStatus::Untracked, |it| self.deliveries.classify_poll(it));
+        match (status, order) {
+            (FilterPollDeliveryStatus::Repeat { first_block, removed }, _) => {
                 self.unconfirmed_block = first_block;
                 self.unconfirmed_removed_logs = removed;
                 self.repeat_last_response(api)?;
             }
-            FilterPollDeliveryStatus::Superseded => return Ok(false),
+            (FilterPollDeliveryStatus::Superseded, _) | (_, FilterPollOrder::Overtaken) => {
+                return Ok(false);
+            }
+            (_, FilterPollOrder::AfterLostResponse) => {
+                self.deliveries = PollDeliveryTracker::default();
+                self.repeat_last_response(api)?;
+            }
+            (FilterPollDeliveryStatus::Untracked, _) if may_be_lost => {
+                self.repeat_last_response(api)?;
+            }
+            (FilterPollDeliveryStatus::Untracked | FilterPollDeliveryStatus::Continue, _) => {}
         }
         Ok(true)
     }

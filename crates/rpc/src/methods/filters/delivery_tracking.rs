@@ -3,6 +3,9 @@
 //! A forwarder repeats a request whose response it has lost, under the same [`ForwardedRequestId`]
 //! with a higher attempt. Every other response has therefore been delivered, and a member that
 //! takes a filter over repeats only the events of the retried request.
+//!
+//! An abandoned attempt may still arrive, long after its retry. [`NewestFilterPolls`] recognises it
+//! by its id, and it then consumes no events.
 
 use super::failover_checkpoint::FilterCheckpoint;
 use crate::context::proxy_retry::idempotency_key::ForwardedRequestId;
@@ -13,6 +16,52 @@ use serde::{Deserialize, Serialize};
 /// The maximum number of non-empty poll responses whose delivery is tracked for one filter. A
 /// client rarely has more than one poll of a filter in flight.
 const DELIVERY_COUNT_MAX: usize = 8;
+/// The maximum number of forwarders whose newest poll is remembered for one filter.
+const FORWARDER_COUNT_MAX: usize = 4;
+
+/// The newest poll of a filter from each forwarder, whether or not it had events.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct NewestFilterPolls(Vec<ForwardedRequestId>);
+
+/// The position of a poll among those that a filter has received through forwarders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FilterPollOrder {
+    /// The poll follows the earlier ones.
+    Next,
+    /// The forwarder has given up on a poll or has restarted since the last one, whose response may
+    /// therefore be lost.
+    AfterLostResponse,
+    /// A later request or attempt has arrived first, so the forwarder may have abandoned this one.
+    Overtaken,
+}
+
+impl NewestFilterPolls {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Records a poll, and returns its position.
+    pub(super) fn record(&mut self, request: ForwardedRequestId) -> FilterPollOrder {
+        let Some(newest) = self.0.iter_mut().find(|it| it.forwarder == request.forwarder) else {
+            let is_first = self.0.is_empty();
+            if self.0.len() == FORWARDER_COUNT_MAX {
+                self.0.remove(0);
+            }
+            self.0.push(request);
+            return if is_first {
+                FilterPollOrder::Next
+            } else {
+                FilterPollOrder::AfterLostResponse
+            };
+        };
+        if (request.sequence, request.attempt) < (newest.sequence, newest.attempt) {
+            return FilterPollOrder::Overtaken;
+        }
+        let has_lost_response = request.lost_poll_count > newest.lost_poll_count;
+        *newest = request;
+        if has_lost_response { FilterPollOrder::AfterLostResponse } else { FilterPollOrder::Next }
+    }
+}
 
 /// A filter's last polls that came through the forwarding proxy and returned events, oldest first.
 /// Empty if the last such response was not forwarded.
@@ -143,6 +192,28 @@ impl PollDeliveryTracker {
 #[cfg(test)]
 mod tests {
     use super::{FilterPollDeliveryStatus::*, *};
+
+    #[test]
+    fn poll_that_a_later_request_or_attempt_has_overtaken_is_recognised() {
+        use FilterPollOrder::*;
+        let mut polls = NewestFilterPolls::default();
+        for (claim, (forwarder, sequence, attempt, lost_poll_count), expected) in [
+            ("a retry", (7, 5, 1, 0), Next),
+            ("its abandoned attempt", (7, 5, 0, 0), Overtaken),
+            ("another poll of its batch", (7, 5, 1, 0), Next),
+            ("the next request", (7, 6, 0, 0), Next),
+            ("a late retry", (7, 5, 2, 0), Overtaken),
+            ("a request after the forwarder gave up", (7, 9, 0, 1), AfterLostResponse),
+            ("the request that it gave up on", (7, 8, 3, 0), Overtaken),
+            ("the request after that", (7, 10, 0, 1), Next),
+            ("a restarted forwarder", (8, 0, 0, 0), AfterLostResponse),
+            ("two forwarders in turn", (7, 11, 0, 1), Next),
+            ("two forwarders in turn", (8, 1, 0, 0), Next),
+        ] {
+            let request = ForwardedRequestId { forwarder, sequence, attempt, lost_poll_count };
+            assert_eq!(polls.record(request), expected, "{claim}");
+        }
+    }
 
     #[test]
     fn poll_repeats_only_the_responses_that_its_forwarder_has_lost() {

@@ -7,6 +7,7 @@
 
 use super::{
     FilterKind, FilterMethod, FilterProgressSnapshot, LocalEthFilters,
+    delivery_tracking::NewestFilterPolls,
     failover_records::{EthFilterRecordTable, FilterRecord, MemberProcessId},
     filter_not_found_error, has_events,
 };
@@ -196,6 +197,7 @@ impl ReplicatedEthFilters {
             sequence: 0,
             checkpoint,
             delivered: None,
+            newest_polls: NewestFilterPolls::default(),
             age_ms: 0,
         })
         .await;
@@ -215,7 +217,8 @@ impl ReplicatedEthFilters {
         let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
         let call = FilterCall { id, method, gateway: local_process, is_retry, request };
         for _ in 0..OWNER_CHANGE_COUNT_MAX {
-            if self.may_be_abandoned(method) {
+            // A retry must return the events that its earlier attempt has consumed.
+            if !is_retry && self.may_be_abandoned(method) {
                 return to_raw_json(&[(); 0]);
             }
             if let Some(result) = self.serve_if_owner(call).await {
@@ -290,8 +293,10 @@ impl ReplicatedEthFilters {
             if is_poll { read.await } else { cancel_if_abandoned(&self.api.workers, read).await };
         let result = match result {
             Ok((response, position)) => {
-                let has_events = last_gateway.is_some() || (is_poll && has_events(&response));
-                self.refresh_record(id, position, has_events).await;
+                // After a retry, the next owner must recognise the abandoned attempt too.
+                let has_changed =
+                    last_gateway.is_some() || (is_poll && (call.is_retry || has_events(&response)));
+                self.refresh_record(id, position, has_changed).await;
                 Ok(response)
             }
             Err(error) => Err(error),
@@ -300,17 +305,17 @@ impl ReplicatedEthFilters {
         self.local.contains(id).then_some(result)
     }
 
-    /// Sends a filter's position to the other members if one of its last two polls had events, or
-    /// if its record is old.
-    async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_events: bool) {
-        let FilterProgressSnapshot { sequence, checkpoint, delivered } = position;
+    /// Sends a filter's position to the other members if it has changed, or if its record is old.
+    async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_changed: bool) {
+        let FilterProgressSnapshot { sequence, checkpoint, delivered, newest_polls } = position;
         if let Some(record) = self.record(id).filter(|record| record.owner == self.local_process())
-            && (has_events || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
+            && (has_changed || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
         {
             self.publish_record(FilterRecord {
                 sequence,
                 checkpoint,
                 delivered,
+                newest_polls,
                 age_ms: 0,
                 ..record
             })

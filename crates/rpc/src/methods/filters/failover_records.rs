@@ -2,7 +2,7 @@
 //! outside the Raft log.
 
 use super::{
-    delivery_tracking::PollDeliveryRecord,
+    delivery_tracking::{NewestFilterPolls, PollDeliveryRecord},
     failover_checkpoint::{FilterCheckpoint, parent_hash},
 };
 use crate::{context::shared_state::RpcApi, methods::eth::logs::LogFilter};
@@ -40,6 +40,9 @@ pub(super) struct FilterRecord {
     /// the forwarding proxy. Members of earlier releases drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) delivered: Option<PollDeliveryRecord>,
+    /// The newest polls that came through forwarders. Members before release 0.5.0 drop them.
+    #[serde(default, skip_serializing_if = "NewestFilterPolls::is_empty")]
+    pub(super) newest_polls: NewestFilterPolls,
     /// Milliseconds since the filter's owner published this record, at the time when it was sent.
     pub(super) age_ms: u64,
 }

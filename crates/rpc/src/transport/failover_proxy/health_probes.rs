@@ -25,7 +25,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// Interval between the forwarding proxy's health probes of a member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that does not respond to a probe within this time is considered down.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A probe that ends this long after its timeout shows that the forwarder itself was paused.
+const PROBE_OVERRUN_MAX: Duration = Duration::from_millis(250);
 /// The `blockraft_status` request with which the membership is read from a node of an earlier
 /// release.
 const STATUS_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"blockraft_status"}"#;
@@ -34,11 +36,13 @@ impl RpcForwarderBackends {
     pub(super) async fn run_probe_loop(self: Arc<Self>, member: usize) {
         let mut reusable = None;
         loop {
+            let started_at = Instant::now();
             reusable = timeout(PROBE_TIMEOUT, self.probe_or_reconnect(member, reusable))
                 .await
                 .ok()
                 .flatten();
-            if reusable.is_none() {
+            let was_paused = started_at.elapsed() > PROBE_TIMEOUT + PROBE_OVERRUN_MAX;
+            if reusable.is_none() && !was_paused {
                 self.record_probe(member, ProbedMemberHealth::Down, None);
             }
             tokio::select! {
@@ -135,6 +139,7 @@ impl RpcForwarderBackends {
                 );
             }
             if routing.current_member != previous {
+                self.close_idle_connections(previous);
                 let [from, to] = [previous, routing.current_member].map(|it| &self.endpoints[it].address);
                 tracing::info!(
                     %from, %to, reason = ?routing.health[previous],

@@ -1,12 +1,13 @@
 //! Forwards the HTTP requests of one client to a member, and retries them where that is safe.
 
 use super::{
-    FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
-    idempotency_keys::outcome_unknown_response,
+    FAILOVER_BACKOFF,
+    health_probes::PROBE_TIMEOUT,
     member_connections::{MemberHttpConnection, RpcForwarderBackends, has_connection_close},
     member_websocket::MemberWebSocket,
     proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
-    routing::{ForwarderRouting, ProbedMemberHealth},
+    request_attempts::RequestAttempts,
+    routing::ForwarderRouting,
     websocket_bridge,
 };
 use crate::{
@@ -16,11 +17,11 @@ use crate::{
         connections::{ClientConnection, LARGE_BUFFER_BYTES},
         proxy_retry::{
             RETRY_HEADER,
-            idempotency_key::{ForwardedRequestId, STAMP_HEADER, to_json_header},
+            idempotency_key::{STAMP_HEADER, to_json_header},
         },
         websocket_session::resumption::RESUMABLE_HEADER,
     },
-    dispatch::idempotent_requests::is_repeatable_request,
+    dispatch::idempotent_requests::RequestEffect,
     error::{RpcError, UNAVAILABLE_CODE},
     pages::http_response::{
         HttpResponse, HttpResponseBody, new_http_response, with_connection_close,
@@ -47,9 +48,10 @@ use parking_lot::Mutex;
 use soketto::handshake::http::is_upgrade_request;
 use std::{
     mem::take,
+    pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Forwards the HTTP requests of one client connection to the member that currently receives
 /// requests.
@@ -73,10 +75,10 @@ struct AcceptedWebSocketHandshake {
 /// Why an attempt to forward a request to a member produced no response.
 enum ForwardAttemptError {
     NotSent,
-    /// The member may have executed the request.
-    OutcomeUnknown {
-        has_enforced_deadline: bool,
-    },
+    /// The member has failed or was replaced, and may have executed the request.
+    Lost,
+    /// The member hangs, no other has taken its place in time, and it may execute the request.
+    TimedOut,
 }
 
 impl HttpRelay {
@@ -140,69 +142,79 @@ impl HttpRelay {
         tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
             () = self.members.wait_for_routing(|routing| routing.current_member != member) => {}
+            () = self.members.wait_until_silent(member) => {}
         }
     }
 
     async fn forward_with_retries(&self, mut request: Request<Bytes>) -> HttpResponse {
+        let issuer = &self.members.stamp_issuer;
         let is_call = request.method() == Method::POST;
-        let may_repeat = !is_call || is_repeatable_request(request.body());
-        let mut id = self.members.stamp_issuer.next_id();
-        let mut failing_since = None;
-        loop {
+        let effect =
+            if is_call { RequestEffect::of_request(request.body()) } else { RequestEffect::Read };
+        let mut attempts = RequestAttempts::new(issuer, effect);
+        while Instant::now() < attempts.gives_up_at() {
+            if attempts.is_held(issuer) {
+                sleep(FAILOVER_BACKOFF).await;
+                continue;
+            }
+
             let member = self.members.routing.borrow().current_member;
-            let error = match self.forward_once(member, &request, id, may_repeat).await {
-                Ok(response) => return response,
+            let error = match self.forward_once(member, &request, &mut attempts).await {
+                Ok(response) => {
+                    attempts.finish(issuer, member);
+                    if response.status() == StatusCode::OK {
+                        return response;
+                    }
+                    // The refusal of a retry says nothing about the earlier attempt.
+                    if attempts.is_retry() && attempts.is_write() {
+                        break;
+                    }
+                    if attempts.is_retry() || response.status().is_server_error() {
+                        issuer.record_lost_response(request.body());
+                    }
+                    return response;
+                }
                 Err(error) => error,
             };
+
             self.members.report_failure(member);
-            match error {
-                ForwardAttemptError::NotSent => {}
-                ForwardAttemptError::OutcomeUnknown { .. } if may_repeat => {
-                    id.attempt += 1;
-                    request.headers_mut().insert(RETRY_HEADER, HeaderValue::from_static("1"));
-                }
-                ForwardAttemptError::OutcomeUnknown { has_enforced_deadline } => {
-                    self.members.stamp_issuer.record_lost_response(request.body());
-                    let errors = outcome_unknown_response(request.body(), has_enforced_deadline);
+            if !matches!(error, ForwardAttemptError::NotSent) {
+                if let Some(errors) = attempts.abandon(issuer, member, request.body()) {
                     // The status is 200, because clients repeat a request after 502 or 503.
-                    return allow_any_origin(new_http_response(
-                        StatusCode::OK,
-                        JSON_CONTENT_TYPE,
-                        errors,
-                    ));
+                    let response = new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, errors);
+                    return allow_any_origin(response);
                 }
+                request.headers_mut().insert(RETRY_HEADER, HeaderValue::from_static("1"));
             }
-            let waited = failing_since.get_or_insert_with(Instant::now).elapsed();
-            let are_all_down = self
-                .members
-                .routing
-                .borrow()
-                .health
-                .iter()
-                .all(|it| *it <= ProbedMemberHealth::Stopping);
             // Health checks and pages do not wait for a restart.
-            if waited > FAILOVER_TIMEOUT || (are_all_down && !is_call) {
-                if id.attempt > 0 {
-                    self.members.stamp_issuer.record_lost_response(request.body());
-                }
-                let error = RpcError::new(UNAVAILABLE_CODE, NO_MEMBER_MESSAGE);
-                return allow_any_origin(http_error_response(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    error,
-                ));
+            if matches!(error, ForwardAttemptError::TimedOut)
+                || (!is_call && self.members.routing.borrow().are_all_down())
+            {
+                break;
             }
             let changed = self.members.wait_for_routing(|routing| routing.current_member != member);
             let _elapsed = timeout(FAILOVER_BACKOFF, changed).await;
         }
+        let error = RpcError::new(UNAVAILABLE_CODE, attempts.give_up(issuer, request.body()));
+        allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
     }
 
     async fn forward_once(
         &self,
         member: usize,
         request: &Request<Bytes>,
-        id: ForwardedRequestId,
-        may_repeat: bool,
+        attempts: &mut RequestAttempts,
     ) -> Result<HttpResponse, ForwardAttemptError> {
+        let may_repeat = attempts.may_repeat();
+        let mut silent = pin!(async {
+            if request.method() == Method::POST {
+                return self.members.wait_until_silent(member).await;
+            }
+            // Health checks and pages wait only as long as a probe does.
+            sleep(PROBE_TIMEOUT).await;
+            self.members.wait_for_routing(ForwarderRouting::are_all_down).await;
+        });
+
         let connect = async {
             let mut connection = if request.method() == Method::POST || is_upgrade_request(request)
             {
@@ -218,8 +230,11 @@ impl HttpRelay {
             biased;
             connection = connect => connection.ok_or(ForwardAttemptError::NotSent)?,
             () = self.members.wait_for_routing(|routing| routing.current_member != member) => return Err(ForwardAttemptError::NotSent),
+            () = sleep_until(attempts.gives_up_at()) => return Err(ForwardAttemptError::NotSent),
+            () = &mut silent => return Err(ForwardAttemptError::NotSent),
         };
-        let (stamp, lease) = self.members.stamp_issuer.stamp(member, id, may_repeat);
+
+        let stamp = attempts.start(&self.members.stamp_issuer, member);
         let exchange = async {
             let mut stamped = request.clone().map(Full::new);
             if request.method() == Method::POST {
@@ -241,20 +256,18 @@ impl HttpRelay {
             {
                 return None;
             }
-            self.read_response(member, connection, response).await
+            self.read_response(member, connection, request.body(), response).await
         };
-        let is_abandoned = |routing: &ForwarderRouting| {
-            routing.current_member != member
-                && (may_repeat || routing.health[member] == ProbedMemberHealth::Down)
-        };
+        let replaced =
+            self.members.wait_for_routing(|routing| routing.must_abandon(member, may_repeat));
         let response = tokio::select! {
             biased;
-            response = exchange => response,
-            () = self.members.wait_for_routing(is_abandoned) => None,
+            response = exchange => response.ok_or(ForwardAttemptError::Lost),
+            () = replaced => Err(ForwardAttemptError::Lost),
+            () = silent => Err(ForwardAttemptError::TimedOut),
         };
         self.members.record_possible_write(member);
-        let has_enforced_deadline = lease.is_some_and(|lease| lease.is_enforced);
-        response.ok_or(ForwardAttemptError::OutcomeUnknown { has_enforced_deadline })
+        response
     }
 
     /// Stores the member's side of a new WebSocket, and returns the response that completes the
@@ -291,6 +304,7 @@ impl HttpRelay {
         &self,
         member: usize,
         connection: MemberHttpConnection,
+        request: &[u8],
         response: Response<Incoming>,
     ) -> Option<HttpResponse> {
         let (mut head, body) = response.into_parts();
@@ -312,7 +326,8 @@ impl HttpRelay {
             HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(reservation) = self.client.reserve_response(length as usize).await else {
-                return Some(allow_any_origin(response_dropped_error()));
+                self.members.stamp_issuer.record_lost_response(request);
+                return Some(allow_any_origin(response_dropped_error(request)));
             };
             HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)
         };

@@ -1,11 +1,8 @@
 //! Gives requests their ids and deadlines. [`crate::context::proxy_retry::idempotency_key`] is the
 //! members' side.
 
-use crate::{
-    context::proxy_retry::idempotency_key::{
-        ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp, unknown_outcome_advice,
-    },
-    dispatch::idempotent_requests::fail_all_calls,
+use crate::context::proxy_retry::idempotency_key::{
+    ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
 };
 use alloy_primitives::B64;
 use blockraft_api::{ProcessClockTime, RemoteClockReading};
@@ -31,6 +28,8 @@ pub(super) struct RequestIdDeadlineIssuer {
     next_sequence: AtomicU64,
     lost_poll_count: AtomicU64,
     members: Vec<Arc<Mutex<MemberRequestDeadlines>>>,
+    /// The time on this process's clock until which an abandoned attempt may enter the log.
+    abandoned_write_deadline_ms: AtomicU64,
 }
 
 #[derive(Default)]
@@ -59,6 +58,7 @@ impl RequestIdDeadlineIssuer {
             next_sequence: AtomicU64::new(0),
             lost_poll_count: AtomicU64::new(0),
             members: (0..member_count).map(|_| Arc::default()).collect(),
+            abandoned_write_deadline_ms: AtomicU64::new(0),
         }
     }
 
@@ -73,14 +73,14 @@ impl RequestIdDeadlineIssuer {
     }
 
     /// Returns the id and deadline for one attempt to send a request to a member, and the lease
-    /// that keeps the deadline extended, if there is one.
+    /// that keeps the deadline extended. A read has neither.
     pub(super) fn stamp(
         &self,
         member: usize,
         id: ForwardedRequestId,
-        may_repeat: bool,
+        is_write: bool,
     ) -> (RequestStamp, Option<RequestDeadlineLease>) {
-        if may_repeat {
+        if !is_write {
             return (RequestStamp { id, deadline: None }, None);
         }
         let member = &self.members[member];
@@ -92,6 +92,17 @@ impl RequestIdDeadlineIssuer {
             is_enforced: deadlines.are_enforced,
         };
         (RequestStamp { id, deadline: deadlines.next_deadline() }, Some(lease))
+    }
+
+    /// Records that a write whose lease has ended may still enter the log, until its deadline.
+    pub(super) fn record_abandoned_write(&self) {
+        let deadline_ms = ProcessClockTime::now().0 + RPC_FORWARDER_DEADLINE_MS;
+        self.abandoned_write_deadline_ms.fetch_max(deadline_ms, Relaxed);
+    }
+
+    /// Returns whether an abandoned attempt of any request may still enter the log.
+    pub(super) fn has_abandoned_write(&self) -> bool {
+        ProcessClockTime::now().0 <= self.abandoned_write_deadline_ms.load(Relaxed)
     }
 
     /// Records the clock that a member has just reported.
@@ -134,12 +145,4 @@ impl Drop for RequestDeadlineLease {
     fn drop(&mut self) {
         self.member.lock().leased_sequences.remove(&self.sequence);
     }
-}
-
-/// Returns the error response to a request that must not run twice, and whose member has failed.
-pub(super) fn outcome_unknown_response(body: &[u8], has_enforced_deadline: bool) -> String {
-    let advice = unknown_outcome_advice(has_enforced_deadline);
-    let message =
-        format!("the member failed before it responded, and the outcome is unknown: {advice}");
-    fail_all_calls(body, &message)
 }

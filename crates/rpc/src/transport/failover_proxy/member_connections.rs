@@ -1,6 +1,8 @@
 //! The forwarder's connections to the members.
 
-use super::{idempotency_keys::RequestIdDeadlineIssuer, routing::ForwarderRouting};
+use super::{
+    FAILOVER_TIMEOUT, idempotency_keys::RequestIdDeadlineIssuer, routing::ForwarderRouting,
+};
 use crate::transport::min_block_headers::CONSISTENCY_HEADER;
 use blockraft_primitives::limits::RPC_REQUEST_BYTES_MAX;
 use bytes::Bytes;
@@ -25,7 +27,7 @@ use std::{
 use tokio::{
     net::TcpStream,
     sync::{Notify, watch},
-    time::Instant,
+    time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -104,6 +106,18 @@ impl RpcForwarderBackends {
         let _ = self.routing.subscribe().wait_for(condition).await;
     }
 
+    /// Completes when a member has failed its probes for [`FAILOVER_TIMEOUT`]. It ends the waits
+    /// at a hanging member that no other can replace.
+    pub(super) async fn wait_until_silent(&self, member: usize) {
+        loop {
+            self.wait_for_routing(|routing| routing.is_down(member)).await;
+            let recovered = self.wait_for_routing(|routing| !routing.is_down(member));
+            if timeout(FAILOVER_TIMEOUT, recovered).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Returns the maximum size of a request's body.
     pub(super) fn request_bytes_max(&self) -> usize {
         self.request_bytes_max.load(Relaxed) as usize
@@ -126,16 +140,21 @@ impl RpcForwarderBackends {
 
     /// Returns a connection to the idle pool after its response has been read.
     pub(super) fn release_connection(&self, member: usize, connection: MemberHttpConnection) {
+        let is_current = self.routing.borrow().current_member == member;
         let mut idle = self.endpoints[member].idle_connections.lock();
-        if connection.socket.is_some() && idle.len() < IDLE_CONNECTION_COUNT_MAX {
+        if is_current && connection.socket.is_some() && idle.len() < IDLE_CONNECTION_COUNT_MAX {
             idle.push(connection);
         }
     }
 
     /// Discards a member's unused connections after a failure, and triggers a probe.
     pub(super) fn report_failure(&self, member: usize) {
-        self.endpoints[member].idle_connections.lock().clear();
+        self.close_idle_connections(member);
         self.endpoints[member].probe_requested.notify_one();
+    }
+
+    pub(super) fn close_idle_connections(&self, member: usize) {
+        self.endpoints[member].idle_connections.lock().clear();
     }
 
     /// Records that a member may have committed a write. If it is no longer the current member, the

@@ -2,17 +2,29 @@
 //! forwarder's side of its handshake and its frames.
 
 use super::member_connections::RpcForwarderBackends;
-use crate::context::websocket_session::resumption::{
-    ForwarderControlLine, RESUMABLE_HEADER, prepend_control_line,
+use crate::{
+    context::{
+        connections::ClientConnection,
+        websocket_session::resumption::{
+            ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, prepend_control_line,
+            take_control_line,
+        },
+    },
+    transport::{
+        websocket::{CLOSE_INTERNAL_ERROR, CLOSE_SERVICE_RESTART, CloseFrame},
+        websocket_frames::{IncomingWebSocketMessage, WebSocketReader},
+    },
 };
 use bytes::Bytes;
+use futures::future::{BoxFuture, Fuse, FutureExt};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use soketto::base::{Codec, Header, OpCode};
-use std::{future::pending, io};
+use std::{future::pending, io, mem::take, sync::Arc};
 use tokio::{
-    io::{AsyncWrite, AsyncWriteExt},
+    io::{AsyncWrite, AsyncWriteExt, BufWriter, ReadHalf},
     sync::mpsc,
 };
 
@@ -34,8 +46,25 @@ pub(super) enum MemberHandshakeError {
     NotResumable,
 }
 
+/// Sends and receives the messages of a [`MemberWebSocket`].
+pub(super) struct MemberMessageStream {
+    pub(super) member: usize,
+    reader: WebSocketReader<ReadHalf<TokioIo<Upgraded>>>,
+    /// The queue of frames to write to the member. Their number is bounded by the requests and
+    /// subscriptions, whose bytes they share.
+    frames: mpsc::UnboundedSender<ForwarderToMemberFrame>,
+    writing: Fuse<BoxFuture<'static, io::Result<()>>>,
+}
+
+/// Why the forwarder's WebSocket to a member ends.
+pub(super) enum MemberSocketEndReason {
+    /// The client's WebSocket stays open, and continues on a new connection to a member.
+    Failover,
+    Close(CloseFrame),
+}
+
 /// A WebSocket frame that the forwarder sends to a member.
-pub(super) enum ForwarderToMemberFrame {
+enum ForwarderToMemberFrame {
     Message(ForwarderControlLine, Bytes),
     Pong(Vec<u8>),
 }
@@ -67,8 +96,75 @@ impl MemberWebSocket {
     }
 }
 
+impl MemberMessageStream {
+    /// Creates the stream, whose messages count against the memory budget of `client`.
+    pub(super) fn new(socket: MemberWebSocket, client: Arc<ClientConnection>) -> Self {
+        let (reader, writer) = tokio::io::split(TokioIo::new(socket.socket));
+        let (frames, queued) = mpsc::unbounded_channel();
+        Self {
+            member: socket.member,
+            reader: WebSocketReader::for_server_peer(reader, client),
+            frames,
+            writing: write_frames_to_member(BufWriter::new(writer), queued).boxed().fuse(),
+        }
+    }
+
+    /// Queues a message, which is written while [`Self::receive`] waits.
+    pub(super) fn send(&self, line: ForwarderControlLine, body: Bytes) {
+        // If writing has failed, reading fails too.
+        let _broken = self.frames.send(ForwarderToMemberFrame::Message(line, body));
+    }
+
+    /// Returns the member's next message. This is cancel safe.
+    pub(super) async fn receive(
+        &mut self,
+    ) -> Result<(MemberControlLine, String), MemberSocketEndReason> {
+        let close =
+            |code, reason: &str| MemberSocketEndReason::Close(CloseFrame::new(code, reason));
+        loop {
+            let frame = tokio::select! {
+                biased;
+                // The responses that arrived before a failed write are still read.
+                _ = &mut self.writing => continue,
+                frame = self.reader.next() => frame,
+            };
+            match frame {
+                Ok(Some(IncomingWebSocketMessage::Data(mut text))) => {
+                    // The client's queue reserves the memory again.
+                    let mut message = take(&mut text.bytes);
+                    let line = take_control_line(&mut message);
+                    return line.zip(String::from_utf8(message).ok()).ok_or_else(malformed_message);
+                }
+                Ok(Some(IncomingWebSocketMessage::Ping(payload))) => {
+                    let _broken = self.frames.send(ForwarderToMemberFrame::Pong(payload));
+                }
+                Ok(Some(IncomingWebSocketMessage::Pong)) => {}
+                Ok(Some(IncomingWebSocketMessage::Close(code))) => {
+                    return Err(match code.map(u16::from_be_bytes) {
+                        None | Some(CLOSE_SERVICE_RESTART) => MemberSocketEndReason::Failover,
+                        Some(code) => close(code, "the member closed the socket"),
+                    });
+                }
+                Ok(None) => return Err(MemberSocketEndReason::Failover),
+                Err(error) => {
+                    return Err(match error.close_code() {
+                        Some(code) => close(code, &error.to_string()),
+                        None => MemberSocketEndReason::Failover,
+                    });
+                }
+            }
+        }
+    }
+}
+
+/// Returns the reason to end a WebSocket whose member has violated the protocol.
+pub(super) fn malformed_message() -> MemberSocketEndReason {
+    let reason = "the member sent a malformed message";
+    MemberSocketEndReason::Close(CloseFrame::new(CLOSE_INTERNAL_ERROR, reason))
+}
+
 /// Writes queued frames to a member.
-pub(super) async fn write_frames_to_member(
+async fn write_frames_to_member(
     mut writer: impl AsyncWrite + Send + Unpin,
     mut queued: mpsc::UnboundedReceiver<ForwarderToMemberFrame>,
 ) -> io::Result<()> {

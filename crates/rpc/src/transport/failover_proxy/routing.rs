@@ -87,6 +87,21 @@ impl ForwarderRouting {
         changed
     }
 
+    /// Returns whether an attempt at `member` is abandoned, because another member has taken its
+    /// place. A former member that still runs may finish a request that cannot be repeated.
+    pub(super) fn must_abandon(&self, member: usize, may_repeat: bool) -> bool {
+        self.current_member != member && (may_repeat || self.is_down(member))
+    }
+
+    pub(super) fn is_down(&self, member: usize) -> bool {
+        self.health[member] == ProbedMemberHealth::Down
+    }
+
+    /// Returns whether no member takes requests.
+    pub(super) fn are_all_down(&self) -> bool {
+        self.health.iter().all(|health| *health <= ProbedMemberHealth::Stopping)
+    }
+
     /// Returns whether a process that is not a member claims to be ready at a member's address.
     pub(super) fn is_foreign_process(&self, member: usize) -> bool {
         self.reported_health[member] == Some(ProbedMemberHealth::Ready)

@@ -4,27 +4,31 @@
 //! arrives. After a failure it repeats the client's handshake at the next member, resumes the
 //! subscriptions, and retries requests by the same rules as over HTTP.
 //!
+//! A former member that still runs may finish the requests that cannot be repeated. Reads and
+//! subscriptions move on at once, while later writes are held so that they do not overtake.
+//!
 //! It reads from the member only while the client's buffer has capacity, so a client that does not
 //! read slows its member down instead of filling the forwarder's memory.
 
 use super::{
     FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
-    idempotency_keys::{RequestDeadlineLease, outcome_unknown_response},
     member_connections::RpcForwarderBackends,
-    member_websocket::{self, ForwarderToMemberFrame, MemberHandshakeError, MemberWebSocket},
-    routing::ProbedMemberHealth,
+    member_websocket::{
+        MemberHandshakeError, MemberMessageStream, MemberSocketEndReason, MemberWebSocket,
+        malformed_message,
+    },
+    request_attempts::RequestAttempts,
     subscriptions::SubscriptionTracker,
 };
 use crate::{
     context::{
         connections::{ClientConnection, RunningCallGuard},
-        proxy_retry::idempotency_key::ForwardedRequestId,
         websocket_session::{
             CAPACITY_POLL_INTERVAL, WebSocketSession,
-            resumption::{ForwarderControlLine, MemberControlLine, take_control_line},
+            resumption::{ForwarderControlLine, MemberControlLine, SubscriptionChanges},
         },
     },
-    dispatch::idempotent_requests::{fail_all_calls, is_repeatable_request},
+    dispatch::idempotent_requests::{RequestEffect, fail_all_calls},
     transport::{
         min_block_headers::{CONSISTENCY_HEADER, MIN_BLOCK_HEADER},
         request_body::RequestBuffer,
@@ -32,27 +36,26 @@ use crate::{
             self, CLOSE_INTERNAL_ERROR, CLOSE_POLICY_VIOLATION, CLOSE_SERVICE_RESTART,
             CLOSE_TRY_AGAIN_LATER, CloseFrame,
         },
-        websocket_frames::{IncomingWebSocketMessage, WebSocketReadError, WebSocketReader},
     },
 };
 use blockraft_primitives::limits::{
-    RPC_CONNECTION_BUFFER_BYTES_MAX, RPC_WEBSOCKET_MESSAGE_COUNT_MAX,
+    RPC_CONNECTION_BUFFER_BYTES_MAX, RPC_FORWARDER_DEADLINE_MS, RPC_WEBSOCKET_MESSAGE_COUNT_MAX,
 };
 use bytes::Bytes;
 use futures::FutureExt;
 use http::Request;
 use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
 use std::{
     collections::{BTreeMap, VecDeque},
+    future::pending,
     mem::take,
     pin::pin,
     sync::Arc,
+    time::Duration,
 };
 use tokio::{
-    io::BufWriter,
     sync::{mpsc, oneshot},
-    time::{Instant, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -82,7 +85,10 @@ pub(super) async fn bridge_websocket(
         generation: member_socket.generation,
         incoming,
         unsent: VecDeque::new(),
+        held_writes: VecDeque::new(),
+        writes_held_until: Instant::now(),
         sent: BTreeMap::new(),
+        finishing: BTreeMap::new(),
         subscriptions: SubscriptionTracker::default(),
     };
     let bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(member_socket)));
@@ -91,11 +97,8 @@ pub(super) async fn bridge_websocket(
         let (done_sender, done_receiver) = oneshot::channel();
         let body = Bytes::from(take(&mut text.bytes));
         let _closing = requests.send(InFlightRequest {
-            id: members.stamp_issuer.next_id(),
-            may_repeat: is_repeatable_request(&body),
+            attempts: RequestAttempts::new(&members.stamp_issuer, RequestEffect::of_request(&body)),
             body,
-            lease: None,
-            failing_since: None,
             _memory: text,
             _busy: client.start_call(),
             _done_sender: done_sender,
@@ -115,13 +118,8 @@ pub(super) async fn bridge_websocket(
 
 /// A client's message that has no response yet.
 struct InFlightRequest {
-    id: ForwardedRequestId,
+    attempts: RequestAttempts,
     body: Bytes,
-    may_repeat: bool,
-    /// Keeps the deadline extended while a member runs a request that must not be repeated.
-    lease: Option<RequestDeadlineLease>,
-    /// The time at which the request's first attempt failed.
-    failing_since: Option<Instant>,
     _memory: RequestBuffer,
     _busy: RunningCallGuard,
     /// Dropped to notify the client's WebSocket loop that the request is finished.
@@ -139,62 +137,68 @@ struct WebSocketBridge {
     generation: Option<u64>,
     incoming: mpsc::UnboundedReceiver<InFlightRequest>,
     unsent: VecDeque<InFlightRequest>,
+    /// The writes that wait until an earlier one can no longer take effect, in order.
+    held_writes: VecDeque<InFlightRequest>,
+    /// The deadline of the last write that was abandoned and is not repeated.
+    writes_held_until: Instant,
     /// The requests sent to the current member that await a response, by sequence number.
     sent: BTreeMap<u64, InFlightRequest>,
+    /// The requests that a former member is finishing, by sequence number. No write is sent while
+    /// there are any, so they all have the same member.
+    finishing: BTreeMap<u64, InFlightRequest>,
     subscriptions: SubscriptionTracker,
 }
 
-/// The state of the forwarder's WebSocket to one member, on behalf of one client.
-struct MemberSocketState {
-    member: usize,
-    /// The queue of frames to write to the member. Their number is bounded by the requests and
-    /// subscriptions, whose bytes they share.
-    frames: mpsc::UnboundedSender<ForwarderToMemberFrame>,
+/// The progress of the pings on the forwarder's WebSocket to the current member.
+#[derive(Default)]
+struct MemberPings {
     /// The value of `ForwarderRouting::epoch` at the last read barrier. If it is outdated, the
     /// member may lack an acknowledged write.
     barrier_epoch: Option<u64>,
     /// The ping to the member that must be acknowledged before the waiting requests are sent.
-    pending_ping: Option<PendingPing>,
-    /// The number of unsent requests that arrived before the last acknowledged ping.
-    confirmed_count: usize,
+    pending: Option<PendingPing>,
+    /// The sequence number of the last request that arrived before an acknowledged ping.
+    confirmed_sequence: Option<u64>,
 }
 
 struct PendingPing {
     epoch: u64,
-    unsent_count: usize,
-}
-
-/// Why the forwarder's WebSocket to a member ends.
-enum MemberSocketEndReason {
-    /// The client's WebSocket stays open, and continues on a new connection to a member.
-    Failover,
-    Close(CloseFrame),
-}
-
-impl MemberSocketState {
-    fn send(&self, frame: ForwarderToMemberFrame) {
-        // If writing has failed, reading fails too.
-        let _broken = self.frames.send(frame);
-    }
+    last_sequence: Option<u64>,
 }
 
 impl WebSocketBridge {
     /// Relays messages between the client and the members until the client's WebSocket has to be
     /// closed, and returns the frame that closes it.
     async fn run(mut self, mut member_socket: MemberWebSocket) -> CloseFrame {
+        let mut former = None;
         let close = loop {
-            let member = member_socket.member;
-            let end = self.relay_to_member(member_socket).await;
-            self.requeue_sent(member).await;
-            if let MemberSocketEndReason::Close(close) = end {
+            let mut stream =
+                MemberMessageStream::new(member_socket, self.session.connection.clone());
+            let member = stream.member;
+            let end = self.relay_to_member(&mut stream, &mut former).await;
+
+            // Without an end, the member was replaced and its connection still works.
+            if end.is_none() && self.sent.values().any(|request| !request.attempts.may_repeat()) {
+                self.finishing.extend(self.sent.extract_if(.., |_, it| !it.attempts.may_repeat()));
+                former = Some(stream);
+            } else {
+                drop(stream);
+            }
+            let sent = take(&mut self.sent);
+            self.abandon(member, sent).await;
+            if let Some(MemberSocketEndReason::Close(close)) = end {
                 break close;
             }
+
             match timeout(FAILOVER_TIMEOUT, self.reconnect(member)).await {
                 Ok(Ok(next)) => member_socket = next,
                 Ok(Err(close)) => break close,
                 Err(_) => break CloseFrame::new(CLOSE_TRY_AGAIN_LATER, NO_MEMBER_MESSAGE),
             }
         };
+
+        self.abandon_former(&mut former).await;
+        self.release_held_writes();
         self.incoming.close();
         while let Some(request) = self.unsent.pop_front().or_else(|| self.incoming.try_recv().ok())
         {
@@ -203,55 +207,68 @@ impl WebSocketBridge {
         close
     }
 
-    /// Relays messages over one connection to a member.
-    async fn relay_to_member(&mut self, member_socket: MemberWebSocket) -> MemberSocketEndReason {
-        let member = member_socket.member;
-        let (reader, writer) = tokio::io::split(TokioIo::new(member_socket.socket));
-        let mut reader = WebSocketReader::for_server_peer(reader, self.session.connection.clone());
-        let (frames, queued) = mpsc::unbounded_channel();
-        let mut writing =
-            pin!(member_websocket::write_frames_to_member(BufWriter::new(writer), queued).fuse());
-        let mut socket_state = MemberSocketState {
-            member,
-            frames,
-            barrier_epoch: None,
-            pending_ping: None,
-            confirmed_count: 0,
-        };
+    /// Relays messages over one connection to a member, and receives the responses of a `former`
+    /// one. Returns why the connection has ended, or `None` if another member has taken over.
+    async fn relay_to_member(
+        &mut self,
+        stream: &mut MemberMessageStream,
+        former: &mut Option<MemberMessageStream>,
+    ) -> Option<MemberSocketEndReason> {
+        let close =
+            |code, reason| Some(MemberSocketEndReason::Close(CloseFrame::new(code, reason)));
+        let member = stream.member;
+        let members = self.members.clone();
+        let mut routing = members.routing.subscribe();
+        let mut silent = pin!(members.wait_until_silent(member));
+        let mut pings = MemberPings::default();
+        let mut queue_checks = interval(FAILOVER_BACKOFF);
+        queue_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for (line, params) in self.subscriptions.resume_messages() {
-            socket_state.send(ForwarderToMemberFrame::Message(line, params));
+            stream.send(line, params);
         }
-        let mut routing = self.members.routing.subscribe();
+
         loop {
-            {
+            let is_former_down = {
                 let routing = routing.borrow_and_update();
                 if Some(routing.identity.generation) != self.generation {
-                    return MemberSocketEndReason::Close(CloseFrame::new(
-                        CLOSE_SERVICE_RESTART,
-                        CLUSTER_CHANGED_MESSAGE,
-                    ));
+                    return close(CLOSE_SERVICE_RESTART, CLUSTER_CHANGED_MESSAGE);
                 }
-                // A former member that still runs may finish the requests that cannot be repeated.
-                if routing.current_member == member {
-                    self.send_unsent(&mut socket_state, routing.epoch, routing.is_leaderless);
-                } else if routing.health[member] == ProbedMemberHealth::Down
-                    || self.sent.values().all(|request| request.may_repeat)
-                {
-                    return MemberSocketEndReason::Failover;
+                if routing.current_member != member {
+                    return routing.is_down(member).then_some(MemberSocketEndReason::Failover);
                 }
+                self.send_unsent(stream, &mut pings, routing.epoch, routing.is_leaderless);
+                former.as_ref().is_some_and(|it| routing.must_abandon(it.member, false))
+            };
+            if is_former_down {
+                self.abandon_former(former).await;
             }
-            let frame = tokio::select! {
-                // The responses that arrived before a failed write are still read.
-                _ = &mut writing => continue,
+
+            let has_queue = !self.unsent.is_empty() || !self.held_writes.is_empty();
+            let former_message = async {
+                match former.as_mut() {
+                    Some(former) => former.receive().await,
+                    None => pending().await,
+                }
+            };
+            let result = tokio::select! {
                 _ = routing.changed() => continue,
+                () = &mut silent => return close(CLOSE_TRY_AGAIN_LATER, NO_MEMBER_MESSAGE),
                 Some(request) = self.incoming.recv() => {
                     self.unsent.push_back(request);
                     continue;
                 }
-                frame = reader.next() => frame,
+                _ = queue_checks.tick(), if has_queue => {
+                    self.check_queues().await;
+                    continue;
+                }
+                message = former_message => self.on_former_message(stream, former, message).await,
+                message = stream.receive() => match message {
+                    Ok((line, body)) => self.on_message(member, &mut pings, line, body).await,
+                    Err(end) => Err(end),
+                },
             };
-            if let Err(end) = self.on_frame(&mut socket_state, frame).await {
-                return end;
+            if let Err(end) = result {
+                return Some(end);
             }
         }
     }
@@ -261,93 +278,84 @@ impl WebSocketBridge {
     /// is not spent on a member that failed after its last probe.
     fn send_unsent(
         &mut self,
-        socket_state: &mut MemberSocketState,
+        stream: &MemberMessageStream,
+        pings: &mut MemberPings,
         epoch: u64,
         is_leaderless: bool,
     ) {
-        while socket_state.pending_ping.is_none()
+        while pings.pending.is_none()
             && let Some(mut request) = self.unsent.pop_front()
         {
-            let barrier = !is_leaderless && socket_state.barrier_epoch != Some(epoch);
-            if barrier || (!request.may_repeat && socket_state.confirmed_count == 0) {
-                self.unsent.push_front(request);
-                socket_state.pending_ping =
-                    Some(PendingPing { epoch, unsent_count: self.unsent.len() });
-                return socket_state.send(ForwarderToMemberFrame::Message(
-                    ForwarderControlLine::Ping { barrier },
-                    Bytes::new(),
-                ));
+            if request.attempts.is_write()
+                && (!self.held_writes.is_empty() || self.must_hold(&request))
+            {
+                self.held_writes.push_back(request);
+                continue;
             }
-            socket_state.confirmed_count = socket_state.confirmed_count.saturating_sub(1);
-            let (stamp, lease) = self.members.stamp_issuer.stamp(
-                socket_state.member,
-                request.id,
-                request.may_repeat,
-            );
-            request.lease = lease;
-            socket_state.send(ForwarderToMemberFrame::Message(
-                ForwarderControlLine::Request(stamp),
-                request.body.clone(),
-            ));
-            self.sent.insert(request.id.sequence, request);
+
+            let sequence = request.attempts.sequence();
+            let barrier = !is_leaderless && pings.barrier_epoch != Some(epoch);
+            let is_confirmed = Some(sequence) <= pings.confirmed_sequence;
+            if barrier || !(request.attempts.may_repeat() || is_confirmed) {
+                self.unsent.push_front(request);
+                let last_sequence = self.unsent.iter().map(|it| it.attempts.sequence()).max();
+                pings.pending = Some(PendingPing { epoch, last_sequence });
+                return stream.send(ForwarderControlLine::Ping { barrier }, Bytes::new());
+            }
+
+            let stamp = request.attempts.start(&self.members.stamp_issuer, stream.member);
+            stream.send(ForwarderControlLine::Request(stamp), request.body.clone());
+            self.sent.insert(sequence, request);
         }
     }
 
-    async fn on_frame(
-        &mut self,
-        socket_state: &mut MemberSocketState,
-        frame: Result<Option<IncomingWebSocketMessage>, WebSocketReadError>,
-    ) -> Result<(), MemberSocketEndReason> {
-        match frame {
-            Ok(Some(IncomingWebSocketMessage::Data(mut text))) => {
-                // The client's queue reserves the memory again.
-                let message = take(&mut text.bytes);
-                drop(text);
-                self.on_message(socket_state, message).await.map_err(MemberSocketEndReason::Close)
+    /// Returns whether a write would overtake an earlier one that may still take effect.
+    fn must_hold(&self, write: &InFlightRequest) -> bool {
+        !self.finishing.is_empty()
+            || Instant::now() < self.writes_held_until
+            || write.attempts.is_held(&self.members.stamp_issuer)
+    }
+
+    /// Puts the held writes back at the front of the queue.
+    fn release_held_writes(&mut self) {
+        self.held_writes.append(&mut self.unsent);
+        self.unsent = take(&mut self.held_writes);
+    }
+
+    /// Releases the held writes if their time has come, and fails the requests that have waited too
+    /// long for a member.
+    async fn check_queues(&mut self) {
+        if !self.finishing.is_empty() {
+            self.held_writes.iter_mut().for_each(|write| write.attempts.restart_timeout());
+        }
+        let now = Instant::now();
+        let is_overdue = |request: &InFlightRequest| now >= request.attempts.gives_up_at();
+        if self.held_writes.front().is_some_and(|write| is_overdue(write) || !self.must_hold(write))
+        {
+            self.release_held_writes();
+        }
+
+        if self.unsent.iter().any(is_overdue) {
+            let (overdue, waiting): (VecDeque<_>, _) =
+                take(&mut self.unsent).into_iter().partition(is_overdue);
+            self.unsent = waiting;
+            for request in overdue {
+                self.fail_request(request).await;
             }
-            Ok(Some(IncomingWebSocketMessage::Ping(payload))) => {
-                socket_state.send(ForwarderToMemberFrame::Pong(payload));
-                Ok(())
-            }
-            Ok(Some(IncomingWebSocketMessage::Pong)) => Ok(()),
-            Ok(Some(IncomingWebSocketMessage::Close(code))) => match code.map(u16::from_be_bytes) {
-                None | Some(CLOSE_SERVICE_RESTART) => Err(MemberSocketEndReason::Failover),
-                Some(code) => Err(MemberSocketEndReason::Close(CloseFrame::new(
-                    code,
-                    "the member closed the socket",
-                ))),
-            },
-            Ok(None) => Err(MemberSocketEndReason::Failover),
-            Err(error) => Err(match error.close_code() {
-                Some(code) => {
-                    MemberSocketEndReason::Close(CloseFrame::new(code, &error.to_string()))
-                }
-                None => MemberSocketEndReason::Failover,
-            }),
         }
     }
 
     async fn on_message(
         &mut self,
-        socket_state: &mut MemberSocketState,
-        mut message: Vec<u8>,
-    ) -> Result<(), CloseFrame> {
-        let malformed =
-            || CloseFrame::new(CLOSE_INTERNAL_ERROR, "the member sent a malformed message");
-        let line = take_control_line(&mut message).ok_or_else(malformed)?;
-        let body = String::from_utf8(message).map_err(|_| malformed())?;
+        member: usize,
+        pings: &mut MemberPings,
+        line: MemberControlLine,
+        body: String,
+    ) -> Result<(), MemberSocketEndReason> {
         match line {
             MemberControlLine::Response { sequence, changes } => {
-                self.subscriptions.apply(changes);
-                self.session.connection.set_has_subscriptions(!self.subscriptions.is_empty());
-                self.members.record_possible_write(socket_state.member);
-                let mut request = self.sent.remove(&sequence).ok_or_else(malformed)?;
-                request.lease = None;
-                self.send_to_client(body).await;
-                if self.subscriptions.params_bytes > RPC_CONNECTION_BUFFER_BYTES_MAX {
-                    let reason = "the parameters of the subscriptions are too large";
-                    return Err(CloseFrame::new(CLOSE_POLICY_VIOLATION, reason));
-                }
+                let request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
+                self.on_response(member, request, changes, body).await?;
             }
             MemberControlLine::Notification(id) => {
                 if self.subscriptions.on_notification(id) {
@@ -360,41 +368,102 @@ impl WebSocketBridge {
             // Client libraries ignore the last notification, but all notice a closed socket.
             MemberControlLine::End { reason } => {
                 self.send_to_client(body).await;
-                return Err(CloseFrame::new(CLOSE_TRY_AGAIN_LATER, &reason));
+                let close = CloseFrame::new(CLOSE_TRY_AGAIN_LATER, &reason);
+                return Err(MemberSocketEndReason::Close(close));
             }
             MemberControlLine::Pong { passed_barrier } => {
-                let ping = socket_state.pending_ping.take().ok_or_else(malformed)?;
-                socket_state.confirmed_count = ping.unsent_count;
+                let ping = pings.pending.take().ok_or_else(malformed_message)?;
+                pings.confirmed_sequence = ping.last_sequence;
                 if passed_barrier {
-                    socket_state.barrier_epoch = Some(ping.epoch);
+                    pings.barrier_epoch = Some(ping.epoch);
                 }
             }
         }
         Ok(())
     }
 
-    /// Queues the requests of a lost connection again, and fails those that must not be repeated.
-    async fn requeue_sent(&mut self, member: usize) {
-        if !self.sent.is_empty() {
-            self.members.record_possible_write(member);
+    /// Handles a message of the former member. Only the responses that it is finishing count,
+    /// because everything else has moved to the `current` member.
+    async fn on_former_message(
+        &mut self,
+        current: &mut MemberMessageStream,
+        former: &mut Option<MemberMessageStream>,
+        message: Result<(MemberControlLine, String), MemberSocketEndReason>,
+    ) -> Result<(), MemberSocketEndReason> {
+        let (Ok((line, body)), Some(member)) = (message, former.as_ref().map(|it| it.member))
+        else {
+            self.abandon_former(former).await;
+            return Ok(());
+        };
+        if let MemberControlLine::Response { sequence, changes } = line
+            && let Some(request) = self.finishing.remove(&sequence)
+        {
+            if self.finishing.is_empty() {
+                *former = None;
+            }
+            for added in &changes.added {
+                let line = ForwarderControlLine::Resume { id: added.id, cursor: added.cursor };
+                current.send(line, added.params.clone().into());
+            }
+            self.on_response(member, request, changes, body).await?;
         }
+        Ok(())
+    }
+
+    async fn on_response(
+        &mut self,
+        member: usize,
+        mut request: InFlightRequest,
+        changes: SubscriptionChanges,
+        body: String,
+    ) -> Result<(), MemberSocketEndReason> {
+        self.subscriptions.apply(changes);
+        self.session.connection.set_has_subscriptions(!self.subscriptions.is_empty());
+        self.members.record_possible_write(member);
+        request.attempts.finish(&self.members.stamp_issuer, member);
+        self.send_to_client(body).await;
+        if self.subscriptions.params_bytes > RPC_CONNECTION_BUFFER_BYTES_MAX {
+            let reason = "the parameters of the subscriptions are too large";
+            let close = CloseFrame::new(CLOSE_POLICY_VIOLATION, reason);
+            return Err(MemberSocketEndReason::Close(close));
+        }
+        Ok(())
+    }
+
+    /// Closes the connection to the former member, if there is one, and abandons its requests.
+    async fn abandon_former(&mut self, former: &mut Option<MemberMessageStream>) {
+        if let Some(member) = former.take().map(|it| it.member) {
+            let finishing = take(&mut self.finishing);
+            self.abandon(member, finishing).await;
+        }
+    }
+
+    /// Abandons the attempts at a member. Requests that may be repeated return to the front of the
+    /// queue, and the others fail.
+    async fn abandon(&mut self, member: usize, requests: BTreeMap<u64, InFlightRequest>) {
+        if requests.is_empty() {
+            return;
+        }
+        self.members.record_possible_write(member);
+        self.release_held_writes();
+
+        // All leases end before the first error is sent, which may wait for the client.
         let mut retries = VecDeque::new();
-        for mut request in take(&mut self.sent).into_values() {
-            request.id.attempt += 1;
-            if let Some(has_enforced_deadline) = request.lease.take().map(|it| it.is_enforced) {
-                self.members.stamp_issuer.record_lost_response(&request.body);
-                self.send_to_client(outcome_unknown_response(&request.body, has_enforced_deadline))
-                    .await;
-            } else if request.failing_since.get_or_insert_with(Instant::now).elapsed()
-                > FAILOVER_TIMEOUT
-            {
-                self.fail_request(request).await;
-            } else {
-                retries.push_back(request);
+        let mut errors = Vec::new();
+        for mut request in requests.into_values() {
+            match request.attempts.abandon(&self.members.stamp_issuer, member, &request.body) {
+                Some(error) => errors.push((request, error)),
+                None => retries.push_back(request),
             }
         }
         retries.append(&mut self.unsent);
         self.unsent = retries;
+        for (_request, error) in errors {
+            self.writes_held_until =
+                Instant::now() + Duration::from_millis(RPC_FORWARDER_DEADLINE_MS);
+            self.send_to_client(error).await;
+        }
+        self.check_queues().await;
     }
 
     /// Opens a connection to the current member, after the one to `failed` has ended.
@@ -430,10 +499,8 @@ impl WebSocketBridge {
 
     /// Sends the client an error for a request that no member has served.
     async fn fail_request(&self, request: InFlightRequest) {
-        if request.id.attempt > 0 {
-            self.members.stamp_issuer.record_lost_response(&request.body);
-        }
-        self.send_to_client(fail_all_calls(&request.body, NO_MEMBER_MESSAGE)).await;
+        let message = request.attempts.give_up(&self.members.stamp_issuer, &request.body);
+        self.send_to_client(fail_all_calls(&request.body, message)).await;
     }
 
     /// Queues a message once the client's buffer has capacity. The client's WebSocket loop closes

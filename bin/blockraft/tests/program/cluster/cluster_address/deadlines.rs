@@ -1,4 +1,4 @@
-//! Tests of the deadlines that the cluster address gives to non-idempotent requests.
+//! Tests of the deadlines that the cluster address gives to requests that write.
 
 use super::{
     ALICE, OPERATION_TIMEOUT, expect_result, json_rpc_request, send_raw_http, start_forwarder,
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Posts a JSON body with extra header lines, and returns the JSON body of the response.
-async fn post_json(url: &str, headers: &str, body: &Value) -> Value {
+pub(super) async fn post_json(url: &str, headers: &str, body: &Value) -> Value {
     let body = body.to_string();
     let length = body.len();
     let request = format!(
@@ -60,13 +60,11 @@ async fn leader_appends_nothing_after_its_deadline_and_a_barrier_shows_the_final
     let deadline = clock_report(&leader.url).await["now"].as_u64().unwrap() + 300;
     let transfers: Vec<_> =
         net.keys[..6].iter().map(|key| signed_transfer(key, 0, Address::ZERO)).collect();
-    let sends = transfers.iter().enumerate().map(|(sequence, (_, raw))| {
-        post_with_deadline(
-            &leader.url,
-            sequence,
-            deadline,
-            json_rpc_request("eth_sendRawTransaction", json!([raw])),
-        )
+    let sends = transfers.iter().enumerate().map(async |(sequence, (_, raw))| {
+        // Transactions that arrive together would share a log entry.
+        sleep(Duration::from_millis(40 * sequence as u64)).await;
+        let send = json_rpc_request("eth_sendRawTransaction", json!([raw]));
+        post_with_deadline(&leader.url, sequence, deadline, send).await
     });
     let resume = async {
         sleep(Duration::from_millis(400)).await;

@@ -37,7 +37,7 @@ impl WebSocketClient {
     }
 
     /// Returns the next message, or the close frame.
-    async fn receive(&mut self) -> Result<Value, CloseReason> {
+    pub(super) async fn receive(&mut self) -> Result<Value, CloseReason> {
         let mut bytes = Vec::new();
         let incoming =
             timeout(OPERATION_TIMEOUT, self.receiver.receive(&mut bytes)).await.unwrap().unwrap();
@@ -52,10 +52,20 @@ impl WebSocketClient {
         Ok(message)
     }
 
-    /// Sends a message, and returns its response.
-    async fn send_request(&mut self, request: Value) -> Value {
+    /// Sends a message without waiting for its response.
+    pub(super) async fn send(&mut self, request: Value) {
         self.sender.send_text(request.to_string()).await.unwrap();
         self.sender.flush().await.unwrap();
+    }
+
+    /// Sends a message, and returns its response.
+    async fn send_request(&mut self, request: Value) -> Value {
+        self.send(request).await;
+        self.next_response().await
+    }
+
+    /// Returns the next message that is not a notification.
+    pub(super) async fn next_response(&mut self) -> Value {
         loop {
             let message = self.receive().await.unwrap();
             if message.get("method").is_none() {
