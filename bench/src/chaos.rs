@@ -1,10 +1,15 @@
 //! `blockraft-bench chaos`: injects faults into real processes under load: crashes, pauses,
 //! partitions, delays, bad disks, clock jumps, restarts and a rolling upgrade, several at once,
-//! combined with pruning, replicas and backups (`feature_selection.rs`). Afterwards the chain is
-//! compared with the responses that clients received, and every member with the others. Finally it
-//! runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
+//! combined with pruning, replicas and backups (`feature_selection.rs`). Clients at the cluster
+//! address also meet stalled links and a paused forwarder (`address_clients.rs`). Afterwards the
+//! chain is compared with the responses that clients received, and every member with the others.
+//! Finally it runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
 
+mod address_clients;
+mod address_connection;
+mod address_history;
 mod backup_checker;
+mod cluster_address;
 mod data_directories;
 mod data_loss_scenarios;
 mod disk_faults;
@@ -31,19 +36,23 @@ use crate::{
     stdout::BenchOutputFormat,
     workload_generator,
 };
+use address_clients::AddressClients;
 use alloy_primitives::{B256, Bytes, U64};
 use anyhow::{Context, ensure};
 use backup_checker::{BackupChecker, BackupReport};
 use clap::Args;
+use cluster_address::ClusterAddress;
 use disk_faults::MemberFileSystems;
 use fake_clocks::FakeWallClocks;
 use fault_injector::FaultInjector;
 use fault_plan::FaultPlan;
-use feature_selection::{ChaosClusterFeatures, LOGGER_CONTRACT, MemberHistoryRetention};
+use feature_selection::{
+    ChaosClusterFeatures, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT, MemberHistoryRetention,
+};
 use flush_delays::FlushDelayInjector;
 use latest_block_reads::LatestBlockPollers;
 use member_comparison::MemberComparisonReport;
-use network_proxies::NetworkFaultProxies;
+use network_proxies::{NetworkFaultProxies, ProxiedPort};
 use report::{
     CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
 };
@@ -59,8 +68,6 @@ use upstream_node::UpstreamDevNode;
 const PROXY_PORT_OFFSET: u16 = 100;
 /// An upper estimate of the average time that a fault takes, used to size the pre-signed load.
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
-/// The gas limit of a call of [`LOGGER_CONTRACT`].
-const LOGGER_CALL_GAS_LIMIT: u64 = 100_000;
 /// How long a fault injection step waits for the acknowledgement of a call of [`LOGGER_CONTRACT`].
 const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls of [`LOGGER_CONTRACT`] at one member, on a chain without a block time.
@@ -95,6 +102,10 @@ pub(crate) struct ChaosArgs {
     /// among the first faults.
     #[arg(long, value_name = "BIN")]
     upgrade_from: Option<PathBuf>,
+    /// Leaves one voter with the program of `--upgrade-from` for the whole run, and skips the
+    /// rounds of `--mistakes`.
+    #[arg(long, requires = "upgrade_from", conflicts_with = "mistakes")]
+    stay_mixed: bool,
     /// Rounds after the load, each with reverts if the seed has them, a data directory that comes
     /// back older, a flipped bit and, with `--upgrade-from`, a member that goes back to that
     /// program.
@@ -106,7 +117,8 @@ pub(crate) struct ChaosArgs {
     /// Additional line for every member's `node.toml`; may be repeated.
     #[arg(long)]
     setting: Vec<String>,
-    /// RPC port of the first node; Raft ports begin 100 above, and their proxies 200.
+    /// RPC port of the first node; Raft ports begin 100 above, their proxies 200, and the
+    /// ports of the cluster address 300.
     #[arg(long, default_value_t = 22045)]
     port: u16,
     /// Also writes the report as JSON to this file.
@@ -169,11 +181,25 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let replica_count = features.replicas.len() as u64;
     let plan = FaultPlan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
-    let (faults, last_fault) =
-        run_fault_plan(&mut injector, plan, duration, args.faults, &readers, scenario.format)
+    let plan = if args.stay_mixed { plan.with_mixed_releases() } else { plan };
+    let voters = &injector.cluster.endpoints()[..args.nodes.into()];
+    let clients =
+        AddressClients::start(&injector.address, voters, features.has_reverts, plan.is_mixed())
             .await?;
+    let (faults, last_fault) = run_fault_plan(
+        &mut injector,
+        plan,
+        duration,
+        args.faults,
+        &readers,
+        &clients,
+        scenario.format,
+    )
+    .await?;
     let majority_ready = last_fault.elapsed()
         + data_loss_scenarios::wait_until_cluster_settles(&mut injector).await?;
+    let archive_index = features.archive_replica_id() as usize - 1;
+    let address = clients.finish(&injector.cluster.endpoints()[archive_index]).await?;
     if let Some(upstream) = upstream {
         scenario
             .format
@@ -184,7 +210,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     // The archive comes first: the final chain is read from it.
     let mut nodes: Vec<_> =
         injector.cluster.endpoints().into_iter().zip(features.member_retentions()).collect();
-    nodes.swap(0, features.archive_replica_id() as usize - 1);
+    nodes.swap(0, archive_index);
     let endpoints: Vec<_> = nodes.iter().map(|(endpoint, _)| endpoint.clone()).collect();
     load.ensure_running()?;
     let history = readers.stop();
@@ -219,11 +245,11 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
 
     let callers = endpoints.iter().filter(|_| args.instant_blocks);
     let callers: JoinSet<()> = callers.cloned().map(emit_logs_forever).collect();
-    let mistakes =
-        data_loss_scenarios::run(&mut injector, seed, args.mistakes, scenario.format).await?;
+    let rounds = if args.stay_mixed { 0 } else { args.mistakes };
+    let mistakes = data_loss_scenarios::run(&mut injector, seed, rounds, scenario.format).await?;
     drop(callers);
     let cluster = &mut injector.cluster;
-    if args.mistakes > 0 {
+    if rounds > 0 {
         comparison.compare_nodes(&nodes, wait_for_common_height(cluster).await?).await?;
     }
     let mut archive = JsonRpcClient::new(endpoints[0].clone());
@@ -248,6 +274,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         load,
         reads,
         nonces,
+        address,
         mistakes,
         comparison,
         backups,
@@ -329,7 +356,8 @@ async fn start_cluster(
         (None, String::new())
     };
     let raft = args.port + RAFT_PORT_OFFSET;
-    let proxies = NetworkFaultProxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
+    let proxies =
+        NetworkFaultProxies::open(ProxiedPort::Raft, count, raft + PROXY_PORT_OFFSET, raft).await?;
     let log = short_raft_log_env(args);
     let env = |id: u64| [env(id), log.clone(), retentions[id as usize - 1].to_env()].concat();
     let block_time = if features.has_instant_blocks { "0" } else { "0.1" };
@@ -352,6 +380,7 @@ async fn start_cluster(
         cluster.add_replica(&config, &binary, env(id)).await?;
     }
     cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+    let address = ClusterAddress::start(&binary, &scenario.dir, args.nodes, args.port).await?;
     let backups = BackupChecker {
         binary: binary.clone(),
         dir: scenario.dir.clone(),
@@ -365,6 +394,7 @@ async fn start_cluster(
         features,
         backups,
         proxies,
+        address,
         disks,
         clocks,
         flush_delays,
@@ -395,6 +425,7 @@ async fn run_fault_plan(
     duration: Duration,
     fault_count_min: usize,
     readers: &LatestBlockPollers,
+    clients: &AddressClients,
     format: BenchOutputFormat,
 ) -> anyhow::Result<(InjectedFaultReport, Instant)> {
     let mut report = InjectedFaultReport::default();
@@ -402,6 +433,7 @@ async fn run_fault_plan(
     let mut fault_count = 0;
     loop {
         let is_upgraded = !plan.is_upgrading();
+        let is_mixed = plan.is_mixed();
         let mut step = plan.next_step();
         step.faults.retain(|fault| injector.supports(fault));
         if step.faults.is_empty() {
@@ -415,6 +447,7 @@ async fn run_fault_plan(
         .await;
         format
             .print_progress(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
+        clients.begin_step(is_mixed);
         injector.run_step(&step).await.with_context(|| step.to_string())?;
         let cluster = &mut injector.cluster;
         let step_ended_at = Instant::now();
@@ -424,8 +457,9 @@ async fn run_fault_plan(
             .ensure_running()
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
+        clients.end_step();
         report.record_step(&step, step_ended_at.elapsed());
-        fault_count += step.faults.len();
+        fault_count += step.faults.len() + usize::from(step.address_fault.is_some());
         if is_upgraded
             && fault_count >= fault_count_min
             && started_at.elapsed() + step.quiet_period >= duration

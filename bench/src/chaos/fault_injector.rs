@@ -2,6 +2,7 @@
 
 use super::{
     backup_checker::BackupChecker,
+    cluster_address::ClusterAddress,
     data_directories::replace_dir_contents,
     disk_faults::MemberFileSystems,
     fake_clocks::{FakeWallClocks, remove_faketime_shared_memory},
@@ -11,9 +12,8 @@ use super::{
     network_proxies::{NetworkConditions, NetworkFaultProxies},
 };
 use crate::{
-    child_process::ChildProcess,
-    cluster_harness::CLUSTER_SETTLE_TIMEOUT,
-    local_cluster::{EnvVariables, LocalCluster},
+    child_process::ChildProcess, cluster_harness::CLUSTER_SETTLE_TIMEOUT,
+    local_cluster::LocalCluster,
 };
 use anyhow::Context;
 use blockraft_storage::{list_retired_generations, remove_retired_generation};
@@ -29,6 +29,7 @@ pub(crate) struct FaultInjector {
     pub(crate) features: ChaosClusterFeatures,
     pub(crate) backups: BackupChecker,
     pub(crate) proxies: NetworkFaultProxies,
+    pub(crate) address: ClusterAddress,
     pub(crate) disks: Option<MemberFileSystems>,
     pub(crate) clocks: Option<FakeWallClocks>,
     pub(crate) flush_delays: Option<FlushDelayInjector>,
@@ -80,7 +81,13 @@ impl FaultInjector {
             self.inject_fault(fault).await?;
             tokio::time::sleep(step.delay_between_faults).await;
         }
+        if let Some(fault) = step.address_fault {
+            self.address.inject_fault(fault).await?;
+        }
         tokio::time::sleep(step.duration).await;
+        if let Some(fault) = step.address_fault {
+            self.address.remove_fault(fault)?;
+        }
         exited_pids.retain(|pid| !self.cluster.pids().contains(pid));
         exited_pids.into_iter().for_each(remove_faketime_shared_memory);
         self.proxies.set_conditions(NetworkConditions::default());

@@ -14,6 +14,33 @@ const FAULT_DETECTION_DELAY: Duration = Duration::from_secs(4);
 /// Extra time added to a member's absence, so that the short Raft log is compacted past its
 /// position.
 const LOG_COMPACTION_DELAY: Duration = Duration::from_secs(5);
+/// The minimum duration of a fault at the cluster address, in which the forwarder abandons its
+/// attempts.
+const ADDRESS_FAULT_DURATION_MIN: Duration = Duration::from_millis(2200);
+/// How long all links of the forwarder stall: longer than a read may wait.
+const ADDRESS_OUTAGE_DURATION: Duration = Duration::from_secs(22);
+
+/// A fault between the clients of the cluster address and the members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddressFault {
+    /// The forwarder's link to its current member stalls, and then delivers its bytes late.
+    StalledLink,
+    /// The forwarder's links to all members stall.
+    StalledLinks,
+    /// Suspends the forwarder with SIGSTOP.
+    ForwarderPause,
+}
+
+impl AddressFault {
+    /// Returns the name under which the report counts the fault.
+    pub(crate) fn kind_name(self) -> &'static str {
+        match self {
+            Self::StalledLink => "stalled link of the forwarder",
+            Self::StalledLinks => "stall of all links of the forwarder",
+            Self::ForwarderPause => "pause of the forwarder",
+        }
+    }
+}
 
 /// A fault that a chaos run injects. Members are identified by their node ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +92,8 @@ pub(crate) enum InjectedFault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FaultPlanStep {
     pub(crate) faults: Vec<InjectedFault>,
+    /// The fault at the cluster address, which is injected after the others.
+    pub(crate) address_fault: Option<AddressFault>,
     /// Delay after injecting each fault of the step.
     pub(crate) delay_between_faults: Duration,
     /// How long the faults stay in effect once all are injected.
@@ -77,6 +106,8 @@ pub(crate) struct FaultPlanStep {
 #[derive(Debug)]
 pub(crate) struct FaultPlan {
     rng: SmallRng,
+    /// Chooses the faults at the cluster address, independently of the members' faults.
+    address_rng: SmallRng,
     /// The number of voters.
     voter_count: u64,
     /// The number of read replicas, whose ids follow the voters'.
@@ -88,6 +119,8 @@ pub(crate) struct FaultPlan {
     mandatory_faults: Vec<InjectedFault>,
     step_count: u64,
     has_power_cuts: bool,
+    /// Whether a member keeps the older release for the whole run.
+    stays_mixed: bool,
 }
 
 impl FaultPlan {
@@ -109,12 +142,14 @@ impl FaultPlan {
         mandatory_faults.shuffle(&mut rng);
         Self {
             rng,
+            address_rng: SmallRng::seed_from_u64(!seed),
             voter_count,
             replica_count,
             members_to_upgrade,
             mandatory_faults,
             step_count: 0,
             has_power_cuts: false,
+            stays_mixed: false,
         }
     }
 
@@ -123,28 +158,40 @@ impl FaultPlan {
         Self { has_power_cuts: true, ..self }
     }
 
+    /// Leaves the last member of the rolling upgrade with the older release.
+    pub(crate) fn with_mixed_releases(mut self) -> Self {
+        self.members_to_upgrade.remove(0);
+        Self { stays_mixed: true, ..self }
+    }
+
     /// Returns whether any member still runs the older program after the steps generated so far.
+    pub(crate) fn is_mixed(&self) -> bool {
+        self.stays_mixed || self.is_upgrading()
+    }
+
+    /// Returns whether any member awaits its upgrade after the steps generated so far.
     pub(crate) fn is_upgrading(&self) -> bool {
         !self.members_to_upgrade.is_empty()
     }
 
-    /// Returns the next step, which has one to three random faults.
+    /// Returns the next step, which has one to three random faults of members. Every second
+    /// step, on average, also has one at the cluster address.
     pub(crate) fn next_step(&mut self) -> FaultPlanStep {
-        let is_upgrading = self.is_upgrading();
+        let is_mixed = self.is_mixed();
         let mut faults = Vec::new();
         if self.step_count.is_multiple_of(2) {
             faults.extend(
                 self.members_to_upgrade
                     .pop()
                     .map(InjectedFault::Upgrade)
-                    .or_else(|| self.mandatory_faults.pop()),
+                    .or_else(|| self.mandatory_faults.pop_if(|_| !is_mixed)),
             );
         }
         self.step_count += 1;
         let count = self.rng.random_range(1..=3);
         while faults.len() < count && !faults.iter().any(InjectedFault::is_exclusive) {
             let fault = self.random_fault();
-            let is_too_early = is_upgrading && fault.requires_completed_upgrade();
+            let is_too_early = is_mixed && fault.requires_completed_upgrade();
             if !(is_too_early || faults.iter().any(|other| other.conflicts_with(&fault))) {
                 faults.push(fault);
             }
@@ -158,11 +205,19 @@ impl FaultPlan {
             _ => Duration::ZERO,
         };
         let extra_duration = faults.iter().map(extension).max().unwrap_or_default();
+
+        let (address_fault, duration_min) = match self.address_rng.random_range(0..40) {
+            0 => (Some(AddressFault::StalledLinks), ADDRESS_OUTAGE_DURATION),
+            1..16 => (Some(AddressFault::StalledLink), ADDRESS_FAULT_DURATION_MIN),
+            16..20 => (Some(AddressFault::ForwarderPause), ADDRESS_FAULT_DURATION_MIN),
+            _ => (None, Duration::ZERO),
+        };
         let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
         FaultPlanStep {
             faults,
+            address_fault,
             delay_between_faults: millis(0..600),
-            duration: millis(300..2500) + extra_duration,
+            duration: duration_min.max(millis(300..2500) + extra_duration),
             quiet_period: millis(200..1500),
         }
     }
@@ -343,7 +398,8 @@ impl fmt::Display for InjectedFault {
 
 impl fmt::Display for FaultPlanStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let faults: Vec<_> = self.faults.iter().map(InjectedFault::to_string).collect();
+        let mut faults: Vec<_> = self.faults.iter().map(InjectedFault::to_string).collect();
+        faults.extend(self.address_fault.map(|fault| fault.kind_name().to_owned()));
         f.write_str(&faults.join(", "))
     }
 }
@@ -370,6 +426,21 @@ mod tests {
         assert!(!kinds(&steps(7, false)).contains("upgrade"));
         let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
         assert_eq!(sizes, [1, 2, 3].into());
+    }
+
+    #[test]
+    fn plan_has_every_fault_at_the_cluster_address() {
+        let faults = steps(7, false).into_iter().filter_map(|step| step.address_fault);
+        assert_eq!(faults.map(AddressFault::kind_name).collect::<BTreeSet<_>>().len(), 3);
+    }
+
+    #[test]
+    fn mixed_cluster_keeps_one_older_member_and_only_the_faults_that_it_tolerates() {
+        let mut plan = FaultPlan::new(7, 3, 1, true).with_mixed_releases();
+        let faults: Vec<_> = (0..50).flat_map(|_| plan.next_step().faults).collect();
+        assert_eq!(faults.iter().filter(|it| matches!(it, InjectedFault::Upgrade(_))).count(), 2);
+        assert!(!faults.iter().any(InjectedFault::requires_completed_upgrade));
+        assert!(plan.is_mixed() && !plan.is_upgrading());
     }
 
     #[test]

@@ -10,6 +10,11 @@ use std::fmt;
 /// A contract that stores the block number in slot 0 and logs it as a topic.
 pub(crate) const LOGGER_CONTRACT: Address = Address::repeat_byte(0x10);
 const LOGGER_CODE: &str = "0x435f55435f5fa100";
+/// The gas limit of a call of [`LOGGER_CONTRACT`].
+pub(crate) const LOGGER_CALL_GAS_LIMIT: u64 = 100_000;
+/// The number of accounts that pay through the cluster address. They follow the first stress
+/// account, which the harness itself uses.
+pub(crate) const ADDRESS_PAYER_COUNT: usize = 3;
 
 /// The block and state history retention settings that a voter may be given. Even the shortest
 /// `--blocks` outlasts a replica's absence, so that the replica can catch up without a gap in its
@@ -97,15 +102,17 @@ impl ChaosClusterFeatures {
         self.voters.len() as u64 + 1
     }
 
-    /// Returns the devnet's genesis file, extended with [`LOGGER_CONTRACT`] and an account that
-    /// calls it.
+    /// Returns the devnet's genesis file, extended with [`LOGGER_CONTRACT`] and the accounts that
+    /// call it.
     pub(crate) fn genesis_text(&self) -> anyhow::Result<String> {
         let mut genesis: Value =
             serde_json::from_str(include_str!("../../../genesis/devnet-3.json"))?;
         genesis["alloc"][LOGGER_CONTRACT.to_string()] =
             json!({ "balance": "0x0", "code": LOGGER_CODE });
-        let caller = stress_accounts(1)[0].address();
-        genesis["alloc"][caller.to_string()] = json!({ "balance": U256::from(u128::MAX) });
+        for caller in stress_accounts(1 + ADDRESS_PAYER_COUNT) {
+            let account = json!({ "balance": U256::from(u128::MAX) });
+            genesis["alloc"][caller.address().to_string()] = account;
+        }
         if self.has_reverts {
             genesis["config"]["blockraft"]["development"] = true.into();
         }

@@ -1,6 +1,6 @@
 //! The network between members: each is reached through a TCP proxy, which can cut or delay its
 //! links to the others. Bytes on a blocked link are held back, like lost packets that are
-//! retransmitted later.
+//! retransmitted later. The forwarder reaches the members' RPC ports through such proxies too.
 
 use anyhow::Context;
 use blockraft_primitives::node_number_from_raft_id;
@@ -20,6 +20,8 @@ use tokio::{
 const HANDSHAKE_BYTES: usize = 52;
 /// Position of the dialling member's Raft id in the handshake.
 const HANDSHAKE_RAFT_ID_RANGE: std::ops::Range<usize> = 42..50;
+/// The sender that stands for a client of an RPC port. No member has this id.
+const RPC_CLIENT_ID: u64 = 0;
 
 /// Maximum number of chunks, of up to 64 KiB each, that are queued in one direction of a
 /// connection.
@@ -36,6 +38,13 @@ pub(crate) struct NetworkConditions {
     pub(crate) round_trip_delay: Duration,
 }
 
+/// The kind of the members' ports that proxies are in front of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProxiedPort {
+    Raft,
+    Rpc,
+}
+
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug)]
 struct ConnectionDirection {
@@ -45,7 +54,7 @@ struct ConnectionDirection {
     dialled_member: u64,
 }
 
-/// The TCP proxies in front of the members' Raft ports, which inject network faults. They stop when
+/// The TCP proxies in front of the members' ports, which inject network faults. They stop when
 /// this is dropped.
 #[derive(Debug)]
 pub(crate) struct NetworkFaultProxies {
@@ -54,12 +63,13 @@ pub(crate) struct NetworkFaultProxies {
 }
 
 impl NetworkFaultProxies {
-    /// Opens a proxy for each member: member `id` listens on `first_raft_port + id - 1`, and its
+    /// Opens a proxy for each member: member `id` listens on `first_member_port + id - 1`, and its
     /// proxy on `first_proxy_port + id - 1`.
     pub(crate) async fn open(
+        kind: ProxiedPort,
         count: u16,
         first_proxy_port: u16,
-        first_raft_port: u16,
+        first_member_port: u16,
     ) -> anyhow::Result<Self> {
         let (conditions, receiver) = watch::channel(NetworkConditions::default());
         let mut listeners = JoinSet::new();
@@ -70,8 +80,9 @@ impl NetworkFaultProxies {
                 listener.with_context(|| format!("cannot listen on proxy port {port}"))?;
             listeners.spawn(accept_connections(
                 listener,
+                kind,
                 u64::from(index) + 1,
-                first_raft_port + index,
+                first_member_port + index,
                 receiver.clone(),
             ));
         }
@@ -86,31 +97,35 @@ impl NetworkFaultProxies {
 
 async fn accept_connections(
     listener: TcpListener,
+    kind: ProxiedPort,
     to: u64,
     port: u16,
     conditions: watch::Receiver<NetworkConditions>,
 ) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        connections.spawn(proxy_connection(stream, to, port, conditions.clone()));
+        connections.spawn(proxy_connection(stream, kind, to, port, conditions.clone()));
         while connections.try_join_next().is_some() {}
     }
 }
 
 async fn proxy_connection(
     mut caller: TcpStream,
+    kind: ProxiedPort,
     to: u64,
     port: u16,
     mut conditions: watch::Receiver<NetworkConditions>,
 ) -> io::Result<()> {
-    let mut handshake = [0; HANDSHAKE_BYTES];
-    caller.read_exact(&mut handshake).await?;
-    let id =
-        u64::from_be_bytes(handshake[HANDSHAKE_RAFT_ID_RANGE].try_into().expect("eight bytes"));
-    let to_member_direction = ConnectionDirection {
-        sender_and_receiver: (node_number_from_raft_id(id), to),
-        dialled_member: to,
-    };
+    let mut handshake = Vec::new();
+    let mut from = RPC_CLIENT_ID;
+    if kind == ProxiedPort::Raft {
+        handshake.resize(HANDSHAKE_BYTES, 0);
+        caller.read_exact(&mut handshake).await?;
+        let id = handshake[HANDSHAKE_RAFT_ID_RANGE].try_into().expect("eight bytes");
+        from = node_number_from_raft_id(u64::from_be_bytes(id));
+    }
+    let to_member_direction =
+        ConnectionDirection { sender_and_receiver: (from, to), dialled_member: to };
     wait_until_link_is_open(&mut conditions, to_member_direction).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
@@ -118,10 +133,8 @@ async fn proxy_connection(
     member.write_all(&handshake).await?;
     let (from_caller, to_caller) = caller.into_split();
     let (from_member, to_member) = member.into_split();
-    let to_caller_direction = ConnectionDirection {
-        sender_and_receiver: (to, node_number_from_raft_id(id)),
-        ..to_member_direction
-    };
+    let to_caller_direction =
+        ConnectionDirection { sender_and_receiver: (to, from), ..to_member_direction };
     // Close the connection when either direction ends.
     tokio::select! {
         result = forward_with_delay(from_caller, to_member, conditions.clone(), to_member_direction) => result,

@@ -1,7 +1,7 @@
 //! The report of a chaos run.
 
 use super::{
-    backup_checker::BackupReport, fault_plan::FaultPlanStep,
+    address_history::AddressReport, backup_checker::BackupReport, fault_plan::FaultPlanStep,
     feature_selection::ChaosClusterFeatures, latest_block_reads::ReadConsistencyReport,
     member_comparison::MemberComparisonReport, nonce_check::NonceGapReport,
 };
@@ -39,6 +39,7 @@ pub(crate) struct ChaosReport {
     pub(crate) reads: ReadConsistencyReport,
     #[serde(flatten)]
     pub(crate) nonces: NonceGapReport,
+    pub(crate) address: AddressReport,
     #[serde(flatten)]
     pub(crate) mistakes: DataLossReport,
     #[serde(flatten)]
@@ -115,9 +116,11 @@ pub(crate) struct InjectedFaultReport {
 impl InjectedFaultReport {
     /// Records the faults of a step, and the time from its end to the next block.
     pub(crate) fn record_step(&mut self, step: &FaultPlanStep, time_to_next_block: Duration) {
-        for fault in &step.faults {
-            *self.faults.entry(fault.kind_name()).or_default() += 1;
-            self.concurrent_faults += usize::from(step.faults.len() > 1);
+        let mut kinds: Vec<_> = step.faults.iter().map(|fault| fault.kind_name()).collect();
+        kinds.extend(step.address_fault.map(|fault| fault.kind_name()));
+        for kind in &kinds {
+            *self.faults.entry(kind).or_default() += 1;
+            self.concurrent_faults += usize::from(kinds.len() > 1);
         }
         self.recovered_ms = self.recovered_ms.max(time_to_next_block.as_secs_f64() * 1e3);
     }
@@ -222,9 +225,49 @@ impl ChaosReport {
     }
 }
 
+/// Returns the rows of the guarantees of the cluster address, like [`ChaosReport::guarantee_rows`].
+fn address_rows(report: &AddressReport) -> [(&'static str, String, bool); 5] {
+    let AddressReport { acknowledged, refused, unknown, lost, merged, paid_twice, .. } = *report;
+    let AddressReport { paid_after_refusal, overdue_requests, .. } = *report;
+    let AddressReport { events, missed_events, allowed_repeats, wrong_events, .. } = *report;
+    [
+        (
+            "address: each acknowledged call has its own transaction",
+            format!("{lost} of {acknowledged} lost, {merged} merged"),
+            lost + merged == 0 && acknowledged > 0,
+        ),
+        (
+            "address: no call pays twice",
+            format!("{paid_twice} twice; {unknown} had an unknown outcome"),
+            paid_twice == 0,
+        ),
+        (
+            "address: nothing is paid after an error without effect",
+            format!("{paid_after_refusal} of {refused}"),
+            paid_after_refusal == 0,
+        ),
+        (
+            "address: each event arrives once and in order",
+            format!(
+                "{missed_events} missed, {wrong_events} wrong and {allowed_repeats} allowed repeats in {events}"
+            ),
+            missed_events + wrong_events == 0 && events > 0,
+        ),
+        (
+            "address: no wait exceeds its limit",
+            format!(
+                "{overdue_requests} overdue; reads took up to {} ms, writes {} ms",
+                report.longest_read_ms, report.longest_write_ms
+            ),
+            overdue_requests == 0,
+        ),
+    ]
+}
+
 impl ScenarioReport for ChaosReport {
     fn is_passed(&self) -> bool {
-        self.guarantee_rows().iter().all(|(_, _, holds)| *holds)
+        let mut rows = self.guarantee_rows().into_iter().chain(address_rows(&self.address));
+        rows.all(|(_, _, holds)| holds)
     }
 }
 
@@ -232,7 +275,9 @@ impl fmt::Display for ChaosReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = TableLayout::Markdown(&["promise", "found", "holds"]);
         writeln!(f, "{}", table.format_header())?;
-        for (promise, found, holds) in self.guarantee_rows() {
+        for (promise, found, holds) in
+            self.guarantee_rows().into_iter().chain(address_rows(&self.address))
+        {
             writeln!(
                 f,
                 "{}",
@@ -260,6 +305,7 @@ impl fmt::Display for ChaosReport {
             mistakes.ended_by_flip,
         )?;
         self.comparison.examples.iter().try_for_each(|text| write!(f, "\ndiffers: {text}"))?;
+        self.address.examples.iter().try_for_each(|text| write!(f, "\naddress: {text}"))?;
         self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))
     }
