@@ -30,7 +30,7 @@ use crate::{
         websocket_session::WebSocketMessageContext,
     },
     error::RpcError,
-    methods::registry::MethodRegistry,
+    methods::{filters::ReplicatedEthFilters, registry::MethodRegistry},
 };
 use batch_requests::BatchLayer;
 use fork_routing::ForkRoutingLayer;
@@ -74,14 +74,20 @@ pub(crate) struct RpcDispatcher {
 impl RpcDispatcher {
     pub(crate) fn new(
         module: MethodRegistry,
+        filters: Arc<ReplicatedEthFilters>,
         response_bytes_max: usize,
         batch_timeout: Duration,
     ) -> Self {
         let api = module.api().clone();
         let routes = Arc::new(method_routes::build_method_routes(&module, response_bytes_max));
         let service = RpcMethodService::new(api.clone(), routes.clone(), response_bytes_max);
-        let service =
-            ForkRoutingLayer::new(service, api.clone(), routes.clone(), response_bytes_max);
+        let service = ForkRoutingLayer::new(
+            service,
+            api.clone(),
+            routes.clone(),
+            filters,
+            response_bytes_max,
+        );
         let service =
             MetricsLayer::new(ReadConcurrencyLimitLayer::new(service, routes.clone()), &routes);
         let service = BatchLayer::new(service, routes.clone(), response_bytes_max, batch_timeout);

@@ -233,6 +233,7 @@ impl RpcPortHandle {
         let shutdown = ShutdownTokens::new();
         let dispatcher = Arc::new(RpcDispatcher::new(
             config.module,
+            config.filters.clone(),
             config.response_bytes_max as usize,
             config.timeouts.batch,
         ));

@@ -13,6 +13,7 @@ use crate::{
     context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
+        filters::ReplicatedEthFilters,
         method_metadata::{BlockParamLocation, ForkRpcRouting, RpcMethodProperties},
         param_array_limits::{JsonDecodeMemoryCosts, TOO_MANY_ITEMS_MESSAGE},
         params::{check_param_count, is_unprefixed_hex, json_field, param_json_at},
@@ -23,7 +24,7 @@ use alloy_consensus::Header;
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, Bytes, U64};
 use alloy_rlp::Decodable;
-use block_ranges::PreForkFilters;
+use block_ranges::UnpolledPreForkFilters;
 use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamRetryPolicy};
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
@@ -44,7 +45,8 @@ pub(super) struct ForkRoutingLayer<S> {
     inner: S,
     api: Arc<RpcApi>,
     routes: Arc<MethodRoutes>,
-    pre_fork_filters: Arc<PreForkFilters>,
+    filters: Arc<ReplicatedEthFilters>,
+    unpolled_filters: Arc<UnpolledPreForkFilters>,
     response_bytes_max: usize,
 }
 
@@ -57,9 +59,10 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         inner: S,
         api: Arc<RpcApi>,
         routes: Arc<MethodRoutes>,
+        filters: Arc<ReplicatedEthFilters>,
         response_bytes_max: usize,
     ) -> Self {
-        Self { inner, api, routes, pre_fork_filters: Arc::default(), response_bytes_max }
+        Self { inner, api, routes, filters, unpolled_filters: Arc::default(), response_bytes_max }
     }
 
     /// Serves a call locally or from the fork's upstream node, according to its method's

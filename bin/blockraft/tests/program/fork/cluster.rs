@@ -58,6 +58,40 @@ fn contains_provider_key(path: &Path) -> bool {
 }
 
 #[test]
+fn filter_has_the_logs_of_the_upstream_at_every_member_and_after_a_failover() {
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    let old_log = upstream.node.write_slot(&store, 1, 7)["logs"][0].clone();
+    upstream.node.call("anvil_mine", json!([2]));
+    let mut devnet = start_forked_devnet(&upstream, &[]);
+    let members = [1, 2, 3].map(|id| member_client(&mut devnet, id));
+    let new_log = members[0].write_slot(&store, 1, 8)["logs"][0].clone();
+    let head = members[0].head_number();
+    wait_until("every member has the block", || {
+        members.iter().all(|member| member.head_number() == head).then_some(())
+    });
+
+    let filters = [
+        (json!({ "fromBlock": "earliest" }), json!([old_log, new_log])),
+        (json!({ "fromBlock": "0x1", "address": store }), json!([old_log, new_log])),
+        (json!({ "fromBlock": "0x1", "toBlock": old_log["blockNumber"] }), json!([old_log])),
+        (json!({ "blockHash": new_log["blockHash"] }), json!([new_log])),
+    ];
+    let filters =
+        filters.map(|(criteria, logs)| (members[0].call("eth_newFilter", json!([criteria])), logs));
+    let check = |members: &[NodeClient]| {
+        for member in members {
+            for (id, logs) in &filters {
+                assert_eq!(member.call("eth_getFilterLogs", json!([id])), *logs);
+            }
+        }
+    };
+    check(&members);
+    devnet.node(1).kill();
+    check(&members[1..]);
+}
+
+#[test]
 fn fork_failover_member_join_and_backup_work_without_the_upstream() {
     let upstream = ProxiedUpstream::start("anvil --timestamp 1000000");
     let sum = upstream.node.deploy_sum_contract();

@@ -8,7 +8,7 @@ use crate::{
     methods::{method_metadata::BlockRangeQuery, registry::to_raw_json},
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
-use alloy_primitives::{B256, U64};
+use alloy_primitives::{B256, U64, U128};
 use blockraft_primitives::limits::FORK_FILTER_COUNT_MAX;
 use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamRetryPolicy};
 use jsonrpsee::types::{Id, Request, Response, ResponsePayload};
@@ -17,16 +17,8 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};
 use std::collections::VecDeque;
 
-/// The installed log filters whose range begins at or before the block from which the chain was
-/// forked, oldest first.
-pub(super) type PreForkFilters = Mutex<VecDeque<PreForkFilter>>;
-
-#[derive(Clone)]
-pub(super) struct PreForkFilter {
-    id: Value,
-    criteria: Value,
-    is_polled: bool,
-}
+/// The ids of the log filters whose first poll will begin with the upstream's logs, oldest first.
+pub(super) type UnpolledPreForkFilters = Mutex<VecDeque<U128>>;
 
 impl<S: InnerRpcService> ForkRoutingLayer<S> {
     pub(super) async fn route_range(
@@ -39,15 +31,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         match route {
             BlockRangeQuery::FeeHistory => self.route_fee_history(base, call).await,
             BlockRangeQuery::NewFilter => self.route_new_filter(base, first_param).await,
-            BlockRangeQuery::FilterLogs => {
-                let Some(PreForkFilter { criteria, .. }) = self.pre_fork_filter(&first_param)
-                else {
-                    return Ok(None);
-                };
-                // Fails if the filter has expired.
-                self.call_local::<Box<RawValue>>(call).await?;
-                self.join_upstream_and_local(base, "eth_getLogs", criteria).await
-            }
+            BlockRangeQuery::FilterLogs => self.route_filter_logs(base, call).await,
             BlockRangeQuery::FilterChanges => self.route_first_poll(base, call).await,
             // Only for logs may `pending` name the head.
             BlockRangeQuery::Traces if first_param["fromBlock"] == "pending" => Ok(None),
@@ -57,19 +41,23 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         }
     }
 
-    fn pre_fork_filter(&self, id: &Value) -> Option<PreForkFilter> {
-        self.pre_fork_filters.lock().iter().find(|filter| filter.id == *id).cloned()
+    /// Serves `eth_getFilterLogs` by the filter's criteria, which every member has.
+    async fn route_filter_logs(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
+        let Ok(id) = U128::deserialize(&call.params[0]) else { return Ok(None) };
+        // This fails if the filter has expired, and fetches its record if this member lacks it.
+        let local_part: Box<RawValue> = self.call_local(call).await?;
+        let Some(criteria) = self.filters.log_criteria(id) else { return Ok(Some(local_part)) };
+        let joined = self.join_upstream_and_local(base, "eth_getLogs", criteria).await?;
+        Ok(Some(joined.unwrap_or(local_part)))
     }
 
     /// Puts the upstream's logs in front of a filter's first poll, if that includes past logs.
     async fn route_first_poll(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
-        let is_first =
-            |filter: &PreForkFilter| !filter.is_polled && self.api.rules.first_poll_has_past_logs;
-        let Some(PreForkFilter { id, mut criteria, .. }) =
-            self.pre_fork_filter(&call.params[0]).filter(is_first)
-        else {
+        let Ok(id) = U128::deserialize(&call.params[0]) else { return Ok(None) };
+        if !self.unpolled_filters.lock().contains(&id) {
             return Ok(None);
-        };
+        }
+        let Some(mut criteria) = self.filters.log_criteria(id) else { return Ok(None) };
         let Some((from, to)) = self.pre_fork_range(base, &criteria) else { return Ok(None) };
         criteria["fromBlock"] = json!(U64::from(from));
         criteria["toBlock"] = json!(U64::from(to.min(base.origin().number)));
@@ -77,10 +65,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             base.call_cached(UpstreamCall::new("eth_getLogs", json!([criteria])), |_| true).await?;
         let mut logs: Vec<Box<RawValue>> = decode_partial_response(upstream_part.get())?;
         logs.extend(self.call_local::<Vec<_>>(call).await?);
-        self.pre_fork_filters
-            .lock()
-            .iter_mut()
-            .for_each(|filter| filter.is_polled |= filter.id == id);
+        self.unpolled_filters.lock().retain(|unpolled| *unpolled != id);
         to_raw_json(&logs).map(Some)
     }
 
@@ -143,27 +128,23 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
     }
 
-    /// Installs a filter whose range includes pre-fork blocks. The local filter covers only local
-    /// blocks, so it starts at the forked block.
-    async fn route_new_filter(&self, base: &ForkBackend, criteria: Value) -> ForkRoutingResult {
-        let Some((_, to)) = self.pre_fork_range(base, &criteria) else { return Ok(None) };
-        let mut local = criteria.clone();
-        let fork_block = base.origin().number;
+    /// Installs a filter whose first poll includes the logs of pre-fork blocks.
+    async fn route_new_filter(&self, base: &ForkBackend, mut criteria: Value) -> ForkRoutingResult {
         // Such a filter has the forked block's logs only while that is the head, and never in a
         // poll.
         let starts_at_head = criteria["fromBlock"].is_null() || criteria["fromBlock"] == "latest";
-        if !starts_at_head {
-            local["fromBlock"] = json!(U64::from(fork_block));
+        if starts_at_head || !self.api.rules.first_poll_has_past_logs {
+            return Ok(None);
         }
-        if to < fork_block {
-            local["toBlock"] = local["fromBlock"].clone();
-        }
-        let id: Value = self.call_local(UpstreamCall::new("eth_newFilter", json!([local]))).await?;
-        let mut filters = self.pre_fork_filters.lock();
+        let Some((from, _)) = self.pre_fork_range(base, &criteria) else { return Ok(None) };
+
+        criteria["fromBlock"] = json!(U64::from(from));
+        let id = self.call_local(UpstreamCall::new("eth_newFilter", json!([criteria]))).await?;
+        let mut filters = self.unpolled_filters.lock();
         if filters.len() == FORK_FILTER_COUNT_MAX {
             filters.pop_front();
         }
-        filters.push_back(PreForkFilter { id: id.clone(), criteria, is_polled: starts_at_head });
+        filters.push_back(id);
         to_raw_json(&id).map(Some)
     }
 

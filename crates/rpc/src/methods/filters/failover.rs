@@ -178,6 +178,12 @@ impl ReplicatedEthFilters {
         response.ok()
     }
 
+    /// Returns the criteria of a log filter as JSON, whichever member owns it.
+    pub(crate) fn log_criteria(&self, id: U128) -> Option<serde_json::Value> {
+        let criteria = self.record(id)?.criteria?;
+        serde_json::to_value(&*criteria).ok()
+    }
+
     /// Installs a filter that this member owns.
     pub(super) async fn install(self: Arc<Self>, kind: FilterKind) -> RpcResult<U128> {
         let criteria = match &kind {
