@@ -9,6 +9,8 @@
 //!   another cluster.
 //! - Replacement: [`next_membership_change`] and [`decide_rejoin`] replace members that have lost
 //!   their log.
+//! - Relocation: a [`PeerAddressHistory`] gives a moved or copied cluster a [`PeerDialPolicy`] that
+//!   keeps it away from its former addresses.
 //! - Clocks: [`PeerClockSamples`] compares this member's clock with those of the other voters, and
 //!   returns a [`ClockSkewVerdict`]. A member with a skewed clock must not lead.
 //! - Divergence: a [`ChainDivergenceDetector`] relates the other members' chains to the local
@@ -40,6 +42,7 @@ mod leadership_digest;
 mod member_chain_summary;
 mod member_replacement;
 mod membership_view;
+mod relocation;
 mod replaced_database_retention;
 mod split_brain;
 
@@ -65,6 +68,7 @@ pub use member_replacement::{
     is_member_unresponsive, next_membership_change,
 };
 pub use membership_view::{MemberAddresses, MembershipView, RaftMemberStatus};
+pub use relocation::{PeerAddressHistory, PeerDialPolicy, StartupAddresses};
 pub use replaced_database_retention::{
     AppliedLogSummary, DatabaseRetirementCause, StateTransferComparison,
     TransferredChainContinuity, TransferredLogContinuity,

@@ -84,6 +84,15 @@ pub fn all_members_in_log(
     Ok((member_ids, log.bounds()?.first == Some(0)))
 }
 
+/// Returns the Raft addresses of all memberships in the log.
+pub fn all_addresses_in_log(log: &dyn RaftLogDevice) -> Result<BTreeSet<String>, StorageError> {
+    let mut addresses = BTreeSet::new();
+    for found in read_logged_memberships(log)? {
+        addresses.extend(found.membership().nodes().map(|(_, member)| member.raft_addr.clone()));
+    }
+    Ok(addresses)
+}
+
 /// Returns every membership in the log, oldest first.
 fn read_logged_memberships(log: &dyn RaftLogDevice) -> Result<Vec<StoredMembership>, StorageError> {
     let bounds = log.bounds()?;

@@ -23,6 +23,7 @@
 //! INTENT          what an unfinished `recover` or `snapshot restore` is doing; JSON
 //! RESTORED        the backup that the chain was restored from, until a client has used the
 //!                 chain; JSON
+//! ADDRESSES       the addresses that a cluster of several members has had; JSON
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```

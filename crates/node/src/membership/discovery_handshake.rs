@@ -81,6 +81,9 @@ impl PeerAddressAnnouncer {
 
     /// Returns the identity and cluster information that this node sends to others.
     pub(crate) fn local_introduction(&self) -> NodeDiscoveryInfo {
+        // A peer would look the leader up in `members`, and dial an address from before a
+        // relocation.
+        let has_former_addresses = self.peers.transport.dial_policy().only.is_some();
         let status = self.peers.raft.status();
         let status = status.borrow();
         let members = status.members.iter().map(|m| (m.id, m.addresses.raft_addr.clone()));
@@ -93,7 +96,7 @@ impl PeerAddressAnnouncer {
                 .cloned(),
             founders: self.configured_members.keys().copied().collect(),
             members: members.collect(),
-            leader: status.leader.filter(|_| !status.is_isolated),
+            leader: status.leader.filter(|_| !status.is_isolated && !has_former_addresses),
             usage: *self.usage.lock(),
         }
     }

@@ -90,7 +90,8 @@ impl MembershipReconciler {
     }
 
     /// Looks for a member at the address that it has announced or that `--members` names, unless it
-    /// is where the membership says.
+    /// is where the membership says. An address from before a relocation is replaced even if the
+    /// member is down.
     async fn update_moved_address(
         &mut self,
         member: &RaftMemberStatus,
@@ -99,7 +100,7 @@ impl MembershipReconciler {
             self.introducer.configured_members().get(&node_number_from_raft_id(member.id));
         let configured =
             configured.filter(|_| !self.verified_addresses.contains(&member.id)).cloned();
-        let expected = self.introducer.take_moved_address(member.id).or(configured);
+        let expected = self.introducer.take_moved_address(member.id).or_else(|| configured.clone());
         let Some(expected) = expected.filter(|at| at.raft_addr != member.addresses.raft_addr)
         else {
             return Ok(());
@@ -107,9 +108,12 @@ impl MembershipReconciler {
         let is_at = async |address: &str| {
             self.transport.identify_node_at(address).await.is_ok_and(|found| found == member.id)
         };
+        let is_former = self.transport.dial_policy().former.contains(&member.addresses.raft_addr);
         if is_at(&member.addresses.raft_addr).await {
             self.verified_addresses.insert(member.id);
-        } else if is_at(&expected.raft_addr).await {
+        } else if (is_former && configured.as_ref() == Some(&expected))
+            || is_at(&expected.raft_addr).await
+        {
             wait_for_commit(self.raft.update_member_addresses(member.id, expected.clone())).await?;
             let address = &expected.raft_addr;
             tracing::info!(

@@ -7,8 +7,9 @@ use super::{
     scrub_state,
 };
 use crate::{NodeServicesConfig, blocking_task::run_blocking_task, error::NodeError};
+use blockraft_membership::PeerAddressHistory;
 use blockraft_primitives::node_number_from_raft_id;
-use blockraft_storage::{StorageError, state_transfer};
+use blockraft_storage::{MarkerFile, StorageError, state_transfer};
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 use tokio::runtime::Handle;
 
@@ -45,7 +46,11 @@ fn auto_repair_blocking(
     let members = read_raft_log_summary(&maintenance)?.cluster_members.into_iter();
     let members = members.map(|(id, member)| (node_number_from_raft_id(id), member.raft_addr));
     let configured = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
-    let peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
+    let mut peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
+    // The original of a copied cluster may run at its former addresses.
+    if let Some(history) = MarkerFile::PeerAddresses.read::<PeerAddressHistory>(&config.datadir) {
+        peers.retain(|(_, address)| !history.former.contains(address));
+    }
     for (id, address) in peers.into_iter().filter(|(id, _)| *id != local_id) {
         tracing::info!(
             peer = id,

@@ -2,6 +2,7 @@
 
 use crate::{
     NodeServicesConfig,
+    blocking_task::run_blocking_task,
     chain::{
         ReplicatedChain, persister::PersistenceService, raft_state_machine::ChainRaftApplication,
         skipped_log_entries::SkippedLogEntryTracker,
@@ -9,7 +10,7 @@ use crate::{
     },
     error::NodeError,
     health::peer_monitor::PeerMonitor,
-    membership::peer_version_check::PeerVersionFilter,
+    membership::{peer_version_check::PeerVersionFilter, relocation::RelocationTracker},
     peers::PeerClient,
 };
 use blockraft_primitives::limits::RAFT_LOG_BYTES_MAX;
@@ -55,7 +56,16 @@ impl RaftService {
             skipped_entries: SkippedLogEntryTracker::new(&chain.store)?,
             applied_index_sender: applied,
         });
+
+        let relocation = {
+            let config = config.clone();
+            let log = chain.store.raft_log();
+            let load =
+                move || Ok(RelocationTracker::load(&config, identity.node_id, &log, &stored)?);
+            run_blocking_task(load).await?
+        };
         let transport = PeerTransport::new(identity, transport_config(config), spawner.clone());
+        transport.set_dial_policy(relocation.policy.clone());
         for (number, member) in &config.raft.members {
             transport.set_fallback_address(*number, &member.raft_addr);
         }
@@ -74,6 +84,9 @@ impl RaftService {
             spawner.clone(),
         )
         .await?;
+        let tracking = relocation.run(chain.store.clone(), transport.clone(), raft.status());
+        spawner.tasks.spawn(spawner.shutdown.clone().run_until_cancelled_owned(tracking));
+
         Ok(Self {
             peers: PeerClient { transport, raft, applied_index, leader_clock: Default::default() },
             restored,

@@ -14,6 +14,7 @@ use crate::{
     runtime_abstraction::{self, Instant, TcpListener, timeout, timeout_at},
     telemetry,
 };
+use blockraft_membership::PeerDialPolicy;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_storage::NodeIdentity;
 use bytes::Bytes;
@@ -29,6 +30,9 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 
 /// The maximum number of requests queued on one outbound connection to a peer.
 const LINK_QUEUE_LEN_MAX: usize = 1024;
+
+/// The reason why an address that the [`PeerDialPolicy`] forbids is unreachable.
+const FORBIDDEN_ADDRESS_REASON: &str = "the cluster was moved or copied, and does not dial its former addresses: add that node to --members";
 
 /// Sends requests to other members and serves theirs, over framed TCP; cheap to clone.
 #[derive(Clone)]
@@ -56,6 +60,7 @@ struct PeerAddressBook {
     links: BTreeMap<(NodeId, PeerTrafficClass), OutboundLinkHandle>,
     /// The members that get no Raft traffic. See [`PeerTransport::set_excluded_members`].
     excluded: BTreeSet<NodeId>,
+    dial_policy: PeerDialPolicy,
 }
 
 /// A handle to the task of an outbound link.
@@ -68,14 +73,15 @@ struct OutboundLinkHandle {
 impl PeerAddressBook {
     /// Returns the addresses to dial: the membership's first, then the configured fallback. The
     /// fallback helps if machines were moved while none was running; the handshake verifies that
-    /// the right node responds.
+    /// the right node responds. Addresses that the policy forbids are left out.
     fn dial_addresses(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
         let hint = self
             .fallback_addresses
             .get(&node_number_from_raft_id(peer))
             .filter(|hint| known != Some(*hint));
-        known.into_iter().chain(hint).cloned().collect()
+        let candidates = known.into_iter().chain(hint);
+        candidates.filter(|address| self.dial_policy.permits(address)).cloned().collect()
     }
 }
 
@@ -142,6 +148,16 @@ impl PeerTransport {
         self.inner.peers.lock().fallback_addresses.insert(number, address.to_owned());
     }
 
+    /// Restricts the addresses that further connections are made to.
+    pub fn set_dial_policy(&self, policy: PeerDialPolicy) {
+        self.inner.peers.lock().dial_policy = policy;
+    }
+
+    /// Returns the restriction that [`Self::set_dial_policy`] has set.
+    pub fn dial_policy(&self) -> PeerDialPolicy {
+        self.inner.peers.lock().dial_policy.clone()
+    }
+
     /// Sets a peer's address from the cluster's membership. Links to its previous address are
     /// dropped.
     pub fn set_address(&self, peer: NodeId, address: &str) {
@@ -170,7 +186,12 @@ impl PeerTransport {
     ///
     /// # Errors
     /// No member of this cluster listens there; the message describes the listener that was found.
+    /// An address that the dial policy forbids is not tried.
     pub async fn identify_node_at(&self, address: &str) -> io::Result<NodeId> {
+        if !self.inner.peers.lock().dial_policy.permits(address) {
+            return Err(io::Error::other(FORBIDDEN_ADDRESS_REASON));
+        }
+
         let PeerTransportState { identity, config, .. } = &*self.inner;
         let handshake = |address| async move {
             let attempt = async {
@@ -266,6 +287,10 @@ impl PeerTransport {
             return Err(PeerTransportError::Unreachable { peer, reason });
         }
         let addresses = peers.dial_addresses(peer);
+        if addresses.is_empty() && peers.addresses.contains_key(&peer) {
+            let reason = FORBIDDEN_ADDRESS_REASON.to_owned();
+            return Err(PeerTransportError::Unreachable { peer, reason });
+        }
         if addresses.is_empty() {
             return Err(PeerTransportError::UnknownPeer(peer));
         }
@@ -312,6 +337,8 @@ mod tests {
         assert_eq!(addresses(), ["hint:1"]);
         transport.set_address(2, "known:1");
         assert_eq!(addresses(), ["known:1", "hint:1"]);
+        transport.set_dial_policy(PeerDialPolicy { only: None, former: ["known:1".into()].into() });
+        assert_eq!(addresses(), ["hint:1"]);
         transport.set_address(2, "hint:1");
         assert_eq!(addresses(), ["hint:1"]);
     }

@@ -1,5 +1,5 @@
 //! Small JSON files in a data directory, whose content the node defines. Earlier releases ignore
-//! them, so each names the Raft id that it was written for.
+//! them, so one that concerns a single log names the Raft id that it was written for.
 
 use super::{remove_file_if_exists, write_file_durably};
 use crate::StorageError;
@@ -9,7 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A small file in a data directory that records an unfinished command or a restored backup.
+/// A small file in a data directory that records an unfinished command, a restored backup or the
+/// addresses of peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkerFile {
     /// Describes an unfinished `recover` or `snapshot restore`. It is written before the command's
@@ -17,6 +18,8 @@ pub enum MarkerFile {
     CommandIntent,
     /// Describes the backup that the chain was restored from.
     RestoredBackup,
+    /// Lists the addresses that the cluster has had, and those that this member must not dial.
+    PeerAddresses,
 }
 
 impl MarkerFile {
@@ -41,6 +44,7 @@ impl MarkerFile {
         datadir.join(match self {
             Self::CommandIntent => "INTENT",
             Self::RestoredBackup => "RESTORED",
+            Self::PeerAddresses => "ADDRESSES",
         })
     }
 }

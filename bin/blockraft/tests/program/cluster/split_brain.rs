@@ -1,6 +1,8 @@
 //! Tests of operator mistakes that could split a chain in two, and of members that lose contact
 //! with their cluster.
 
+mod relocation;
+
 use crate::cluster::{
     distributed_execution::wait_for_agreed_leader,
     harness::{

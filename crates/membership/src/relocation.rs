@@ -1,0 +1,224 @@
+//! Decides which addresses a member may dial after it was started at other addresses.
+//!
+//! A cluster whose `--members` shares no address with its stored membership has moved, or is a copy
+//! of one that still runs. A copy has the Raft ids of its original, so it must never connect to it.
+//! No stored address is probed to tell the two apart: it may be silent, or an alias.
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of addresses that a member remembers for its cluster.
+const KNOWN_ADDRESS_COUNT_MAX: usize = 1024;
+
+/// The Raft addresses from which a starting member decides whether its cluster has been relocated.
+#[derive(Clone, Debug, Default)]
+pub struct StartupAddresses {
+    /// This member's node number.
+    pub number: u64,
+    /// The addresses in `--members`, by node number.
+    pub listed: BTreeMap<u64, String>,
+    /// The node numbers and addresses in the newest stored membership.
+    pub stored: BTreeSet<(u64, String)>,
+    /// The addresses in earlier memberships that are still stored. They matter only if
+    /// [`Self::are_disjoint`] holds.
+    pub logged: BTreeSet<String>,
+}
+
+impl StartupAddresses {
+    /// Returns whether there are listed and stored addresses, and none is both.
+    pub fn are_disjoint(&self) -> bool {
+        let is_stored = |listed| self.stored.iter().any(|(_, stored)| stored == listed);
+        !self.listed.is_empty() && !self.stored.is_empty() && !self.listed.values().any(is_stored)
+    }
+
+    /// Returns whether `--members` or the stored membership names another node.
+    pub fn has_other_members(&self) -> bool {
+        self.listed_for_others().next().is_some() || self.stores_others()
+    }
+
+    fn listed_for_others(&self) -> impl Iterator<Item = &String> {
+        let others = self.listed.iter().filter(|(number, _)| **number != self.number);
+        others.map(|(_, address)| address)
+    }
+
+    fn stores_others(&self) -> bool {
+        self.stored.iter().any(|(number, _)| *number != self.number)
+    }
+}
+
+/// The addresses that a member may dial. The default permits all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerDialPolicy {
+    /// The only permitted addresses, from a relocation until the membership records it.
+    pub only: Option<BTreeSet<String>>,
+    /// The addresses from before a relocation, at which the original of a copy may run.
+    pub former: BTreeSet<String>,
+}
+
+impl PeerDialPolicy {
+    /// Returns whether the member may connect to a Raft address.
+    pub fn permits(&self, address: &str) -> bool {
+        !self.former.contains(address) && self.only.as_ref().is_none_or(|it| it.contains(address))
+    }
+
+    /// Follows the cluster's membership, given the addresses of the newest one, of the applied one,
+    /// and of the persisted one, from which a restart begins.
+    pub fn observe_memberships(
+        &mut self,
+        newest: &BTreeSet<String>,
+        applied: &BTreeSet<String>,
+        persisted: &BTreeSet<String>,
+    ) {
+        match &self.only {
+            // This member's directory may be older than the others that were copied.
+            Some(listed) if listed.is_disjoint(applied) => self.former.extend(applied.clone()),
+            Some(_) => self.only = None,
+            None => {
+                let memberships = [newest, applied, persisted];
+                self.former.retain(|address| memberships.iter().any(|it| it.contains(address)));
+            }
+        }
+    }
+}
+
+/// The Raft addresses that a member remembers across restarts, as JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PeerAddressHistory {
+    /// Addresses that the cluster has had, oldest first. They identify a stale `--members`.
+    known: Vec<String>,
+    /// The value of [`PeerDialPolicy::former`].
+    pub former: BTreeSet<String>,
+}
+
+impl PeerAddressHistory {
+    /// Records a start, and returns the addresses that the member may dial. `is_own_socket` tells
+    /// whether an address denotes the socket that this process listens on.
+    pub fn record_start(
+        &mut self,
+        addresses: &StartupAddresses,
+        is_own_socket: impl Fn(&str) -> bool,
+    ) -> PeerDialPolicy {
+        let listed: BTreeSet<String> = addresses.listed.values().cloned().collect();
+        let stored = addresses.stored.iter().map(|(_, address)| address);
+        let is_relocated = self.is_relocated(addresses, is_own_socket);
+        if is_relocated {
+            self.former.extend(stored.clone().chain(&addresses.logged).cloned());
+        }
+        self.former.retain(|address| !listed.contains(address));
+
+        // A list of entirely new addresses becomes known when the membership has them.
+        for address in stored.chain(listed.iter().filter(|_| !addresses.are_disjoint())) {
+            if !self.known.contains(address) {
+                self.known.push(address.clone());
+            }
+        }
+        self.known.drain(..self.known.len().saturating_sub(KNOWN_ADDRESS_COUNT_MAX));
+
+        PeerDialPolicy { only: is_relocated.then_some(listed), former: self.former.clone() }
+    }
+
+    fn is_relocated(
+        &self,
+        addresses: &StartupAddresses,
+        is_own_socket: impl Fn(&str) -> bool,
+    ) -> bool {
+        if !addresses.are_disjoint() {
+            return false;
+        }
+        // A member that lists only itself has moved within its cluster.
+        if addresses.listed_for_others().next().is_none() && addresses.stores_others() {
+            return false;
+        }
+        // A copy cannot listen on the socket of its original, so the list is stale or has aliases.
+        let mut own_stored = addresses.stored.iter().filter(|entry| entry.0 == addresses.number);
+        if own_stored.any(|(_, address)| is_own_socket(address)) {
+            return false;
+        }
+
+        // A list of earlier addresses is stale, unless this member is back at its earlier one.
+        let is_known =
+            |address: &String| self.known.contains(address) || addresses.logged.contains(address);
+        let own_listed = addresses.listed.get(&addresses.number);
+        let is_stale = addresses.listed_for_others().next().is_some()
+            && addresses.listed_for_others().all(is_known);
+        !is_stale || own_listed.is_some_and(|address| is_known(address) && is_own_socket(address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a set of addresses. Each is a site's letter and a node's number, such as `a1`.
+    fn set(addresses: &str) -> BTreeSet<String> {
+        addresses.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Starts node 1, which listens at `socket`.
+    fn start(
+        history: &mut PeerAddressHistory,
+        listed: &str,
+        stored: &str,
+        socket: &str,
+    ) -> PeerDialPolicy {
+        let numbered = |address: String| (address[1..].parse::<u64>().unwrap(), address);
+        let addresses = StartupAddresses {
+            number: 1,
+            listed: set(listed).into_iter().map(numbered).collect(),
+            stored: set(stored).into_iter().map(numbered).collect(),
+            logged: BTreeSet::new(),
+        };
+        history.record_start(&addresses, |address| address == socket)
+    }
+
+    #[test]
+    fn stored_addresses_are_forbidden_only_after_a_relocation() {
+        for (case, listed, stored, socket, is_relocated) in [
+            ("a restart", "a1 a2 a3", "a1 a2 a3", "a1", false),
+            ("no list", "", "a1 a2 a3", "b1", false),
+            ("one member moves", "b1 a2 a3", "a1 a2 a3", "b1", false),
+            ("it lists only itself", "b1", "a1 a2 a3", "b1", false),
+            ("it moves after the others", "b1 a2 a3", "a1 b2 b3", "b1", false),
+            ("the old list after a move", "a1 a2 a3", "b1 b2 b3", "b1", false),
+            ("the same behind NAT", "a1 a2 a3", "b1 b2 b3", "n1", false),
+            ("a stale list without this node", "a2 a3", "a1 b2 b3", "n1", false),
+            ("aliases", "x1 x2 x3", "a1 a2 a3 a4", "a1", false),
+            ("a copy", "b1 b2 b3", "a1 a2 a3", "b1", true),
+            ("a copy behind NAT", "b1 b2 b3", "a1 a2 a3", "n1", true),
+            ("a copy without the replica", "b1 b2 b3", "a1 a2 a3 a4", "b1", true),
+            ("a copy of the replica", "b2 b3", "a1 a2 a3", "b1", true),
+            ("a copy on the earlier machines", "a1 a2 a3", "b1 b2 b3", "a1", true),
+            ("a copy on one earlier machine", "c1 a2 c3", "b1 b2 b3", "c1", true),
+            ("a copy of a single member", "b1", "a1", "b1", true),
+        ] {
+            let mut history = PeerAddressHistory::default();
+            start(&mut history, "a1 a2 a3", "", "a1");
+            for _restart in 0..2 {
+                let policy = start(&mut history, listed, stored, socket);
+                assert_eq!(policy.only.is_some(), is_relocated, "{case}");
+                assert!(set(listed).iter().all(|address| policy.permits(address)), "{case}");
+                assert!(set(stored).iter().all(|it| policy.permits(it) != is_relocated), "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn former_address_stays_forbidden_for_as_long_as_a_membership_has_it() {
+        let mut history = PeerAddressHistory::default();
+        let mut policy = start(&mut history, "b1 b2 b3", "a1 a2 a3", "b1");
+        let [original, relocated] = ["a1 a2 a3 a4", "b1 b2 b3 a4"].map(set);
+        policy.observe_memberships(&original, &original, &original);
+        assert!(!policy.permits("c5"));
+        for _ in 0..2 {
+            policy.observe_memberships(&relocated, &relocated, &original);
+        }
+        assert_eq!(policy, PeerDialPolicy { only: None, former: original });
+
+        policy.observe_memberships(&relocated, &relocated, &relocated);
+        history.former = policy.former;
+        let restarted = start(&mut history, "b1 b2 b3", "b1 b2 b3 a4", "b1");
+        assert_eq!(restarted, PeerDialPolicy { only: None, former: set("a4") });
+        assert!(start(&mut history, "b1 b2 b3 a4", "b1 b2 b3 a4", "b1").permits("a4"));
+    }
+}
