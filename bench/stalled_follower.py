@@ -18,7 +18,8 @@ from support import Process, RpcClient, free_ports, until
 
 MEGABYTES = int(os.environ.get("MEGABYTES", "1000"))
 GROWTH_MIB_MAX = 128
-CODE_BYTES = 400_000
+# An entry has two hexadecimal digits for each byte of code.
+ENTRY_BYTES = 400_000
 # Raft stops taking appends about 2,000 entries after applying has paused. The leader then repeats them for this long.
 RESEND_SECONDS = 20
 ACCOUNT = "0x" + "3c" * 20
@@ -46,11 +47,11 @@ def measure(leader: RpcClient, follower: RpcClient, pid: int, switch: Path) -> i
         sys.exit("the follower still applies entries")
 
     before = peak = memory_mib(pid)
-    for number in range(MEGABYTES * 10**6 // CODE_BYTES):
-        leader.call("anvil_setCode", ACCOUNT, "0x" + f"{number % 2:02x}" * CODE_BYTES)
+    for number in range(MEGABYTES * 10**6 // ENTRY_BYTES):
+        leader.call("anvil_setCode", ACCOUNT, "0x" + f"{number % 2:02x}" * (ENTRY_BYTES // 2))
         peak = max(peak, memory_mib(pid))
         if number % 250 == 0:
-            print(f"{number * CODE_BYTES // 10**6} MB of entries: {peak - before} MiB", flush=True)
+            print(f"{number * ENTRY_BYTES // 10**6} MB of entries: {peak - before} MiB", flush=True)
     for _ in range(10 * RESEND_SECONDS):
         time.sleep(0.1)
         peak = max(peak, memory_mib(pid))
