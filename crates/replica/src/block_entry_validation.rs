@@ -50,7 +50,10 @@ pub(crate) fn validate_block_entry(
     if let Some(fork) = settings.unsupported_active_hardfork(header.number, header.timestamp) {
         return Err(ReplicaError::UnsupportedHardfork { fork: fork.to_owned() });
     }
-    if let Err(error) = chain.pool_for_stage(TxPoolLockStage::IncludeBlock).check_block(entry) {
+    let version = settings.cluster_version();
+    if let Err(error) =
+        chain.pool_for_stage(TxPoolLockStage::IncludeBlock).check_block(entry, version)
+    {
         return reject(LogEntryRejection::invalid_block(
             header,
             InvalidBlockReason::PoolMismatch(error),
@@ -58,7 +61,7 @@ pub(crate) fn validate_block_entry(
     }
     // Logs of cluster version 1 were applied without this check, and test methods may set any
     // header field.
-    let is_checked = settings.cluster_version() >= ClusterVersion::V2
+    let is_checked = version >= ClusterVersion::V2
         && settings.stored_form().genesis.is_some()
         && !settings.is_development_in_replicated_state();
     if is_checked && let Some(field) = first_invalid_header_field(&settings, &head, header) {

@@ -4,9 +4,10 @@ use super::{
     PoolRemovalReason, PoolTaskRunner, SenderQueueEdit, TransactionPool,
     sender_partitions::SenderQueuePartition,
 };
+use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, map::AddressMap};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, BlockLogEntry, PoolAdmissionId, StateDiff,
+    Account, AccountChange, AccountDiff, BlockLogEntry, ClusterVersion, PoolAdmissionId, StateDiff,
     StoredPoolChange, Transaction, without_blob_sidecar,
 };
 
@@ -53,12 +54,18 @@ impl TransactionPool {
         index: u64,
         entry: &BlockLogEntry,
     ) -> Result<PoolBlockInclusionResult, BlockInclusionError> {
-        self.check_block(entry)?;
+        self.check_block(entry, ClusterVersion::LATEST)?;
         Ok(self.include_checked_block(index, entry, None))
     }
 
     /// Returns the error that [`Self::include_block`] would fail with, without changing anything.
-    pub fn check_block(&self, entry: &BlockLogEntry) -> Result<(), BlockInclusionError> {
+    /// Below cluster version 6, a block must not destroy one of its senders.
+    pub fn check_block(
+        &self,
+        entry: &BlockLogEntry,
+        version: ClusterVersion,
+    ) -> Result<(), BlockInclusionError> {
+        let destroyed = destroyed_accounts(&entry.diff);
         let mut nonces = AddressMap::default();
         nonces.reserve(entry.transactions.len());
         nonces.extend(entry.diff.accounts.iter().filter_map(|diff| match diff.change {
@@ -73,6 +80,9 @@ impl TransactionPool {
                 .ok_or(BlockInclusionError::UnknownTransaction { number, id })?;
             match nonces.get(&pooled.sender) {
                 Some(next) if *next > pooled.nonce => Ok(()),
+                _ if version >= ClusterVersion::V6 && destroyed.contains_key(&pooled.sender) => {
+                    Ok(())
+                }
                 _ => Err(BlockInclusionError::NonceNotAdvanced { number, id }),
             }
         })
@@ -92,8 +102,19 @@ impl TransactionPool {
         let ids = &entry.transactions;
         let mut transactions: Vec<Transaction> = Vec::with_capacity(ids.len());
         let mut pool_changes = Vec::with_capacity(ids.len() + entry.dropped_transactions.len());
+        let destroyed = destroyed_accounts(&entry.diff);
         for &id in ids {
-            let tx = match self.remove_record(id) {
+            let record = self.remove_record(id);
+            // A destroyed sender's nonce starts again, so it does not make the transaction stale.
+            if let Some(record) = &record
+                && record.replaced_at_index.is_none()
+                && destroyed
+                    .get(&record.transaction.signer())
+                    .is_some_and(|next| *next <= record.transaction.nonce())
+            {
+                self.remove_live(&record.transaction);
+            }
+            let tx = match record {
                 Some(record) if record.transaction.is_eip4844() => {
                     without_blob_sidecar(&record.transaction)
                 }
@@ -200,6 +221,17 @@ impl TransactionPool {
             changes.push(StoredPoolChange::Remove(id));
         }
     }
+}
+
+/// Returns the accounts that a block has removed, even if it has paid to them afterwards, each with
+/// its final nonce. An impersonated contract can be a sender and self-destruct.
+fn destroyed_accounts(diff: &StateDiff) -> AddressMap<u64> {
+    let destroyed = diff.accounts.iter().filter_map(|diff| match diff.change {
+        AccountChange::Deleted => Some((diff.address, 0)),
+        AccountChange::Set(account) if diff.storage_wiped => Some((diff.address, account.nonce)),
+        _ => None,
+    });
+    destroyed.collect()
 }
 
 /// Removes a changed account's pooled transactions whose nonces are used, or that it can no longer
