@@ -6,7 +6,10 @@ use crate::{
         serial_execution::{self, ExecutedBlock},
         serial_runner::{SerialBlockRunner, SerialRunnerOptions},
     },
-    evm::{block_inputs::BlockExecutionInput, env::evm_env, error::ExecutionError},
+    evm::{
+        block_inputs::BlockExecutionInput, env::evm_env, error::ExecutionError,
+        execution_timeout::TxTimeoutWatchdog,
+    },
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
@@ -64,15 +67,18 @@ pub fn execute_block_with_intermediate_roots(
 }
 
 /// Executes a block serially without checking its header, and returns its state diff. `inspect`
-/// receives the index and the receipt of each transaction, and may end the execution.
+/// receives the index and the receipt of each transaction, and may end the execution. `watchdog`
+/// can abort a transaction while it runs.
 pub fn execute_block_with_inspector<B>(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
+    watchdog: Option<TxTimeoutWatchdog>,
     inspect: &mut dyn FnMut(usize, &Receipt) -> ControlFlow<B>,
 ) -> Result<ControlFlow<B, StateDiff>, ExecutionError> {
     let BlockExecutionInput { spec, header, transactions, ommers, withdrawals } = *input;
     let env = evm_env(spec, header);
-    let options = SerialRunnerOptions::reference(transactions.len());
+    let options =
+        SerialRunnerOptions { watchdog, ..SerialRunnerOptions::reference(transactions.len()) };
     let mut runner = SerialBlockRunner::start_block(spec, env, state, header, options)?;
 
     for (index, tx) in transactions.iter().enumerate() {

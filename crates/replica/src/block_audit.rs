@@ -5,7 +5,7 @@ use alloy_consensus::Eip658Value;
 use alloy_primitives::{Address, U256};
 use blockraft_execution::{
     BlockExecutionInput, DatabaseError, ExecutionError, SystemSlotSkippingReader,
-    execute_block_with_inspector,
+    TxTimeoutWatchdog, execute_block_with_inspector,
 };
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, ChainSpec, FORK_TOMBSTONE_ADDRESS, Receipt, SealedBlock,
@@ -56,13 +56,15 @@ pub struct ExecutionDifference {
 
 impl BlockAudit<'_> {
     /// Executes the block on `parent`, which includes the edits, and compares the results.
-    /// `after_tx` receives the gas used so far, and may pause or end the audit.
+    /// `after_tx` receives the gas used so far, and may pause or end the audit. The verdict is
+    /// meaningless if `watchdog` has aborted a transaction.
     ///
     /// # Errors
     /// Fails if the parent state cannot be read. That says nothing about the block.
     pub fn run(
         &self,
         parent: &impl StateReader,
+        watchdog: Option<TxTimeoutWatchdog>,
         after_tx: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<BlockAuditVerdict, DatabaseError> {
         let SealedBlock { header, transactions, receipts, ommers, withdrawals } = self.block;
@@ -75,17 +77,18 @@ impl BlockAudit<'_> {
             SystemSlotSkippingReader::new(parent, None)
         };
 
-        let executed = execute_block_with_inspector(&input, &state, &mut |index, expected| {
-            if let Some(description) = receipt_difference(&receipts[index], expected) {
-                let difference = ExecutionDifference {
-                    tx_index: Some(index),
-                    description,
-                    ..Default::default()
-                };
-                return ControlFlow::Break(difference.into());
-            }
-            after_tx(expected.cumulative_gas_used).map_break(|()| BlockAuditVerdict::Cancelled)
-        });
+        let executed =
+            execute_block_with_inspector(&input, &state, watchdog, &mut |index, expected| {
+                if let Some(description) = receipt_difference(&receipts[index], expected) {
+                    let difference = ExecutionDifference {
+                        tx_index: Some(index),
+                        description,
+                        ..Default::default()
+                    };
+                    return ControlFlow::Break(difference.into());
+                }
+                after_tx(expected.cumulative_gas_used).map_break(|()| BlockAuditVerdict::Cancelled)
+            });
         let mut expected = match executed {
             Ok(ControlFlow::Continue(diff)) => diff,
             Ok(ControlFlow::Break(verdict)) => return Ok(verdict),

@@ -8,16 +8,16 @@ use super::{
     ReplicatedChain, audit_budget::AuditCpuBudget, block_builder::spec_for_external_block,
 };
 use crate::{clock, config::ExecutionAuditMode};
-use alloy_consensus::Transaction as _;
+use alloy_eips::Encodable2718;
 use alloy_primitives::B256;
 use blockraft_api::AuditedBlockDifference;
-use blockraft_execution::DatabaseError;
+use blockraft_execution::{DatabaseError, TxTimeoutWatchdog};
 use blockraft_primitives::{
     CommittedBlock, ReplicatedSettings, StateDiff, StateReadError,
     limits::{AUDIT_DIFFERENCE_RECORD_COUNT_MAX, AUDIT_QUEUE_BYTES_MAX, AUDIT_QUEUE_LEN_MAX},
 };
 use blockraft_replica::{AppendedBlockSource, BlockAudit, BlockAuditVerdict, ExecutionDifference};
-use blockraft_storage::StateView;
+use blockraft_storage::{StateView, Store};
 use blockraft_upstream::CachedForkStateReader;
 use parking_lot::Mutex;
 use std::{
@@ -75,6 +75,8 @@ pub(crate) enum AuditSkipReason {
     Pruned,
     /// The parent is no longer in the chain.
     Unwound,
+    /// A reset or a state transfer has replaced the database.
+    Replaced,
     /// A value of the forked chain is not available locally.
     ForkState,
     /// The block comes from a state dump, which does not say how it was built.
@@ -103,6 +105,7 @@ impl AuditSkipReason {
         let reason = match self {
             Self::Pruned => "pruned",
             Self::Unwound => "unwound",
+            Self::Replaced => "replaced",
             Self::ForkState => "fork_state",
             Self::Restored => "restored",
             Self::Backlog => "backlog",
@@ -270,7 +273,7 @@ fn estimated_bytes(CommittedBlock { block, diff, .. }: &CommittedBlock) -> usize
     const TRANSACTION_BYTES: usize = 500;
     const LOG_BYTES: usize = 200;
     const DIFF_KEY_BYTES: usize = 128;
-    let transactions = block.transactions.iter().map(|tx| TRANSACTION_BYTES + tx.input().len());
+    let transactions = block.transactions.iter().map(|tx| TRANSACTION_BYTES + tx.encode_2718_len());
     let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
     let logs = logs.map(|log| LOG_BYTES + log.data.data.len());
     let codes = diff.codes.iter().map(|code| code.len());
@@ -278,9 +281,16 @@ fn estimated_bytes(CommittedBlock { block, diff, .. }: &CommittedBlock) -> usize
 }
 
 impl BlockAuditJob {
+    /// Returns whether the database of the block's parent state has been replaced. A fork then
+    /// reads the values of another upstream block.
+    pub(crate) fn is_database_replaced(&self, store: &Store) -> bool {
+        self.parent.is_database_replaced(store)
+    }
+
     /// Executes the block again and compares the results, as [`BlockAudit::run`] does.
     pub(crate) fn run(
         &self,
+        watchdog: Option<TxTimeoutWatchdog>,
         after_tx: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<BlockAuditVerdict, DatabaseError> {
         let CommittedBlock { block, diff, .. } = &self.committed;
@@ -298,6 +308,6 @@ impl BlockAuditJob {
             keeps_empty_accounts: is_built_by_leader && spec.rules().keeps_empty_accounts,
             is_fork: self.parent.fork_block_hash().is_some(),
         };
-        audit.run(&self.parent, after_tx)
+        audit.run(&self.parent, watchdog, after_tx)
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     },
     clock::{Stopwatch, thread_cpu_time},
 };
-use blockraft_execution::DatabaseError;
+use blockraft_execution::{DatabaseError, TxTimeoutWatchdog};
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::BlockAuditVerdict;
 use blockraft_storage::StorageError;
@@ -33,30 +33,49 @@ pub(crate) async fn audit_blocks(
     mut jobs: mpsc::UnboundedReceiver<BlockAuditJob>,
     spawner: TaskSpawner,
 ) {
+    let abort = AbortTransactionOnDrop(TxTimeoutWatchdog::new(0));
     while let Some(job) = jobs.recv().await {
         let number = job.committed.block.number();
         let chain = chain.clone();
         let shutdown = spawner.shutdown.clone();
-        let audit = spawner.tasks.spawn_blocking(move || audit_block(&chain, &job, &shutdown));
-        if let Err(error) = audit.await {
+        let watchdog = abort.0.clone();
+        let audit = move || audit_block(&chain, &job, &shutdown, watchdog);
+        if let Err(error) = spawner.tasks.spawn_blocking(audit).await {
             record_failure(number, &error);
         }
     }
 }
 
+/// Aborts the audited transaction when the task is cancelled, because one transaction can run for
+/// longer than a stopping node waits.
+struct AbortTransactionOnDrop(TxTimeoutWatchdog);
+
+impl Drop for AbortTransactionOnDrop {
+    fn drop(&mut self) {
+        self.0.tick();
+    }
+}
+
 /// Audits one block on the calling thread, and reports the result.
-fn audit_block(chain: &ReplicatedChain, job: &BlockAuditJob, shutdown: &CancellationToken) {
-    let mut pacer = AuditPacer::start(&chain.audit, shutdown);
-    let verdict = job.run(&mut |gas_used| pacer.after_transaction(gas_used));
+fn audit_block(
+    chain: &ReplicatedChain,
+    job: &BlockAuditJob,
+    shutdown: &CancellationToken,
+    watchdog: TxTimeoutWatchdog,
+) {
+    let is_cancelled = || shutdown.is_cancelled() || job.is_database_replaced(&chain.store);
+    let mut pacer = AuditPacer::start(&chain.audit, &is_cancelled);
+    let verdict = job.run(Some(watchdog), &mut |gas_used| pacer.after_transaction(gas_used));
     pacer.charge_cpu_time();
 
     match verdict {
         Ok(BlockAuditVerdict::Equal) => {}
-        Ok(BlockAuditVerdict::Differs(difference)) => {
+        _ if shutdown.is_cancelled() => return,
+        Ok(BlockAuditVerdict::Differs(difference)) if !is_cancelled() => {
             chain.audit.report(&job.committed, *difference)
         }
-        Ok(BlockAuditVerdict::Cancelled) => return,
-        Err(error) => return record_unreadable_state(chain, job, &error),
+        Err(error) if !is_cancelled() => return record_unreadable_state(chain, job, &error),
+        _ => return AuditSkipReason::Replaced.record(job.committed.block.number()),
     }
     metrics::counter!("blockraft_audit_blocks_total").increment(1);
 }
@@ -69,10 +88,6 @@ fn record_unreadable_state(chain: &ReplicatedChain, job: &BlockAuditJob, error: 
         return reason.record(header.number);
     }
 
-    // A reset has replaced the whole database.
-    if matches!(chain.store.block_number_by_hash(&header.parent_hash), Ok(None)) {
-        return AuditSkipReason::Unwound.record(header.number);
-    }
     // `BLOCKHASH` may have read a block that `--blocks` has removed since.
     let oldest_ancestor = header.number.saturating_sub(BLOCKHASH_WINDOW);
     if matches!(chain.store.block(oldest_ancestor), Err(StorageError::BlockPruned { .. })) {
@@ -93,7 +108,7 @@ fn record_failure(number: u64, error: &dyn std::error::Error) {
 /// Spreads the audit of one block over time, so that it stays within its CPU budget.
 struct AuditPacer<'a> {
     audit: &'a ExecutionAudit,
-    shutdown: &'a CancellationToken,
+    is_cancelled: &'a dyn Fn() -> bool,
     /// This thread's CPU time up to which the budget has been charged.
     charged_until: Duration,
     /// The block's gas at which the current slice ends.
@@ -103,10 +118,16 @@ struct AuditPacer<'a> {
 }
 
 impl<'a> AuditPacer<'a> {
-    fn start(audit: &'a ExecutionAudit, shutdown: &'a CancellationToken) -> Self {
+    fn start(audit: &'a ExecutionAudit, is_cancelled: &'a dyn Fn() -> bool) -> Self {
         audit.charge(DISPATCH_COST);
         let charged_until = thread_cpu_time().unwrap_or_default();
-        Self { audit, shutdown, charged_until, slice_end_gas: SLICE_GAS, idle_at_block_count: None }
+        Self {
+            audit,
+            is_cancelled,
+            charged_until,
+            slice_end_gas: SLICE_GAS,
+            idle_at_block_count: None,
+        }
     }
 
     fn charge_cpu_time(&mut self) {
@@ -116,7 +137,7 @@ impl<'a> AuditPacer<'a> {
     }
 
     /// Pauses at the end of a slice until the budget has credit or the chain is idle. Ends the
-    /// audit if the node stops.
+    /// audit if it is cancelled.
     fn after_transaction(&mut self, gas_used: u64) -> ControlFlow<()> {
         if gas_used < self.slice_end_gas {
             return ControlFlow::Continue(());
@@ -127,7 +148,7 @@ impl<'a> AuditPacer<'a> {
 
         let mut block_count = self.audit.offered_block_count();
         let mut since_last_block = Stopwatch::start();
-        while !self.shutdown.is_cancelled() {
+        while !(self.is_cancelled)() {
             if self.audit.has_credit() || self.idle_at_block_count == Some(block_count) {
                 return ControlFlow::Continue(());
             }

@@ -1,6 +1,6 @@
 //! A consistent, read-only view of the state at one block.
 
-use crate::store::database::GenerationDatabase;
+use crate::store::{Store, database::GenerationDatabase};
 use alloy_eips::eip2935;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_keccak::keccak256_batch;
@@ -105,6 +105,11 @@ impl StateView {
     fn check_not_unwound<T>(&self, read: T) -> Result<T, StateReadError> {
         self.database.unwind_tracker.ensure_not_unwound(self.unwind_count, self.block_number)?;
         Ok(read)
+    }
+
+    /// Returns whether a reset or a state transfer has replaced the database that this view reads.
+    pub fn is_database_replaced(&self, store: &Store) -> bool {
+        !Arc::ptr_eq(&self.database, &store.database())
     }
 
     /// Returns the number of the block whose state this view shows.

@@ -4,8 +4,8 @@
 use crate::cluster::{
     distributed_execution::read_metric,
     harness::{
-        CHAIN_ID, Devnet, latest_block_number, rpc_call, run_on_datadir, sign_transaction,
-        signed_transfer, wait_for_receipt,
+        CHAIN_ID, Devnet, latest_block_number, parse_quantity, rpc_call, run_on_datadir,
+        sign_transaction, signed_transfer, wait_for_receipt,
     },
     upgrade::{PREVIOUS_RELEASE, release_binary},
 };
@@ -55,6 +55,78 @@ async fn the_flag_turns_the_audit_off() {
 
     wait_for_audit(&node.url);
     assert_eq!(read_metric(&node.url, "blockraft_audit_blocks_total"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_may_destroy_an_impersonated_sender() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(1, dir.path(), &["--hardfork", "shanghai"], &[]);
+    let client = net.nodes[0].client();
+    let rpc = RpcClient::new(&net.nodes[0].url);
+    rpc.call("anvil_autoImpersonateAccount", json!([true]));
+    rpc.call("evm_setIntervalMining", json!([0]));
+
+    for (byte, is_paid_afterwards) in [(0x61, false), (0x62, true)] {
+        let sender = Address::repeat_byte(byte);
+        rpc.call("anvil_setBalance", json!([sender, U256::from(u128::MAX)]));
+        rpc.call("anvil_setCode", json!([sender, "0x6000ff"]));
+        let mut requests = vec![json!({ "from": sender, "to": sender, "gas": "0x30000" })];
+        if is_paid_afterwards {
+            let from = net.keys[0].address();
+            requests.push(json!({ "from": from, "to": sender, "value": "0x1", "gas": "0x30000" }));
+        }
+        let send = |request| rpc.call("eth_sendTransaction", json!([request]));
+        let hashes: Vec<_> = requests.into_iter().map(send).collect();
+        rpc.call("evm_mine", json!([]));
+
+        for hash in hashes {
+            let receipt = wait_for_receipt(&client, serde_json::from_value(hash).unwrap()).await;
+            assert_eq!(receipt["status"], "0x1");
+        }
+        assert_eq!(rpc.call("eth_getTransactionCount", json!([sender, "pending"])), "0x0");
+        assert_eq!(
+            rpc.call("txpool_status", json!([])),
+            json!({ "pending": "0x0", "queued": "0x0" })
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resetting_a_fork_during_an_audit_raises_no_alarm() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let upstream = Devnet::start_nodes(1, dirs[0].path(), &["--block-time", "0"], &[]);
+    let rpc = RpcClient::new(&upstream.nodes[0].url);
+    let [copier, burner] = [0x66, 0x67].map(Address::repeat_byte);
+    // It copies slot 1 to slot 2.
+    rpc.call("anvil_setCode", json!([copier, "0x600154600255"]));
+    let heights = [7, 8].map(|value| {
+        rpc.call("anvil_setStorageAt", json!([copier, "0x1", B256::with_last_byte(value)]));
+        rpc.call("anvil_mine", json!(["0x2"]));
+        parse_quantity(&rpc.call("eth_blockNumber", json!([]))) - 1
+    });
+
+    let url = &upstream.nodes[0].url;
+    let height = heights[0].to_string();
+    let flags = ["--audit", "sample", "--fork-url", url, "--fork-block-number", &height];
+    let fork = Devnet::start_nodes(1, dirs[1].path(), &flags, &[]);
+    let rpc = RpcClient::new(&fork.nodes[0].url);
+    let mine = |calls: &[(Address, u64)]| {
+        rpc.call("evm_setIntervalMining", json!([0]));
+        for (to, gas) in calls {
+            let tx = json!({ "from": fork.keys[0].address(), "to": to, "gas": U256::from(*gas) });
+            rpc.call("eth_sendTransaction", json!([tx]));
+        }
+        rpc.call("evm_mine", json!([]));
+    };
+
+    // The loop uses up the budget, so the audit pauses before it reads the slot.
+    rpc.call("anvil_setCode", json!([burner, "0x5b5f56"]));
+    mine(&[(burner, 10_000_000), (copier, 60_000)]);
+    rpc.call("anvil_reset", json!([{ "forking": { "blockNumber": heights[1] } }]));
+    mine(&[(copier, 60_000)]);
+
+    wait_for_audit(&fork.nodes[0].url);
+    assert_eq!(rpc.call("blockraft_evidence", json!([])), json!([]));
 }
 
 /// Signs a transfer whose gas limit times fee cap exceeds 128 bits.

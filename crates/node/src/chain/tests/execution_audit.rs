@@ -12,7 +12,7 @@ use blockraft_replica::{BlockAuditVerdict, ExecutionDifference};
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 pub(super) fn verdict(job: &BlockAuditJob) -> BlockAuditVerdict {
-    job.run(&mut |_| ControlFlow::Continue(())).unwrap()
+    job.run(None, &mut |_| ControlFlow::Continue(())).unwrap()
 }
 
 /// Builds and applies a block of random transactions, which may be empty.
