@@ -13,6 +13,7 @@ mod cluster_address;
 mod data_directories;
 mod data_loss_scenarios;
 mod disk_faults;
+mod execution_audit;
 mod fake_clocks;
 mod fault_injector;
 mod fault_plan;
@@ -43,6 +44,7 @@ use backup_checker::{BackupChecker, BackupReport};
 use clap::Args;
 use cluster_address::ClusterAddress;
 use disk_faults::MemberFileSystems;
+use execution_audit::{count_audit_findings, wait_for_audits};
 use fake_clocks::FakeWallClocks;
 use fault_injector::FaultInjector;
 use fault_plan::FaultPlan;
@@ -226,6 +228,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let reads = history.compare_with_final_chain(&endpoints[0]).await?;
     let height = wait_for_common_height(&mut injector.cluster).await?;
     let nonces = nonce_check::check_nonce_sequences(&endpoints, height).await?;
+    let audit = wait_for_audits(&injector.cluster).await?;
 
     let mut comparison = MemberComparisonReport::default();
     let is_restored = injector.backups.save_and_restore(features.archive_replica_id()).await?;
@@ -254,6 +257,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     }
     let mut archive = JsonRpcClient::new(endpoints[0].clone());
     let block_one = archive.call::<Value>("eth_getBlockByNumber", json!(["0x1", false])).await;
+    wait_for_audits(cluster).await?;
     for id in cluster.running_member_ids() {
         cluster.stop_member(id).await?;
     }
@@ -263,6 +267,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         panics: cluster.count_in_logs(PANIC_LOG_TEXT)? - mistakes.excused_panics,
         healthy_abandoned: cluster.count_in_logs(CHAIN_ABANDONED_LOG_TEXT)?
             - mistakes.rightly_abandoned,
+        audit_findings: count_audit_findings(cluster)? - mistakes.excused_audit_findings,
         transfers: cluster.count_in_logs("snapshot installed")?,
     };
     let backups = injector.backups.report;
@@ -275,6 +280,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         reads,
         nonces,
         address,
+        audit,
         mistakes,
         comparison,
         backups,
@@ -358,8 +364,10 @@ async fn start_cluster(
     let raft = args.port + RAFT_PORT_OFFSET;
     let proxies =
         NetworkFaultProxies::open(ProxiedPort::Raft, count, raft + PROXY_PORT_OFFSET, raft).await?;
-    let log = short_raft_log_env(args);
-    let env = |id: u64| [env(id), log.clone(), retentions[id as usize - 1].to_env()].concat();
+    let mut shared_env = short_raft_log_env(args);
+    shared_env.push(("BLOCKRAFT_AUDIT", "all".into()));
+    let env =
+        |id: u64| [env(id), shared_env.clone(), retentions[id as usize - 1].to_env()].concat();
     let block_time = if features.has_instant_blocks { "0" } else { "0.1" };
     let config = LocalClusterConfig {
         binary: first_binary,

@@ -8,6 +8,7 @@
 
 use super::{
     data_directories::{ensure_empty_dir, replace_dir_contents},
+    execution_audit::AUDIT_FINDING_LOG_TEXTS,
     fault_injector::FaultInjector,
     report::{CHAIN_ABANDONED_LOG_TEXT, DataLossReport, PANIC_LOG_TEXT},
 };
@@ -289,6 +290,7 @@ impl<'a> DataLossScenarios<'a> {
     async fn observe_with_faulty_member(&mut self, id: u64) -> anyhow::Result<bool> {
         let panics_before = self.count_in_logs(&[id], PANIC_LOG_TEXT)?;
         let abandoned = self.count_in_logs(&[id], CHAIN_ABANDONED_LOG_TEXT)?;
+        let audit_findings = self.count_audit_findings(id)?;
         let mut process = self.injector.cluster.start_unsupervised(id)?;
         self.observe_cluster().await?;
         let has_exited = process.ensure_running().is_err();
@@ -296,7 +298,12 @@ impl<'a> DataLossScenarios<'a> {
         self.report.excused_panics += self.count_in_logs(&[id], PANIC_LOG_TEXT)? - panics_before;
         self.report.rightly_abandoned +=
             self.count_in_logs(&[id], CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
+        self.report.excused_audit_findings += self.count_audit_findings(id)? - audit_findings;
         Ok(has_exited)
+    }
+
+    fn count_audit_findings(&self, id: u64) -> anyhow::Result<usize> {
+        AUDIT_FINDING_LOG_TEXTS.iter().map(|text| self.count_in_logs(&[id], text)).sum()
     }
 
     /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new

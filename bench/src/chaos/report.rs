@@ -1,7 +1,8 @@
 //! The report of a chaos run.
 
 use super::{
-    address_history::AddressReport, backup_checker::BackupReport, fault_plan::FaultPlanStep,
+    address_history::AddressReport, backup_checker::BackupReport,
+    execution_audit::ExecutionAuditReport, fault_plan::FaultPlanStep,
     feature_selection::ChaosClusterFeatures, latest_block_reads::ReadConsistencyReport,
     member_comparison::MemberComparisonReport, nonce_check::NonceGapReport,
 };
@@ -41,6 +42,8 @@ pub(crate) struct ChaosReport {
     pub(crate) nonces: NonceGapReport,
     pub(crate) address: AddressReport,
     #[serde(flatten)]
+    pub(crate) audit: ExecutionAuditReport,
+    #[serde(flatten)]
     pub(crate) mistakes: DataLossReport,
     #[serde(flatten)]
     pub(crate) comparison: MemberComparisonReport,
@@ -64,6 +67,9 @@ pub(crate) struct FinalClusterReport {
     /// Number of times that a member discarded its local chain, although it was undamaged and
     /// agreed with a majority.
     pub(crate) healthy_abandoned: usize,
+    /// Number of blocks that a member with an undamaged directory found to differ from serial
+    /// execution, or skipped without a listed reason.
+    pub(crate) audit_findings: usize,
     /// Number of state transfers that members completed.
     pub(crate) transfers: usize,
 }
@@ -92,6 +98,8 @@ pub(crate) struct DataLossReport {
     pub(crate) lost_without_evidence: u64,
     /// Number of tolerated panics: those of members with a flipped bit or an earlier release.
     pub(crate) excused_panics: usize,
+    /// Number of tolerated findings of the execution audit: those of members with a flipped bit.
+    pub(crate) excused_audit_findings: usize,
     /// Number of times that a member discarded its local chain with good reason: it had a flipped
     /// bit, an earlier release, or blocks that the majority had lost.
     pub(crate) rightly_abandoned: usize,
@@ -128,7 +136,7 @@ impl InjectedFaultReport {
 
 impl ChaosReport {
     /// Returns one row per guarantee: its description, the observed result, and whether it holds.
-    fn guarantee_rows(&self) -> [(&'static str, String, bool); 16] {
+    fn guarantee_rows(&self) -> [(&'static str, String, bool); 17] {
         let BackgroundTxLoadReport {
             sent,
             acked,
@@ -147,6 +155,7 @@ impl ChaosReport {
         let DataLossReport { lost_to_older, lost_without_evidence, .. } = self.mistakes;
         let BackupReport { backups_saved, backups_restored, backups_refused } = self.backups;
         let FinalClusterReport { majority_ready_ms, archive_has_block_one, panics, .. } = self.end;
+        let ExecutionAuditReport { audited_blocks, skipped_blocks } = &self.audit;
         let equal_results: u64 = self.comparison.equal_results.values().sum();
         let taken = acked + known;
         let errors = rejected + failed;
@@ -219,6 +228,15 @@ impl ChaosReport {
                     self.end.healthy_abandoned, self.mistakes.rightly_abandoned
                 ),
                 self.end.healthy_abandoned == 0,
+            ),
+            (
+                "blocks equal serial execution",
+                format!(
+                    "{} findings; the last processes audited {audited_blocks} and skipped {}",
+                    self.end.audit_findings,
+                    skipped_blocks.values().sum::<u64>()
+                ),
+                self.end.audit_findings == 0 && !skipped_blocks.contains_key("backlog"),
             ),
             ("no member panics", format!("{panics} panics"), panics == 0),
         ]
