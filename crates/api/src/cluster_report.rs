@@ -2,7 +2,7 @@
 //! `blockraft_txTimelines`).
 
 use crate::{NodeStatus, TxLocalExecutionReason};
-use alloy_primitives::B256;
+use alloy_primitives::{B256, U64};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -25,6 +25,10 @@ pub struct ClusterReport {
     pub term: u64,
     /// All members, by id.
     pub members: Vec<MemberReport>,
+    /// The members' Raft ids. They are random, so they tell this cluster from another with the same
+    /// genesis and addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub raft_ids: Vec<U64>,
     /// The last blocks, oldest first.
     pub blocks: Vec<BlockReport>,
     /// The last blocks that have transactions, newest first. They may be older than `blocks`, and
@@ -245,6 +249,7 @@ impl ClusterReport {
             blocks: self.blocks[first_newer..].to_vec(),
             transaction_blocks: self.transaction_blocks.clone(),
             members: members.clone(),
+            raft_ids: self.raft_ids.clone(),
             elections: elections.clone(),
             partition_map: partition_map.clone(),
             ..*self

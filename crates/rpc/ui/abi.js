@@ -8,9 +8,9 @@ const PANICS = {
   0x22: "malformed storage bytes", 0x31: "pop from an empty array", 0x32: "array index out of bounds",
   0x41: "too much memory allocated", 0x51: "call of an uninitialised function",
 };
-const ITEM_COUNT_MAX = 500;
+const ITEM_COUNT_MAX = 5000;
 
-/** Splits `address to, (uint256 a, bytes b)[] calls` at its own commas. */
+/** Splits `address to, (uint256,bytes)[] calls` at its own commas. */
 function split(list) {
   const parts = [];
   let [depth, from] = [0, 0];
@@ -25,14 +25,27 @@ function split(list) {
   return list.trim() ? [...parts, list.slice(from)].map((part) => part.trim()) : [];
 }
 
-/** A parameter's type and name: `(uint256 a, bytes b)[] calls`. */
+/** Parses `(uint256,bytes)[] calls` or `address indexed to` into a parameter of a JSON ABI. */
 function parameter(source) {
   const end = source.startsWith("(") ? source.lastIndexOf(")") + 1 : 0;
-  const [, suffix, name] = /^(\S*)\s*(.*)$/.exec(source.slice(end));
-  let type = end ? { kind: "tuple", fields: split(source.slice(1, end - 1)).map(parameter) } : null;
-  const base = end ? "" : suffix.replace(/(\[\d*\])+$/, "");
-  type ??= { kind: base };
-  for (const [, length] of suffix.slice(base.length).matchAll(/\[(\d*)\]/g)) {
+  const [, suffix, indexed, name] = /^(\S*)\s*(indexed )?(.*)$/.exec(source.slice(end));
+  const components = end ? split(source.slice(1, end - 1)).map(parameter) : [];
+  return { type: end ? `tuple${suffix}` : suffix, name, indexed: Boolean(indexed), components };
+}
+
+/** The well-known signatures, in the form of the entries of `blockraft_contractNames`. */
+const WELL_KNOWN = Object.entries({ function: functions, error: errors, event: events }).flatMap(([type, table]) =>
+  table.map(([selector, signature]) => {
+    const from = signature.indexOf("(");
+    const inputs = split(signature.slice(from + 1, -1)).map(parameter);
+    return { selector: `0x${selector}`, declaredBy: [], abi: { type, name: signature.slice(0, from), inputs } };
+  }));
+
+/** Converts a parameter of a JSON ABI to a field, whose type is a tree. */
+function toField({ type: source, name, components }) {
+  const base = source.replace(/(\[\d*\])+$/, "");
+  let type = base === "tuple" ? { kind: base, fields: components.map(toField) } : { kind: base };
+  for (const [, length] of source.slice(base.length).matchAll(/\[(\d*)\]/g)) {
     type = { kind: "array", of: type, length: length === "" ? null : Number(length) };
   }
   return { type, name };
@@ -50,7 +63,37 @@ const size = (type) => {
 
 const bytesOf = (hex) => Uint8Array.from(hex.match(/../g) ?? [], (pair) => parseInt(pair, 16));
 
-/** Bytes that were written by an ABI encoder, as hex digits. */
+/** Throws unless the data is as an ABI encoder writes it. */
+function expect(isValid) {
+  if (!isValid) throw new RangeError("the data does not match the signature");
+}
+
+/** Decodes a value of one word. The bits that its type does not use must be padding. */
+function wordValue(kind, word) {
+  const number = BigInt(`0x${word}`);
+  const [, base, width] = /^([a-z]+)(\d*)$/.exec(kind);
+  switch (base) {
+    case "address":
+      expect(number >> 160n === 0n);
+      return `0x${word.slice(24)}`;
+    case "bool":
+      expect(number <= 1n);
+      return number === 1n;
+    case "uint":
+      expect(number >> BigInt(width || 256) === 0n);
+      return number;
+    case "int":
+      expect(BigInt.asIntN(Number(width || 256), number) === BigInt.asIntN(256, number));
+      return BigInt.asIntN(256, number);
+    default: {
+      const digitCount = base === "function" ? 48 : 2 * Number(width);
+      expect(/^0*$/.test(word.slice(digitCount)));
+      return `0x${word.slice(0, digitCount)}`;
+    }
+  }
+}
+
+/** Bytes that were written by an ABI encoder, as hex digits. Any other layout or padding is refused, because its values would be false. */
 class Reader {
   #budget = ITEM_COUNT_MAX;
 
@@ -60,25 +103,32 @@ class Reader {
 
   word(at) {
     const digits = this.digits.slice(2 * at, 2 * at + 64);
-    if (digits.length < 64) throw new RangeError("the data ends early");
+    expect(digits.length === 64);
     return digits;
   }
 
   length(at) {
     const value = BigInt(`0x${this.word(at)}`);
-    if (value > 10_000_000n) throw new RangeError("too long");
+    expect(value <= this.digits.length / 2);
     return Number(value);
   }
 
+  /** Returns the fields with their values, and the offset of their end. */
   sequence(fields, at) {
     let head = at;
-    return fields.map(({ type, name }) => {
-      const value = this.value(type, isDynamic(type) ? at + this.length(head) : head);
+    let tail = at + fields.reduce((sum, field) => sum + size(field.type), 0);
+    const decoded = fields.map(({ type, name }) => {
+      const isInTail = isDynamic(type);
+      expect(!isInTail || at + this.length(head) === tail);
+      const [value, end] = this.value(type, isInTail ? tail : head);
+      if (isInTail) tail = end;
       head += size(type);
       return { type, name, value };
     });
+    return [decoded, tail];
   }
 
+  /** Returns a value and the offset of its end. */
   value(type, at) {
     if (--this.#budget < 0) throw new RangeError("too many values");
     switch (type.kind) {
@@ -87,43 +137,73 @@ class Reader {
       case "array": {
         const length = type.length ?? this.length(at);
         if (length > ITEM_COUNT_MAX) throw new RangeError("too many values");
-        const fields = Array.from({ length }, (_, index) => ({ type: type.of, name: String(index) }));
+        const fields = Array.from({ length }, () => ({ type: type.of, name: "" }));
         return this.sequence(fields, type.length === null ? at + 32 : at);
       }
       case "bytes":
       case "string": {
-        const digits = this.digits.slice(2 * at + 64, 2 * (at + 32 + this.length(at)));
-        return type.kind === "bytes" ? `0x${digits}` : new TextDecoder().decode(bytesOf(digits));
+        const length = this.length(at);
+        const end = at + 32 + 32 * Math.ceil(length / 32);
+        expect(2 * end <= this.digits.length && /^0*$/.test(this.digits.slice(2 * (at + 32 + length), 2 * end)));
+        const digits = this.digits.slice(2 * at + 64, 2 * (at + 32 + length));
+        return [type.kind === "bytes" ? `0x${digits}` : textOf(digits), end];
       }
-      case "address":
-        return `0x${this.word(at).slice(24)}`;
-      case "bool":
-        return BigInt(`0x${this.word(at)}`) !== 0n;
       default:
-        if (type.kind.startsWith("bytes")) return `0x${this.word(at).slice(0, 2 * Number(type.kind.slice(5)))}`;
-        return type.kind.startsWith("int") ? BigInt.asIntN(256, BigInt(`0x${this.word(at)}`)) : BigInt(`0x${this.word(at)}`);
+        return [wordValue(type.kind, this.word(at)), at + 32];
     }
   }
 }
 
-function decode(signature, digits) {
-  const from = signature.indexOf("(");
-  const fields = split(signature.slice(from + 1, -1)).map(parameter);
-  return { name: signature.slice(0, from), fields: new Reader(digits).sequence(fields, 0) };
+const textOf = (digits) => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytesOf(digits));
+
+function decodeFields(parameters, digits, allowsSuffix = false) {
+  const [fields, end] = new Reader(digits).sequence(parameters.map(toField), 0);
+  expect(allowsSuffix || 2 * end === digits.length);
+  return fields;
 }
 
-function tryDecode(table, data) {
-  const signature = table.get(data?.slice(2, 10));
-  if (!signature) return null;
+/** The types of an entry's inputs, and which of them are indexed. Entries with one layout decode the same values. */
+const layout = (inputs) => inputs.map(({ type, indexed, components }) => `${type}(${layout(components ?? [])})${indexed ? "i" : ""}`).join();
+
+/**
+ * Decodes data by the entries that share its selector or topic. The contract's own ABI decides. Otherwise the entries of the other
+ * contracts in `names` come before the rest, and the data stays undecoded if two that fit disagree.
+ */
+function decode(type, prefix, names, address, read) {
+  const all = [...(names?.entries ?? []), ...WELL_KNOWN].filter((entry) => entry.abi.type === type && prefix?.startsWith(entry.selector));
+  const own = all.filter((entry) => entry.declaredBy.includes(address));
+  const fitting = (own.length ? own : all).flatMap(({ abi, declaredBy }) => {
+    const isDeclared = declaredBy.length > 0;
+    try {
+      return [{ name: abi.name, fields: read(abi, isDeclared), abi, isDeclared }];
+    } catch {
+      return [];
+    }
+  });
+  const best = fitting.some((one) => one.isDeclared) ? fitting.filter((one) => one.isDeclared) : fitting;
+  const [first] = best;
+  return first && best.every(({ abi }) => abi.name === first.name && layout(abi.inputs) === layout(first.abi.inputs)) ? first : null;
+}
+
+/**
+ * Returns `{ name, fields }` of a call's input, or null. Forwarders and wallets append bytes to calls, which only the ABI of a known
+ * contract tells from a wrong signature.
+ * @param {string} input
+ * @param {object} [names] A result of `blockraft_contractNames`.
+ * @param {string} [address] The called contract.
+ * @returns {{name: string, fields: object[]} | null}
+ */
+export const decodeCall = (input, names, address) =>
+  decode("function", input, names, address, (abi, isDeclared) => decodeFields(abi.inputs, input.slice(10), isDeclared));
+
+/** Returns the fields that a decoded call has returned, or null. */
+export function decodeResult(call, output) {
   try {
-    return decode(signature, data.slice(10));
+    return decodeFields(call.abi.outputs, output.slice(2));
   } catch {
     return null;
   }
 }
-
-/** `{ name, fields }` of a call's input, or null. */
-export const decodeCall = (input) => tryDecode(functions, input);
 
 /** The arguments of an unknown error that are shown. */
 const ERROR_WORDS_SHOWN = 8;
@@ -136,36 +216,43 @@ function unknownError(output) {
   return `custom error ${output.slice(0, 10)}(${shown.join(", ")})`;
 }
 
+/** Returns the text of `Error(string)`, or null. Contracts that write it in assembly often leave out its padding. */
+function errorText(output) {
+  if (!output?.startsWith("0x08c379a0") || output.length < 138 || BigInt(`0x${output.slice(10, 74)}`) !== 32n) return null;
+  const end = 138 + 2 * Number(`0x${output.slice(74, 138)}`);
+  return end <= output.length ? textOf(output.slice(138, end)) : null;
+}
+
 /** The words for the output of a call that failed. */
-export function reason(output, error) {
-  const known = tryDecode(errors, output);
+export function reason(output, error, names, address) {
+  const text = errorText(output);
+  if (text !== null) return text;
+  const known = decode("error", output, names, address, (abi) => decodeFields(abi.inputs, output.slice(10)));
   if (!known) return output?.length >= 10 ? `${error ?? "reverted"} with ${unknownError(output)}` : error ?? "reverted";
   const [first] = known.fields;
-  if (known.name === "Error") return first.value;
-  if (known.name === "Panic") return PANICS[Number(first.value)] ?? `panic 0x${first.value.toString(16)}`;
-  return `${known.name}(${known.fields.map(({ name, value }) => `${name}: ${plain(value)}`).join(", ")})`;
+  if (output.startsWith("0x4e487b71")) return PANICS[Number(first.value)] ?? `panic 0x${first.value.toString(16)}`;
+  return `${known.name}(${list(known.fields)})`;
 }
 
-/** An event; the log says how many of its fields are topics, and well-known events index the first ones. */
-export function decodeLog({ topics, data }) {
-  const signature = topics.length && events.get(topics[0].slice(2, 10));
-  if (!signature) return null;
-  const from = signature.indexOf("(");
-  const fields = split(signature.slice(from + 1, -1)).map(parameter);
-  const indexed = topics.length - 1;
-  try {
-    const first = fields.slice(0, indexed).map(({ type, name }, index) => {
-      const value = isDynamic(type) ? topics[index + 1] : new Reader(topics[index + 1].slice(2)).value(type, 0);
-      return { type, name, value };
-    });
-    return { name: signature.slice(0, from), fields: [...first, ...new Reader(data.slice(2)).sequence(fields.slice(indexed), 0)] };
-  } catch {
-    return null;
-  }
-}
+/** Returns `{ name, fields }` of an event, or null. Of an indexed string, array or tuple, the log has only the hash. */
+export const decodeLog = ({ address, topics, data }, names) => decode("event", topics[0], names, address, ({ inputs }) => {
+  expect(inputs.filter((input) => input.indexed).length === topics.length - 1);
+  const indexed = topics.slice(1);
+  const others = decodeFields(inputs.filter((input) => !input.indexed), data.slice(2));
+  return inputs.map((input) => {
+    if (!input.indexed) return others.shift();
+    const { type, name } = toField(input);
+    const isHashed = ["bytes", "string", "array", "tuple"].includes(type.kind);
+    const topic = indexed.shift();
+    return isHashed ? { type: { kind: "hash" }, name, value: topic } : { type, name, value: wordValue(type.kind, topic.slice(2)) };
+  });
+});
 
-/** A decoded value in one line. */
-export function plain(value) {
-  if (Array.isArray(value)) return `[${value.map((field) => plain(field.value)).join(", ")}]`;
-  return typeof value === "bigint" ? value.toString() : String(value);
+const list = (fields) => fields.map(({ type, name, value }) => `${name ? `${name}: ` : ""}${plain(value, type)}`).join(", ");
+
+/** A decoded value in one line. With its type, strings are quoted, so that they cannot pose as further values. */
+export function plain(value, type) {
+  if (Array.isArray(value)) return type?.kind === "tuple" ? `(${list(value)})` : `[${list(value)}]`;
+  if (type?.kind === "hash") return `hash ${value}`;
+  return type?.kind === "string" ? JSON.stringify(value) : String(value);
 }

@@ -91,7 +91,15 @@ export class History {
   }
 }
 
-/** Follows a node, and another one when it is silent. */
+const isLoopback = (host) => /^(127\.|localhost$|\[::1\]$)/.test(host);
+
+/** The URL of a member. A loopback address means the machine that serves this page, not the viewer's. */
+function memberUrl({ rpcAddr }) {
+  const [, host, port] = /^(.*):(\d+)$/.exec(rpcAddr) ?? [];
+  return `${location.protocol}//${isLoopback(host) && !isLoopback(location.hostname) ? `${location.hostname}:${port}` : rpcAddr}/`;
+}
+
+/** Follows a node, and another member of its cluster when it is silent. */
 export class Feed {
   /** Where calls go: the node that is followed. */
   base = new URL(".", location.href).href;
@@ -101,8 +109,12 @@ export class Feed {
   #heard = 0;
   #others = [];
   #turn = 0;
+  /** The Raft ids of the members in the last report, which no other cluster has; null before the first. */
+  #raftIds = null;
 
-  constructor(onreport, onchange) {
+  /** `onreplaced` is called when the page's own address serves another cluster. */
+  constructor(onreport, onchange, onreplaced) {
+    this.onreplaced = onreplaced;
     this.onreport = onreport;
     this.onchange = onchange;
     this.#open(this.#home);
@@ -116,9 +128,13 @@ export class Feed {
     this.#source = source;
     source.onmessage = (event) => {
       const report = JSON.parse(event.data);
+      if (!this.#isOwnCluster(report, base)) {
+        if (base === this.#home) this.onreplaced?.();
+        return this.#next();
+      }
       this.#heard = performance.now();
-      this.#others = report.members.filter((member) => member.id !== report.nodeId)
-        .map((member) => `${location.protocol}//${member.rpcAddr}/`);
+      this.#raftIds = report.raftIds ?? this.#raftIds ?? [];
+      this.#others = report.members.map(memberUrl);
       this.base = base;
       this.#turn = 0;
       if (!this.connected) this.#change(true);
@@ -127,6 +143,12 @@ export class Feed {
     source.onerror = () => {
       if (this.#source === source) this.#next();
     };
+  }
+
+  /** Members of earlier releases report no ids, and are trusted only at the page's own address. */
+  #isOwnCluster({ raftIds }, base) {
+    if (!raftIds || !this.#raftIds?.length) return base === this.#home;
+    return raftIds.some((id) => this.#raftIds.includes(id));
   }
 
   #change(connected) {
@@ -144,7 +166,7 @@ export class Feed {
     this.#source?.close();
     this.#source = null;
     this.#heard = performance.now();
-    const all = [...new Set([this.#home, ...this.#others, this.base])];
+    const all = [...new Set([this.#home, ...this.#others])];
     const base = all[this.#turn++ % all.length];
     setTimeout(() => this.#source ?? this.#open(base), 150);
   }
@@ -156,12 +178,17 @@ export class Feed {
     return this.send(method, params);
   }
 
-  /** Makes a JSON-RPC call, with the test key if one is given. */
+  /** Makes a JSON-RPC call. One with the test key goes only to the address that served the page. */
   async send(method, params, key) {
-    const response = await fetch(this.base, {
+    // Another chain may listen where the lost member did.
+    if (this.#raftIds && !this.connected) throw new Error("No member of this cluster responds. Try again when one is back.");
+    const url = key ? this.#home : this.base;
+    const response = await fetch(url, {
       method: "POST",
       headers: { "content-type": "application/json", ...(key && { authorization: `Bearer ${key}` }) },
       body: JSON.stringify({ jsonrpc: "2.0", id: ++this.#id, method, params }),
+    }).catch(() => {
+      throw new Error(`${url} does not respond.${key ? " The key is sent to no other address: open this page at a running member." : ""}`);
     });
     const answer = await response.json();
     if (answer.error) throw Object.assign(new Error(answer.error.message), answer.error);

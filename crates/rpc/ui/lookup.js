@@ -31,7 +31,7 @@ function call(decoded, rest) {
 
 function value({ type, value: content }) {
   if (type.kind === "address") return link("account", content, short(content));
-  return plain(content);
+  return plain(content, type);
 }
 
 export class Lookup {

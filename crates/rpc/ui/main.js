@@ -36,6 +36,7 @@ const feed = new Feed(
     else put($("link"), "looking for a member…");
     draw();
   },
+  () => location.reload(),
 );
 const wallet = new WalletBar($("wallet"), (method, params, key) => feed.send(method, params, key));
 const lookup = new Lookup($("details"), feed, past, () => past.frameAt(moment()));

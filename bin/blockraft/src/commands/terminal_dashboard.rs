@@ -12,7 +12,7 @@ use crate::{
         terminal_output::{self, OutputFormat},
     },
 };
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use blockraft_api::{BlockReport, BlockraftApiClient, ClusterReport, Quantity};
 use blockraft_primitives::limits::TX_TIMELINE_BLOCK_COUNT_MAX;
 use ratatui::{
@@ -22,6 +22,7 @@ use ratatui::{
 };
 use std::{
     io::{self, IsTerminal},
+    net::SocketAddr,
     path::PathBuf,
     process::ExitCode,
     time::{Duration, Instant},
@@ -96,13 +97,29 @@ impl DashboardState {
         let client = node.rpc_client(POLL_TIMEOUT)?;
         let last_sequence = self.report.blocks.last().map_or(0, |block| block.sequence);
         let mut report = client.cluster_report(Some(Quantity(last_sequence))).await?;
-        if last_sequence > 0 && report.node_id != self.report.node_id {
+        if !self.is_same_cluster(&report) {
+            ensure!(self.current_url == self.initial_url, "another cluster listens there");
+            // The address that the user has named serves a new chain.
+            self.blocks.clear();
+            self.report = ClusterReport::default();
+            report = client.cluster_report(None).await?;
+        } else if last_sequence > 0 && report.node_id != self.report.node_id {
             // A cluster address has failed over, and block sequence numbers are local to each node.
             self.report.blocks.clear();
             report = client.cluster_report(None).await?;
         }
         self.apply_report(report);
         Ok(())
+    }
+
+    /// Returns whether a report comes from the cluster of the last one. Members of earlier releases
+    /// report no Raft ids, and are recognised by their chain id.
+    fn is_same_cluster(&self, report: &ClusterReport) -> bool {
+        let known = &self.report;
+        if known.raft_ids.is_empty() || report.raft_ids.is_empty() {
+            return known.members.is_empty() || known.chain_id == report.chain_id;
+        }
+        report.raft_ids.iter().any(|id| known.raft_ids.contains(id))
     }
 
     fn apply_report(&mut self, mut report: ClusterReport) {
@@ -135,12 +152,19 @@ impl DashboardState {
     }
 
     /// Returns the next address to poll, cycling through `--rpc` and the members. Members use the
-    /// scheme of `--rpc`.
+    /// scheme of `--rpc`. A loopback address means the machine of `--rpc`, which may be another.
     fn next_address(&self) -> String {
         let scheme = self.initial_url.split_once("://").map_or("http", |(scheme, _)| scheme);
         let mut addresses = vec![self.initial_url.clone()];
+        let remote_host =
+            RpcEndpoint::new(&self.initial_url, None).ok().and_then(|it| it.remote_host());
         for member in &self.report.members {
-            let address = format!("{scheme}://{}", member.rpc_addr);
+            let address = match (member.rpc_addr.parse::<SocketAddr>(), &remote_host) {
+                (Ok(address), Some(host)) if address.ip().is_loopback() => {
+                    format!("{scheme}://{host}:{}", address.port())
+                }
+                _ => format!("{scheme}://{}", member.rpc_addr),
+            };
             if !addresses.contains(&address) {
                 addresses.push(address);
             }
@@ -295,6 +319,22 @@ mod tests {
                 assert_eq!(watched.current_url, *address);
             }
         }
+    }
+
+    #[test]
+    fn top_follows_only_its_own_cluster_and_machine() {
+        let report = |chain_id, ids: &[u64]| ClusterReport {
+            chain_id,
+            raft_ids: ids.iter().map(|id| alloy_primitives::U64::from(*id)).collect(),
+            members: vec![MemberReport { rpc_addr: "127.0.0.1:2".into(), ..Default::default() }],
+            ..ClusterReport::default()
+        };
+        let mut watched = DashboardState::new("http://me:secret@team:1/key");
+        assert!(watched.is_same_cluster(&report(7, &[1, 2])));
+        watched.apply_report(report(7, &[1, 2]));
+        let reports = [report(7, &[2, 3]), report(7, &[3]), report(7, &[]), report(8, &[])];
+        assert_eq!(reports.map(|it| watched.is_same_cluster(&it)), [true, false, true, false]);
+        assert_eq!(watched.next_address(), "http://team:2");
     }
 
     #[test]

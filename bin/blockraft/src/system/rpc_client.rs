@@ -68,14 +68,12 @@ impl RpcEndpoint {
         let ends_with_host =
             uri.authority().is_some_and(|it| it.as_str().trim_end_matches(':').ends_with(host));
         ensure!(uri.port().is_some() || ends_with_host, invalid_url());
-        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
         let tls_config = match ca_file {
             Some(file) => Some(
                 tls_config_from_ca_file(file)
                     .with_context(|| format!("cannot use --cacert {}", file.display()))?,
             ),
-            None => is_loopback.then(tls_config_accepting_any_certificate),
+            None => is_loopback_host(host).then(tls_config_accepting_any_certificate),
         };
         let login = uri.authority().and_then(|authority| authority.as_str().rsplit_once('@'));
         Ok(Self {
@@ -99,6 +97,11 @@ impl RpcEndpoint {
     /// Returns host and port, without the credentials and the path, which may hold a key.
     pub(crate) fn host_and_port(&self) -> String {
         format!("{}:{}", self.host.rsplit('@').next().unwrap_or_default(), self.port)
+    }
+
+    /// Returns the host without its credentials, or `None` if it is this machine.
+    pub(crate) fn remote_host(&self) -> Option<String> {
+        self.host.rsplit('@').next().filter(|host| !is_loopback_host(host)).map(str::to_owned)
     }
 
     /// Requests `GET /readyz`, with TLS if the port speaks it. Returns `None` where a proxy refuses
@@ -203,6 +206,11 @@ pub(crate) fn with_connection_advice(error: anyhow::Error, advice: String) -> an
     } else {
         error.context(advice)
     }
+}
+
+fn is_loopback_host(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {

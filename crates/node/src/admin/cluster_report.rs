@@ -12,7 +12,7 @@ use crate::{
         wire_messages,
     },
 };
-use alloy_primitives::B256;
+use alloy_primitives::{B256, U64};
 use blockraft_api::{
     BlockBuildReport, BlockReport, ClusterReport, ClusterStatus, MemberReport, NodeReport,
     NodeStatus, PartitionMapReport, QueueLengthReport, TxSubmission, TxTimeline,
@@ -220,6 +220,7 @@ impl ClusterReporter {
             leader: local_status.leader,
             term: local_status.term,
             members: build_member_reports(&raft, local_status.leader, nodes),
+            raft_ids: raft.members.iter().map(|member| U64::from(member.id)).collect(),
             blocks: cache.blocks.iter().cloned().collect(),
             transaction_blocks,
             elections: self.chain.timelines.elections(),
