@@ -50,9 +50,12 @@ impl ExternalCluster {
     pub(super) async fn inspect(endpoints: &[HttpEndpoint]) -> anyhow::Result<Self> {
         let mut nodes = ClusterMembers::connect(endpoints).await?;
         let leader = nodes.wait_for_leader().await?;
-        let is_automining = nodes.call_leader("anvil_getAutomine", json!([])).await.context(
+        // The method changes nothing, and needs the test key if there is one.
+        let accounts = nodes.call_leader("eth_requestAccounts", json!([])).await;
+        let _: serde_json::Value = accounts.context(
             "--hosts requires test methods: start the cluster with \"development\": true and without --test-key",
         )?;
+        let is_automining = nodes.call_leader("anvil_getAutomine", json!([])).await?;
         let block: BlockGasLimitResponse =
             nodes.call_leader("eth_getBlockByNumber", json!(["latest", false])).await?;
         let gas_limit = block.gas_limit.to();

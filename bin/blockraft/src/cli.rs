@@ -20,6 +20,7 @@ mod help;
 mod import_export_args;
 mod interactive_command_args;
 mod node;
+mod team;
 pub(crate) mod transactions;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
@@ -34,7 +35,7 @@ pub(crate) use container_command_args::{CheckUpgradeArgs, HealthCheckArgs};
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, RetiredChainsArgs, RetiredChainsCommand};
 pub(crate) use development::{
     CLUSTER_PORT_DEFAULT, DevChainArgs, DevNodeArgs, DevnetArgs, DevnetCommand, DevnetRestartArgs,
-    RpcForwarderArgs,
+    GenesisTime, RpcForwarderArgs,
 };
 pub(crate) use follow_upstream_args::FollowArgs;
 pub(crate) use fork::{
@@ -46,6 +47,7 @@ pub(crate) use import_export_args::{
 };
 pub(crate) use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
 pub(crate) use node::{ExecutionAuditModeArg, NodeArgs};
+pub(crate) use team::{ArtifactUploadArgs, TeamArgs};
 
 use crate::system::terminal_output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};
@@ -81,6 +83,9 @@ pub(crate) enum CliCommand {
     Anvil(Box<AnvilArgs>),
     /// Run a cluster of real processes on this machine.
     Devnet(Box<DevnetArgs>),
+    /// Send a project's compiled contracts to a running development chain, which then shows their
+    /// calls, events and errors by name.
+    Artifacts(ArtifactUploadArgs),
     /// Serve one address for the members of a development cluster, as `devnet` does. Production
     /// clusters use a load balancer.
     Forward(RpcForwarderArgs),

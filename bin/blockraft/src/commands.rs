@@ -1,5 +1,7 @@
 //! The commands that run, inspect and maintain a node.
 
+pub(crate) mod artifact_store;
+pub(crate) mod artifact_upload;
 pub(crate) mod certificates;
 pub(crate) mod chain_take_over;
 pub(crate) mod check_upgrade;
@@ -31,4 +33,5 @@ mod state_dump;
 pub(crate) mod status;
 mod synthetic_workload;
 pub(crate) mod terminal_dashboard;
+mod tx_result;
 pub(crate) mod tx_timeline;

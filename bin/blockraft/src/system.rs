@@ -3,6 +3,7 @@
 pub(crate) mod compression;
 pub(crate) mod datadir;
 pub(crate) mod datadir_owner;
+pub(crate) mod host_address;
 pub(crate) mod huge_pages;
 pub(crate) mod logging;
 pub(crate) mod open_file_limit;

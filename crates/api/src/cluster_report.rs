@@ -35,6 +35,9 @@ pub struct ClusterReport {
     /// have neither `build` nor `changed_partitions`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub transaction_blocks: Vec<BlockReport>,
+    /// Whether the node is still searching older blocks for `transaction_blocks`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_searching_transactions: bool,
     /// The last leader changes that this node saw, oldest first.
     pub elections: Vec<ElectionReport>,
     /// The assignment of account partitions to members by which the leader planned its last block;

@@ -7,7 +7,8 @@ use blockraft_node::{
     PersistentForkOptions, RaftOptions, RpcServerInfo, StorageOptions,
 };
 use blockraft_rpc::{
-    AdminKey, CertificateSource, JwtSecret, ShutdownDrainPolicy, TestMethodApiKey,
+    AdminKey, CertificateSource, DevChainRpcOptions, JwtSecret, ShutdownDrainPolicy,
+    TestMethodApiKey,
 };
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use tokio::sync::mpsc;
@@ -94,6 +95,8 @@ pub struct RpcOptions {
     pub shutdown_drain: ShutdownDrainPolicy,
     /// Receives a line for each transaction and block, for the terminal.
     pub activity_log: Option<mpsc::Sender<DevConsoleLine>>,
+    /// The options that apply only to a development chain.
+    pub dev_chain: DevChainRpcOptions,
     /// The runtime that serves clients.
     pub runtime: RpcRuntime,
 }
@@ -125,6 +128,7 @@ impl RpcOptions {
             test_method_key: None,
             admin_key: None,
             activity_log: None,
+            dev_chain: DevChainRpcOptions::default(),
             certificate: None,
             js_tracer_program: None,
             trace_timeout: None,

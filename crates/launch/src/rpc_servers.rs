@@ -43,6 +43,7 @@ pub(crate) async fn start_rpc_servers(
         js_tracer_program: config.rpc.js_tracer_program.clone(),
         trace_timeout: config.rpc.trace_timeout,
         console_line_sender: config.rpc.activity_log.clone(),
+        dev_chain: config.rpc.dev_chain.clone(),
         delays_serving: config.development.is_some(),
         metrics: Some(Arc::new(services.metrics_renderer())),
         finality_hashes: services.subscribe_finality(),

@@ -4,3 +4,4 @@ pub mod backup;
 pub(crate) mod cluster_report;
 pub mod operator_api;
 mod socket_protocol;
+mod transaction_blocks;

@@ -200,6 +200,9 @@ pub struct BlockProductionOptions {
     /// Milliseconds between blocks, unless a setting says otherwise; the genesis file's when
     /// absent.
     pub block_time_ms: Option<u64>,
+    /// Milliseconds between empty blocks, unless a setting says otherwise; the genesis file's when
+    /// absent.
+    pub empty_block_time_ms: Option<u64>,
     /// The account that receives priority fees, unless a setting says otherwise; the genesis file's
     /// when absent.
     pub fee_recipient: Option<Address>,
@@ -235,6 +238,7 @@ impl Default for BlockProductionOptions {
     fn default() -> Self {
         Self {
             block_time_ms: None,
+            empty_block_time_ms: None,
             fee_recipient: None,
             threads: None,
             execution_distribution: ExecutionDistributionPolicy::Off,

@@ -2,6 +2,7 @@
 //! member that was called responds after it has applied them, so that its next read sees them.
 
 pub(crate) mod block_replay;
+mod faucet_limit;
 pub(crate) mod fork_base;
 mod unwind_limit;
 
@@ -22,6 +23,7 @@ use blockraft_raft::{PeerHandlerError, ProposeError, StateMachineResponse};
 use blockraft_replica::{AppliedEntryResult, DevChainTip, unwind_refusal_reason};
 use blockraft_upstream::UpstreamStateKey;
 use bytes::Bytes;
+use faucet_limit::FaucetRateLimit;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -70,6 +72,7 @@ pub(crate) struct DevCommandService {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) peers: PeerClient,
     pub(crate) clock: BlockTimestampClock,
+    pub(crate) faucet_limit: Arc<FaucetRateLimit>,
 }
 
 impl DevCommandService {
@@ -83,7 +86,7 @@ impl DevCommandService {
             let accounts = self
                 .chain
                 .store
-                .accounts_without_local_state(command.account_edits().map(|edit| edit.address));
+                .accounts_without_local_state(command.edited_addresses().into_iter());
             let accounts: Vec<_> = accounts.into_iter().map(UpstreamStateKey::Account).collect();
             let logged = async {
                 base.fetch(accounts).await?;
@@ -121,7 +124,13 @@ impl DevCommandService {
         else {
             return DevCommandLeaderResponse::NotLeader;
         };
-        let now_ms = self.clock.now().unix_ms;
+        let now = self.clock.now();
+        let now_ms = now.unix_ms;
+        if let DevelopmentCommand::TopUp { .. } = command
+            && let Err(reason) = self.faucet_limit.acquire(now.monotonic.0)
+        {
+            return self.refusal_response(reason);
+        }
         let refusal = || unwind_refusal_reason(&*self.chain, &command);
         // A member of an earlier release would fail on the entry. The barrier confirms that this
         // member leads and is up to date.
@@ -130,12 +139,7 @@ impl DevCommandService {
                 return DevCommandLeaderResponse::NotLeader;
             }
             if let Some(reason) = refusal() {
-                let outcome = DevelopmentCommandOutcome::Refused(reason);
-                let index = *self.peers.applied_index.borrow();
-                return DevCommandLeaderResponse::Applied(DevelopmentCommandResponse {
-                    index,
-                    outcome,
-                });
+                return self.refusal_response(reason);
             }
         }
         let entry = self.chain.store.development_state().log_entry_for_command(command, now_ms);
@@ -148,6 +152,13 @@ impl DevCommandService {
             Err(ProposeError::NotLeader { .. }) => DevCommandLeaderResponse::NotLeader,
             Ok(_) | Err(_) => DevCommandLeaderResponse::Unknown,
         }
+    }
+
+    /// Returns the response to a command that is refused without a log entry.
+    fn refusal_response(&self, reason: String) -> DevCommandLeaderResponse {
+        let outcome = DevelopmentCommandOutcome::Refused(reason);
+        let index = *self.peers.applied_index.borrow();
+        DevCommandLeaderResponse::Applied(DevelopmentCommandResponse { index, outcome })
     }
 
     /// Waits until this member has applied the command's entry and the blocks that it requested.

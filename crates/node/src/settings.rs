@@ -198,8 +198,8 @@ impl SettingsService {
     }
 
     /// While this node leads, raises the cluster version and logs the options of its genesis file,
-    /// each once all members can read it. Returns when the log has the genesis options and the
-    /// latest version.
+    /// each once all members can read it, and then a development chain's instance id. Returns when
+    /// the log has all of them.
     pub(crate) async fn log_genesis_and_version(self) {
         let store = &self.chain.store;
         let mut status = self.peers.raft.status();
@@ -208,7 +208,10 @@ impl SettingsService {
             |agreed: &ClusterOptions| self.enables_development && !agreed.development;
         let lacks_genesis =
             || store.settings().stored_form().genesis.as_ref().is_none_or(lacks_development);
-        while lacks_genesis() || store.settings().cluster_version() < ClusterVersion::LATEST {
+        while lacks_genesis()
+            || store.settings().cluster_version() < ClusterVersion::LATEST
+            || self.lacks_instance_id()
+        {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
             }
@@ -227,9 +230,21 @@ impl SettingsService {
                     let _ = self.propose(content).await;
                 }
             }
+            if self.lacks_instance_id() && store.settings().cluster_version() >= ClusterVersion::V6
+            {
+                let id = chain_instance_id(&self.chain, &self.peers);
+                let _ = self.propose(SettingsEntryContent::InstanceId(id)).await;
+            }
             sleep(backoff).await;
             backoff = (2 * backoff).min(MEMBER_PROBE_BACKOFF_MAX);
         }
+    }
+
+    fn lacks_instance_id(&self) -> bool {
+        let settings = self.chain.store.settings();
+        self.monitor.mode == BlockSourceMode::Development
+            && settings.is_development_in_replicated_state()
+            && settings.stored_form().instance_id.is_none()
     }
 
     /// Returns a settings entry for each cluster version that the cluster lacks, oldest first.
@@ -535,6 +550,17 @@ impl AllowlistBackend for SettingsService {
             SettingsCommandResponse::NotLeader => Err(AllowlistChangeError::NoLeader),
         }
     }
+}
+
+/// Returns the instance id of a development chain. Until the log has one, it is the Raft id of the
+/// first member, which is drawn at random for each new log.
+pub(crate) fn chain_instance_id(chain: &ReplicatedChain, peers: &PeerClient) -> u64 {
+    chain.store.settings().stored_form().instance_id.unwrap_or_else(|| {
+        let status = peers.raft.status();
+        let status = status.borrow();
+        let ids = status.members.iter().map(|member| member.id);
+        ids.min_by_key(|id| (node_number_from_raft_id(*id), *id)).unwrap_or(status.id)
+    })
 }
 
 /// Explains to an operator why a change of the allowlist `list` was refused.

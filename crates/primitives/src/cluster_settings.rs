@@ -33,8 +33,8 @@ pub struct SettingsLogEntry {
     pub content: SettingsEntryContent,
 }
 
-/// The content of a settings entry: genesis options, an operator's change, a cluster version or a
-/// block source.
+/// The content of a settings entry: genesis options, an operator's change, a cluster version, a
+/// block source or an instance id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SettingsEntryContent {
@@ -48,6 +48,9 @@ pub enum SettingsEntryContent {
     /// Starts or stops importing blocks from another chain's node, or changes how they are
     /// executed.
     Source(BlockSourceChange),
+    /// Records the instance id of a development chain, unless it has one. It needs cluster version
+    /// 6.
+    InstanceId(u64),
 }
 
 /// The stored form of the cluster's replicated settings: the result of all settings entries in the
@@ -86,6 +89,10 @@ pub struct StoredClusterSettings {
     /// and transferred with the settings.
     #[serde(default, skip_serializing_if = "LeadershipTable::is_empty")]
     pub leaderships: LeadershipTable,
+    /// The number by which deployment tools tell this development chain from others with its
+    /// genesis.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<u64>,
 }
 
 /// The replicated settings in force, with the chain specification derived from them.
@@ -492,6 +499,9 @@ impl ReplicatedSettings {
         match &entry.content {
             SettingsEntryContent::Genesis(options) => record.set_genesis_options(options.clone()),
             SettingsEntryContent::Version(version) => record.version = record.version.max(*version),
+            SettingsEntryContent::InstanceId(id) => {
+                record.instance_id.get_or_insert(*id);
+            }
             SettingsEntryContent::Source(BlockSourceChange::Transitions(added))
                 if !added
                     .iter()

@@ -97,6 +97,14 @@ pub enum DevelopmentCommand {
     /// Replaces a temporary development chain, or a persistent one that was forked from a remote
     /// chain, with the chain of this genesis file.
     Restart(String),
+    /// Raises an account's balance, and leaves a higher one unchanged. It is the faucet's payment,
+    /// and needs cluster version 6.
+    TopUp {
+        /// The account to fund.
+        address: Address,
+        /// The balance that the account has at least afterwards, in wei.
+        balance: U256,
+    },
 }
 
 /// A block loaded from a development chain's saved state.
@@ -115,14 +123,16 @@ pub struct StateDumpBlock {
 }
 
 impl DevelopmentCommand {
-    /// Returns the account edits that the command contains.
-    pub fn account_edits(&self) -> impl Iterator<Item = &AccountEdit> {
-        let (edits, blocks): (&[_], &[_]) = match self {
-            Self::Edit(edits) => (edits, &[]),
-            Self::Restore(blocks) => (&[], blocks),
-            _ => (&[], &[]),
-        };
-        edits.iter().chain(blocks.iter().flat_map(|block| &block.edits))
+    /// Returns the addresses of the accounts that the command edits.
+    pub fn edited_addresses(&self) -> Vec<Address> {
+        match self {
+            Self::Edit(edits) => edits.iter().map(|edit| edit.address).collect(),
+            Self::Restore(blocks) => {
+                blocks.iter().flat_map(|block| &block.edits).map(|edit| edit.address).collect()
+            }
+            Self::TopUp { address, .. } => vec![*address],
+            _ => Vec::new(),
+        }
     }
 
     /// Returns whether the development command removes blocks from the chain's head.

@@ -8,11 +8,12 @@ use crate::{
     settings_log_entry,
 };
 use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{Address, U256};
 use blockraft_primitives::{
     AccountEdit, ClusterGenesis, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
     DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls, RaftLogPosition,
     SettingsChange, SettingsEntryContent, SettingsLogEntry, StateDumpBlock, StateReadError,
-    StoredClusterSettings, Transaction, account_edits_to_diff,
+    StateReader, StoredClusterSettings, Transaction, account_edits_to_diff,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
 use std::sync::Arc;
@@ -70,7 +71,10 @@ pub fn unwind_refusal_reason(
         _ => return None,
     };
     (target_number < oldest).then(|| {
-        format!("block {target_number} is too far back: the history begins at block {oldest}")
+        format!(
+            "block {target_number} is too far back: the history begins at block {oldest}. For a new \
+             chain, start with a new --datadir; with --block-time 0, idle time uses up no history"
+        )
     })
 }
 
@@ -156,6 +160,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
                 return Ok(DevCommandApplySteps::RestoreSavedBlocks(blocks));
             }
             Command::Edit(edits) => self.edit_accounts(&edits)?,
+            Command::TopUp { address, balance } => self.top_up(address, balance)?,
             Command::Set(control) => {
                 let rules = chain.settings().spec().rules();
                 match state_before.controls.with_change(&control, head, now_ms, rules) {
@@ -233,6 +238,12 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             ..self.successful_update(after)
         }
         .into())
+    }
+
+    fn top_up(&self, address: Address, balance: U256) -> Result<LogEntryApplyStep, StateReadError> {
+        let current = head_state(self.chain)?.account(address)?.unwrap_or_default().balance;
+        let balance = Some(balance.max(current));
+        self.edit_accounts(&[AccountEdit { address, balance, ..AccountEdit::default() }])
     }
 
     fn request_mining(&self, blocks: u64, interval: Option<u64>) -> LogEntryApplyStep {
@@ -332,6 +343,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let before = self.chain.settings();
         let mut settings = StoredClusterSettings {
             version: before.cluster_version(),
+            instance_id: before.stored_form().instance_id,
             index,
             ..StoredClusterSettings::default()
         };

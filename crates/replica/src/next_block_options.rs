@@ -23,6 +23,8 @@ const CLUSTER_EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
 pub struct LocalBlockOptions {
     /// Milliseconds between blocks, unless the cluster's replicated settings specify a block time.
     pub block_time_ms: Option<u64>,
+    /// Milliseconds between empty blocks, unless the cluster's replicated settings specify them.
+    pub empty_block_time_ms: Option<u64>,
     /// The recipient of priority fees, unless the cluster's replicated settings specify one.
     pub fee_recipient: Option<Address>,
 }
@@ -39,6 +41,9 @@ impl LocalBlockOptions {
         let mut options = settings.options_at(number);
         if let (None, Some(block_time_ms)) = (set.block_time_ms, self.block_time_ms) {
             options.block_time_ms = block_time_ms;
+        }
+        if let (None, Some(interval_ms)) = (set.empty_block_time_ms, self.empty_block_time_ms) {
+            options.empty_block_time_ms = interval_ms;
         }
         if let (None, Some(fee_recipient)) = (set.fee_recipient, self.fee_recipient) {
             options.fee_recipient = fee_recipient;

@@ -1,6 +1,7 @@
 //! Configuration of the RPC server.
 
-use crate::{AdminKey, CertificateSource, JwtSecret};
+use crate::{AdminKey, CertificateSource, ContractArtifactStore, JwtSecret};
+use alloy_primitives::U256;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{AllowlistBackend, DevConsoleLine, EngineApiCall};
 use blockraft_primitives::{
@@ -75,6 +76,8 @@ pub struct RpcConfig {
     /// Receives a line for each transaction and block, see
     /// [`RpcServerHandle::report_activity`](crate::RpcServerHandle::report_activity).
     pub console_line_sender: Option<mpsc::Sender<DevConsoleLine>>,
+    /// The options that apply only to a development chain.
+    pub dev_chain: DevChainRpcOptions,
     /// Whether the public port delays serving clients until the call of
     /// [`RpcServerHandle::start_serving`](crate::RpcServerHandle::start_serving).
     pub delays_serving: bool,
@@ -114,10 +117,22 @@ impl RpcConfig {
             js_tracer_program: None,
             trace_timeout: None,
             console_line_sender: None,
+            dev_chain: DevChainRpcOptions::default(),
             delays_serving: false,
             engine: None,
         }
     }
+}
+
+/// The options of an RPC server that apply only to a development chain.
+#[derive(Clone, Debug, Default)]
+pub struct DevChainRpcOptions {
+    /// The artifacts by which contracts are named.
+    pub artifacts: Option<Arc<dyn ContractArtifactStore>>,
+    /// The balance in wei to which the faucet raises an account; `None` turns the faucet off.
+    pub faucet_balance: Option<U256>,
+    /// Whether the terminal gets the call tree of each transaction.
+    pub prints_traces: bool,
 }
 
 /// The configuration of the `perm_` methods, which manage the sender allowlist.

@@ -6,6 +6,7 @@ pub(crate) mod caches;
 pub(crate) mod call_database;
 pub(crate) mod cancel_on_disconnect;
 pub(crate) mod connections;
+pub(crate) mod contract_abi;
 pub(crate) mod dev_account_keys;
 pub(crate) mod dev_method_auth;
 pub(crate) mod forked_state_reads;

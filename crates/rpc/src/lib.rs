@@ -3,6 +3,7 @@
 //! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an
 //! [`RpcContext`](blockraft_api::RpcContext). [`run_rpc_forwarder`] serves one address in front of
 //! several such nodes. [`declared_rpc_methods`] lists the methods with their properties.
+//! [`ContractArtifact`] and [`CallTrace`] read a project's artifacts and show calls by name.
 //!
 //! **Invariants**: this crate makes no decision about the chain. Reads come from committed blocks
 //! and the replicated pool; writes go to the node's gateway as a
@@ -25,9 +26,17 @@ mod pages;
 mod transport;
 
 pub use config::{
-    EngineApiServerConfig, MetricsSource, PermissioningApiConfig, RpcConfig, RpcTimeouts, UnixClock,
+    DevChainRpcOptions, EngineApiServerConfig, MetricsSource, PermissioningApiConfig, RpcConfig,
+    RpcTimeouts, UnixClock,
 };
-pub use context::{admin_api_key::AdminKey, dev_method_auth::TestMethodApiKey};
+pub use context::{
+    admin_api_key::AdminKey,
+    contract_abi::{
+        ArtifactError, CallTrace, ContractArtifact, ContractArtifactStore, ContractCatalog,
+        ContractNameQuery, ContractNames,
+    },
+    dev_method_auth::TestMethodApiKey,
+};
 pub use dispatch::ForwardedRpcHandler;
 pub use methods::{
     DeclaredRpcMethod, declared_rpc_methods,

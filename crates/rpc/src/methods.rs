@@ -91,6 +91,10 @@ pub(crate) fn register(
     }
     if has_test_methods {
         development::register(&mut module);
+    } else if config.dev_chain.faucet_balance.is_some() || config.dev_chain.artifacts.is_some() {
+        tracing::warn!(
+            "--faucet and --artifacts have no effect, because this chain has no test methods: remove them"
+        );
     }
     module
 }
@@ -171,13 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn methods_that_change_the_chain_need_a_key_and_never_reach_an_upstream() {
+    fn only_the_faucet_changes_the_chain_without_a_key_and_no_change_reaches_an_upstream() {
         for DeclaredRpcMethod { name, declaration, .. } in declared_rpc_methods() {
             let RpcMethodProperties { access, effect, fork_route, .. } = declaration;
-            assert!(
-                effect != RpcMethodSideEffect::ChangeChain || access != RpcMethodCredential::Public,
-                "{name}"
-            );
+            let is_open_change =
+                effect == RpcMethodSideEffect::ChangeChain && access == RpcMethodCredential::Public;
+            assert_eq!(is_open_change, name == "blockraft_requestFunds", "{name}");
             assert!(
                 effect == RpcMethodSideEffect::Read || fork_route == ForkRpcRouting::Local,
                 "{name}"

@@ -1,6 +1,7 @@
 // Looks up blocks, transactions, accounts and members, through the methods that any client has.
 
-import { decodeCall, decodeLog, plain, reason } from "./abi.js";
+import { decodeCall, decodeLog, decodeResult, plain, reason } from "./abi.js";
+import { NO_NAMES, contractLink, loadNames } from "./contracts.js";
 import { age, clock, colour, ether, fill, h, number, partitionName, plural, price, short, span } from "./dom.js";
 import { transactionTable } from "./transactions.js";
 
@@ -10,7 +11,7 @@ const ZERO = "0x0000000000000000000000000000000000000000";
 
 const int = (hex) => Number(BigInt(hex ?? 0));
 const link = (kind, value, words) => h("a", { href: `#/${kind}/${value}`, class: "mono" }, words ?? value);
-const account = (address) => (address ? link("account", address, address) : "–");
+const account = (address, names = NO_NAMES) => (address ? contractLink(address, names, address) : "–");
 const gasPrice = (wei) => price(BigInt(wei ?? 0));
 const facts = (rows) => h("dl", { class: "facts" }, rows.filter(Boolean).map(([name, ...value]) => [h("dt", {}, name), h("dd", {}, value)]));
 const missing = (what) => [h("p", {}, `There is no ${what} on this chain.`)];
@@ -24,15 +25,13 @@ export function meaning(query) {
   return ["latest", "earliest"].includes(value) ? `#/block/${value}` : null;
 }
 
-function call(decoded, rest) {
-  if (!decoded) return rest;
-  return [h("strong", {}, decoded.name), "(", decoded.fields.map((field, index) => [index ? ", " : "", field.name ? h("small", {}, `${field.name} `) : "", value(field)]), ")"];
+function call(decoded, names, rest) {
+  return decoded ? [h("strong", {}, decoded.name), "(", values(decoded.fields, names), ")"] : rest;
 }
 
-function value({ type, value: content }) {
-  if (type.kind === "address") return link("account", content, short(content));
-  return plain(content, type);
-}
+const values = (fields, names) => fields.map(({ type, name, value }, index) => [
+  index ? ", " : "", name ? h("small", {}, `${name} `) : "", type.kind === "address" ? contractLink(value, names) : plain(value, type),
+]);
 
 export class Lookup {
   #turn = 0;
@@ -68,6 +67,10 @@ export class Lookup {
     if (turn === this.#turn && shown) this.#fill(...shown);
   }
 
+  #names(frames, logs) {
+    return loadNames((...call) => this.feed.call(...call), frames, logs);
+  }
+
   #fill(title, body) {
     const heading = h("h1", { tabindex: "-1" }, title);
     fill(this.dialog, h("div", { class: "top" }, heading, h("button", { type: "button", onclick: () => this.dialog.close() }, "Close")), body);
@@ -89,8 +92,9 @@ export class Lookup {
     const seen = this.history.blocks.findLast((one) => one.hash === block.hash);
     const receipts = block.transactions.length ? await this.feed.call("eth_getBlockReceipts", block.hash).catch(() => null) : null;
     const entries = block.transactions.map((tx, index) => ({ tx, receipt: receipts?.[index], at: seen?.at ?? int(block.timestamp) * 1000 }));
+    const names = await this.#names(block.transactions);
     const table = h("div");
-    const list = (count) => fill(table, entries.length > 0 && transactionTable(entries.slice(0, count), Date.now()));
+    const list = (count) => fill(table, entries.length > 0 && transactionTable(entries.slice(0, count), Date.now(), names));
     list(TX_SHOWN);
     const rest = block.transactions.length - TX_SHOWN;
     const more = rest > 0 && h("button", { type: "button", onclick: () => (list(Infinity), more.remove()) }, `Show ${number(rest)} more`);
@@ -125,26 +129,27 @@ export class Lookup {
       quietly(feed.call("blockraft_txTimelines", hash)),
     ]) : [null, null];
     const failed = receipt && int(receipt.status) === 0;
-    const decoded = tx.to && decodeCall(tx.input);
+    const names = await this.#names([trace ?? { to: tx.to ?? receipt?.contractAddress, input: tx.input }], receipt?.logs);
+    const decoded = tx.to && decodeCall(tx.input, names, tx.to);
     const fee = receipt && BigInt(receipt.gasUsed) * BigInt(receipt.effectiveGasPrice ?? 0);
-    const state = !receipt ? "waits for a block" : failed ? `failed: ${trace ? reason(trace.output, trace.error) : "reverted"}` : "succeeded";
+    const state = !receipt ? "waits for a block" : failed ? `failed: ${trace ? reason(trace.output, trace.error, names, trace.to) : "reverted"}` : "succeeded";
     return ["Transaction", [
       facts([
         ["Result", h("span", { class: failed ? "failed" : "" }, state)],
         ["Hash", h("span", { class: "mono" }, tx.hash)],
         receipt && ["Block", link("block", int(receipt.blockNumber), number(int(receipt.blockNumber))), `, place ${int(receipt.transactionIndex) + 1}`],
         ["From", account(tx.from)],
-        ["To", tx.to ? account(tx.to) : receipt?.contractAddress ? ["new contract ", account(receipt.contractAddress)] : "new contract"],
+        ["To", tx.to ? account(tx.to, names) : receipt?.contractAddress ? ["new contract ", account(receipt.contractAddress, names)] : "new contract"],
         ["Value", ether(BigInt(tx.value))],
         receipt && ["Fee", `${ether(fee)}, ${number(int(receipt.gasUsed))} gas at ${gasPrice(receipt.effectiveGasPrice)}`],
         ["Nonce", number(int(tx.nonce))],
-        decoded && ["Call", call(decoded)],
+        decoded && ["Call", call(decoded, names)],
       ]),
-      timelines?.length > 0 && [h("h2", {}, "Its path"), path(timelines, this.frame()?.members.length), way(timelines)],
-      trace && [h("h2", {}, "Calls"), calls(trace)],
+      trace && [h("h2", {}, "Calls"), calls(trace, names)],
       receipt?.logs.length > 0 && [h("h2", {}, plural(receipt.logs.length, "event")), h("ol", { class: "calls" },
-        receipt.logs.slice(0, CALLS_SHOWN).map((log) => h("li", {}, h("div", {}, link("account", log.address, short(log.address)), " ",
-          call(decodeLog(log), h("span", { class: "mono" }, log.topics[0]?.slice(0, 10) ?? "", " ", short(log.data, 24)))))))],
+        receipt.logs.slice(0, CALLS_SHOWN).map((log) => h("li", {}, h("div", {}, contractLink(log.address, names), " ",
+          call(decodeLog(log, names), names, h("span", { class: "mono" }, log.topics[0]?.slice(0, 10) ?? "", " ", short(log.data, 24)))))))],
+      timelines?.length > 0 && [h("h2", {}, "Its path"), path(timelines, this.frame()?.members.length), way(timelines)],
       tx.input.length > 2 && [h("h2", {}, `Input, ${plural(tx.input.length / 2 - 1, "byte")}`), h("div", { class: "well mono" }, tx.input.slice(0, 20_000))],
     ]];
   }
@@ -158,19 +163,21 @@ export class Lookup {
     ]);
     const creator = code.length > 2 && await quietly(feed.call("ots_getContractCreator", address));
     const delegate = code.startsWith("0xef0100") && `0x${code.slice(8)}`;
+    const names = await this.#names([{ to: address }, { to: delegate }, ...(found?.txs ?? [])]);
     return [code.length > 2 && !delegate ? "Contract" : "Account", [
       facts([
         ["Address", h("span", { class: "mono" }, address)],
+        !delegate && names.contracts[address] && ["Name", h("bdi", { class: "name" }, names.contracts[address])],
         ["Balance", ether(BigInt(balance))],
         ["Nonce", number(int(nonce))],
-        delegate ? ["Runs the code of", account(delegate)] : code.length > 2 && ["Code", plural(code.length / 2 - 1, "byte")],
+        delegate ? ["Runs the code of", account(delegate, names)] : code.length > 2 && ["Code", plural(code.length / 2 - 1, "byte")],
         creator && creator.creator !== ZERO && ["Created by", account(creator.creator), " in ", link("tx", creator.hash, short(creator.hash))],
       ]),
       h("h2", {}, found?.txs.length ? "Latest transactions" : "No transactions found"),
       found?.txs.length > 0 && transactionTable(found.txs.map((tx, index) => {
         const receipt = found.receipts[index];
         return { tx, receipt, at: int(receipt?.timestamp) * 1000 };
-      }), Date.now()),
+      }), Date.now(), names),
     ]];
   }
 
@@ -281,16 +288,18 @@ function way(timelines) {
 }
 
 /** The tree of calls, as deep and long as a person can follow. */
-function calls(trace) {
+function calls(trace, names) {
   let left = CALLS_SHOWN;
   const branch = (one) => {
     if (--left < 0) return null;
-    const decoded = one.type.startsWith("CREATE") ? null : decodeCall(one.input);
-    const words = call(decoded, one.type.startsWith("CREATE") ? "new contract" : one.input.length > 2 ? h("span", { class: "mono" }, short(one.input, 12)) : ether(BigInt(one.value ?? 0)));
+    const decoded = one.type.startsWith("CREATE") ? null : decodeCall(one.input, names, one.to);
+    const result = decoded && !one.error && one.output && decodeResult(decoded, one.output);
+    const words = call(decoded, names, one.type.startsWith("CREATE") ? "new contract" : one.input.length > 2 ? h("span", { class: "mono" }, short(one.input, 12)) : ether(BigInt(one.value ?? 0)));
     const inner = (one.calls ?? []).map(branch).filter(Boolean);
-    return h("li", {}, h("div", {}, h("small", {}, `${one.type} `), one.to ? link("account", one.to, short(one.to)) : "", " ", words,
+    return h("li", {}, h("div", {}, h("small", {}, `${one.type} `), one.to ? contractLink(one.to, names) : "", " ", words,
       decoded && BigInt(one.value ?? 0) > 0n ? ` with ${ether(BigInt(one.value))}` : "",
-      one.error && h("span", { class: "failed" }, ` ${reason(one.output, one.error)}`), h("small", {}, ` ${number(int(one.gasUsed))} gas`)),
+      result?.length > 0 && [" → (", values(result, names), ")"],
+      one.error && h("span", { class: "failed" }, ` ${reason(one.output, one.error, names, one.to)}`), h("small", {}, ` ${number(int(one.gasUsed))} gas`)),
     inner.length > 0 && h("ol", {}, inner));
   };
   const tree = h("ol", { class: "calls" }, branch(trace));

@@ -79,15 +79,15 @@ function draw() {
     members.update(frame);
   }
   shown = second;
-  if (feed.connected) transactions.update(frame.transactionBlocks, time, view.isPaused);
-  drawBlocks(time, rate.last);
+  if (feed.connected) transactions.update(frame, time, view.isPaused);
+  drawBlocks(time, rate.last, frame.head);
   drawElections(time);
   drawReplay(time);
 }
 
 let drawn = "";
 let drawnUnwindCount = 0;
-function drawBlocks(time, last) {
+function drawBlocks(time, last, head) {
   const key = `${last?.hash} ${Boolean(last?.build)} ${Math.floor(time / 1000)}`;
   // Rows stay while the keyboard is on one of them, unless they were unwound.
   if (drawnUnwindCount === past.unwindCount && (key === drawn || $("blocks").querySelector(":focus-visible"))) return;
@@ -95,7 +95,8 @@ function drawBlocks(time, last) {
   drawn = key;
   const end = past.blocks.lastIndexOf(last) + 1;
   const rows = past.blocks.slice(Math.max(0, end - BLOCKS_SHOWN), end).reverse().map((block) => blockRow(block, time));
-  fill($("blocks"), rows.length ? rows : h("tr", {}, h("td", { colspan: 6, class: "quiet" }, "No blocks yet: the first transaction makes one.")));
+  const note = head > 0 ? "No recent blocks." : "No blocks yet: the first transaction makes one.";
+  fill($("blocks"), rows.length ? rows : h("tr", {}, h("td", { colspan: 6, class: "quiet" }, note)));
 }
 
 let told = "";

@@ -1,6 +1,7 @@
 // Tables of transactions: the latest ones on the first screen, and those of a block or an account.
 
 import { decodeCall } from "./abi.js";
+import { NO_NAMES, contractLink, loadNames } from "./contracts.js";
 import { age, ether, fill, h, number, short, units } from "./dom.js";
 
 const LATEST_COUNT = 8;
@@ -8,12 +9,15 @@ const LATEST_COUNT = 8;
 const UPDATE_INTERVAL = 1000;
 /** How long an update waits for a transaction, ms. A member that is paused or cut off never responds. */
 const FETCH_TIMEOUT = 3000;
+/** How long names are kept while the transactions stay the same, ms. Artifacts may arrive after a deployment. */
+const NAMES_MAX_AGE = 5000;
 
 /**
  * @typedef {{hash: string, from: string, to: string | null, input: string, value: string, blockNumber: string}} Transaction
  * @typedef {{tx: Transaction, receipt?: {status?: string} | null, at?: number}} Entry `at` is in milliseconds since 1970.
  * @typedef {{number: number, hash: string, transactionCount: number, at: number}} Block
- * @typedef {(method: string, ...params: unknown[]) => Promise<any>} Call
+ * @typedef {import("./contracts.js").Call} Call
+ * @typedef {import("./contracts.js").Names} Names
  */
 
 /**
@@ -34,28 +38,33 @@ function roundedEther(wei) {
   return `${units(wei / step, 4)} ETH`;
 }
 
-/** @param {Transaction} tx */
-function action(tx) {
+/**
+ * @param {Transaction} tx
+ * @param {Names} names
+ */
+function action(tx, names) {
   if (!tx.to) return "new contract";
-  return decodeCall(tx.input)?.name ?? (tx.input.length > 2 ? tx.input.slice(0, 10) : "send ETH");
+  return decodeCall(tx.input, names, tx.to)?.name ?? (tx.input.length > 2 ? tx.input.slice(0, 10) : "send ETH");
 }
 
 /**
  * @param {Entry[]} entries
  * @param {number} now
+ * @param {Names} names
  */
-export function transactionTable(entries, now) {
+export function transactionTable(entries, now, names) {
   const titles = ["Hash", "Action", "From", "To", "Value", "Block", "Age"];
   const head = titles.map((title, index) => h("th", { scope: "col", class: index >= 4 && "n" }, title));
   const rows = entries.map(({ tx, receipt, at }) => h("tr", {},
     h("td", {}, link("tx", tx.hash, short(tx.hash))),
-    h("td", {}, receipt?.status === "0x0" && h("strong", { class: "failed" }, "failed "), action(tx)),
+    h("td", {}, receipt?.status === "0x0" && h("strong", { class: "failed" }, "failed "), action(tx, names)),
     h("td", {}, link("account", tx.from, short(tx.from))),
-    h("td", {}, tx.to ? link("account", tx.to, short(tx.to)) : "–"),
+    h("td", {}, tx.to ? contractLink(tx.to, names) : "–"),
     h("td", { class: "n", title: ether(BigInt(tx.value)) }, roundedEther(BigInt(tx.value))),
     h("td", { class: "n" }, link("block", Number(tx.blockNumber), number(Number(tx.blockNumber)))),
     h("td", { class: "n quiet", title: at && new Date(at).toLocaleString() }, at ? age(now - at) : "–")));
-  const table = h("table", { class: "transactions" }, h("thead", {}, h("tr", {}, head)), h("tbody", {}, rows));
+  const hasNames = entries.some(({ tx }) => tx.to && names.contracts[tx.to]);
+  const table = h("table", { class: hasNames ? "transactions named" : "transactions" }, h("thead", {}, h("tr", {}, head)), h("tbody", {}, rows));
   return h("div", { class: "transaction-list" }, table);
 }
 
@@ -63,6 +72,8 @@ export function transactionTable(entries, now) {
 export class LatestTransactions {
   /** @type {Map<string, Entry>} */
   #known = new Map();
+  #names = NO_NAMES;
+  #namedAt = -Infinity;
   #updatedAt = -Infinity;
   #isFetching = false;
 
@@ -76,11 +87,11 @@ export class LatestTransactions {
   }
 
   /**
-   * @param {Block[]} blocks The last blocks with transactions, newest first.
+   * @param {{transactionBlocks: Block[], isSearchingTransactions?: boolean}} frame The last blocks with transactions, newest first.
    * @param {number} now
    * @param {boolean} isUrgent Whether to ignore the interval, after the user has chosen another moment.
    */
-  async update(blocks, now, isUrgent) {
+  async update({ transactionBlocks: blocks, isSearchingTransactions }, now, isUrgent) {
     if (this.#isFetching || (!isUrgent && performance.now() - this.#updatedAt < UPDATE_INTERVAL)) return;
     const places = blocks.flatMap((block) => Array.from({ length: Math.min(block.transactionCount, LATEST_COUNT) }, (_, back) => {
       const index = block.transactionCount - 1 - back;
@@ -89,12 +100,17 @@ export class LatestTransactions {
     this.#isFetching = true;
     const timeout = new Promise((resolve) => setTimeout(resolve, FETCH_TIMEOUT, null));
     const entries = await Promise.all(places.map(({ block, index, key }) => this.#known.get(key) ?? Promise.race([this.#fetch(block, index), timeout])));
+    if (places.some(({ key }) => !this.#known.has(key)) || performance.now() - this.#namedAt > NAMES_MAX_AGE) {
+      this.#names = await Promise.race([loadNames(this.call, entries.flatMap((entry) => (entry ? [entry.tx] : []))), timeout]) ?? NO_NAMES;
+      this.#namedAt = performance.now();
+    }
     this.#isFetching = false;
     this.#updatedAt = performance.now();
     this.#known.clear();
     entries.forEach((entry, at) => entry && this.#known.set(places[at].key, entry));
-    const note = places.length ? "The transactions could not be loaded." : "No transactions yet. Send one to the RPC URL above.";
-    const content = this.#known.size ? transactionTable([...this.#known.values()], now) : h("p", { class: "quiet" }, note);
+    const emptyNote = isSearchingTransactions ? "Searching older blocks…" : "No transactions yet. Send one to the RPC URL above.";
+    const note = places.length ? "The transactions could not be loaded." : emptyNote;
+    const content = this.#known.size ? transactionTable([...this.#known.values()], now, this.#names) : h("p", { class: "quiet" }, note);
     if (content.textContent === this.element.textContent) return;
     // The keyboard's focus stays on its link if that is still listed.
     const focused = this.element.querySelector(":focus")?.getAttribute("href");

@@ -1,14 +1,14 @@
 // The wallet bar of a development chain: adds the chain to a browser wallet, and funds an address.
 
-const FUNDING_ETHER = 100n;
-/** The code with which a test method refuses a missing or wrong key. `anvil_getAutomine` has no other error with it. */
-const KEY_REFUSED = -32000;
+import { ether } from "./dom.js";
+
+const FUNDING_WEI = 100n * 10n ** 18n;
 const METHOD_NOT_FOUND = -32601;
 
 /**
  * @typedef {(method: string, params: unknown[], key?: string) => Promise<unknown>} Send Makes a JSON-RPC call, optionally with the test key.
  * @typedef {{request: (call: {method: string, params?: unknown[]}) => Promise<unknown>}} Provider A wallet (EIP-1193).
- * @typedef {{code?: number, message: string}} RpcError
+ * @typedef {{needsTestKey: boolean, faucetBalance: string | null}} Access A result of `blockraft_access`.
  */
 
 export class WalletBar {
@@ -28,21 +28,21 @@ export class WalletBar {
 
   /** Shows the bar if the node has test methods, and the key's field if they need one. */
   async detect() {
-    const error = await this.#probe();
-    if (error?.code === METHOD_NOT_FOUND) this.form.hidden = true;
-    const needsKey = error?.code === KEY_REFUSED;
-    if (error && !needsKey) return;
-    this.form.hidden = false;
-    Object.assign(this.#field("key"), { hidden: !needsKey, required: needsKey });
+    try {
+      const { needsTestKey, faucetBalance } = await this.#access();
+      this.form.hidden = false;
+      Object.assign(this.#field("key"), { hidden: !needsTestKey, placeholder: faucetBalance ? "Test key (optional)" : "Test key" });
+    } catch (error) {
+      if (/** @type {{code?: number}} */ (error).code === METHOD_NOT_FOUND) this.form.hidden = true;
+    }
   }
 
   /**
-   * Calls a test method that changes nothing, and returns its error.
+   * Returns what a request with this key may do.
    * @param {string} [key]
-   * @returns {Promise<RpcError | null>}
    */
-  #probe(key) {
-    return this.send("anvil_getAutomine", [], key).then(() => null, (error) => error);
+  #access(key) {
+    return /** @type {Promise<Access>} */ (this.send("blockraft_access", [], key));
   }
 
   /** @param {string} name */
@@ -71,14 +71,28 @@ export class WalletBar {
     return `Added chain ${Number(chainId)} to the wallet.`;
   }
 
+  /**
+   * @param {string} address
+   * @param {Access} access
+   */
+  async #useFaucet(address, { faucetBalance }) {
+    if (!faucetBalance) throw new Error("This chain has no faucet. Enter its test key, or ask its operator for ether.");
+    const added = BigInt(/** @type {string} */ (await this.send("blockraft_requestFunds", [address])));
+    const balance = ether(BigInt(faucetBalance));
+    return added ? `The faucet raised the balance of ${address} to ${balance}.` : `${address} already has the faucet's ${balance} or more.`;
+  }
+
   async #fund() {
     const address = this.#field("address").value.trim();
     if (!/^0x[0-9a-fA-F]{40}$/.test(address)) throw new Error("An address is 0x followed by 40 hexadecimal digits.");
-    const wei = `0x${(FUNDING_ETHER * 10n ** 18n).toString(16)}`;
     const key = this.#field("key").value.trim();
-    await this.send("anvil_addBalance", [address, wei], key).catch(async (error) => {
-      throw (await this.#probe(key))?.code === KEY_REFUSED ? new Error("The test key is wrong.") : error;
-    });
-    return `Added ${FUNDING_ETHER} ETH to ${address}.`;
+    // A header cannot hold other characters, and no key has them.
+    const access = /^[\x20-\x7e]*$/.test(key) ? await this.#access(key) : null;
+    if (!access || (access.needsTestKey && key)) throw new Error("The test key is wrong.");
+    if (access.needsTestKey) return this.#useFaucet(address, access);
+    await this.send("anvil_addBalance", [address, `0x${FUNDING_WEI.toString(16)}`], key);
+    // Wallets keep a balance until they see the next block.
+    await this.send("anvil_mine", [], key);
+    return `Added ${ether(FUNDING_WEI)} to ${address}.`;
   }
 }

@@ -121,6 +121,13 @@ pub(crate) struct AnvilArgs {
     /// Print nothing of `console.log`.
     #[arg(long, visible_alias = "no-console-log")]
     pub(crate) disable_console_log: bool,
+    /// Print the calls, events and results of each transaction as a tree.
+    #[arg(long, visible_alias = "enable-trace-printing")]
+    pub(crate) print_traces: bool,
+    /// Directories of compiled contracts, comma separated, such as Foundry's `out` or Hardhat's
+    /// `artifacts`. Calls, events and errors are then shown by name. New builds are noticed.
+    #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
+    pub(crate) artifacts: Vec<PathBuf>,
     /// Print nothing.
     #[arg(short = 'q', long, visible_alias = "quiet")]
     pub(crate) silent: bool,
@@ -247,11 +254,6 @@ const ANVIL_COMPAT_FLAGS: &[AnvilCompatFlag] = &[
         "memory-limit",
         FlagArity::One,
         AnvilFlagSupport::Ignored("only gas limits the memory of a call"),
-    ),
-    compat_flag(
-        "print-traces enable-trace-printing",
-        FlagArity::None,
-        AnvilFlagSupport::Ignored("debug_traceTransaction has them"),
     ),
     compat_flag("no-fork-node-info", FlagArity::None, AnvilFlagSupport::AlwaysOn),
     compat_flag("no-bal", FlagArity::None, AnvilFlagSupport::AlwaysOn),

@@ -2,13 +2,12 @@
 
 use super::{
     AuthRpcArgs, BlockRetention, BlockTimeMs, ExecutionAuditModeArg, FollowArgs, ForkArgs,
-    TestKeyArg, hardfork_parser, node::DistributedExecutionModeArg, parse_block_time,
+    TeamArgs, TestKeyArg, hardfork_parser, node::DistributedExecutionModeArg, parse_block_time,
     parse_ether_as_wei, parse_retention, transactions::tps_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
-use blockraft_primitives::Hardfork;
-use blockraft_primitives::NodeId;
+use blockraft_primitives::{Hardfork, NodeId, limits::TIMESTAMP_SECONDS_MAX};
 use clap::{Args, Subcommand, builder::BoolishValueParser};
 use std::{net::IpAddr, path::PathBuf};
 
@@ -40,6 +39,11 @@ pub(crate) struct DevChainArgs {
     /// Gas of a block; the genesis file's when absent.
     #[arg(long, env = "BLOCKRAFT_GAS_LIMIT", value_parser = clap::value_parser!(u64).range(21_000..))]
     pub(crate) gas_limit: Option<u64>,
+    /// Time of block 0 of a new chain with the built-in genesis: seconds since 1970, or `now`. When
+    /// absent, `now` with `--client-name`, and otherwise 0.
+    #[arg(long, env = "BLOCKRAFT_TIMESTAMP", value_name = "SECONDS|now")]
+    #[arg(value_parser = parse_genesis_time)]
+    pub(crate) timestamp: Option<GenesisTime>,
     /// Data directory, kept across restarts; when absent, a temporary one is made and printed.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: Option<PathBuf>,
@@ -50,6 +54,26 @@ pub(crate) struct DevChainArgs {
     /// default. It also bounds `--history`.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
     pub(crate) blocks: Option<BlockRetention>,
+}
+
+/// The value of `--timestamp`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GenesisTime {
+    /// The time at which the chain is created.
+    Now,
+    /// Seconds since 1970.
+    Seconds(u64),
+}
+
+fn parse_genesis_time(text: &str) -> Result<GenesisTime, String> {
+    if text.eq_ignore_ascii_case("now") {
+        return Ok(GenesisTime::Now);
+    }
+    match text.parse() {
+        Ok(seconds @ ..=TIMESTAMP_SECONDS_MAX) => Ok(GenesisTime::Seconds(seconds)),
+        Ok(_) => Err("this looks like milliseconds: give seconds since 1970".to_owned()),
+        Err(_) => Err("expected seconds since 1970, or `now`".to_owned()),
+    }
 }
 
 /// `blockraft dev`
@@ -80,6 +104,8 @@ pub(crate) struct DevNodeArgs {
     pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
     pub(crate) chain: DevChainArgs,
+    #[command(flatten)]
+    pub(crate) team: TeamArgs,
     #[command(flatten)]
     pub(crate) key: TestKeyArg,
     #[command(flatten)]
@@ -117,6 +143,10 @@ pub(crate) struct DevnetArgs {
     /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
     #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = tps_parser())]
     pub(crate) load: Option<u32>,
+    /// Start a member again when it crashes or is killed, after a delay that grows from 1 to 30
+    /// seconds. One that was stopped cleanly or removed stays down.
+    #[arg(long, env = "BLOCKRAFT_RESTART_MEMBERS", value_parser = BoolishValueParser::new())]
+    pub(crate) restart_members: bool,
     /// Print neither `console.log` nor revert reasons on a terminal.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
@@ -135,6 +165,8 @@ pub(crate) struct DevnetArgs {
     pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
     pub(crate) chain: DevChainArgs,
+    #[command(flatten)]
+    pub(crate) team: TeamArgs,
     /// Stop when standard input ends, so that a parent process leaves no children behind.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,

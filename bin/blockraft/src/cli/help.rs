@@ -12,8 +12,10 @@ const HELP_EXAMPLES: &[&str] = &[
     "anvil -p 8545 --fork-url https://rpc.example.org/KEY",
     "devnet",
     "devnet --datadir net --nodes 5 --load 200",
+    "devnet --datadir net -b 0 --restart-members --artifacts out",
     "devnet -p 9000 --cluster-port 8999",
     "devnet restart 1 --datadir net",
+    "artifacts out --rpc-url http://devnet:8544/KEY",
     "forward node1:8545 node2:8545 node3:8545",
     "node --config node.toml",
     "node --genesis genesis.json --datadir replica --follow https://rpc.example.org",
@@ -42,7 +44,7 @@ const HELP_EXAMPLES: &[&str] = &[
 /// The headings under which `--help` lists the commands. A command that is missing here is shown in
 /// the last group.
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
-    ("Develop", &["dev", "devnet", "anvil", "forward", "load"]),
+    ("Develop", &["dev", "devnet", "anvil", "artifacts", "forward", "load"]),
     ("Inspect", &["status", "top", "tx", "health"]),
     (
         "Run a cluster",
@@ -62,7 +64,7 @@ const FLAG_HEADINGS: [(&str, &[&str]); 4] = [
 ];
 
 /// The flags of `dev` and `devnet` that `-h` shows. `--help` shows all.
-const SHORT_HELP_FLAGS: [&str; 15] = [
+const SHORT_HELP_FLAGS: [&str; 17] = [
     "nodes",
     "host",
     "port",
@@ -76,6 +78,8 @@ const SHORT_HELP_FLAGS: [&str; 15] = [
     "block-time",
     "datadir",
     "test-key",
+    "artifacts",
+    "faucet",
     "fork-url",
     "fork-block-number",
 ];

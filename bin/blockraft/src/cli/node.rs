@@ -1,7 +1,7 @@
 //! Arguments of `blockraft node`.
 
 use super::{
-    AuthRpcArgs, BlockRetention, BlockTimeMs, ClusterMemberArg, FollowArgs, RaftTlsArgs,
+    AuthRpcArgs, BlockRetention, BlockTimeMs, ClusterMemberArg, FollowArgs, RaftTlsArgs, TeamArgs,
     TestKeyArg, UpstreamArgs, parse_block_time, parse_member, parse_retention,
 };
 use crate::system::ports;
@@ -190,6 +190,8 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "BLOCKRAFT_LOG_JSON", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
     #[command(flatten)]
+    pub(crate) team: TeamArgs,
+    #[command(flatten)]
     pub(crate) key: TestKeyArg,
     #[command(flatten)]
     pub(crate) upstream: UpstreamArgs,
@@ -333,6 +335,7 @@ impl NodeArgs {
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             devnet_keys: self.devnet_keys.or(file.devnet_keys),
             log_json: self.log_json.or(file.log_json),
+            team: self.team.merge_with_file(file.team),
             key: TestKeyArg {
                 test_key: self.key.test_key.or(file.key.test_key),
                 admin_key: self.key.admin_key.or(file.key.admin_key),

@@ -31,6 +31,8 @@ const ACTIVITY_QUEUE_LEN_MAX: usize = 1_024;
 #[derive(Default)]
 pub(super) struct DevnetConnection {
     _stream: Option<UnixStream>,
+    /// The devnet's directory; `None` if the node is not a member of a devnet.
+    pub(super) root_dir: Option<PathBuf>,
     /// Sends lines to the devnet's terminal, if it has one.
     pub(super) activity_sender: Option<mpsc::Sender<DevConsoleLine>>,
 }
@@ -73,7 +75,7 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
         }
         _ => None,
     };
-    Ok(DevnetConnection { _stream: stream, activity_sender })
+    Ok(DevnetConnection { _stream: stream, root_dir: Some(root), activity_sender })
 }
 
 /// Returns the command that starts a stopped member of the devnet on `root`.

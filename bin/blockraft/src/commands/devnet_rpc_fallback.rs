@@ -36,6 +36,7 @@ fn replaceable_rpc_url<'a>(
 ) -> Option<&'a mut String> {
     let url = match command {
         CliCommand::Tx(args) => &mut args.rpc,
+        CliCommand::Artifacts(args) => &mut args.rpc,
         CliCommand::Top(args) => &mut args.rpc,
         // A health check must not pass because another node is ready.
         CliCommand::Status(args) if !args.ready => &mut args.rpc,

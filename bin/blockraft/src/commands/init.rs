@@ -2,7 +2,7 @@
 
 use crate::{
     accounts::DevAccount,
-    cli::{DEFAULT_CLUSTER_NAME, DevChainArgs, InitDatadirArgs},
+    cli::{DEFAULT_CLUSTER_NAME, DevChainArgs, GenesisTime, InitDatadirArgs},
     system::{
         datadir::retry_while_locked,
         huge_pages,
@@ -256,6 +256,11 @@ pub(crate) fn development_genesis(
                 genesis.alloc.retain(|_, account| account.code.is_some());
             }
             crate::accounts::fund_accounts(&mut genesis, accounts, args.balance);
+            match args.timestamp {
+                Some(GenesisTime::Now) => genesis.timestamp = blockraft_node::unix_now_seconds(),
+                Some(GenesisTime::Seconds(seconds)) => genesis.timestamp = seconds,
+                None => {}
+            }
             genesis
         }
     };

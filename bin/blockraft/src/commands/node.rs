@@ -3,7 +3,8 @@
 use crate::{
     cli::{BlockRetention, ClusterMemberArg, NodeArgs, config_file},
     commands::{
-        development_member, devnet_member, engine_api, genesis_check_cache, init, js_tracer_host,
+        artifact_store::ArtifactDirectories, development_member, devnet_member, engine_api,
+        genesis_check_cache, init, js_tracer_host,
     },
     system::{
         datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging,
@@ -18,7 +19,7 @@ use blockraft_node::{
     StorageOptions, is_new_or_single_member, is_read_only_chain, offline,
 };
 use blockraft_primitives::{ClusterGenesis, node_number_from_raft_id};
-use blockraft_rpc::ShutdownDrainPolicy;
+use blockraft_rpc::{DevChainRpcOptions, ShutdownDrainPolicy};
 use blockraft_storage::StoreOptions;
 use blockraft_upstream::UpstreamClient;
 use std::{
@@ -49,9 +50,15 @@ pub(crate) fn run(
     start_logging(args.log_json.unwrap_or(false));
     huge_pages::disable_transparent_huge_pages();
     let exit_with_parent = args.exit_with_parent;
+    let artifact_roots = args.team.artifacts.take();
     let mut config = build_node_config(args)?;
+    if artifact_roots.is_some() || devnet.root_dir.is_some() {
+        let roots = artifact_roots.unwrap_or_default();
+        let directories = ArtifactDirectories::open(roots, devnet.root_dir.as_deref());
+        config.rpc.dev_chain.artifacts = Some(Arc::new(directories));
+    }
     config.rpc.activity_log = devnet.activity_sender.take();
-    warn_of_unauthenticated_raft_port(&config);
+    warn_of_unauthenticated_raft_port(&config, devnet.root_dir.is_some());
     let rpc_runtime = build_named_runtime(Builder::new_multi_thread(), "blockraft-rpc")?;
     let runtime = create_runtime()?;
     config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
@@ -64,11 +71,12 @@ pub(crate) fn run(
 }
 
 /// Warns if peers can connect without a certificate. `--members` names only the bootstrap members,
-/// so a single entry there does not make a node standalone.
-fn warn_of_unauthenticated_raft_port(config: &NodeConfig) {
-    let is_standalone =
-        config.raft.members.len() == 1 && config.raft.listen_addr.ip().is_loopback();
-    if is_standalone || config.raft.security.is_tls_required() {
+/// so a single entry there does not make a node standalone. A devnet's members talk only on
+/// loopback.
+fn warn_of_unauthenticated_raft_port(config: &NodeConfig, is_devnet_member: bool) {
+    let has_no_remote_peers = config.raft.listen_addr.ip().is_loopback()
+        && (is_devnet_member || config.raft.members.len() == 1);
+    if has_no_remote_peers || config.raft.security.is_tls_required() {
         return;
     }
     if config.raft.security.is_tls_enabled() {
@@ -341,6 +349,10 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
                 .drain
                 .map_or(ShutdownDrainPolicy::Adaptive, ShutdownDrainPolicy::Fixed),
             activity_log: None,
+            dev_chain: DevChainRpcOptions {
+                faucet_balance: args.team.faucet_balance(),
+                ..DevChainRpcOptions::default()
+            },
             runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {
@@ -352,6 +364,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         },
         block_production: BlockProductionOptions {
             block_time_ms: args.block_time.map(|block_time| block_time.0),
+            empty_block_time_ms: args.team.empty_block_time.map(|time| time.0),
             fee_recipient: args.fee_recipient,
             threads: Some(thread_count::worker_thread_count(args.threads.map(usize::from))),
             execution_distribution: args.distribution.unwrap_or_default().into(),

@@ -1,9 +1,9 @@
-//! `blockraft tx`: the path of one transaction through the cluster, merged from the timelines of
-//! all members.
+//! `blockraft tx`: the result of one transaction, and its path through the cluster, merged from the
+//! timelines of all members.
 
 use crate::{
     cli::transactions::{TxLookupArgs, TxLookupTarget},
-    commands::node::create_runtime,
+    commands::{node::create_runtime, tx_result::TxResultReport},
     system::{
         rpc_client::{RpcEndpoint, explain_request_error, redact_url},
         terminal_output::{self, OutputFormat},
@@ -33,6 +33,8 @@ struct TxLifecycleReport {
     transaction_hash: B256,
     #[serde(flatten)]
     status: TxStatus,
+    #[serde(flatten)]
+    result: TxResultReport,
     gateway_id: Option<NodeId>,
     recovered_by: Option<NodeId>,
     admitted_by: Option<NodeId>,
@@ -84,7 +86,11 @@ async fn fetch_tx_lifecycle(args: &TxLookupArgs) -> anyhow::Result<TxLifecycleRe
                     redact_url(&args.rpc)
                 );
             }
-            return Ok(TxLifecycleReport::new(hash, status, &timelines, member_count));
+            let result = TxResultReport::fetch(&client, hash).await;
+            return Ok(TxLifecycleReport {
+                result,
+                ..TxLifecycleReport::new(hash, status, &timelines, member_count)
+            });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -118,6 +124,7 @@ impl TxLifecycleReport {
         Self {
             transaction_hash: hash,
             status: included.map_or(status, |block_number| TxStatus::Included { block_number }),
+            result: TxResultReport::default(),
             gateway_id: gateway.map(|timeline| timeline.node_id),
             recovered_by: gateway.and_then(|timeline| timeline.recovered_by),
             admitted_by: first(|timeline| timeline.admitted_by),
@@ -139,9 +146,10 @@ impl TxLifecycleReport {
     }
 
     fn format_text(&self) -> String {
+        let result: String = self.result.lines().into_iter().map(|line| line + "\n").collect();
         let state = match self.status {
             TxStatus::Included { block_number } if self.checked_by.is_empty() => format!(
-                "is in block {block_number}\n\
+                "is in block {block_number}\n{result}\
                  Its timeline is no longer available: members keep timelines for the last \
                  {TX_TIMELINE_BLOCK_COUNT_MAX} blocks with transactions, until they restart."
             ),
@@ -151,7 +159,7 @@ impl TxLifecycleReport {
                     self.format_reused_outcomes(),
                 ]);
                 format!(
-                    "{block}\n{}\n{}",
+                    "{block}\n{result}{}\n{}",
                     self.format_admission_line(),
                     self.format_execution_line()
                 )

@@ -8,7 +8,10 @@ mod state_file;
 use crate::{
     accounts::{self, DevAccount},
     cli::{AnvilArgs, BlockRetention, TransactionOrder},
-    commands::node::{create_runtime, create_standalone_runtime},
+    commands::{
+        artifact_store::ArtifactDirectories,
+        node::{create_runtime, create_standalone_runtime},
+    },
     development::{
         datadir::create_temp_datadir,
         fork::{self, ForkedChain},
@@ -29,6 +32,7 @@ use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_launch::LaunchedNode;
 use blockraft_primitives::{DevelopmentCommand, DevelopmentControlChange};
+use blockraft_rpc::DevChainRpcOptions;
 use extra_rpc_listeners::ExtraRpcListenerFuture;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
@@ -95,6 +99,15 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         block_time_ms: genesis.options.block_time_ms,
         genesis,
         accounts,
+        empty_block_time_ms: None,
+        rpc_options: DevChainRpcOptions {
+            artifacts: Some(Arc::new(ArtifactDirectories::open(
+                args.artifacts.clone(),
+                Some(&datadir.0),
+            ))),
+            faucet_balance: None,
+            prints_traces: args.print_traces,
+        },
         history_blocks: BlockRetention::Full.block_count(),
         retained_blocks: None,
         audit: args.audit.unwrap_or_default().into(),

@@ -2,13 +2,16 @@
 
 mod cluster_config;
 mod listen_addresses;
+mod member_restarts;
 mod readiness;
 mod restart;
+mod restart_policy;
 mod supervisor;
 
 use crate::{
     cli::{DevnetArgs, DevnetCommand},
     commands::{
+        artifact_store::ArtifactDirectories,
         devnet_control_socket::is_devnet_running,
         last_run_settings::LastRunSettings,
         load_generator::{LoadGenerator, RoundRobinClient},
@@ -16,7 +19,8 @@ use crate::{
     },
     development::{
         datadir::DevDatadirGuard,
-        startup_banner::{self, BannerNodeEntry, DevnetStartupBanner, StartupBanner},
+        open_chain,
+        startup_banner::{self, BannerAccess, BannerNodeEntry, DevnetStartupBanner, StartupBanner},
     },
     system::{
         datadir::devnet_node_dirs,
@@ -48,13 +52,24 @@ const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a start waits for the nodes of the previous run, which may still be shutting down.
 const PREVIOUS_RUN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     if let Some(DevnetCommand::Restart(args)) = &args.command {
         return restart::run(args);
     }
     let directory = DevDatadirGuard::new(args.chain.datadir.clone(), "devnet")?;
     let runtime = create_runtime()?;
     runtime.block_on(ensure_devnet_stopped(&directory.path))?;
+    // A follower needs the block 0 of its upstream.
+    let defaults_to_now = args.client_name.is_some() && !args.follow.is_enabled();
+    open_chain::resolve_genesis_time(
+        &mut args.chain,
+        args.fork.upstream.has_url(),
+        defaults_to_now,
+    );
+    if let Some(roots) = &args.team.artifacts {
+        // This prints the warning that members write only to their logs.
+        ArtifactDirectories::open(roots.clone(), None);
+    }
     let mut plan = runtime.block_on(DevnetLaunchPlan::new(&args, directory.path.clone()))?;
     let mut reserved = Vec::new();
     for node in &plan.nodes {
@@ -129,6 +144,11 @@ async fn supervise(
     let leader = reconcile_node_count(plan, started)?;
     directory.retain_on_exit();
     let rpc = format!("http://{}", locally_reachable_address(listener.local_addr()?));
+    let access = BannerAccess::new(
+        listener.local_addr()?,
+        plan.test_key.is_some(),
+        plan.team.faucet_balance(),
+    );
     let members =
         plan.nodes.iter().map(|node| locally_reachable_address(node.rpc_addr).to_string());
     // The forwarder has its own task, so that `--load` does not delay new connections.
@@ -140,10 +160,12 @@ async fn supervise(
         accounts: plan.accounts.clone(),
         mnemonic: plan.mnemonic.clone(),
         block_time_ms: plan.block_time_ms.unwrap_or(plan.genesis.options.block_time_ms),
+        empty_block_time_ms: plan.team.empty_block_time.map(|time| time.0),
         nodes: plan.nodes.iter().map(|node| banner_node_entry(node, supervisor)).collect(),
         leader: Some(leader),
         read_only: false,
         fork: plan.fork_summary.clone(),
+        access,
     };
     let banner = DevnetStartupBanner {
         rpc,

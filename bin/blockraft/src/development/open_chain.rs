@@ -6,7 +6,7 @@
 
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT, DEV_MNEMONIC, DevAccount},
-    cli::{DevChainArgs, TestKeyArg},
+    cli::{DevChainArgs, GenesisTime, TestKeyArg},
     commands::{init, last_run_settings::LastRunSettings},
     system::terminal_output,
 };
@@ -70,6 +70,20 @@ pub(super) fn open_or_create_chain(
     let public = accounts::are_public_test_accounts(&accounts).then_some(DEV_MNEMONIC);
     let mnemonic = args.mnemonic.as_deref().or(public).unwrap_or_default().to_owned();
     Ok(OpenedDevChain { genesis, accounts, mnemonic, last_run })
+}
+
+/// Settles `--timestamp`, which applies only to the built-in genesis. `defaults_to_now` is for test
+/// suites that expect anvil, whose block 0 has the time of the start.
+pub(super) fn resolve_genesis_time(args: &mut DevChainArgs, is_fork: bool, defaults_to_now: bool) {
+    if args.genesis.is_some() || is_fork {
+        if args.timestamp.take().is_some() {
+            terminal_output::print_warning(
+                "--timestamp is ignored: a genesis file or a forked block has its own time",
+            );
+        }
+    } else if defaults_to_now {
+        args.timestamp.get_or_insert(GenesisTime::Now);
+    }
 }
 
 /// Prepares a node's data directory. If it holds another chain, the error suggests remedies that
@@ -165,6 +179,7 @@ fn ignored_flag_warnings(
         chain_id,
         balance,
         gas_limit,
+        timestamp,
         genesis: _,
         accounts: _,
         mnemonic: _,
@@ -178,7 +193,13 @@ fn ignored_flag_warnings(
     let funds = first.map(|account| account.balance).unwrap_or_default();
     let ether = |wei| format_ether(wei).trim_end_matches('0').trim_end_matches('.').to_owned();
     let number = |number: u64| number.to_string();
+    // `now` is the time of the first start, so a service can repeat it.
+    let seconds = match timestamp {
+        Some(GenesisTime::Seconds(seconds)) => Some(*seconds),
+        Some(GenesisTime::Now) | None => None,
+    };
     let rows = [
+        ("--timestamp", seconds.map(number), number(stored.header.timestamp), ""),
         ("--chain-id", chain_id.map(number), number(stored.spec.chain_id), ""),
         (
             "--hardfork",

@@ -4,6 +4,7 @@ use crate::{
     accounts::{self, DevAccount},
     cli::{BlockRetention, DevNodeArgs},
     commands::{
+        artifact_store::ArtifactDirectories,
         engine_api, init, js_tracer_host,
         node::{
             create_runtime, create_standalone_runtime, serve_until_stopped, warn_of_shared_chain_id,
@@ -13,7 +14,7 @@ use crate::{
         datadir::DevDatadirGuard,
         fork::PersistentForkSetup,
         open_chain::{self, OpenedDevChain},
-        startup_banner::{self, BannerNodeEntry, EngineApiEndpoint, StartupBanner},
+        startup_banner::{self, BannerAccess, BannerNodeEntry, EngineApiEndpoint, StartupBanner},
         tx_block_printer,
     },
     system::{
@@ -33,7 +34,7 @@ use blockraft_node::{
     LocalTxSubmissionRules, MemberAddresses, PersistentForkOptions, RaftOptions, StorageOptions,
 };
 use blockraft_primitives::ClusterGenesis;
-use blockraft_rpc::{AdminKey, TestMethodApiKey};
+use blockraft_rpc::{AdminKey, DevChainRpcOptions, TestMethodApiKey};
 use blockraft_upstream::ForkBackend;
 use std::{
     io::{self, IsTerminal},
@@ -44,7 +45,7 @@ use std::{
 };
 use tokio::{runtime::Handle, sync::mpsc};
 
-pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let is_terminal = io::stdout().is_terminal();
     if is_terminal && io::stderr().is_terminal() {
         // The startup log would push the banner off the screen.
@@ -68,6 +69,11 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
     let rpc_runtime = create_runtime()?;
     let runtime = create_standalone_runtime()?;
+    open_chain::resolve_genesis_time(
+        &mut args.chain,
+        args.fork.upstream.has_url(),
+        args.client_name.is_some(),
+    );
     let OpenedDevChain { genesis, mut accounts, mnemonic, last_run } =
         open_chain::open_or_create_chain(&datadir, &datadir, &args.chain, &args.key, |accounts| {
             init::development_genesis(&args.chain, accounts, Some(block_time_ms))
@@ -85,6 +91,14 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
     let PersistentForkSetup { genesis, options: fork_options } = chain;
     accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
+    // A chain without test methods takes no uploads, and warns only of artifacts that were named.
+    let has_test_methods = !args.authrpc.is_enabled() && !genesis.options.engine;
+    let mut rpc_options =
+        DevChainRpcOptions { faucet_balance: args.team.faucet_balance(), ..Default::default() };
+    if has_test_methods || args.team.artifacts.is_some() {
+        let roots = args.team.artifacts.take().unwrap_or_default();
+        rpc_options.artifacts = Some(Arc::new(ArtifactDirectories::open(roots, Some(&datadir))));
+    }
     let node = DevNodeConfig {
         engine_api: engine_api::load_engine_api_config(&args.authrpc, &datadir)?,
         datadir,
@@ -92,6 +106,8 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
         genesis,
         accounts,
         block_time_ms,
+        empty_block_time_ms: args.team.empty_block_time.map(|time| time.0),
+        rpc_options,
         history_blocks: history.block_count(),
         retained_blocks: args.chain.blocks.map(BlockRetention::block_count),
         audit: args.audit.unwrap_or_default().into(),
@@ -129,6 +145,7 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
             accounts: node.accounts,
             mnemonic,
             block_time_ms,
+            empty_block_time_ms: node.empty_block_time_ms,
             nodes: vec![BannerNodeEntry {
                 id: 1,
                 rpc: format!("http://{}", locally_reachable_address(running.rpc_addr())),
@@ -140,6 +157,11 @@ pub(crate) fn run(args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<Exi
             leader: Some(1),
             read_only: running.is_read_only(),
             fork: fork_summary,
+            access: BannerAccess::new(
+                running.rpc_addr(),
+                node.test_key.is_some(),
+                node.rpc_options.faucet_balance,
+            ),
         };
         match format {
             OutputFormat::Text if is_terminal => {
@@ -163,6 +185,8 @@ pub(crate) struct DevNodeConfig {
     /// The unlocked accounts, for which the node signs transactions.
     pub(crate) accounts: Vec<DevAccount>,
     pub(crate) block_time_ms: u64,
+    pub(crate) empty_block_time_ms: Option<u64>,
+    pub(crate) rpc_options: DevChainRpcOptions,
     pub(crate) history_blocks: u64,
     pub(crate) retained_blocks: Option<u64>,
     pub(crate) audit: ExecutionAuditMode,
@@ -236,6 +260,7 @@ impl DevNodeConfig {
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
                 activity_log: self.activity_sender.clone(),
+                dev_chain: self.rpc_options.clone(),
                 js_tracer_program: js_tracer_host::script_host_executable(),
                 runtime: blockraft_launch::RpcRuntime::Overflow(self.rpc_runtime.clone()),
                 ..RpcOptions::new(rpc_addr, self.client_version.clone())
@@ -248,6 +273,7 @@ impl DevNodeConfig {
             },
             block_production: BlockProductionOptions {
                 block_time_ms: Some(self.block_time_ms),
+                empty_block_time_ms: self.empty_block_time_ms,
                 // Test suites expect that presigned deployments are accepted and that fees have no
                 // cap.
                 submission_rules: LocalTxSubmissionRules {

@@ -7,6 +7,7 @@ use crate::{
     accounts::{DEV_MNEMONIC, DevAccount, are_public_test_accounts},
     cli::AuthRpcArgs,
     commands::engine_api,
+    system::host_address,
 };
 use alloy_primitives::{U256, utils::format_ether};
 use blockraft_node::{AccountPartitionId, ExecutionDistributionPolicy, PartitionOwnerMap};
@@ -14,6 +15,7 @@ use blockraft_primitives::{ClusterGenesis, NodeId};
 use serde::{Serialize, Serializer};
 use std::{
     fmt::Write as _,
+    net::SocketAddr,
     path::{Path, PathBuf},
 };
 
@@ -28,6 +30,8 @@ pub(crate) struct StartupBanner {
     /// The accounts' mnemonic. It is empty if they come from keys recorded in the data directory.
     pub(crate) mnemonic: String,
     pub(crate) block_time_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) empty_block_time_ms: Option<u64>,
     pub(crate) nodes: Vec<BannerNodeEntry>,
     pub(crate) leader: Option<NodeId>,
     /// Whether the chain was imported and is served read-only.
@@ -35,6 +39,44 @@ pub(crate) struct StartupBanner {
     /// A description of the forked upstream block, if the chain is a fork.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fork: Option<String>,
+    #[serde(flatten)]
+    pub(crate) access: BannerAccess,
+}
+
+/// How other people reach the chain, and what they may do.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BannerAccess {
+    /// The URL for other machines; `None` if the chain listens on loopback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    share_url: Option<String>,
+    has_test_key: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    faucet_balance: Option<U256>,
+}
+
+impl BannerAccess {
+    pub(crate) fn new(
+        listener: SocketAddr,
+        has_test_key: bool,
+        faucet_balance: Option<U256>,
+    ) -> Self {
+        Self { share_url: host_address::remote_url(listener), has_test_key, faucet_balance }
+    }
+
+    fn lines(&self) -> Vec<String> {
+        let key = match (self.has_test_key, &self.share_url) {
+            (true, _) => "in force: test methods and signing need it",
+            (false, Some(_)) => "none: every client may call every method; set --test-key",
+            (false, None) => "none",
+        };
+        let faucet = self.faucet_balance.map(|wei| {
+            format!("; the faucet raises any account to {} ETH", format_ether_grouped(wei))
+        });
+        let share =
+            self.share_url.iter().map(|url| format!("Share       {url}  (for other machines)"));
+        share.chain([format!("Test key    {key}{}", faucet.unwrap_or_default())]).collect()
+    }
 }
 
 /// The banner of a devnet, which also says where transactions are executed.
@@ -188,6 +230,9 @@ fn write_banner(
         }
         writeln!(out)?;
     }
+    for line in banner.access.lines() {
+        writeln!(out, "{line}")?;
+    }
     writeln!(out, "Chain id    {}", banner.chain_id)?;
     writeln!(out, "Hardfork    {}", banner.hardfork)?;
     if let Some(fork) = &banner.fork {
@@ -265,12 +310,15 @@ fn account_lines(accounts: &[DevAccount]) -> Vec<String> {
 fn describe_block_source(banner: &StartupBanner, cluster: Option<&DevnetStartupBanner>) -> String {
     let has_engine = banner.nodes.first().is_some_and(|node| node.engine_api.is_some());
     let follows = cluster.map_or(&[][..], |cluster| &cluster.follows);
+    let empty = banner.empty_block_time_ms.filter(|millis| *millis > banner.block_time_ms);
+    let empty = empty.map(|millis| format!("; an empty one every {} s", millis as f64 / 1000.0));
+    let empty = empty.unwrap_or_default();
     match banner.block_time_ms {
         _ if !follows.is_empty() => format!("those of {}", follows.join(", ")),
         _ if has_engine => "produced by a consensus client through the Engine API".to_owned(),
         _ if banner.read_only => "none: this imported chain is read-only".to_owned(),
-        0 => "as soon as there is a transaction".to_owned(),
-        millis => format!("every {millis} ms"),
+        0 => format!("as soon as there is a transaction{empty}"),
+        millis => format!("every {millis} ms{empty}"),
     }
 }
 
@@ -328,6 +376,8 @@ mod tests {
             leader: None,
             read_only: false,
             fork: None,
+            empty_block_time_ms: None,
+            access: BannerAccess::default(),
         };
         let text = format_banner(&banner);
         let bare = text.replace(&format!(" {}  {}", Address::ZERO, B256::ZERO), "");
@@ -360,6 +410,8 @@ mod tests {
             leader: Some(leader),
             read_only: false,
             fork: None,
+            empty_block_time_ms: None,
+            access: BannerAccess::default(),
         };
         DevnetStartupBanner {
             rpc: String::new(),
@@ -413,6 +465,7 @@ mod tests {
             banner.nodes = (1..=count).map(node).collect();
             banner.accounts = banner.accounts.iter().cycle().take(1_000).cloned().collect();
             banner.fork = Some(String::new());
+            banner.access = BannerAccess::new(([10, 0, 0, 7], 1).into(), true, Some(U256::ONE));
             let text = cluster.compact_text();
             // Of the 30 lines, one reports the start and one holds the cursor.
             assert!(text.lines().count() <= 28, "{text}");

@@ -62,3 +62,8 @@ fn responses_match_anvil_on_local_and_forked_chains() {
 fn nodes_replicate_an_external_chain_and_take_over_its_block_production() {
     run_client_test_steps(&["follow"]);
 }
+
+#[test]
+fn team_shares_a_devnet_and_reads_its_contracts_by_name() {
+    run_client_test_steps(&["team", "decoding", "hardhat"]);
+}

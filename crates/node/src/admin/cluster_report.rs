@@ -3,6 +3,7 @@
 //! The member that receives the request queries the others. Reports are built only on demand, and
 //! callers within a fifth of a second share one.
 
+use super::transaction_blocks::TransactionBlockSearch;
 use crate::{
     blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
     chain::ReplicatedChain,
@@ -42,8 +43,6 @@ const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// How long the process's CPU and memory usage is cached. It is slower to read than the rest of a
 /// report.
 const PROCESS_USAGE_AGE_MAX: Duration = Duration::from_secs(1);
-/// The maximum number of non-empty blocks that a report lists. The live page has as many rows.
-const TRANSACTION_BLOCK_COUNT_MAX: usize = 8;
 
 /// A postcard-encoded request for another member's report or transaction timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +135,7 @@ pub(crate) struct ClusterReportCache {
     blocks: VecDeque<BlockReport>,
     /// The sequence number of the last block that was read, which may have been unwound since.
     last_block_sequence: u64,
+    transaction_blocks: TransactionBlockSearch,
 }
 
 impl ClusterReportCache {
@@ -201,11 +201,7 @@ impl ClusterReporter {
             .into_iter()
             .map(|block| BlockReport { build: builds.remove(&block.hash), ..block });
         cache.add_blocks(new_blocks, |number, hash| self.is_canonical(number, hash));
-        let candidates = self.chain.timelines.transaction_blocks().into_iter();
-        let transaction_blocks = candidates
-            .filter(|block| self.is_canonical(block.number, block.hash))
-            .take(TRANSACTION_BLOCK_COUNT_MAX)
-            .collect();
+        let transaction_blocks = self.find_transaction_blocks(&mut cache.transaction_blocks).await;
 
         let local_status = self.cluster_status();
         let mut responses = nodes.values_mut().map(|(response, _)| response);
@@ -223,11 +219,33 @@ impl ClusterReporter {
             raft_ids: raft.members.iter().map(|member| U64::from(member.id)).collect(),
             blocks: cache.blocks.iter().cloned().collect(),
             transaction_blocks,
+            is_searching_transactions: cache.transaction_blocks.is_searching,
             elections: self.chain.timelines.elections(),
             partition_map,
         });
         cache.created_at = Some(Instant::now());
         cache.report.clone()
+    }
+
+    /// Continues the search for the latest blocks with transactions, and returns those found. After
+    /// a failure, as when a block is pruned meanwhile, the next report starts it again.
+    async fn find_transaction_blocks(
+        &self,
+        search: &mut TransactionBlockSearch,
+    ) -> Vec<BlockReport> {
+        let store = self.chain.store.clone();
+        let previous = std::mem::take(search);
+        match tokio::task::spawn_blocking(move || previous.step(&store)).await {
+            Ok(Ok(next)) => *search = next,
+            _ => search.is_searching = true,
+        }
+
+        // The timelines know when this member applied a block.
+        let recorded = self.chain.timelines.transaction_blocks();
+        let with_timing = |block: &BlockReport| {
+            recorded.iter().find(|it| it.hash == block.hash).unwrap_or(block).clone()
+        };
+        search.blocks.iter().map(with_timing).collect()
     }
 
     /// Collects from every member the times at which a transaction passed each processing stage.

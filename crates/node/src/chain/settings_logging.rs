@@ -56,6 +56,7 @@ impl ReplicatedChain {
                     "added new `config.transitions` entries from the genesis file"
                 );
             }
+            SettingsEntryContent::InstanceId(_) => {}
             SettingsEntryContent::Version(version) => tracing::info!(
                 ?version,
                 "all members support a newer protocol version: cluster version raised"
@@ -84,7 +85,7 @@ impl ReplicatedChain {
         tracing::info!(
             gas_limit = effective.gas_limit,
             block_time_ms = self.block_timing().block_time_ms,
-            empty_block_time_ms = effective.empty_block_time_ms,
+            empty_block_time_ms = self.block_timing().empty_block_time_ms,
             min_priority_fee = effective.min_priority_fee,
             "chain settings in effect for the next block"
         );
@@ -97,6 +98,11 @@ impl ReplicatedChain {
             (self.local_options.block_time_ms, changed.block_time_ms)
         {
             flags.block_time_ms = block_time_ms;
+        }
+        if let (Some(interval_ms), Some(_)) =
+            (self.local_options.empty_block_time_ms, changed.empty_block_time_ms)
+        {
+            flags.empty_block_time_ms = interval_ms;
         }
         if let (Some(fee_recipient), Some(_)) =
             (self.local_options.fee_recipient, changed.fee_recipient)

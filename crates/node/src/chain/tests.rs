@@ -124,8 +124,10 @@ fn open_with_trie_memory_limit(
     memory_bytes_max: usize,
 ) -> (Arc<ReplicatedChain>, Arc<BlockBuilder>) {
     let store = Store::open(path).unwrap();
-    let local =
-        LocalBlockOptions { fee_recipient: Some(Address::repeat_byte(0xfe)), block_time_ms: None };
+    let local = LocalBlockOptions {
+        fee_recipient: Some(Address::repeat_byte(0xfe)),
+        ..LocalBlockOptions::default()
+    };
     let options = BlockBuilderOptions { local, threads: Some(2) };
     super::open_chain(store, options, memory_bytes_max).unwrap()
 }

@@ -321,6 +321,7 @@ impl FollowService {
             foreign: _,
             allowlists: _,
             leaderships: _,
+            instance_id: _,
         } = remote;
         let settings = self.chain.store.settings();
         let record = settings.stored_form();

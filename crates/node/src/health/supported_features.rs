@@ -67,6 +67,9 @@ impl ReleaseCapabilities {
                 ));
             }
             SettingsEntryContent::Source(_) => {}
+            SettingsEntryContent::InstanceId(_) => {
+                needed.extend(required_version_feature(ClusterVersion::V6))
+            }
         }
         Self(needed)
     }

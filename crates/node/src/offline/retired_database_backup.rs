@@ -82,7 +82,7 @@ fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
     if let Some(base) = &base {
         store.set_fork_base(Arc::new(base.clone()));
     }
-    let local = LocalBlockOptions { block_time_ms: None, fee_recipient: None };
+    let local = LocalBlockOptions::default();
     let options = BlockBuilderOptions { local, threads: None };
     let trie_memory_bytes = trie::default_trie_memory_bytes();
     let backlog_limit = PersistBacklogLimit::new(trie_memory_bytes);

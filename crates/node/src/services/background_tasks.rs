@@ -153,6 +153,7 @@ impl NodeTaskHandles {
             chain: chain.clone(),
             peers: peers.clone(),
             clock: fitness.block_clock(),
+            faucet_limit: Arc::default(),
         };
 
         let forwarded_call_handler = Arc::<OnceLock<ForwardedCallHandler>>::default();

@@ -195,13 +195,8 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
         self.service.clock.now().unix_ms
     }
 
-    /// Returns the Raft id of the first member, which is drawn at random for each new log.
     fn chain_instance_id(&self) -> u64 {
-        let status = self.service.peers.raft.status();
-        let status = status.borrow();
-        let ids = status.members.iter().map(|member| member.id);
-        ids.min_by_key(|id| (blockraft_primitives::node_number_from_raft_id(*id), *id))
-            .unwrap_or(status.id)
+        crate::settings::chain_instance_id(&self.chain, &self.service.peers)
     }
 
     fn fork_backend(&self) -> Option<ForkBackend> {

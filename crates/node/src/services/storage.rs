@@ -69,6 +69,7 @@ pub(super) async fn open_storage(
         let block_options = BlockBuilderOptions {
             local: LocalBlockOptions {
                 block_time_ms: config.block_production.block_time_ms,
+                empty_block_time_ms: config.block_production.empty_block_time_ms,
                 fee_recipient: config.block_production.fee_recipient,
             },
             threads: config.block_production.threads,

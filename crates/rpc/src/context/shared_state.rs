@@ -1,7 +1,7 @@
 //! The state that all RPC methods share.
 
 use crate::{
-    config::RpcConfig,
+    config::{DevChainRpcOptions, RpcConfig},
     context::{
         caches::RpcCaches,
         dev_account_keys::DevelopmentWallet,
@@ -55,6 +55,7 @@ pub(crate) struct RpcApi {
     pub(crate) trace_timeout: Option<Duration>,
     /// Sends lines about blocks and transactions to the terminal of a development node.
     pub(crate) activity_sender: Option<mpsc::Sender<DevConsoleLine>>,
+    pub(crate) dev_chain: DevChainRpcOptions,
     /// Cache of the suggested tip, by the hash of the head.
     pub(crate) suggested_tip_cache: Mutex<Option<(B256, u128)>>,
     /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
@@ -114,6 +115,7 @@ impl RpcApi {
             script_host: config.js_tracer_program.clone(),
             trace_timeout: config.trace_timeout,
             activity_sender: config.console_line_sender.clone(),
+            dev_chain: config.dev_chain.clone(),
             suggested_tip_cache: Mutex::new(None),
             upstream_fee_cache: Mutex::default(),
             block_json_cache: Mutex::new(None),

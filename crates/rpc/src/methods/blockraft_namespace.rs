@@ -129,6 +129,7 @@ impl BlockraftApiServer for BlockraftNamespace {
             allowlists: Default::default(),
             foreign: Default::default(),
             leaderships: Default::default(),
+            instance_id: None,
             version,
             ..record
         })

@@ -1,7 +1,9 @@
 //! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains
 //! have them. Parameters and results follow anvil. Where Hardhat's differ, both forms are accepted.
 
+mod contract_names;
 mod erc20_tokens;
+mod faucet;
 mod fork_reset;
 mod node_metadata;
 mod state_dump;
@@ -22,7 +24,7 @@ use crate::{
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
         eth::state::parse_storage_slot,
-        method_metadata::{NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
+        method_metadata::{LOCAL_READ, NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
         params::{FreeFormParam, FreeTextParam, FromParams, IgnoredParam, RpcParam},
         registry::{MethodRegistry, RpcMethodNames, RpcMethodThreadPolicy},
         transaction_args::TransactionArgs,
@@ -57,6 +59,8 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     );
     tenderly::register(module);
     erc20_tokens::register(module);
+    contract_names::register(module);
+    faucet::register(module);
     register_replay_methods(module);
 }
 
@@ -258,13 +262,13 @@ fn register_block_methods(module: &mut MethodRegistry) {
         },
     );
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
-    module.add(RpcMethodThreadPolicy::Inline, names, TEST_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, names, LOCAL_READ, |api, ()| {
         Ok(api.makes_instant_blocks())
     });
     module.add(
         RpcMethodThreadPolicy::Inline,
         ["anvil_getIntervalMining", "hardhat_getIntervalMining"],
-        TEST_READ,
+        LOCAL_READ,
         |api, ()| {
             let block_time_ms = api.development_backend()?.block_timing().block_time_ms;
             Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
@@ -328,7 +332,7 @@ fn register_time_methods(module: &mut MethodRegistry) {
         api.set_dev_control(DevelopmentControlChange::TimestampInterval(None)).await?;
         Ok(had_interval)
     });
-    module.add(RpcMethodThreadPolicy::Read, "anvil_getGenesisTime", TEST_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Read, "anvil_getGenesisTime", LOCAL_READ, |api, ()| {
         Ok(Some(api.store.genesis().header.timestamp))
     });
 }

@@ -57,12 +57,13 @@ macro_rules! files {
     };
 }
 
-static UI_FILES: [UiFile; 12] = files! {
+static UI_FILES: [UiFile; 13] = files! {
     "/" "index.html" "text/html; charset=utf-8",
     "/ui/style.css" "style.css" "text/css; charset=utf-8",
     "/ui/main.js" "main.js" "text/javascript; charset=utf-8",
     "/ui/abi.js" "abi.js" "text/javascript; charset=utf-8",
     "/ui/cluster.js" "cluster.js" "text/javascript; charset=utf-8",
+    "/ui/contracts.js" "contracts.js" "text/javascript; charset=utf-8",
     "/ui/dom.js" "dom.js" "text/javascript; charset=utf-8",
     "/ui/feed.js" "feed.js" "text/javascript; charset=utf-8",
     "/ui/lookup.js" "lookup.js" "text/javascript; charset=utf-8",
@@ -208,41 +209,6 @@ mod tests {
             {
                 assert!(!text.contains(pattern), "{}: {pattern}", file.path);
             }
-        }
-    }
-
-    /// Returns a function signature without the names of its parameters.
-    fn strip_parameter_names(signature: &str) -> String {
-        let mut types = String::new();
-        let mut is_name = false;
-        let mut is_start = true;
-        for c in signature.chars() {
-            match c {
-                '(' | ')' | ',' => {
-                    (is_name, is_start) = (false, c != ')');
-                    types.push(c);
-                }
-                ' ' => is_name = !is_start,
-                _ if is_name => {}
-                _ => {
-                    is_start = false;
-                    types.push(c);
-                }
-            }
-        }
-        types
-    }
-
-    #[test]
-    fn web_ui_selectors_match_their_signatures() {
-        let text = include_str!("../../ui/names.js");
-        let lines = text.lines().filter_map(|line| line.split_once(' '));
-        let known: Vec<_> =
-            lines.filter(|(hash, _)| hash.len() == 8 && hex::decode(hash).is_ok()).collect();
-        assert!(known.len() > 150);
-        for (hash, signature) in known {
-            let types = strip_parameter_names(signature);
-            assert_eq!(hex::encode(&keccak256(&types)[..4]), hash, "{types}");
         }
     }
 }

@@ -20,8 +20,8 @@ async fn gas_price_combines_next_base_fee_and_recent_tips() {
         let params = alloy_eips::eip1559::BaseFeeParams::ethereum();
         node.store.head().next_block_base_fee(params).unwrap()
     };
-    assert_eq!(client.call("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
-    let price = json!(format!("{:#x}", next + 1));
+    assert_eq!(client.call("eth_maxPriorityFeePerGas", json!([])).await, "0xf4240");
+    let price = json!(format!("{:#x}", next + 1_000_000));
     assert_eq!(client.call("eth_gasPrice", json!([])).await, price);
     assert_eq!(client.call("eth_baseFee", json!([])).await, format!("{next:#x}"));
     assert_eq!(client.call("eth_blobBaseFee", json!([])).await, "0x1");
@@ -200,7 +200,7 @@ async fn tip_suggestion_ignores_a_single_outlier() {
         let sender = alice().address();
         let tx = Recovered::new_unchecked(TxEnvelope::from(signed), sender);
         assert_eq!(node.append_block(&[tx.into()]).transactions.len(), 1);
-        assert_eq!(node.client.call("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
+        assert_eq!(node.client.call("eth_maxPriorityFeePerGas", json!([])).await, "0xf4240");
     }
 }
 

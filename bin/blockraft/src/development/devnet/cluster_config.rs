@@ -3,7 +3,7 @@
 use super::listen_addresses;
 use crate::{
     accounts,
-    cli::{AuthRpcArgs, BlockRetention, ClusterMemberArg, DevChainArgs, DevnetArgs},
+    cli::{AuthRpcArgs, BlockRetention, ClusterMemberArg, DevChainArgs, DevnetArgs, TeamArgs},
     commands::{
         certificates::{self, MemberTlsFiles},
         engine_api, init,
@@ -22,6 +22,7 @@ use crate::{
         terminal_output,
     },
 };
+use alloy_primitives::utils::format_ether;
 use anyhow::Context;
 use blockraft_node::ExecutionDistributionPolicy;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
@@ -67,6 +68,8 @@ pub(super) struct DevnetLaunchPlan {
     pub(super) test_key: Option<String>,
     /// The rate of `--load`, in transactions per second.
     pub(super) load_tps: Option<u32>,
+    pub(super) team: TeamArgs,
+    pub(super) restarts_members: bool,
     pub(super) exit_with_parent: bool,
 }
 
@@ -98,6 +101,13 @@ impl DevnetLaunchPlan {
                     && !args.authrpc.is_enabled()),
             "with --follow, the devnet imports all blocks from the upstream and builds none: remove --load, \
              --fork-url and --authrpc.*"
+        );
+        let has_test_methods = !args.follow.is_enabled() && !args.authrpc.is_enabled();
+        anyhow::ensure!(
+            has_test_methods
+                || (args.team.faucet_balance().is_none() && args.team.artifacts.is_none()),
+            "--faucet and --artifacts need test methods, which a devnet with --follow or --authrpc.* \
+             does not have: remove them"
         );
         if args.follow.follow_lag.is_some() && !args.follow.is_enabled() {
             terminal_output::print_warning("--follow-lag is ignored without --follow");
@@ -204,6 +214,8 @@ impl DevnetLaunchPlan {
             env_vars,
             test_key,
             load_tps: args.load,
+            team: args.team.clone(),
+            restarts_members: args.restart_members,
             exit_with_parent: args.exit_with_parent,
         })
     }
@@ -331,6 +343,10 @@ struct NodeConfigFile<'a> {
     rpc_addr: SocketAddr,
     /// The block time in seconds. The data directory may have been created with a different one.
     block_time: Option<f64>,
+    empty_block_time: Option<f64>,
+    artifacts: Option<&'a [PathBuf]>,
+    /// The faucet's amount in ether.
+    faucet: Option<String>,
     history: BlockRetention,
     blocks: Option<BlockRetention>,
     distribution: &'a str,
@@ -373,6 +389,9 @@ fn write_node_config(
         raft_tls_optional: true,
         rpc_addr: node.rpc_addr,
         block_time: plan.block_time_ms.map(|ms| ms as f64 / 1000.0),
+        empty_block_time: plan.team.empty_block_time.map(|time| time.0 as f64 / 1000.0),
+        artifacts: plan.team.artifacts.as_deref(),
+        faucet: plan.team.faucet_balance().map(format_ether),
         history: plan.state_retention,
         blocks: plan.block_retention,
         distribution: plan.distribution.name(),

@@ -4,7 +4,10 @@
 //! user's shell, and the devnet tracks it through
 //! [its socket](crate::commands::devnet_control_socket).
 
-use super::cluster_config::{DevnetLaunchPlan, DevnetNodePlan, node_config_path};
+use super::{
+    cluster_config::{DevnetLaunchPlan, DevnetNodePlan, node_config_path},
+    member_restarts::MemberRestarts,
+};
 use crate::{
     commands::{
         devnet_control_socket::{
@@ -29,7 +32,7 @@ use std::{
     fs, io,
     os::unix::fs::PermissionsExt,
     path::Path,
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -67,6 +70,8 @@ pub(super) struct DevnetSupervisor<'a> {
     processes: Vec<MemberProcess>,
     /// A task for each open connection to the socket.
     connections: JoinSet<()>,
+    /// `None` without `--restart-members`.
+    restarts: Option<MemberRestarts>,
     prints_activity: bool,
     /// The printer of the members' output lines. It is set after the banner, and earlier lines are
     /// dropped.
@@ -77,6 +82,7 @@ struct MemberProcess {
     id: NodeId,
     pid: u32,
     handle: MemberProcessHandle,
+    started_at: Instant,
     /// Whether the process's start has been reported to the user.
     is_announced: bool,
 }
@@ -85,6 +91,14 @@ enum MemberProcessHandle {
     Child(Child),
     /// The task that reads the process's connection, and ends when that is closed.
     Connection(AbortHandle),
+}
+
+/// The end of a member's process.
+struct MemberExit {
+    description: String,
+    /// `None` if the user started the process.
+    status: Option<ExitStatus>,
+    uptime: Duration,
 }
 
 impl MemberProcess {
@@ -97,6 +111,14 @@ impl MemberProcess {
             MemberProcessHandle::Connection(task) => {
                 task.is_finished().then(|| format!("pid {} has exited", self.pid))
             }
+        }
+    }
+
+    /// Returns the status of a child that has exited. That of any other process is unknown.
+    fn exit_status(&mut self) -> Option<ExitStatus> {
+        match &mut self.handle {
+            MemberProcessHandle::Child(child) => child.try_wait().ok()?,
+            MemberProcessHandle::Connection(_) => None,
         }
     }
 
@@ -131,6 +153,7 @@ impl<'a> DevnetSupervisor<'a> {
             listener: listener.ok(),
             processes: Vec::new(),
             connections: JoinSet::new(),
+            restarts: plan.restarts_members.then(MemberRestarts::default),
             prints_activity,
             terminal_printer: Arc::default(),
         }
@@ -138,13 +161,8 @@ impl<'a> DevnetSupervisor<'a> {
 
     /// Starts a process for each node.
     pub(super) fn spawn_all(&mut self) -> anyhow::Result<()> {
-        for node in &self.plan.nodes {
-            let child = spawn_node(node, self.plan)?;
-            let pid = child.id().unwrap_or_default();
-            let handle = MemberProcessHandle::Child(child);
-            self.processes.push(MemberProcess { id: node.id, pid, handle, is_announced: true });
-        }
-        Ok(())
+        let plan = self.plan;
+        plan.nodes.iter().try_for_each(|node| self.spawn(node, true))
     }
 
     pub(super) fn pid(&self, id: NodeId) -> Option<u32> {
@@ -160,14 +178,16 @@ impl<'a> DevnetSupervisor<'a> {
             let lines: Vec<&str> = log.lines().collect();
             let tail = lines[lines.len().saturating_sub(5)..].join("\n  ");
             return anyhow::anyhow!(
-                "node {} exited ({exit}) before the cluster was ready; {}:\n  {tail}",
+                "node {} exited ({}) before the cluster was ready; {}:\n  {tail}",
                 node.id,
+                exit.description,
                 path.display()
             );
         }
     }
 
-    /// Reports each node that stops. Completes when all have stopped and none was started again.
+    /// Reports each node that stops. Completes when all have stopped, and none was or will be
+    /// started again.
     pub(super) async fn watch_until_all_stopped(&mut self) -> anyhow::Error {
         if self.prints_activity
             && let Some(printer) = tx_block_printer::spawn_terminal_printer()
@@ -177,17 +197,15 @@ impl<'a> DevnetSupervisor<'a> {
         let mut alive_at = Instant::now();
         while alive_at.elapsed() < RESTART_GRACE_PERIOD {
             if let Some((node, exit)) = self.step().await {
-                let command = match self.listener {
-                    Some(_) => member_restart_command(&self.plan.root_dir, node.id),
-                    None => self.plan.manual_start_command(node),
-                };
-                let id = node.id;
-                terminal_output::print_progress(&format!(
-                    "node {id} stopped ({exit}); start it again with: {command}"
-                ));
+                self.report_exit(node, &exit);
             }
+            self.restart_due_member().await;
+            let is_restart_pending = self.restarts.as_ref().is_some_and(MemberRestarts::is_pending);
             // A member of an earlier release does not connect to the socket.
-            if !self.processes.is_empty() || is_any_node_listening(self.plan).await {
+            if is_restart_pending
+                || !self.processes.is_empty()
+                || is_any_node_listening(self.plan).await
+            {
                 alive_at = Instant::now();
             }
         }
@@ -219,14 +237,95 @@ impl<'a> DevnetSupervisor<'a> {
         }
     }
 
+    fn spawn(&mut self, node: &DevnetNodePlan, is_announced: bool) -> anyhow::Result<()> {
+        let child = spawn_node(node, self.plan)?;
+        self.processes.push(MemberProcess {
+            id: node.id,
+            pid: child.id().unwrap_or_default(),
+            handle: MemberProcessHandle::Child(child),
+            started_at: Instant::now(),
+            is_announced,
+        });
+        Ok(())
+    }
+
+    /// Reports a member's exit, and schedules its restart if that is wanted.
+    fn report_exit(&mut self, node: &DevnetNodePlan, exit: &MemberExit) {
+        let event = format!("node {} stopped ({})", node.id, exit.description);
+        let is_running_again = self.processes.iter().any(|process| process.id == node.id);
+        match &mut self.restarts {
+            Some(restarts) if !is_running_again => {
+                let restart = match exit.status {
+                    Some(_) => restarts.schedule(node, exit.status, exit.uptime),
+                    // It may have been stopped on purpose.
+                    None => Err("it was started by hand".to_owned()),
+                };
+                self.report_restart(node, &event, restart);
+            }
+            _ => {
+                terminal_output::print_progress(&format!("{event}; {}", self.restart_advice(node)))
+            }
+        }
+    }
+
+    /// Starts a member whose restart is due.
+    async fn restart_due_member(&mut self) {
+        let Some(restarts) = &mut self.restarts else { return };
+        let Some((node, verdict)) = restarts.take_due(self.plan).await else { return };
+        if let Err(reason) = verdict {
+            let id = node.id;
+            return terminal_output::print_progress(&format!(
+                "node {id} is not restarted: {reason}"
+            ));
+        }
+
+        let started = self.plan.recreate_missing_files(node).and_then(|()| self.spawn(node, false));
+        if let Err(error) = started
+            && let Some(restarts) = &mut self.restarts
+        {
+            let restart = restarts.schedule(node, None, Duration::ZERO);
+            self.report_restart(
+                node,
+                &format!("node {} did not start ({error:#})", node.id),
+                restart,
+            );
+        }
+    }
+
+    /// Reports an event with the delay of the member's restart, or the reason why there is none.
+    fn report_restart(
+        &self,
+        node: &DevnetNodePlan,
+        event: &str,
+        restart: Result<Duration, String>,
+    ) {
+        terminal_output::print_progress(&match restart {
+            Ok(delay) => format!("{event}; restarting it in {} s", delay.as_secs()),
+            Err(reason) => {
+                format!("{event} and stays down: {reason}; {}", self.restart_advice(node))
+            }
+        });
+    }
+
+    fn restart_advice(&self, node: &DevnetNodePlan) -> String {
+        let command = match self.listener {
+            Some(_) => member_restart_command(&self.plan.root_dir, node.id),
+            None => self.plan.manual_start_command(node),
+        };
+        format!("start it again with: {command}")
+    }
+
     /// Returns a node that has exited, or else serves the socket for up to one interval.
-    async fn step(&mut self) -> Option<(&'a DevnetNodePlan, String)> {
+    async fn step(&mut self) -> Option<(&'a DevnetNodePlan, MemberExit)> {
         while self.connections.try_join_next().is_some() {}
         let mut processes = self.processes.iter_mut().enumerate();
-        if let Some((index, exit)) =
+        if let Some((index, description)) =
             processes.find_map(|(index, it)| Some((index, it.describe_exit()?)))
         {
-            let id = self.processes.remove(index).id;
+            let mut process = self.processes.remove(index);
+            let id = process.id;
+            let uptime = process.started_at.elapsed();
+            let exit = MemberExit { description, status: process.exit_status(), uptime };
             // A second process for a running member fails on the directory's lock.
             let is_duplicate = self.processes[..index].iter().any(|earlier| earlier.id == id);
             return self.plan.node(id).filter(|_| !is_duplicate).map(|node| (node, exit));
@@ -288,7 +387,11 @@ impl<'a> DevnetSupervisor<'a> {
             self.connections.spawn(relay_activity(connection, self.terminal_printer.clone()));
         if !self.processes.iter().any(|process| process.pid == pid) {
             let handle = MemberProcessHandle::Connection(task);
-            self.processes.push(MemberProcess { id, pid, handle, is_announced: false });
+            let started_at = Instant::now();
+            self.processes.push(MemberProcess { id, pid, handle, started_at, is_announced: false });
+            if let Some(restarts) = &mut self.restarts {
+                restarts.cancel(id);
+            }
         }
         Ok(())
     }
@@ -360,7 +463,7 @@ fn bind_devnet_socket(root: &Path) -> io::Result<UnixListener> {
 fn member_command_line(node: &DevnetNodePlan, plan: &DevnetLaunchPlan) -> MemberCommandLine {
     // These variables are not inherited, because they would override the per-node values in the
     // configuration file. The container image sets the first of them.
-    const PER_NODE_ENV_VARS: [&str; 8] = [
+    const PER_NODE_ENV_VARS: [&str; 11] = [
         "BLOCKRAFT_DATADIR",
         "BLOCKRAFT_GENESIS",
         "BLOCKRAFT_NODE_ID",
@@ -369,6 +472,9 @@ fn member_command_line(node: &DevnetNodePlan, plan: &DevnetLaunchPlan) -> Member
         "BLOCKRAFT_RAFT_ADDR",
         "BLOCKRAFT_AUTHRPC_PORT",
         "BLOCKRAFT_DISTRIBUTION",
+        "BLOCKRAFT_ARTIFACTS",
+        "BLOCKRAFT_FAUCET",
+        "BLOCKRAFT_EMPTY_BLOCK_TIME",
     ];
     let inherited = std::env::vars_os()
         .filter(|(name, _)| !PER_NODE_ENV_VARS.iter().any(|excluded| name == excluded));

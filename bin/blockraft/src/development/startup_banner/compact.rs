@@ -32,10 +32,9 @@ fn chain_section(
     url: &str,
 ) -> Vec<String> {
     let failover = if cluster.is_some() { "; fails over" } else { "" };
-    let mut lines = vec![
-        format!("RPC URL     {url}  (HTTP, WebSocket, live page{failover})"),
-        format!("Chain id    {} ({})", banner.chain_id, banner.hardfork),
-    ];
+    let mut lines = vec![format!("RPC URL     {url}  (HTTP, WebSocket, live page{failover})")];
+    lines.extend(banner.access.lines());
+    lines.push(format!("Chain id    {} ({})", banner.chain_id, banner.hardfork));
     lines.extend(banner.fork.iter().map(|fork| format!("Fork of     {fork}")));
     lines.push(format!("Blocks      {}", describe_block_source(banner, cluster)));
     let Some(first) = banner.nodes.first() else { return lines };

@@ -29,7 +29,8 @@ fn wait_until_ready(process: &mut NodeProcess, port: u16) {
 /// devnet's test key.
 fn test_method_access(port: u16) -> [bool; 2] {
     let node = RpcClient::localhost(port);
-    [&node, &node.with_path(TEST_KEY)].map(|it| it.try_call("anvil_getAutomine", json!([])).is_ok())
+    [&node, &node.with_path(TEST_KEY)]
+        .map(|it| it.try_call("eth_requestAccounts", json!([])).is_ok())
 }
 
 /// Kills a process of node 1, and returns the arguments of the restart command that the devnet

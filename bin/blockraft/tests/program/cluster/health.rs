@@ -113,7 +113,7 @@ async fn member_reports_optional_tls_and_certificate_renewal_without_reconnectin
     let net = Devnet::start(dir.path(), &[]);
     let node = &net.nodes[0];
     let log = std::fs::read_to_string(node.datadir.join("node.log")).unwrap();
-    assert!(log.contains("--raft-tls-optional lets any machine connect"), "{log}");
+    assert!(!log.contains("--raft-tls-optional"), "its Raft port is on loopback: {log}");
     assert_eq!(read_gauge(node, "blockraft_network_tls"), 0.0);
 
     let expiry = || read_gauge(node, "blockraft_network_certificate_expiry_timestamp_seconds");

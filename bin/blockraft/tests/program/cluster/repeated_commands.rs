@@ -112,7 +112,8 @@ const ONLINE_COMMANDS: [&str; 6] = [
 const COMMANDS_TESTED_ELSEWHERE: [&str; 5] = ["dev", "anvil", "devnet", "devnet restart", "node"];
 
 /// Commands that change no data directory and no membership or setting.
-const READ_ONLY_COMMANDS: [&str; 19] = [
+const READ_ONLY_COMMANDS: [&str; 20] = [
+    "artifacts",
     "forward",
     "blocktest",
     "statetest",

@@ -86,9 +86,9 @@ enum FlagEffect {
     Refusal(&'static str),
 }
 
-/// Flags that need no test row. Every run has the first two, JSON output implies `--silent`, and
-/// the others open no directory.
-const EXEMPT_FLAGS: &str = "--datadir --output --silent --help --version";
+/// Flags that need no test row. Every run has the first two, JSON output implies `--silent`,
+/// `--restart-members` acts only after a crash, and the others open no directory.
+const EXEMPT_FLAGS: &str = "--datadir --output --silent --restart-members --help --version";
 
 /// Returns whether the Engine API on 127.0.0.3 accepts a host name.
 async fn engine_accepts_host(port: u16, secret: &Path, host: &str) -> bool {
@@ -153,6 +153,7 @@ async fn no_flag_is_silently_ignored_on_restart() {
             include_str!("../../../../../genesis/dev.json"),
         )
         .unwrap();
+        fs::write(folder.path().join("A.json"), r#"[{"type":"function","name":"f"}]"#).unwrap();
         start(&format!("--datadir plain --chain-id 77 {first}")).url();
         start(&format!("--datadir fork {fork} {first}")).url();
         let row = |flag: &str, effect| (flag.to_owned(), effect);
@@ -227,6 +228,17 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     row("--gas-limit 7000000", Warning),
                     row("--balance 3", Warning),
                     row("--accounts 21", Warning),
+                    row("--timestamp 5", Warning),
+                    row("--faucet 1", ResponseText("blockraft_access", "0xde0b6b3a7640000")),
+                    row("--empty-block-time 9", BannerText(r#""emptyBlockTimeMs":9000"#)),
+                    row(
+                        "--artifacts A.json",
+                        EventualResponseText(
+                            "blockraft_contractNames",
+                            vec![json!([]), json!(["0x26121ff0"])],
+                            "function",
+                        ),
+                    ),
                     row("--host 127.0.0.2", BannerValue),
                     row("--http-vhosts rpc.example.org", RpcHost),
                     row(&format!("--port {port}"), BannerValue),

@@ -68,6 +68,8 @@ pub(super) fn list_templates(method: &str) -> Vec<(String, &'static str)> {
         | "debug_traceBlockByHash"
         | "debug_traceBlockByNumber" => single_template(r#"[HASH,{"tracerConfig":[LIST]}]"#, "{}"),
         "testing_buildBlockV1" => single_template(r#"[HASH,{"withdrawals":[LIST]}]"#, "{}"),
+        "blockraft_contractNames" => single_template("[[LIST],[]]", r#""""#),
+        "blockraft_uploadArtifacts" => single_template("[[LIST]]", "{}"),
         "anvil_reorg" | "hardhat_reorg" => single_template("[1,[LIST]]", "{}"),
         "evm_mine" | "evm_mine_detailed" | "anvil_mine_detailed" => {
             single_template(r#"[{"blocks":[LIST]}]"#, "0")

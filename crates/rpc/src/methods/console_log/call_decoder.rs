@@ -1,12 +1,9 @@
 //! Decodes the `console.log` calls of Hardhat's and Foundry's contracts, which go to an address
 //! without code.
 
-use super::{
-    abi::{format_abi_value, selector_of_signature},
-    sanitize_for_terminal,
-};
+use crate::context::contract_abi::{format_abi_value, sanitize_for_terminal};
 use alloy_dyn_abi::{DynSolType, DynSolValue};
-use alloy_primitives::{Address, Selector, address};
+use alloy_primitives::{Address, Selector, address, keccak256};
 use revm::{
     Inspector,
     context_interface::ContextTr,
@@ -73,6 +70,11 @@ static CONSOLE_LOG_ARGUMENT_TYPES: LazyLock<BTreeMap<Selector, DynSolType>> = La
     }
     logs
 });
+
+/// Returns the selector of a signature: the first four bytes of its hash.
+fn selector_of_signature(signature: &str) -> Selector {
+    Selector::from_slice(&keccak256(signature)[..4])
+}
 
 /// Returns the text of a `console.log` call; `None` for any other input.
 fn decode_console_log(input: &[u8]) -> Option<String> {

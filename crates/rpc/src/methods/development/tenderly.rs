@@ -10,7 +10,7 @@ use crate::{
             call_simulation::{CallSimulation, EthCallParams},
         },
         method_metadata::{
-            RpcMethodCredential, RpcMethodProperties, TEST_COMMAND, TEST_READ, state_read_at_param,
+            LOCAL_READ, RpcMethodCredential, RpcMethodProperties, TEST_COMMAND, state_read_at_param,
         },
         otterscan,
         params::FreeTextParam,
@@ -58,7 +58,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
             Ok(time)
         },
     );
-    module.add(RpcMethodThreadPolicy::Read, "evm_getLatest", TEST_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Read, "evm_getLatest", LOCAL_READ, |api, ()| {
         let head = api.store.head();
         let last = api.store.block(head.number)?.and_then(|block| Some(*block.transactions.last()?.tx_hash()));
         Ok(json!({ "blockNumber": U64::from(head.number), "blockHash": head.hash(), "transactionHash": last }))
@@ -183,8 +183,7 @@ async fn send_marker_transaction(api: &Arc<RpcApi>) -> RpcResult<B256> {
     .await
 }
 
-/// Runs a transaction without sending it. Logs and calls are not decoded, because the node has no
-/// ABIs.
+/// Runs a transaction without sending it. Logs and calls are not decoded.
 fn simulate_transaction(
     api: &RpcApi,
     (request, block, state, header): EthCallParams,

@@ -46,7 +46,7 @@ fn eth_call(
     if api.activity_sender.is_some() && !forked_state_reads::has_guessed_base_value() {
         api.print_console_logs(inspectors.0.into_lines());
         if let Ok(Ok(ExecutionResult::Revert { output, .. })) = &outcome {
-            let text = format_reverted_call("eth_call", &tx, output);
+            let text = format_reverted_call(api, "eth_call", &tx, output);
             api.print_activity([DevConsoleLineKind::RevertedCall.line_with_text(text)]);
         }
     }

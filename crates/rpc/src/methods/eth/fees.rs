@@ -34,8 +34,9 @@ const GAS_ORACLE_BLOCK_COUNT: u64 = 20;
 const GAS_ORACLE_TIPS_PER_BLOCK: usize = 3;
 /// The percentile of the sampled tips that the gas price oracle suggests (geth: 60 %).
 const GAS_ORACLE_PERCENTILE: usize = 60;
-/// The suggested tip in wei when a higher tip would bring no advantage.
-const DEFAULT_TIP_WEI: u128 = 1;
+/// The suggested tip in wei when a higher tip would bring no advantage (geth: 1,000,000). Clients
+/// replace a transaction with a tenth more, rounded down, which must be a rise.
+const DEFAULT_TIP_WEI: u128 = 1_000_000;
 /// Maximum number of blocks in an `eth_feeHistory` request that is cheap enough to run as a short
 /// read.
 const SHORT_FEE_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
@@ -93,14 +94,15 @@ pub(crate) fn register(module: &mut MethodRegistry) {
 
 impl RpcApi {
     /// Returns the suggested priority fee in wei per gas. A cluster orders transactions by age, so
-    /// its minimum tip is enough. Recent tips matter only where a consensus client drives the
+    /// a small tip is enough. Recent tips matter only where a consensus client drives the
     /// chain, because other nodes build blocks there.
     pub(crate) fn suggested_tip(&self) -> RpcResult<u128> {
-        if self.is_gasless() {
+        // Where gas is free, senders may have no ether at all.
+        let tip_min = self.next_block_options().min_priority_fee;
+        if tip_min == 0 && self.next_base_fee().unwrap_or(0) == 0 {
             return Ok(0);
         }
         let head = self.store.head_arc();
-        let tip_min = self.next_block_options().min_priority_fee;
         if self.finality().is_none() {
             return Ok(DEFAULT_TIP_WEI.max(tip_min.into()));
         }
@@ -115,7 +117,7 @@ impl RpcApi {
                 tip
             }
         };
-        Ok(tip.max(tip_min.into()))
+        Ok(tip.max(DEFAULT_TIP_WEI).max(tip_min.into()))
     }
 
     fn tip_from_recent_blocks(&self, head: u64) -> RpcResult<u128> {

@@ -225,7 +225,7 @@ impl GasLimitSearch<'_> {
             && !forked_state_reads::has_guessed_base_value()
         {
             let mut lines = inspectors.0.into_lines();
-            lines.push(format_reverted_call("eth_estimateGas", &self.tx, output));
+            lines.push(format_reverted_call(api, "eth_estimateGas", &self.tx, output));
             api.print_activity(
                 lines.into_iter().map(|text| DevConsoleLineKind::RevertedCall.line_with_text(text)),
             );

@@ -15,11 +15,17 @@ const TEST_KEY: &str = "key-of-the-team";
 /// Methods that need no test key, in addition to those of `rpc-spec/openrpc.json`, which every node
 /// serves.
 const EXTRA_PUBLIC_METHODS: &[&str] = &[
+    "anvil_getAutomine",
     "anvil_getBlobByHash",
     "anvil_getBlobsByTransactionHash",
+    "anvil_getGenesisTime",
+    "anvil_getIntervalMining",
     "anvil_getLastBlockWallTime",
     "anvil_metadata",
     "anvil_nodeInfo",
+    "blockraft_access",
+    "blockraft_contractNames",
+    "blockraft_requestFunds",
     "debug_accountInfoAt",
     "debug_dbGet",
     "debug_freeOSMemory",
@@ -32,6 +38,9 @@ const EXTRA_PUBLIC_METHODS: &[&str] = &[
     "eth_networkId",
     "eth_protocolVersion",
     "eth_sendRawTransactionConditional",
+    "evm_getLatest",
+    "hardhat_getAutomine",
+    "hardhat_getIntervalMining",
     "hardhat_metadata",
     "trace_blockOpcodeGas",
     "trace_transactionOpcodeGas",

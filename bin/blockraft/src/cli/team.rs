@@ -1,0 +1,83 @@
+//! Arguments for a development chain that a team shares: contract artifacts, the faucet and empty
+//! blocks.
+
+use super::{BlockTimeMs, parse_block_time, parse_ether_as_wei};
+use alloy_primitives::U256;
+use clap::Args;
+use std::path::PathBuf;
+
+/// The balance in ether to which `--faucet` without a value raises an account.
+const FAUCET_ETHER_DEFAULT: &str = "100";
+
+/// The flags that `dev`, `devnet` and `node` share.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct TeamArgs {
+    /// Directories of compiled contracts, comma separated, such as Foundry's `out` or Hardhat's
+    /// `artifacts`. A development chain then shows calls, events and errors by name, to every
+    /// client. New builds are noticed.
+    #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
+    pub(crate) artifacts: Option<Vec<PathBuf>>,
+    /// Let clients of a development chain raise an account's balance to this amount without the
+    /// test key; 100 ether if no amount is given.
+    #[arg(
+        long,
+        env = "BLOCKRAFT_FAUCET",
+        value_name = "ETHER",
+        num_args = 0..=1,
+        default_missing_value = FAUCET_ETHER_DEFAULT,
+        value_parser = parse_faucet_balance
+    )]
+    pub(crate) faucet: Option<U256>,
+    /// Seconds between blocks while there are no transactions, unless they are set for the cluster
+    /// (`blockraft settings`); 0 follows the block time.
+    #[arg(long, env = "BLOCKRAFT_EMPTY_BLOCK_TIME", value_name = "SECONDS")]
+    #[arg(value_parser = parse_block_time)]
+    pub(crate) empty_block_time: Option<BlockTimeMs>,
+}
+
+impl TeamArgs {
+    /// Returns the balance in wei to which the faucet raises an account; `None` if it is off.
+    pub(crate) fn faucet_balance(&self) -> Option<U256> {
+        self.faucet.filter(|balance| !balance.is_zero())
+    }
+
+    pub(super) fn merge_with_file(self, file: Self) -> Self {
+        Self {
+            artifacts: self.artifacts.or(file.artifacts),
+            faucet: self.faucet.or(file.faucet),
+            empty_block_time: self.empty_block_time.or(file.empty_block_time),
+        }
+    }
+}
+
+/// Parses an amount of ether, or a switch as variables and configuration files have them.
+fn parse_faucet_balance(text: &str) -> Result<U256, String> {
+    match text.to_lowercase().as_str() {
+        "true" | "yes" | "on" => parse_ether_as_wei(FAUCET_ETHER_DEFAULT),
+        "false" | "no" | "off" => Ok(U256::ZERO),
+        _ if text.starts_with('-') => Err("the amount of ether must not be negative".to_owned()),
+        _ => parse_ether_as_wei(text),
+    }
+}
+
+/// `blockraft artifacts`
+#[derive(Debug, Args)]
+pub(crate) struct ArtifactUploadArgs {
+    /// Directories of compiled contracts, such as Foundry's `out` or Hardhat's `artifacts`.
+    #[arg(value_name = "DIR", required = true)]
+    pub(crate) directories: Vec<PathBuf>,
+    /// RPC address of the chain. It ends in the test key, if there is one. If the default refuses,
+    /// the cluster address at port 8544 is tried.
+    #[arg(
+        long,
+        env = "BLOCKRAFT_RPC",
+        hide_env_values = true,
+        default_value = "http://127.0.0.1:8545"
+    )]
+    #[arg(short, visible_alias = "rpc-url")]
+    pub(crate) rpc: String,
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
+    /// authorities; on loopback, any.
+    #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
+}

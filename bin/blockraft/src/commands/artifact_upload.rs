@@ -1,0 +1,98 @@
+//! `blockraft artifacts`: sends the names and ABIs of a project's contracts to a development chain.
+
+use super::{artifact_store::ArtifactDirectories, node::create_runtime};
+use crate::{
+    cli::ArtifactUploadArgs,
+    system::{
+        rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error, redact_url},
+        terminal_output::{self, OutputFormat},
+    },
+};
+use anyhow::{anyhow, ensure};
+use blockraft_rpc::ContractArtifact;
+use jsonrpsee::{
+    core::{ClientError, client::ClientT},
+    types::error::METHOD_NOT_FOUND_CODE,
+};
+use serde_json::json;
+use std::{process::ExitCode, sync::Arc, time::Duration};
+
+/// The size at which a request is sent. Nodes limit the number of JSON values in a request, which
+/// ABIs reach long before its size limit.
+const REQUEST_TARGET_BYTES: usize = 256 * 1024;
+/// How long a node may take to store one request.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let node = RpcEndpoint::new(&args.rpc, args.cacert.as_deref())?;
+    let artifacts = ArtifactDirectories::open(args.directories, None).into_built_artifacts();
+    ensure!(
+        !artifacts.is_empty(),
+        "no artifacts were found: build the project, and name Foundry's `out` or Hardhat's `artifacts`"
+    );
+
+    let has_new =
+        create_runtime()?.block_on(upload(node, &args.rpc, into_requests(&artifacts)?))?;
+    let count = artifacts.len();
+    let url = redact_url(&args.rpc);
+    let noun = if count == 1 { "contract" } else { "contracts" };
+    match format {
+        OutputFormat::Json => {
+            terminal_output::print_json(&json!({ "contracts": count, "changed": has_new }))
+        }
+        OutputFormat::Text if has_new => terminal_output::print_result(&format!(
+            "sent the names and ABIs of {count} {noun} to {url}; the live page and `blockraft tx` now show them"
+        )),
+        OutputFormat::Text => terminal_output::print_result(&format!(
+            "{url} already has the names and ABIs of {count} {noun}"
+        )),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Divides artifacts among requests.
+fn into_requests(
+    artifacts: &[Arc<ContractArtifact>],
+) -> anyhow::Result<Vec<Vec<ContractArtifact>>> {
+    let mut requests = Vec::new();
+    let mut request = Vec::new();
+    let mut bytes = 0;
+    for part in artifacts.iter().flat_map(|artifact| artifact.to_parts()) {
+        bytes += serde_json::to_vec(&part)?.len();
+        request.push(part);
+        if bytes >= REQUEST_TARGET_BYTES {
+            requests.push(std::mem::take(&mut request));
+            bytes = 0;
+        }
+    }
+    if !request.is_empty() {
+        requests.push(request);
+    }
+    Ok(requests)
+}
+
+/// Sends the requests, and returns whether the chain lacked any of their artifacts.
+async fn upload(
+    mut node: RpcEndpoint,
+    url: &str,
+    requests: Vec<Vec<ContractArtifact>>,
+) -> anyhow::Result<bool> {
+    let detected = tokio::time::timeout(RESPONSE_TIMEOUT, node.detect_tls()).await;
+    detected.map_err(|error| explain_request_error(error, url))?;
+    let client = node.rpc_client(UPLOAD_TIMEOUT)?;
+
+    let mut has_new = false;
+    for request in requests {
+        let response = client.request::<usize, _>("blockraft_uploadArtifacts", (request,)).await;
+        let new_count = response.map_err(|error| match error {
+            ClientError::Call(refusal) if refusal.code() == METHOD_NOT_FOUND_CODE => anyhow!(
+                "{} takes no artifacts: it must be a development chain of release 0.5.0 or later",
+                redact_url(url)
+            ),
+            ClientError::Call(refusal) => anyhow!("the upload was refused: {}", refusal.message()),
+            error => explain_request_error(error, url),
+        })?;
+        has_new |= new_count > 0;
+    }
+    Ok(has_new)
+}

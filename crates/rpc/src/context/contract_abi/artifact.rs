@@ -1,0 +1,141 @@
+//! Reads the JSON artifacts of Foundry, Hardhat and similar tools.
+
+use super::{
+    code_fingerprint::CodeFingerprint,
+    entry::{AbiEntry, AbiParameter},
+};
+use alloy_primitives::hex;
+use blockraft_primitives::limits::ARTIFACT_NAME_LEN_MAX;
+use serde::{Deserialize, Serialize};
+
+/// The maximum number of ABI entries in one part of an artifact, so that any part fits into a
+/// request.
+const PART_ENTRY_COUNT_MAX: usize = 250;
+/// The number of characters of an invalid name that an error quotes.
+const QUOTED_NAME_LEN_MAX: usize = 40;
+/// The length of a library's placeholder in hexadecimal code, such as `__$…$__`.
+const LINK_PLACEHOLDER_LEN: usize = 40;
+
+/// The name, ABI and code hashes of a compiled contract. It holds neither sources nor paths.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ContractArtifact {
+    pub(super) name: String,
+    pub(super) abi: Vec<AbiEntry>,
+    /// `None` for an interface or an abstract contract.
+    pub(super) code: Option<CodeFingerprint>,
+}
+
+/// The reason why an artifact cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ArtifactError {
+    /// The text is not JSON, or a key has a value of another form than in an artifact.
+    #[error("it is not a valid artifact")]
+    Json(#[from] serde_json::Error),
+    /// A name is too long, or has other characters than identifiers and file names do.
+    #[error(
+        "the name {start:?} is not valid: names have at most {ARTIFACT_NAME_LEN_MAX} letters, digits, spaces, `_`, `$` and `-`"
+    )]
+    InvalidName {
+        /// The first characters of the name.
+        start: String,
+    },
+    /// The deployed code is not hexadecimal.
+    #[error("its deployed code is not hexadecimal")]
+    InvalidCode,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ArtifactJson {
+    abi: Option<Vec<AbiEntry>>,
+    contract_name: Option<String>,
+    deployed_bytecode: Option<BytecodeJson>,
+    /// The code as solc's own output has it.
+    evm: Option<Box<Self>>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum BytecodeJson {
+    Hardhat(String),
+    Foundry { object: String },
+}
+
+impl ContractArtifact {
+    /// Parses an artifact, or a bare ABI. Returns `None` for JSON without an ABI, such as build
+    /// information. Foundry names a contract only by its file, which `file_name` is for.
+    pub fn from_json(file_name: &str, text: &str) -> Result<Option<Self>, ArtifactError> {
+        let json: ArtifactJson = if text.trim_start().starts_with('[') {
+            ArtifactJson { abi: serde_json::from_str(text)?, ..ArtifactJson::default() }
+        } else {
+            serde_json::from_str(text)?
+        };
+        let Some(abi) = json.abi else { return Ok(None) };
+
+        // A contract that is built with several compilers is in `Name.0.8.30.json`.
+        let stem = file_name.split('.').next().unwrap_or_default();
+        let name = json.contract_name.unwrap_or_else(|| stem.to_owned());
+        let code = match json.deployed_bytecode.or_else(|| json.evm?.deployed_bytecode) {
+            Some(BytecodeJson::Hardhat(code) | BytecodeJson::Foundry { object: code }) => {
+                decode_unlinked_code(&code)?
+            }
+            None => Vec::new(),
+        };
+        let code = (!code.is_empty()).then(|| CodeFingerprint::new(&code));
+        Self { name, abi, code }.into_validated().map(Some)
+    }
+
+    /// Divides the ABI among artifacts of bounded size, which together name the same as this one.
+    pub fn to_parts(&self) -> Vec<Self> {
+        if self.abi.is_empty() {
+            return vec![self.clone()];
+        }
+        let part = |abi: &[AbiEntry]| Self {
+            name: self.name.clone(),
+            abi: abi.to_vec(),
+            code: self.code.clone(),
+        };
+        self.abi.chunks(PART_ENTRY_COUNT_MAX).map(part).collect()
+    }
+
+    /// Checks all names, and drops the entries that cannot be decoded.
+    pub fn into_validated(mut self) -> Result<Self, ArtifactError> {
+        check_name(&self.name)?;
+        self.abi = self.abi.into_iter().filter_map(AbiEntry::into_decodable).collect();
+        for entry in &self.abi {
+            check_name(&entry.name)?;
+            check_parameter_names(&entry.inputs)?;
+            check_parameter_names(&entry.outputs)?;
+        }
+        Ok(self)
+    }
+}
+
+/// Refuses a name that could pose as an address, an argument or markup.
+fn check_name(name: &str) -> Result<(), ArtifactError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || " _$-".contains(c);
+    if name.len() > ARTIFACT_NAME_LEN_MAX || !name.chars().all(is_allowed) {
+        let start = name.chars().take(QUOTED_NAME_LEN_MAX).collect();
+        return Err(ArtifactError::InvalidName { start });
+    }
+    Ok(())
+}
+
+fn check_parameter_names(parameters: &[AbiParameter]) -> Result<(), ArtifactError> {
+    parameters.iter().try_for_each(|parameter| {
+        check_name(&parameter.name)?;
+        check_parameter_names(&parameter.components)
+    })
+}
+
+/// Decodes hexadecimal code, with zeros for the addresses of libraries that are not linked yet.
+fn decode_unlinked_code(text: &str) -> Result<Vec<u8>, ArtifactError> {
+    let mut digits = text.trim().as_bytes().to_vec();
+    for at in 0..digits.len() {
+        if digits[at] == b'_' {
+            let placeholder = digits.get_mut(at..at + LINK_PLACEHOLDER_LEN);
+            placeholder.ok_or(ArtifactError::InvalidCode)?.fill(b'0');
+        }
+    }
+    hex::decode(digits).map_err(|_| ArtifactError::InvalidCode)
+}
