@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
-# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners suite anvil providers follow.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners team decoding hardhat
+# suite anvil providers follow.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
@@ -18,7 +19,7 @@ binary="${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}"
 shift
 steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners suite anvil providers follow)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team decoding hardhat suite anvil providers follow)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -148,7 +149,48 @@ run_examples() {
             --rpc-url "${RPC_URLS%% *}" --private-key "$PRIVATE_KEY") \
         && (cd forge-script && "${run[@]}" forge script script/Increment.s.sol --broadcast --rpc-url "${RPC_URLS%% *}") \
         && (cd hardhat && "${run[@]}" node "$hardhat" --config offline.config.js test --network blockraft) \
+        && (cd "$work/tests" && "${run[@]}" node price-feed.mjs "$binary" $((port + 9))) \
         && "${run[@]}" "$python" failover.py "$binary" $((port + 3))
+}
+
+# Runs a step that starts its own nodes.
+run_alone() { # name, command..
+    local name="$1" began=$SECONDS
+    shift
+    if (cd "$work/tests/team" && "$@") 9>&-; then
+        echo "clients: $name ok, $((SECONDS - began)) s"
+    else
+        failed+=("$name")
+    fi
+}
+
+# Sets `contracts` to the folders of the npm packages that `blockraft-bench scale` deploys. They share its cache.
+install_contracts() {
+    local package folder staging
+    contracts=()
+    while read -r package; do
+        folder="${XDG_CACHE_HOME:-$HOME/.cache}/blockraft/contracts/$(tr / - <<<"${package#@}")"
+        contracts+=("$folder")
+        [ ! -d "$folder" ] || continue
+        mkdir -p "$(dirname "$folder")"
+        staging="$(mktemp -d "$(dirname "$folder")/.tmpXXXXXX")"
+        # Another run may have installed it meanwhile.
+        (cd "$staging" && tar -xzf "$(npm pack --loglevel=error --ignore-scripts "$package")" && mv -T package "$folder") || true
+        rm -rf "$staging"
+        [ -d "$folder" ] || unavailable "npm pack $package failed"
+    done < <(sed -n 's/^const .*_PACKAGE: &str = "\(.*\)";$/\1/p' "$root/bench/src/workload_generator/realistic_traffic/npm_artifacts.rs")
+}
+
+# Hardhat's sample project, with the parts of its toolbox that the tests use, and the compiler of the npm package solc.
+run_hardhat_sample() {
+    local hardhat="$packages/node_modules/hardhat"
+    cp -r "$hardhat/sample-projects/javascript" "$work/tests/sample"
+    cd "$work/tests/sample" && cp "$work"/examples/hardhat/*.js* . \
+        && sed -i 's|hardhat-toolbox/network-helpers|hardhat-network-helpers|' test/Lock.js \
+        && sed -i '1i require("@nomicfoundation/hardhat-chai-matchers");' hardhat.config.js \
+        && RPC_URLS="http://127.0.0.1:$port" HARDHAT_DISABLE_TELEMETRY=true \
+            timeout 120 node "$hardhat/internal/cli/cli.js" --config offline.config.js test --network blockraft | tee sample.log \
+        && grep -q ' 9 passing' sample.log
 }
 
 if [ "$(basename -- "$binary")" = --packages ]; then
@@ -215,6 +257,25 @@ if wants listeners; then
     launch devnet devnet --port "$port" --block-time 0 --datadir "$work/listeners"
     run_step listeners 0 node listeners.mjs "$binary" "$work/devnet.json" "$python"
     stop "$launched" || failed+=("stopping the devnet")
+fi
+
+if wants team && find_browser && [ -n "${CHROMIUM:-}" ]; then
+    tools=("$packages"/node_modules/@foundry-rs/{cast,forge}-*/bin)
+    run_alone team env PATH="${tools[0]}:${tools[1]}:$PATH" FOUNDRY_OFFLINE=true FOUNDRY_SOLC="$work/tests/solc" \
+        node team.mjs "$binary" "$root/docs/operate/shared-devnet.md" "$work/team" "$port"
+fi
+
+if wants decoding; then
+    install_contracts
+    cp -r "$root/crates/rpc/ui" "$work/ui"
+    echo '{"type": "module"}' >"$work/ui/package.json"
+    run_alone decoding node decoding.mjs "$binary" "$port" "${contracts[@]}"
+fi
+
+if wants hardhat; then
+    launch sample dev --port "$port" --client-name anvil --datadir "$work/sample"
+    run_alone hardhat run_hardhat_sample
+    stop "$launched" || failed+=("stopping dev")
 fi
 
 # A part of web3.py's suite on a chain of its own: its log tests want a fresh one.

@@ -33,6 +33,7 @@ try {
   assert.deepEqual([method, chain.chainId, chain.rpcUrls], ["wallet_addEthereumChain", "0x539", [new URL(KEYED_URL).href]]);
 
   console.log("wallet: funding with a test key");
+  await click("Fund", "This chain has no faucet. Enter its test key");
   await page.getByLabel("Test key").fill("another-key");
   await click("Fund", "The test key is wrong.");
   assert.equal(await balanceAt(KEYED_URL), 0n);
