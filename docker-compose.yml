@@ -3,13 +3,16 @@
 # is stored in the named volumes. docs/operate/containers.md has the variables, backups and recovery.
 #
 # TEST_METHODS=false     a chain without test methods and unlocked accounts
+# FAUCET=ETHER           clients without the test key may raise a balance to this amount
+# EMPTY_BLOCK_TIME=60    seconds between blocks while there are no transactions
 # GENESIS=FILE           another file of genesis/
 #
 # --profile explorer     Otterscan on 127.0.0.1:5100
 # --profile monitoring   Prometheus on 127.0.0.1:9090 with the alert rules, Grafana on 127.0.0.1:3000 with a dashboard
 # --profile load         transfers, token transfers and swaps at a steady rate
 # --profile chaos        kills a member every half minute and starts it again
-# --profile fork         three members behind 127.0.0.1:9544 that fork the chain at FORK_URL; TEST_KEY guards their test methods
+# --profile fork         three members behind 127.0.0.1:9544 that fork the chain at FORK_URL; TEST_KEY guards their test methods,
+#                        and FORK_MNEMONIC replaces their public accounts
 
 # --version names the commit if BLOCKRAFT_COMMIT is set.
 x-build: &build
@@ -32,6 +35,8 @@ x-environment: &environment
   BLOCKRAFT_GENESIS: /genesis/${GENESIS:-devnet-3.json}
   BLOCKRAFT_DEVELOPMENT: "${TEST_METHODS:-true}"
   BLOCKRAFT_TEST_KEY: "${CLUSTER_TEST_KEY:-}"
+  BLOCKRAFT_FAUCET: "${FAUCET:-}"
+  BLOCKRAFT_EMPTY_BLOCK_TIME: "${EMPTY_BLOCK_TIME:-}"
   BLOCKRAFT_DISTRIBUTION: "${DISTRIBUTION:-always}"
   BLOCKRAFT_RPC_ADDR: 0.0.0.0:8545
   BLOCKRAFT_UI: "true"
@@ -148,6 +153,9 @@ services:
       BLOCKRAFT_FORK_BLOCK_NUMBER: ${FORK_BLOCK_NUMBER:-}
       BLOCKRAFT_CHAIN_ID: ${FORK_CHAIN_ID:-}
       BLOCKRAFT_TEST_KEY: ${TEST_KEY:-}
+      BLOCKRAFT_MNEMONIC: ${FORK_MNEMONIC:-}
+      BLOCKRAFT_FAUCET: "${FAUCET:-}"
+      BLOCKRAFT_EMPTY_BLOCK_TIME: "${EMPTY_BLOCK_TIME:-}"
     ports: ["127.0.0.1:9544-9547:8544-8547"]
     volumes: ["fork:/data"]
 
