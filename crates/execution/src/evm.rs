@@ -2,7 +2,6 @@
 
 pub(crate) mod bal_builder;
 pub(crate) mod balance_reads;
-pub(crate) mod batched_ecrecover;
 pub(crate) mod benchmark_baseline;
 pub(crate) mod block_inputs;
 pub(crate) mod call_prologue_skipping;
@@ -17,7 +16,7 @@ pub(crate) mod execution_timeout;
 pub(crate) mod handler;
 pub(crate) mod in_block_state;
 pub(crate) mod instructions;
-pub(crate) mod keccak_ecrecover_precomputation;
+pub(crate) mod keccak_precomputation;
 pub(crate) mod opcode_overrides;
 pub(crate) mod oversized_fee;
 pub(crate) mod pre_post_execution;

@@ -19,7 +19,7 @@ use crate::{
     evm::{
         bal_builder::seal_rlp, block_inputs::BlockExecutionInput, code_cache::CodeCache,
         database::DatabaseError, env::evm_env, error::ExecutionError,
-        keccak_ecrecover_precomputation::PREFETCH_GROUP_LEN,
+        keccak_precomputation::PREFETCH_GROUP_LEN,
     },
     rules::gas::{BlockGasTracker, GasUsed},
 };

@@ -11,7 +11,7 @@ use crate::{
         env::{BlockAttributes, evm_env, next_block_header},
         error::ExecutionError,
         execution_timeout::ExecutionDeadline,
-        keccak_ecrecover_precomputation::TxPrefetcher,
+        keccak_precomputation::TxPrefetcher,
         tx_rejection::TxRejection,
     },
     rules::gas::tx_gas_min,

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::evm::{
     bal_builder::BlockAccessListBuilder, block_inputs::BlockExecutionInput, env::evm_env,
-    error::ExecutionError, keccak_ecrecover_precomputation::TxPrefetcher,
+    error::ExecutionError, keccak_precomputation::TxPrefetcher,
 };
 use alloy_consensus::Header;
 use alloy_eips::eip7685::Requests;

@@ -6,7 +6,7 @@ use super::{
     env::tx_env,
     in_block_state::PendingBlockState,
     instructions::{self, InstrumentedDatabase},
-    keccak_ecrecover_precomputation::learn_mapping_accesses,
+    keccak_precomputation::learn_mapping_accesses,
     recording_database::ReadRecordingDatabase,
 };
 use crate::rules::gas::GasUsed;

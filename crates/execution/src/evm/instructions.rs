@@ -5,7 +5,7 @@ pub(crate) mod keccak_cache;
 mod superinstructions;
 
 use super::{
-    balance_reads::BalanceReadTracker, batched_ecrecover, database::DatabaseError,
+    balance_reads::BalanceReadTracker, database::DatabaseError,
     execution_timeout::TxExecutionTimer, opcode_overrides::new_base_evm,
 };
 use alloy_evm::{EthEvm, EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
@@ -36,15 +36,12 @@ pub(crate) trait InstrumentedDatabase: Database<Error = DatabaseError> + fmt::De
 
 type BlockInstructionContext<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
 
-/// Creates an EVM with this crate's custom instructions (timeouts, balance tracking, hash caching)
-/// and the batched `ecrecover` precompile.
+/// Creates an EVM with this crate's custom instructions (timeouts, balance tracking, hash caching).
 pub(crate) fn new_instrumented_evm<DB: InstrumentedDatabase>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
-    let precompiles = batched_ecrecover::precompiles_with_batched_ecrecover(env.cfg_env.spec);
     let mut evm = new_base_evm(db, env).into_inner();
-    evm.precompiles = precompiles;
     let database = &mut evm.ctx.journaled_state.database;
     let has_timeout = database.timer().has_timeout();
     let records_balances = database.balance_reads().is_some();

@@ -11,7 +11,7 @@ use crate::{
         env::evm_env,
         error::ExecutionError,
         execution_timeout::ExecutionDeadline,
-        keccak_ecrecover_precomputation::{PREFETCH_GROUP_LEN, TxPrefetcher},
+        keccak_precomputation::{PREFETCH_GROUP_LEN, TxPrefetcher},
         system_calls::run_pre_execution_calls,
         tx_executor::{TxExecutor, TxExecutorMode},
     },

@@ -7,7 +7,7 @@ use crate::{
         code_cache::{CodeCache, load_bytecode},
         database::{DatabaseError, ParentBlock, from_account_info},
         in_block_state::PendingBlockState,
-        keccak_ecrecover_precomputation::PREFETCH_GROUP_LEN,
+        keccak_precomputation::PREFETCH_GROUP_LEN,
     },
     rwset::{BalanceDelta, TxWriteSet},
 };

@@ -8,7 +8,7 @@ use crate::{
         execution_timeout::TxExecutionTimer,
         handler::{self, BlockEvm, CalldataGasPrices, EvmTxResult, TipPaymentMode},
         instructions::{InstrumentedDatabase, new_instrumented_evm},
-        keccak_ecrecover_precomputation::TxPrefetcher,
+        keccak_precomputation::TxPrefetcher,
         value_transfer::{VALUE_TRANSFER_GAS, ValueTransferResult, ValueTransferRules},
     },
     rules::gas::GasUsed,

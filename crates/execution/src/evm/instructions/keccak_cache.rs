@@ -3,7 +3,7 @@
 //! Solidity locates a mapping entry by hashing 64 bytes: the key and the mapping's slot number.
 //! Contracts read the same entry several times, and adjacent transactions call the same contracts.
 //! Each thread caches the most recent hashes and some
-//! [predicted](crate::evm::keccak_ecrecover_precomputation) ones, few enough to stay in the L1
+//! [predicted](crate::evm::keccak_precomputation) ones, few enough to stay in the L1
 //! cache. A larger second-level cache serves calls with the same input, which hash the same
 //! hundreds of keys and cannot run in parallel if they write the same slots.
 

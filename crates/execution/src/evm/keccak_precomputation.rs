@@ -1,14 +1,12 @@
-//! Precomputes values that transactions will probably need: the hashes of mapping entries, and the
-//! signers of `ecrecover` inputs in their calldata.
+//! Precomputes the hashes of the mapping entries that transactions will probably need.
 //!
 //! Solidity hashes 64 bytes to locate a mapping entry, which is a large part of a token transfer's
 //! time. Most entries can be predicted from the call: their keys are the sender and the addresses
 //! in the arguments, in the mappings that the same function used last time. Hashing them for
 //! several transactions at once halves the cost. A wrong prediction only costs time.
 
-use super::{
-    batched_ecrecover,
-    instructions::keccak_cache::{MappingSlotPreimage, cache_predicted_hashes, drain_cache_misses},
+use super::instructions::keccak_cache::{
+    MappingSlotPreimage, cache_predicted_hashes, drain_cache_misses,
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256};
@@ -56,8 +54,7 @@ enum MappingKeySource {
     Argument(u8),
 }
 
-/// Predicts the mapping hashes and `ecrecover` inputs of the transactions that a thread runs, in
-/// execution order.
+/// Predicts the mapping hashes of the transactions that a thread runs, in execution order.
 #[derive(Debug)]
 pub(crate) struct TxPrefetcher<'a> {
     transactions: Vec<&'a Transaction>,
@@ -82,15 +79,8 @@ impl<'a> TxPrefetcher<'a> {
     }
 
     /// Puts the predicted storage slot hashes of the transaction at `index` into this thread's
-    /// keccak256 cache. The first transaction of a group also registers the group's `ecrecover`
-    /// inputs.
+    /// keccak256 cache.
     pub(crate) fn prepare(&self, index: usize) {
-        if index.is_multiple_of(PREFETCH_GROUP_LEN) {
-            let rest = &self.transactions[index..];
-            batched_ecrecover::predict_ecrecover_inputs(
-                &rest[..rest.len().min(PREFETCH_GROUP_LEN)],
-            );
-        }
         let hashes =
             self.group_hashes(index).iter().filter(|predicted| predicted.tx_index == index);
         cache_predicted_hashes(hashes.map(|predicted| (&predicted.preimage, predicted.hash)));
