@@ -6,7 +6,7 @@ use super::{
     harness::{blockraft_command, eventually, http_client, reserve_ports, rpc_call},
 };
 use blockraft_rpc::JwtSecret;
-use blockraft_test_support::{NodeProcess, has_loopback_aliases};
+use blockraft_test_support::{NodeProcess, has_loopback_aliases, http_get};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
@@ -80,6 +80,8 @@ enum FlagEffect {
     EngineHost,
     /// The RPC port accepts the value as a host name, and refuses another name.
     RpcHost,
+    /// The metrics do not have this series.
+    MissingMetric(&'static str),
     /// The start succeeds with a warning that names the flag.
     Warning,
     /// The start is refused with this remedy.
@@ -229,6 +231,7 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     row("--balance 3", Warning),
                     row("--accounts 21", Warning),
                     row("--timestamp 5", Warning),
+                    row("--audit off", MissingMetric("blockraft_audit_blocks_total")),
                     row("--faucet 1", ResponseText("blockraft_access", "0xde0b6b3a7640000")),
                     row("--empty-block-time 9", BannerText(r#""emptyBlockTimeMs":9000"#)),
                     row(
@@ -306,6 +309,10 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     UpstreamRequestText(text) => {
                         run.response_text("eth_getBalance", balance_at("latest")).await;
                         sent.lock().contains(text)
+                    }
+                    MissingMetric(series) => {
+                        let (_, page) = http_get(&format!("{}/metrics", run.url())).unwrap();
+                        !page.lines().any(|line| line.starts_with(series))
                     }
                     EngineHost => {
                         let secret = folder.path().join("shared-secret");
