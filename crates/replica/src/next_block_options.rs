@@ -42,14 +42,32 @@ impl LocalBlockOptions {
         if let (None, Some(block_time_ms)) = (set.block_time_ms, self.block_time_ms) {
             options.block_time_ms = block_time_ms;
         }
-        if let (None, Some(interval_ms)) = (set.empty_block_time_ms, self.empty_block_time_ms) {
-            options.empty_block_time_ms = interval_ms;
-        }
         if let (None, Some(fee_recipient)) = (set.fee_recipient, self.fee_recipient) {
             options.fee_recipient = fee_recipient;
         }
-        controls.override_block_options(options)
+        let interval_ms = self.empty_block_time_ms.filter(|_| set.empty_block_time_ms.is_none());
+        apply_controls(options, controls, interval_ms)
     }
+}
+
+/// Applies the overrides of test methods, and a member's interval of empty blocks. That interval
+/// yields only to a client's own block time, and not to methods that turn instant blocks on or
+/// restore the configured block time.
+fn apply_controls(
+    options: ClusterOptions,
+    controls: &DevelopmentControls,
+    empty_block_time_ms: Option<u64>,
+) -> ClusterOptions {
+    let keeps_interval = match controls.block_time_ms {
+        None => true,
+        Some(0) => controls.automine,
+        Some(block_time_ms) => block_time_ms == options.block_time_ms,
+    };
+    let mut options = controls.override_block_options(options);
+    if let Some(interval_ms) = empty_block_time_ms.filter(|_| keeps_interval) {
+        options.empty_block_time_ms = interval_ms;
+    }
+    options
 }
 
 /// The production options (gas limit, fee recipient, timing and fees) of the block that follows the
@@ -178,5 +196,27 @@ pub fn cluster_block_attributes(
         parent_beacon_block_root: has_beacon_root.then_some(B256::ZERO),
         gasless: options.gasless,
         ..BlockAttributes::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interval_of_empty_blocks_yields_only_to_a_clients_own_block_time() {
+        for (block_time_ms, automine, expected) in [
+            (None, true, 60_000),
+            (Some(0), true, 60_000),
+            (Some(250), true, 60_000),
+            (Some(0), false, 0),
+            (Some(1_000), true, 0),
+        ] {
+            let options = ClusterOptions { block_time_ms: 250, ..ClusterOptions::default() };
+            let controls =
+                DevelopmentControls { block_time_ms, automine, ..DevelopmentControls::default() };
+            let options = apply_controls(options, &controls, Some(60_000));
+            assert_eq!(options.empty_block_time_ms, expected, "{block_time_ms:?}");
+        }
     }
 }
