@@ -160,7 +160,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
             access: BannerAccess::new(
                 running.rpc_addr(),
                 node.test_key.is_some(),
-                node.rpc_options.faucet_balance,
+                node.rpc_options.faucet_balance.filter(|_| has_test_methods),
             ),
         };
         match format {
