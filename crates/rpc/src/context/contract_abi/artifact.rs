@@ -4,7 +4,7 @@ use super::{
     code_fingerprint::CodeFingerprint,
     entry::{AbiEntry, AbiParameter},
 };
-use alloy_primitives::hex;
+use alloy_primitives::{Address, hex};
 use blockraft_primitives::limits::ARTIFACT_NAME_LEN_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -31,9 +31,9 @@ pub enum ArtifactError {
     /// The text is not JSON, or a key has a value of another form than in an artifact.
     #[error("it is not a valid artifact")]
     Json(#[from] serde_json::Error),
-    /// A name is too long, or has other characters than identifiers and file names do.
+    /// A name is too long, has an address, or has other characters than identifiers and file names.
     #[error(
-        "the name {start:?} is not valid: names have at most {ARTIFACT_NAME_LEN_MAX} letters, digits, spaces, `_`, `$` and `-`"
+        "the name {start:?} is not valid: names have at most {ARTIFACT_NAME_LEN_MAX} letters, digits, spaces, `_`, `$` and `-`, and no address"
     )]
     InvalidName {
         /// The first characters of the name.
@@ -114,11 +114,16 @@ impl ContractArtifact {
 /// Refuses a name that could pose as an address, an argument or markup.
 fn check_name(name: &str) -> Result<(), ArtifactError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || " _$-".contains(c);
-    if name.len() > ARTIFACT_NAME_LEN_MAX || !name.chars().all(is_allowed) {
+    if name.len() > ARTIFACT_NAME_LEN_MAX || !name.chars().all(is_allowed) || has_address(name) {
         let start = name.chars().take(QUOTED_NAME_LEN_MAX).collect();
         return Err(ArtifactError::InvalidName { start });
     }
     Ok(())
+}
+
+/// Returns whether a word of a name is an address.
+fn has_address(name: &str) -> bool {
+    name.split(' ').any(|word| word.starts_with("0x") && word.parse::<Address>().is_ok())
 }
 
 fn check_parameter_names(parameters: &[AbiParameter]) -> Result<(), ArtifactError> {
