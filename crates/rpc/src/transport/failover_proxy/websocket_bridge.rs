@@ -166,6 +166,19 @@ struct PendingPing {
     last_sequence: Option<u64>,
 }
 
+/// A client that closes its socket abandons the writes that are still running.
+impl Drop for WebSocketBridge {
+    fn drop(&mut self) {
+        let mut running = self.sent.values().chain(self.finishing.values());
+        if running.any(|request| request.attempts.is_write()) {
+            // The leases end first, so that no deadline is extended beyond the hold.
+            self.sent.clear();
+            self.finishing.clear();
+            self.members.stamp_issuer.record_abandoned_write();
+        }
+    }
+}
+
 impl WebSocketBridge {
     /// Relays messages between the client and the members until the client's WebSocket has to be
     /// closed, and returns the frame that closes it.

@@ -233,4 +233,7 @@ async fn calls_without_a_majority_fail_together_and_a_retry_has_an_unknown_outco
     // Two of the other calls try to reach the leader. The rest only wait for the first payment.
     let refused_count = messages.iter().filter(|message| **message == "no leader").count();
     assert!(refused_count >= 7, "{messages:?}");
+    let is_expected =
+        |message: &&str| *message == "no leader" || message.contains("outcome unknown");
+    assert!(messages.iter().all(is_expected), "{messages:?}");
 }
