@@ -53,12 +53,16 @@ pub struct PeerDialPolicy {
     pub only: Option<BTreeSet<String>>,
     /// The addresses from before a relocation, at which the original of a copy may run.
     pub former: BTreeSet<String>,
+    /// The addresses of a `--members` that the cluster has left, where its original may run too.
+    pub stale: BTreeSet<String>,
 }
 
 impl PeerDialPolicy {
     /// Returns whether the member may connect to a Raft address.
     pub fn permits(&self, address: &str) -> bool {
-        !self.former.contains(address) && self.only.as_ref().is_none_or(|it| it.contains(address))
+        !self.former.contains(address)
+            && !self.stale.contains(address)
+            && self.only.as_ref().is_none_or(|it| it.contains(address))
     }
 
     /// Follows the cluster's membership, given the addresses of the newest one, of the applied one,
@@ -69,6 +73,7 @@ impl PeerDialPolicy {
         applied: &BTreeSet<String>,
         persisted: &BTreeSet<String>,
     ) {
+        self.stale.retain(|address| !newest.contains(address));
         match &self.only {
             // This member's directory may be older than the others that were copied.
             Some(listed) if listed.is_disjoint(applied) => self.former.extend(applied.clone()),
@@ -89,6 +94,8 @@ pub struct PeerAddressHistory {
     known: Vec<String>,
     /// The value of [`PeerDialPolicy::former`].
     pub former: BTreeSet<String>,
+    /// The value of `former` before the last relocation, for a member that returns from it.
+    earlier_former: BTreeSet<String>,
 }
 
 impl PeerAddressHistory {
@@ -101,9 +108,24 @@ impl PeerAddressHistory {
     ) -> PeerDialPolicy {
         let listed: BTreeSet<String> = addresses.listed.values().cloned().collect();
         let stored = addresses.stored.iter().map(|(_, address)| address);
-        let is_relocated = self.is_relocated(addresses, is_own_socket);
+        let is_relocated = self.is_relocated(addresses, &is_own_socket);
+        let mut stale = BTreeSet::new();
+        if !is_relocated && self.has_stale_list(addresses) {
+            let known = listed.iter().filter(|address| self.is_known(addresses, address));
+            stale.extend(known.filter(|address| !is_own_socket(address)).cloned());
+        }
+
+        // This member's stored address, if it has left it and the membership has not followed.
+        let mut entries = addresses.stored.iter();
+        let left = entries.find(|it| it.0 == addresses.number && self.former.contains(&it.1));
         if is_relocated {
+            if left.is_none() {
+                self.earlier_former.clone_from(&self.former);
+            }
             self.former.extend(stored.clone().chain(&addresses.logged).cloned());
+        } else if left.is_some_and(|it| listed.contains(&it.1) || is_own_socket(&it.1)) {
+            // The start at other addresses was a mistake.
+            self.former = std::mem::take(&mut self.earlier_former);
         }
         self.former.retain(|address| !listed.contains(address));
 
@@ -115,7 +137,7 @@ impl PeerAddressHistory {
         }
         self.known.drain(..self.known.len().saturating_sub(KNOWN_ADDRESS_COUNT_MAX));
 
-        PeerDialPolicy { only: is_relocated.then_some(listed), former: self.former.clone() }
+        PeerDialPolicy { only: is_relocated.then_some(listed), former: self.former.clone(), stale }
     }
 
     fn is_relocated(
@@ -137,12 +159,20 @@ impl PeerAddressHistory {
         }
 
         // A list of earlier addresses is stale, unless this member is back at its earlier one.
-        let is_known =
-            |address: &String| self.known.contains(address) || addresses.logged.contains(address);
         let own_listed = addresses.listed.get(&addresses.number);
-        let is_stale = addresses.listed_for_others().next().is_some()
-            && addresses.listed_for_others().all(is_known);
-        !is_stale || own_listed.is_some_and(|address| is_known(address) && is_own_socket(address))
+        !self.has_stale_list(addresses)
+            || own_listed.is_some_and(|it| self.is_known(addresses, it) && is_own_socket(it))
+    }
+
+    /// Returns whether `--members` names the other members only at addresses that they have left.
+    fn has_stale_list(&self, addresses: &StartupAddresses) -> bool {
+        addresses.are_disjoint()
+            && addresses.listed_for_others().next().is_some()
+            && addresses.listed_for_others().all(|address| self.is_known(addresses, address))
+    }
+
+    fn is_known(&self, addresses: &StartupAddresses, address: &String) -> bool {
+        self.known.contains(address) || addresses.logged.contains(address)
     }
 }
 
@@ -197,9 +227,25 @@ mod tests {
             for _restart in 0..2 {
                 let policy = start(&mut history, listed, stored, socket);
                 assert_eq!(policy.only.is_some(), is_relocated, "{case}");
-                assert!(set(listed).iter().all(|address| policy.permits(address)), "{case}");
+                let is_stale = !is_relocated && listed.ends_with("a3") && stored.ends_with("b3");
+                for address in set(listed) {
+                    let is_permitted = !is_stale || address == socket;
+                    assert_eq!(policy.permits(&address), is_permitted, "{case}: {address}");
+                }
                 assert!(set(stored).iter().all(|it| policy.permits(it) != is_relocated), "{case}");
             }
+        }
+    }
+
+    #[test]
+    fn member_that_returns_to_its_stored_address_dials_unlisted_members_again() {
+        for (listed, socket) in [("a1 a2 a3", "a1"), ("a1 a2 a3", "n1"), ("", "a1")] {
+            let mut history = PeerAddressHistory::default();
+            for _restart in 0..2 {
+                assert!(!start(&mut history, "b1 b2 b3", "a1 a2 a3 a4", "b1").permits("a4"));
+            }
+            let policy = start(&mut history, listed, "a1 a2 a3 a4", socket);
+            assert_eq!(policy, PeerDialPolicy::default(), "{listed} at {socket}");
         }
     }
 
@@ -213,12 +259,12 @@ mod tests {
         for _ in 0..2 {
             policy.observe_memberships(&relocated, &relocated, &original);
         }
-        assert_eq!(policy, PeerDialPolicy { only: None, former: original });
+        assert_eq!(policy, PeerDialPolicy { former: original, ..PeerDialPolicy::default() });
 
         policy.observe_memberships(&relocated, &relocated, &relocated);
         history.former = policy.former;
         let restarted = start(&mut history, "b1 b2 b3", "b1 b2 b3 a4", "b1");
-        assert_eq!(restarted, PeerDialPolicy { only: None, former: set("a4") });
+        assert_eq!(restarted, PeerDialPolicy { former: set("a4"), ..PeerDialPolicy::default() });
         assert!(start(&mut history, "b1 b2 b3 a4", "b1 b2 b3 a4", "b1").permits("a4"));
     }
 }

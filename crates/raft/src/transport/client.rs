@@ -337,7 +337,10 @@ mod tests {
         assert_eq!(addresses(), ["hint:1"]);
         transport.set_address(2, "known:1");
         assert_eq!(addresses(), ["known:1", "hint:1"]);
-        transport.set_dial_policy(PeerDialPolicy { only: None, former: ["known:1".into()].into() });
+        transport.set_dial_policy(PeerDialPolicy {
+            former: ["known:1".into()].into(),
+            ..PeerDialPolicy::default()
+        });
         assert_eq!(addresses(), ["hint:1"]);
         transport.set_address(2, "hint:1");
         assert_eq!(addresses(), ["hint:1"]);
