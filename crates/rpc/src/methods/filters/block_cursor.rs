@@ -25,6 +25,9 @@ use blockraft_primitives::{
 };
 use std::{collections::VecDeque, mem::take, ops::RangeInclusive};
 
+/// The number of poll responses that can be repeated after a forwarder has given up on them.
+const REPEATABLE_POLL_COUNT_MAX: usize = 16;
+
 /// Tracks which blocks a block or log filter has reported to its client.
 #[derive(Debug, Default)]
 pub(super) struct EthFilterProgress {
@@ -35,6 +38,8 @@ pub(super) struct EthFilterProgress {
     /// The logs that the last poll response reported as removed, which the client may not have
     /// received.
     unconfirmed_removed_logs: Vec<Log>,
+    /// The first blocks of the last poll responses, oldest first.
+    recent_first_blocks: VecDeque<u64>,
     deliveries: PollDeliveryTracker,
     pub(super) newest_polls: NewestFilterPolls,
     next_block: u64,
@@ -155,6 +160,7 @@ impl EthFilterProgress {
         request: Option<ForwardedRequestId>,
         may_be_lost: bool,
     ) -> RpcResult<bool> {
+        let lost_count = request.map_or(0, |it| self.newest_polls.lost_poll_count_before(it));
         let order = request.map_or(FilterPollOrder::Next, |it| self.newest_polls.record(it));
         let status = request
             .map_or(FilterPollDeliveryStatus::Untracked, |it| self.deliveries.classify_poll(it));
@@ -169,6 +175,9 @@ impl EthFilterProgress {
             }
             (_, FilterPollOrder::AfterLostResponse) => {
                 self.deliveries = PollDeliveryTracker::default();
+                // Several abandoned polls may have arrived, and any of them may have had events.
+                let lost = self.recent_first_blocks.iter().rev().take(lost_count);
+                self.unconfirmed_block = lost.copied().fold(self.unconfirmed_block, u64::min);
                 self.repeat_last_response(api)?;
             }
             (FilterPollDeliveryStatus::Untracked, _) if may_be_lost => {
@@ -192,6 +201,11 @@ impl EthFilterProgress {
         if let Some(first_block) = request.and_then(|it| self.deliveries.first_block_of(it)) {
             self.unconfirmed_block = first_block;
         }
+
+        if self.recent_first_blocks.len() == REPEATABLE_POLL_COUNT_MAX {
+            self.recent_first_blocks.pop_front();
+        }
+        self.recent_first_blocks.push_back(self.unconfirmed_block);
     }
 
     fn checkpoint_at(&self, api: &RpcApi, next_block: u64) -> FilterCheckpoint {

@@ -61,7 +61,7 @@ enum FilterPeerMessage {
     /// Requests the receiver's [`MemberProcessId`].
     Ping,
     /// Stores a filter's record on the receiver. Returns the receiver's record if that is newer.
-    Store(FilterRecord),
+    Store(Box<FilterRecord>),
     /// Requests a filter's record, if there is one.
     Find(U128),
     /// Requests a page of filter records.
@@ -157,7 +157,7 @@ impl ReplicatedEthFilters {
             FilterPeerMessage::Ping => to_string(&self.local_process()),
             FilterPeerMessage::Store(record) => {
                 let id = record.id;
-                to_string(&if self.store_record(record) { None } else { self.record(id) })
+                to_string(&if self.store_record(*record) { None } else { self.record(id) })
             }
             FilterPeerMessage::Find(id) => to_string(&self.record(id)),
             FilterPeerMessage::List { from } => {
@@ -357,8 +357,12 @@ impl ReplicatedEthFilters {
         let record =
             FilterRecord { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
         if self.store_record(record.clone()) {
-            self.broadcast(&FilterPeerMessage::Store(record), Some(failed_member), PUBLISH_TIMEOUT)
-                .await;
+            self.broadcast(
+                &FilterPeerMessage::Store(Box::new(record)),
+                Some(failed_member),
+                PUBLISH_TIMEOUT,
+            )
+            .await;
         } else if self.record(id).is_none_or(|newer| newer.owner != owner) {
             self.local.uninstall(id);
         }
@@ -411,7 +415,7 @@ impl ReplicatedEthFilters {
 
     async fn publish_record(&self, record: FilterRecord) {
         self.store_record(record.clone());
-        self.broadcast(&FilterPeerMessage::Store(record), None, PUBLISH_TIMEOUT).await;
+        self.broadcast(&FilterPeerMessage::Store(Box::new(record)), None, PUBLISH_TIMEOUT).await;
     }
 
     /// Sends a filter message to the other members, and stores the filter records that they return

@@ -96,12 +96,16 @@ async fn abandoned_poll_consumes_no_events_and_a_lost_response_is_repeated() {
     assert_eq!(poll(owner, [1, 6, 1, 0]).await, 1);
     assert_eq!(poll(owner, [1, 7, 0, 1]).await, 1, "the forwarder gave up on the last poll");
     assert_eq!(poll(owner, [2, 0, 0, 0]).await, 1, "the forwarder has restarted");
-    assert_eq!(poll(owner, [2, 1, 1, 0]).await, 0);
+    emit_log(&net.nodes[owner].client()).await;
+    assert_eq!(poll(owner, [2, 1, 0, 0]).await, 1);
+    assert_eq!(poll(owner, [2, 2, 0, 0]).await, 0);
+    assert_eq!(poll(owner, [2, 3, 0, 2]).await, 1, "the forwarder gave up on the last two polls");
+    assert_eq!(poll(owner, [2, 4, 1, 2]).await, 0);
 
     net.nodes[owner].kill();
     emit_log(&net.nodes[other].client()).await;
-    assert_eq!(poll(other, [2, 1, 0, 0]).await, 0, "an abandoned attempt at the next owner");
-    assert_eq!(poll(other, [2, 2, 0, 0]).await, 1);
+    assert_eq!(poll(other, [2, 4, 0, 2]).await, 0, "an abandoned attempt at the next owner");
+    assert_eq!(poll(other, [2, 5, 0, 2]).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
