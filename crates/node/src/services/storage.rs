@@ -61,6 +61,13 @@ pub(super) async fn open_storage(
                 "--root-sharing has no effect: the leader always computes the state root; remove the flag"
             );
         }
+        if config.block_production.empty_block_time_ms.is_some()
+            && chain_mode(&config, &store) == BlockSourceMode::ConsensusClient
+        {
+            tracing::warn!(
+                "--empty-block-time has no effect: the consensus client decides when blocks are made; remove the flag"
+            );
+        }
         if config.storage.trie_checkpoint {
             tracing::warn!(
                 "--trie-checkpoint has no effect: the state trie is always kept on disk; remove the flag"

@@ -54,7 +54,8 @@ fn upload(
     let artifacts = artifacts.collect::<Result<_, _>>();
     let artifacts = artifacts.map_err(|error| RpcError::invalid_argument(0, error))?;
     let store = api.dev_chain.artifacts.as_ref();
-    let store =
-        store.ok_or_else(|| RpcError::server("this node has no directory for artifacts"))?;
+    let store = store.ok_or_else(|| {
+        RpcError::server("this node stores no artifacts: start it with --artifacts DIR")
+    })?;
     store.save_upload(artifacts).map_err(RpcError::server)
 }
