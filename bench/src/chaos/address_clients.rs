@@ -10,8 +10,8 @@ use super::{
     feature_selection::{ADDRESS_PAYER_COUNT, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT},
 };
 use crate::{
-    funded_accounts::stress_accounts, genesis::CHAIN_ID, http_client::HttpEndpoint,
-    rpc::JsonRpcClient, workload_generator::sign_contract_call,
+    cluster_harness::CLUSTER_SETTLE_TIMEOUT, funded_accounts::stress_accounts, genesis::CHAIN_ID,
+    http_client::HttpEndpoint, rpc::JsonRpcClient, workload_generator::sign_contract_call,
 };
 use alloy_primitives::{Address, B256, Bytes, U64};
 use alloy_signer_local::PrivateKeySigner;
@@ -70,6 +70,19 @@ impl EventFields {
     }
 }
 
+/// Impersonates an account. The call is repeated, because signing a long load stalls the members'
+/// links just before it.
+async fn impersonate(client: &mut RecordedClient, account: Address) -> anyhow::Result<()> {
+    let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+    loop {
+        let result = client.call::<Value>("anvil_impersonateAccount", vec![json!(account)]).await;
+        if result.is_ok() || Instant::now() >= deadline {
+            return result.map(drop).context("cannot impersonate the payer");
+        }
+        sleep(PAYMENT_INTERVAL).await;
+    }
+}
+
 impl AddressClients {
     /// Starts the clients. On a development chain, equal calls of `eth_sendTransaction` also go to
     /// the address and to two of the `voters` at the same time, as they do behind a balancer.
@@ -99,8 +112,7 @@ impl AddressClients {
         }
         if is_development_chain {
             let sender = senders[ADDRESS_PAYER_COUNT - 1];
-            let impersonation = http.call::<Value>("anvil_impersonateAccount", vec![json!(sender)]);
-            impersonation.await.context("cannot impersonate the payer")?;
+            impersonate(&mut http, sender).await?;
             let direct = voters.iter().rev().take(2).map(|voter| http.over_http(voter.clone()));
             let started_at = Instant::now();
             for client in direct.chain([http.clone(), socket]) {
