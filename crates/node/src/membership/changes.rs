@@ -24,7 +24,7 @@ use blockraft_storage::Store;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// An operator's command to list or change the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +72,9 @@ pub(crate) enum MembershipCommandResponse {
 
 /// How long a membership or settings change may take to be committed.
 pub(crate) const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long adding a member waits for a moved cluster to record its addresses.
+const RELOCATION_WAIT_MAX: Duration = Duration::from_secs(4);
+const RELOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TypedPeerRequest for MembershipCommand {
     const KIND: PeerMessageKind = PeerMessageKind::Membership;
@@ -106,7 +109,7 @@ pub(crate) async fn execute_membership_command(
 ) -> MembershipCommandResponse {
     let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
     match peers
-        .request_from_leader(command, || execute_as_leader(&peers.raft, store, command), deadline)
+        .request_from_leader(command, || execute_as_leader(peers, store, command), deadline)
         .await
     {
         Ok(response) => response,
@@ -119,21 +122,29 @@ pub(crate) async fn execute_membership_command(
 
 /// Responds to a membership command that an operator gave another member.
 pub(crate) async fn respond_to_membership_command(
-    raft: &RaftNode,
+    peers: &PeerClient,
     store: &Store,
     request: &[u8],
 ) -> Result<Bytes, PeerHandlerError> {
     Ok(wire_messages::to_json(
-        &execute_as_leader(raft, store, &wire_messages::from_json(request)?).await,
+        &execute_as_leader(peers, store, &wire_messages::from_json(request)?).await,
     ))
 }
 
 /// Executes a membership command, if this node leads.
 async fn execute_as_leader(
-    raft: &RaftNode,
+    peers: &PeerClient,
     store: &Store,
     command: &MembershipCommand,
 ) -> MembershipCommandResponse {
+    if matches!(command, MembershipCommand::Add { .. }) && !wait_for_relocation(peers).await {
+        return MembershipCommandResponse::Refused(
+            "the cluster has moved and has not recorded its new addresses yet: try again"
+                .to_owned(),
+        );
+    }
+
+    let raft = &peers.raft;
     let status = raft.status().borrow().clone();
     if !status.is_leader() {
         return MembershipCommandResponse::NotLeader;
@@ -159,6 +170,17 @@ async fn execute_as_leader(
             CHANGE_COMMIT_TIMEOUT.as_secs()
         )),
     }
+}
+
+/// Waits until the membership of a moved cluster has its new addresses, and returns whether it has.
+/// The address of a node that is added earlier would count as a former one, and never be dialled.
+async fn wait_for_relocation(peers: &PeerClient) -> bool {
+    let recorded = async {
+        while peers.transport.dial_policy().only.is_some() {
+            sleep(RELOCATION_POLL_INTERVAL).await;
+        }
+    };
+    timeout(RELOCATION_WAIT_MAX, recorded).await.is_ok()
 }
 
 /// Returns whether the membership is already the one that a command requests.

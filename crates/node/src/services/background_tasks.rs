@@ -163,7 +163,7 @@ impl NodeTaskHandles {
                 chain: chain.clone(),
                 builder: builder.clone(),
                 cluster: cluster.clone(),
-                raft: peers.raft.clone(),
+                peers: peers.clone(),
                 producer: producer.clone(),
                 executor,
                 settings: settings.clone(),

@@ -12,7 +12,7 @@ use crate::{
     membership::{changes, discovery_handshake::PeerAddressAnnouncer},
     observe::remote_work_totals::WorkForPeersTotals,
     peers::{
-        MalformedMessageError, PeerMessageKind, TxAdmissionConditions,
+        MalformedMessageError, PeerClient, PeerMessageKind, TxAdmissionConditions,
         request_deadline::{PeerDeadlineMessage, encode_clock_response},
         serve_proposal, serve_read_barrier,
     },
@@ -21,7 +21,7 @@ use crate::{
 };
 use blockraft_api::{ClusterStatus, RequestDeadline};
 use blockraft_primitives::{NodeId, TxAdmissionBatch, node_number_from_raft_id};
-use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass, RaftNode};
+use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass};
 use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 use bytes::Bytes;
@@ -51,7 +51,7 @@ pub(super) struct PeerServices {
     pub(super) chain: Arc<ReplicatedChain>,
     pub(super) builder: Arc<BlockBuilder>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
-    pub(super) raft: RaftNode,
+    pub(super) peers: PeerClient,
     pub(super) producer: BlockProducerHandle,
     pub(super) executor: WorkUnitExecutorHandle,
     pub(super) settings: SettingsService,
@@ -99,7 +99,7 @@ impl PeerServices {
             }
             .boxed(),
             PeerMessageKind::Membership => async move {
-                changes::respond_to_membership_command(&self.raft, &self.chain.store, &payload)
+                changes::respond_to_membership_command(&self.peers, &self.chain.store, &payload)
                     .await
             }
             .boxed(),
@@ -121,7 +121,8 @@ impl PeerServices {
                 async move { self.development.respond(&payload).await }.boxed()
             }
             PeerMessageKind::BaseValues => {
-                async move { fork_base::respond_to_base_values(&self.raft, &payload).await }.boxed()
+                async move { fork_base::respond_to_base_values(&self.peers.raft, &payload).await }
+                    .boxed()
             }
             PeerMessageKind::Upstream => {
                 async move { fork_base::respond_to_relayed_calls(&self.chain, &payload).await }
@@ -163,7 +164,9 @@ impl PeerServices {
             PeerRequest::SubmitTransactions(batch) => {
                 self.serve_submission(peer, batch, false).await
             }
-            PeerRequest::ProposeEntry(entry) => serve_proposal(&self.raft, entry.into()).await,
+            PeerRequest::ProposeEntry(entry) => {
+                serve_proposal(&self.peers.raft, entry.into()).await
+            }
             PeerRequest::ExecuteWorkUnit(unit) => self.executor.execute(unit).await,
             PeerRequest::RecoverSenders(signed) => {
                 WorkForPeersTotals::add(&self.chain.shared_work.recovered_senders, signed.len());
@@ -186,7 +189,7 @@ impl PeerServices {
     /// committed after their deadline.
     async fn serve_barrier(&self) -> PeerResponse {
         let had_overdue = self.chain.pending_writes.has_overdue();
-        match serve_read_barrier(&self.raft).await {
+        match serve_read_barrier(&self.peers.raft).await {
             PeerResponse::ReadIndex { index } if had_overdue => {
                 self.chain.pending_writes.wait_for_overdue().await;
                 let applied = self.chain.store.applied_index().unwrap_or(0);
@@ -215,7 +218,7 @@ impl PeerServices {
         };
         let verdicts = verdicts.await;
         // The follower responds to its client only after it has applied the admission.
-        self.raft.announce_commit(peer);
+        self.peers.raft.announce_commit(peer);
         match verdicts {
             Ok(Ok(verdicts)) => PeerResponse::AdmissionVerdicts(verdicts),
             Ok(Err(refusal)) => PeerResponse::Refused(refusal),
