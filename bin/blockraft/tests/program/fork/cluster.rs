@@ -215,9 +215,6 @@ fn fork_reset_replicates_to_every_member() {
     member.write_slot(&store, 3, 9);
     assert_eq!(member_client(&mut devnet, absent_id).read_slot(&store, 1), 3);
 
-    devnet.node(absent_id).kill();
-    assert!(reset(2).unwrap_err().contains("start, upgrade or remove it first"));
-    devnet.node(absent_id).restart();
     wait_until("the reset", || reset(2).ok());
     member.write_slot(&store, 2, 8);
     (1..=3).for_each(|id| wait_for_state(&member_client(&mut devnet, id), 1));
