@@ -107,6 +107,13 @@ fn blocks_are_found_in_memory_and_on_disk() {
     chain.check_store(&Store::open_with_options(dir.path(), options(u64::MAX)).unwrap(), 0);
 }
 
+#[track_caller]
+fn assert_only_entries_without_blocks_wait(store: &Store) {
+    let PersistBacklog { block_count, key_count, memory_bytes } = store.unpersisted_backlog();
+    assert_eq!((block_count, key_count), (0, 0));
+    assert!(memory_bytes > 0);
+}
+
 #[test]
 fn entries_without_a_block_update_the_applied_position_and_pool() {
     let dir = TempDir::new().unwrap();
@@ -143,7 +150,7 @@ fn entries_without_a_block_update_the_applied_position_and_pool() {
     store.apply(last.clone());
     assert_eq!(store.applied_position(), last.applied_position);
     assert_eq!(store.persisted_position(), AppliedLogPosition::default());
-    assert_eq!(store.unpersisted_backlog(), PersistBacklog::default());
+    assert_only_entries_without_blocks_wait(&store);
     let persisted = PersistReport {
         applied_position: last.applied_position.clone(),
         block_count: 0,
@@ -179,7 +186,7 @@ fn persisting_blocks_advances_the_durable_applied_index_only_up_to_the_last_bloc
         (persisted.applied_position, persisted.block_count),
         (blocks[1].applied_position.clone(), 2)
     );
-    assert_eq!(store.unpersisted_backlog(), PersistBacklog::default());
+    assert_only_entries_without_blocks_wait(&store);
     assert_eq!(store.applied_position(), behind.applied_position);
     assert_eq!(store.pool_records().unwrap(), *pools.last().unwrap());
     assert_eq!(
