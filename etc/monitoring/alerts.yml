@@ -134,7 +134,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} found a committed block that differs from serial execution."
-          action: Save the result of `blockraft_evidence` before a restart. docs/operate/failures.md
+          action: Save its evidence before a restart. docs/operate/failures.md
 
       - alert: BlockraftLeaderChanges
         expr: max by (job) (increase(blockraft_raft_leader_changes_seen_total[15m])) > 5

@@ -195,4 +195,4 @@ tests:
           - exp_labels: { job: blockraft, instance: "node1:8545", severity: critical }
             exp_annotations:
               summary: "node1:8545 found a committed block that differs from serial execution."
-              action: Save the result of `blockraft_evidence` before a restart. docs/operate/failures.md
+              action: Save its evidence before a restart. docs/operate/failures.md
