@@ -234,7 +234,7 @@ export function reason(output, error, names, address) {
   return `${known.name}(${list(known.fields)})`;
 }
 
-/** Returns `{ name, fields }` of an event, or null. Of an indexed string, array or tuple, the log has only the hash. */
+/** Returns `{ name, fields }` of an event, or null. An indexed string, array or tuple appears only as its hash. */
 export const decodeLog = ({ address, topics, data }, names) => decode("event", topics[0], names, address, ({ inputs }) => {
   expect(inputs.filter((input) => input.indexed).length === topics.length - 1);
   const indexed = topics.slice(1);

@@ -6,7 +6,7 @@ use jsonrpsee::{core::client::ClientT, http_client::HttpClient};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// What a transaction in a block did. Its texts are safe for a terminal.
+/// The result of an included transaction. Its texts are escaped for a terminal.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct TxResultReport {
     /// `None` if the node has no receipt with a status.

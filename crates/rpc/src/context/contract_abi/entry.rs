@@ -169,7 +169,7 @@ fn value_count(types: &[DynSolType]) -> usize {
     types.iter().map(count).fold(0, usize::saturating_add)
 }
 
-/// Decodes an indexed parameter. Of a string, an array or a tuple, the topic has only the hash.
+/// Decodes an indexed parameter. A string, an array or a tuple appears only as its hash.
 fn decode_topic(parameter: &AbiParameter, topic: &B256) -> Option<DynSolValue> {
     let kind = resolve(std::slice::from_ref(parameter))?.pop()?;
     if kind.is_dynamic() || matches!(kind, DynSolType::FixedArray(..) | DynSolType::Tuple(_)) {
