@@ -42,7 +42,7 @@ fn main() -> ExitCode {
         CliCommand::Anvil(args) => development::anvil::run(*args, cli.output),
         CliCommand::Devnet(args) => development::devnet::run(*args, cli.output),
         CliCommand::Artifacts(args) => commands::artifact_upload::run(args, cli.output),
-        CliCommand::Forward(args) => commands::rpc_proxy::run(args),
+        CliCommand::Forward(args) => commands::forwarder::run(args),
         CliCommand::Node(args) => {
             commands::node::run(*args, development::fork::fork_options_for_stored_genesis)
         }

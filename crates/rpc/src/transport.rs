@@ -3,7 +3,7 @@
 mod allowed_hosts;
 mod client_stream;
 mod engine_auth;
-mod failover_proxy;
+mod forwarder;
 mod http_middleware;
 mod jwt;
 mod listener;
@@ -15,7 +15,7 @@ mod tokio_runtime_selection;
 mod websocket;
 mod websocket_frames;
 
-pub use failover_proxy::run_rpc_forwarder;
+pub use forwarder::run_rpc_forwarder;
 pub use jwt::{JwtSecret, JwtSecretError};
 pub use tls::{CertificateError, CertificateSource, TlsCertificate};
 

@@ -3,7 +3,7 @@
 
 use super::{
     allowed_hosts::{is_allowed_host, is_allowed_origin, is_same_host},
-    failover_proxy::{MEMBERSHIP_HEADER, membership_header},
+    forwarder::{MEMBERSHIP_HEADER, membership_header},
 };
 use crate::{
     config::MetricsSource,

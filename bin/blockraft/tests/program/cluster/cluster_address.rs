@@ -277,7 +277,7 @@ async fn relay_with_lost_response(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rpc_proxy_retries_after_a_lost_response_only_if_the_request_is_idempotent() {
+async fn forwarder_retries_after_a_lost_response_only_if_the_request_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[]);
     let (url, method_to_lose) = start_lossy_forwarder(&net.nodes[0].url).await;

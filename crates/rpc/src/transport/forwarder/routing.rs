@@ -156,7 +156,7 @@ mod tests {
     use super::{ProbedMemberHealth::*, *};
 
     #[test]
-    fn rpc_proxy_switches_to_another_member_only_on_failure() {
+    fn forwarder_switches_to_another_member_only_on_failure() {
         let start = Instant::now();
         let mut routing = ForwarderRouting::new(3, start);
         let [behind, ahead] = [5, 6].map(|block| Unready { block });
