@@ -81,7 +81,7 @@ pub use identifiers::{
 pub use impersonation::{impersonated_sender, impersonated_signature};
 pub use leadership_table::{LeadershipRecord, LeadershipTable};
 pub use log_entry::{
-    BlockLogEntry, DroppedTransaction, InstantMiningLogEntry, LOG_ENTRY_VERSION_MAX,
+    BlockLogEntry, DroppedTransaction, InstantBlockLogEntry, LOG_ENTRY_VERSION_MAX,
     LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, TxAdmissionBatch,
     decode_state_diff, decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
     decode_stored_transactions, encode_state_diff, encode_stored_receipts,

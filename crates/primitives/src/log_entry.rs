@@ -63,7 +63,7 @@ pub enum LogEntry {
     Block(Box<BlockLogEntry>),
     /// Appends a block together with its transactions, which have not passed through the pool.
     /// Written from cluster version 3 on.
-    InstantBlock(Box<InstantMiningLogEntry>),
+    InstantBlock(Box<InstantBlockLogEntry>),
     /// Appends a block that a consensus client submitted.
     Payload(Box<ExecutedPayloadLogEntry>),
     /// Sets the head as a consensus client requested, and unwinds the blocks above it.
@@ -134,7 +134,7 @@ pub struct BlockLogEntry {
 /// A log entry that holds a batch of new transactions and the block that consists of them. If the
 /// block is rejected, the batch is offered to the pool.
 #[derive(Clone, Debug, PartialEq)]
-pub struct InstantMiningLogEntry {
+pub struct InstantBlockLogEntry {
     /// The block's transactions, in order. The header's transactions root binds the block to them.
     pub tx_batch: TxAdmissionBatch,
     /// The block built from the batch of transactions. Its list of admission ids is empty.
@@ -262,7 +262,7 @@ impl LogEntry {
                 return BlockLogEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
             }
             INSTANT_BLOCK_TAG => {
-                return InstantMiningLogEntry::decode(payload)
+                return InstantBlockLogEntry::decode(payload)
                     .map(|e| Self::InstantBlock(Box::new(e)));
             }
             // The block access list comes last.
@@ -380,7 +380,7 @@ impl BlockLogEntry {
     }
 }
 
-impl InstantMiningLogEntry {
+impl InstantBlockLogEntry {
     /// Encodes a block with its new transactions for the Raft log: the tag, the batch, and then a
     /// whole `Block` entry.
     fn encode_entry(&self) -> Bytes {

@@ -4,7 +4,7 @@
 //! the state root and seals the block. It repeats this with a smaller [`TxSelectionLimit`] while
 //! [`BlockSizeLimits::reduced_selection_limit`] returns one.
 
-mod automine_block;
+mod instant_block;
 
 use crate::{
     BlockProposer, ChainView, DevChainTip, LocalBlockOptions, NextBlockOptions, ReplicaError,

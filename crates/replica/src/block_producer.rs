@@ -4,8 +4,8 @@
 //! chain and the pool to the leader, keeps the blocks and submissions in flight, and turns the
 //! leader's commands into log entries, build requests and responses.
 
-mod automine_blocks;
 mod inputs_and_actions;
+mod instant_blocks;
 
 pub use inputs_and_actions::{
     BlockProducerAction, BlockProducerInput, PrecheckAndPoolVerdicts, ProposedEntryId,
@@ -290,7 +290,7 @@ impl<C> BlockProducer<C> {
             return self.advance_leader(cx);
         };
         if self.leader.is_instant_build_overdue(build_id)
-            && !automine_blocks::resolve_admission_ids(cx.chain, &mut proposal)
+            && !instant_blocks::resolve_admission_ids(cx.chain, &mut proposal)
         {
             cx.actions.push(BlockProducerAction::DiscardBlock(proposal.block.header.hash()));
             self.leader.on_build_failed(build_id, cx.now);

@@ -13,7 +13,7 @@ use alloy_primitives::{Address, B256, map::AddressMap};
 use blockraft_primitives::{
     Account, Allowlists, AppliedLogPosition, BlockLogEntry, ClusterGenesis, CommittedBlock,
     DevelopmentChainState, DevelopmentCommandOutcome, DevelopmentCommandResponse,
-    ExecutedPayloadLogEntry, FinalityHashes, ForkBaseValue, InstantMiningLogEntry,
+    ExecutedPayloadLogEntry, FinalityHashes, ForkBaseValue, InstantBlockLogEntry,
     PayloadBuildRequest, PoolAdmissionId, RaftLogPosition, SealedBlock, StateDiff,
     StateMachineUpdate, StateReadError, StoredClusterSettings, SubmittedPayload, Transaction,
     TxAdmissionBatch,
@@ -197,7 +197,7 @@ pub(crate) enum AppendedBlockContent {
     FromPool(Box<BlockLogEntry>),
     /// A block that the leader built from the transaction batch in the same log entry, bypassing
     /// the pool.
-    Instant(Box<InstantMiningLogEntry>),
+    Instant(Box<InstantBlockLogEntry>),
     /// A block of a consensus client, which the leader has validated.
     Payload(ExecutedPayloadLogEntry),
     /// A block from a development chain's state dump. Subscribers are not notified of it.
@@ -279,7 +279,7 @@ impl AppendBlockStep {
                 (block, included.pool_changes, chain.development_state().after_block())
             }
             AppendedBlockContent::Instant(entry) => {
-                let InstantMiningLogEntry { tx_batch, block } = *entry;
+                let InstantBlockLogEntry { tx_batch, block } = *entry;
                 let changes =
                     pool.include_block(index, &block).expect("the block names no ids").pool_changes;
                 let block = committed_cluster_block(block, self.hash, tx_batch.transactions);

@@ -29,16 +29,16 @@ use blockraft_primitives::{
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::collections::{BTreeMap, VecDeque};
 
-mod automine_blocks;
 mod block_pipeline;
 mod block_schedule;
+mod instant_blocks;
 mod submission_queue;
 #[cfg(test)]
 mod tests;
 
-use automine_blocks::InstantBlockBuild;
 use block_pipeline::InFlightBlockPipeline;
 use block_schedule::BlockProductionSchedule;
+use instant_blocks::InstantBlockBuild;
 use submission_queue::TxSubmissionQueue;
 
 /// The delay before a failed block build is retried, in milliseconds.

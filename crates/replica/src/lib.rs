@@ -35,7 +35,6 @@
 //! passed the *barrier* of its term once it has applied all entries that were committed before. An
 //! *instant block* shares one log entry with its transactions, which never enter the pool.
 
-mod automine_log_entry;
 mod block_audit;
 mod block_entry_validation;
 mod block_planning;
@@ -48,6 +47,7 @@ mod entry_apply_steps;
 mod error;
 mod follow_upstream;
 mod forkchoice_entries;
+mod instant_block_log_entry;
 mod leader;
 mod log_entry_application;
 mod log_entry_result;

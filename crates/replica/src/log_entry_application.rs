@@ -2,10 +2,11 @@
 
 use crate::{
     ChainView, LogEntryApplyStep, LogEntryRejection, NonBlockUpdateStep, ReplicaError,
-    automine_log_entry, block_entry_validation,
+    block_entry_validation,
     development_commands::{self, DevCommandApplySteps},
     entry_apply_steps::TxPoolUpdate,
-    forkchoice_entries, settings_log_entry, state_dump_restore, tx_admission,
+    forkchoice_entries, instant_block_log_entry, settings_log_entry, state_dump_restore,
+    tx_admission,
 };
 use blockraft_primitives::{
     FinalityHashes, ForkBaseValue, LogEntry, LogEntryDecodeError, RaftLogPosition, StateDumpBlock,
@@ -85,7 +86,7 @@ impl PendingLogEntrySteps {
             ),
             LogEntry::InstantBlock(entry) => Self::from_steps(
                 position,
-                [automine_log_entry::instant_block_entry_step(chain, position, entry)?],
+                [instant_block_log_entry::instant_block_entry_step(chain, position, entry)?],
             ),
             LogEntry::Settings(entry) => Self::from_steps(
                 position,

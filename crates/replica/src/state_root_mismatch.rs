@@ -2,7 +2,7 @@
 
 use crate::{
     AppendBlockStep, ChainView, InvalidBlockReason, LogEntryRejection, NonBlockUpdateStep,
-    ReplicaError, automine_log_entry, entry_apply_steps::AppendedBlockContent,
+    ReplicaError, entry_apply_steps::AppendedBlockContent, instant_block_log_entry,
 };
 use alloy_primitives::B256;
 use std::sync::Arc;
@@ -29,12 +29,14 @@ impl AppendBlockStep {
             AppendedBlockContent::FromPool(_) => {
                 NonBlockUpdateStep::rejected(self.position, rejection)
             }
-            AppendedBlockContent::Instant(entry) => automine_log_entry::admit_batch_without_block(
-                chain,
-                self.position,
-                entry.tx_batch.clone(),
-                rejection,
-            )?,
+            AppendedBlockContent::Instant(entry) => {
+                instant_block_log_entry::admit_batch_without_block(
+                    chain,
+                    self.position,
+                    entry.tx_batch.clone(),
+                    rejection,
+                )?
+            }
             AppendedBlockContent::Payload(_) | AppendedBlockContent::Restored(_) => {
                 return Ok(None);
             }

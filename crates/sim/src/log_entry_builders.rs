@@ -6,7 +6,7 @@ use crate::{
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
 use blockraft_primitives::{
-    DevelopmentCommand, ExecutedPayloadLogEntry, FinalityHashes, InstantMiningLogEntry, LogEntry,
+    DevelopmentCommand, ExecutedPayloadLogEntry, FinalityHashes, InstantBlockLogEntry, LogEntry,
     NewHeadLogEntry, StateDiff, StateDumpBlock, Transaction, TxAdmissionBatch,
     encode_stored_receipts, encode_stored_transactions,
 };
@@ -43,7 +43,7 @@ impl SimulatedChain {
         };
         block.transactions.clear();
         let entry =
-            InstantMiningLogEntry { tx_batch: TxAdmissionBatch { transactions }, block: *block };
+            InstantBlockLogEntry { tx_batch: TxAdmissionBatch { transactions }, block: *block };
         Ok(LogEntry::InstantBlock(Box::new(entry)))
     }
 

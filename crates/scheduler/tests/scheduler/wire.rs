@@ -18,7 +18,7 @@ use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, BlockLogEntry, ChainSpec, ClusterOptions,
     DevCommandLogEntry, DevelopmentCommand, DroppedTransaction, ExecutedPayloadLogEntry,
-    FinalityHashes, ForkchoiceEntry, InstantMiningLogEntry, LogEntry, NewHeadLogEntry,
+    FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LogEntry, NewHeadLogEntry,
     PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId, PoolTransactionRecord, Receipt,
     SlotChange, StateDiff, SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
     is_submitted_payload_entry,
@@ -334,7 +334,7 @@ fn withdrawals_of_a_payload_may_be_absent() {
 
 fn instant_block(block: BlockLogEntry) -> LogEntry {
     let tx_batch = TxAdmissionBatch { transactions: transactions() };
-    LogEntry::InstantBlock(Box::new(InstantMiningLogEntry { tx_batch, block }))
+    LogEntry::InstantBlock(Box::new(InstantBlockLogEntry { tx_batch, block }))
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::*;
 use crate::error::NodeError;
 use alloy_consensus::Transaction as _;
-use blockraft_primitives::{InstantMiningLogEntry, LogEntry};
+use blockraft_primitives::{InstantBlockLogEntry, LogEntry};
 use blockraft_replica::{ChainView, ReplicaError};
 
 fn transfers(world: &mut ChainTestHarness, count: usize) -> Vec<Transaction> {
@@ -13,19 +13,19 @@ fn transfers(world: &mut ChainTestHarness, count: usize) -> Vec<Transaction> {
 fn build_instant_block(
     world: &ChainTestHarness,
     batch: &[Transaction],
-) -> Result<InstantMiningLogEntry, NodeError> {
+) -> Result<InstantBlockLogEntry, NodeError> {
     let order = BlockBuildRequest {
         instant_mining_batch: Some(batch.to_vec()),
         ..build_order_on(&world.chain, &[], 1)
     };
     let mut block = *world.builder.build(&order)?.0.block_entry;
     block.transactions.clear();
-    Ok(InstantMiningLogEntry { tx_batch: TxAdmissionBatch { transactions: batch.to_vec() }, block })
+    Ok(InstantBlockLogEntry { tx_batch: TxAdmissionBatch { transactions: batch.to_vec() }, block })
 }
 
 fn apply_instant_block(
     world: &mut ChainTestHarness,
-    entry: InstantMiningLogEntry,
+    entry: InstantBlockLogEntry,
 ) -> AppliedEntryResult {
     let position = world.next_position();
     world
@@ -71,7 +71,7 @@ fn automined_block_matches_the_block_built_from_the_pool() {
 
 #[test]
 fn transactions_of_a_rejected_automined_block_enter_the_pool() {
-    let edits: [fn(&mut InstantMiningLogEntry); 4] = [
+    let edits: [fn(&mut InstantBlockLogEntry); 4] = [
         |entry| entry.block.header.state_root = B256::ZERO,
         |entry| entry.block.header.parent_hash = B256::ZERO,
         |entry| entry.block.receipts.truncate(1),

@@ -9,7 +9,7 @@ use crate::{
 use alloy_consensus::Transaction as _;
 use alloy_eips::Typed2718;
 use blockraft_primitives::{
-    ClusterVersion, InstantMiningLogEntry, LogEntry, Transaction, TxAdmissionBatch,
+    ClusterVersion, InstantBlockLogEntry, LogEntry, Transaction, TxAdmissionBatch,
     limits::{INSTANT_BLOCK_GAS_MAX, INSTANT_BLOCK_TX_COUNT_MAX},
 };
 
@@ -45,7 +45,7 @@ impl<C> BlockProducer<C> {
             tx_count: tx_batch.transactions.len(),
         });
         let entry =
-            LogEntry::InstantBlock(Box::new(InstantMiningLogEntry { tx_batch, block: *block }));
+            LogEntry::InstantBlock(Box::new(InstantBlockLogEntry { tx_batch, block: *block }));
         cx.actions.push(BlockProducerAction::ProposeEntry { id, bytes: entry.encode(), entry });
     }
 

@@ -9,14 +9,14 @@ use crate::{
     entry_apply_steps::AppendedBlockContent, tx_admission,
 };
 use alloy_consensus::proofs::calculate_transaction_root;
-use blockraft_primitives::{InstantMiningLogEntry, RaftLogPosition, TxAdmissionBatch};
+use blockraft_primitives::{InstantBlockLogEntry, RaftLogPosition, TxAdmissionBatch};
 
 /// Returns the step for a log entry that holds a transaction batch and its block. It appends the
 /// block or, if that is rejected, admits the batch to the pool.
 pub(crate) fn instant_block_entry_step(
     chain: &impl ChainView,
     position: RaftLogPosition,
-    entry: Box<InstantMiningLogEntry>,
+    entry: Box<InstantBlockLogEntry>,
 ) -> Result<LogEntryApplyStep, ReplicaError> {
     let rejection = if chain.settings().is_following_upstream() {
         Some(LogEntryRejection::WrongBlockSource)
@@ -51,7 +51,7 @@ pub(crate) fn admit_batch_without_block(
 
 /// Rejects a block whose transactions are not exactly the transaction batch in the same log entry.
 fn validate_block_matches_batch(
-    InstantMiningLogEntry { tx_batch: batch, block }: &InstantMiningLogEntry,
+    InstantBlockLogEntry { tx_batch: batch, block }: &InstantBlockLogEntry,
 ) -> Option<LogEntryRejection> {
     let transactions: Vec<_> = batch.transactions.iter().map(|tx| tx.inner()).collect();
     let is_bound = block.transactions.is_empty()
