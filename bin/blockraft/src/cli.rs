@@ -32,7 +32,9 @@ pub(crate) use cluster_admin_args::{
 };
 pub(crate) use cluster_settings::SettingsCommand;
 pub(crate) use container_command_args::{CheckUpgradeArgs, HealthCheckArgs};
-pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs, RetiredChainsArgs, RetiredChainsCommand};
+pub(crate) use db::{
+    DbArgs, DbCommand, DbRepairArgs, RetiredGenerationsArgs, RetiredGenerationsCommand,
+};
 pub(crate) use development::{
     CLUSTER_PORT_DEFAULT, DevChainArgs, DevNodeArgs, DevnetArgs, DevnetCommand, DevnetRestartArgs,
     GenesisTime, RpcForwarderArgs,

@@ -27,7 +27,7 @@ pub(crate) mod last_run_settings;
 pub(crate) mod load_generator;
 pub(crate) mod node;
 pub(crate) mod replay;
-mod retired_chains;
+mod retired_generations;
 pub(crate) mod snapshot;
 mod state_dump;
 pub(crate) mod status;

@@ -14,7 +14,7 @@ mod chain_take_over;
 mod cluster_recovery;
 mod datadir_reset;
 mod repair_from_peer;
-mod retired_database_backup;
+mod retired_generation_backup;
 mod shard_rebuild;
 mod state_scrub;
 
@@ -31,7 +31,7 @@ pub use cluster_recovery::{
 };
 pub use datadir_reset::reset_to_genesis;
 pub use repair_from_peer::{RepairSourcePeer, repair_state_from_peer};
-pub use retired_database_backup::{RetiredGenerationBackup, back_up_retired_generation};
+pub use retired_generation_backup::{RetiredGenerationBackup, back_up_retired_generation};
 pub use shard_rebuild::{
     ShardRebuildSource, StateRepairReport, locate_state_damage, repair_state,
     repair_state_by_reexecution,

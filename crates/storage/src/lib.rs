@@ -56,7 +56,7 @@ pub use datadir::durable_write::{
 pub use datadir::file_removal::remove_file_if_exists;
 pub use datadir::marker_file::MarkerFile;
 pub use datadir::retired_generations::{
-    RetiredChainInfo, RetiredDataKind, RetiredDatabaseOrFile, RetiredGenerationCopy,
+    RetiredDataKind, RetiredGenerationCopy, RetiredGenerationInfo, RetiredGenerationOrFile,
 };
 pub use datadir::system_resources::{free_disk_bytes, major_page_fault_count, memory_limit_bytes};
 pub use error::StorageError;
@@ -65,8 +65,8 @@ pub use mdbx::benchmark_tables::MdbxBenchmarkTables;
 pub use mdbx::prefetch::PagePrefetcher;
 pub use state::shard::{StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind};
 pub use store::compact::{CompactionReport, compact_datadir};
-pub use store::database_archival::{list_retired_generations, remove_retired_generation};
 pub use store::fork_base::StoredForkBaseValues;
+pub use store::generation_retirement::{list_retired_generations, remove_retired_generation};
 pub use store::head_change_lock::HeadChangeGuard;
 pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
 pub use store::staging_datadir::StagingDataDir;

@@ -3,9 +3,9 @@
 pub(crate) mod blocks;
 pub(crate) mod compact;
 pub(crate) mod database;
-pub(crate) mod database_archival;
 pub(crate) mod divergence_evidence;
 pub(crate) mod fork_base;
+pub(crate) mod generation_retirement;
 pub(crate) mod genesis;
 mod hashed_state_diffs;
 pub(crate) mod head_change_lock;
@@ -63,7 +63,7 @@ pub fn init_datadir(
 ) -> Result<(), StorageError> {
     let _lock = DataDirLock::acquire(datadir)?;
     let dir = DataDir::new(datadir);
-    database_archival::resume_retirement(&dir, StoreOptions::default())?;
+    generation_retirement::resume_retirement(&dir, StoreOptions::default())?;
     if dir.has_genesis() {
         let stored = load_genesis_rules(
             &dir,
@@ -178,7 +178,7 @@ impl Store {
             return Err(dir.not_initialised_error());
         }
         let identity = dir.read_identity()?;
-        database_archival::resume_retirement(&dir, options)?;
+        generation_retirement::resume_retirement(&dir, options)?;
         let current = dir.current_generation()?;
         let chain = open_current_chain(&dir, &current, options)?;
         let genesis = Arc::new(load_genesis_rules(&dir, &chain)?);
@@ -198,7 +198,7 @@ impl Store {
         dir.remove_leftovers(&database.generation)?;
         migrate::remove_obsolete_files(&dir)?;
         if options.is_durable {
-            database_archival::update_downgrade_fence(&dir, options)?;
+            generation_retirement::update_downgrade_fence(&dir, options)?;
         }
         let database = RwLock::new(Arc::new(database));
         let inner = StoreInner {

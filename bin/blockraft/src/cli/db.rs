@@ -20,14 +20,14 @@ pub(crate) enum DbCommand {
     /// Move all blocks into segments and give free space back to the disk.
     Compact(DbArgs),
     /// List, save or remove the chains that this member has set aside. The node may be running.
-    Retired(RetiredChainsArgs),
+    Retired(RetiredGenerationsArgs),
 }
 
 /// `blockraft db retired`
 #[derive(Debug, Args)]
-pub(crate) struct RetiredChainsArgs {
+pub(crate) struct RetiredGenerationsArgs {
     #[command(subcommand)]
-    pub(crate) command: Option<RetiredChainsCommand>,
+    pub(crate) command: Option<RetiredGenerationsCommand>,
     /// Data directory.
     #[arg(long, env = "BLOCKRAFT_DATADIR", global = true)]
     pub(crate) datadir: Option<PathBuf>,
@@ -35,7 +35,7 @@ pub(crate) struct RetiredChainsArgs {
 
 /// The subcommands of `blockraft db retired`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum RetiredChainsCommand {
+pub(crate) enum RetiredGenerationsCommand {
     /// List retired generations and backups. This is the default.
     List,
     /// Write a backup of one entry, for `blockraft snapshot restore`.

@@ -37,7 +37,7 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
         DbCommand::Scrub(args) => run_scrub(&args, format),
         DbCommand::Repair(args) => run_repair(&args, format),
         DbCommand::Compact(args) => run_compact(&args, format),
-        DbCommand::Retired(args) => super::retired_chains::run(args, format).map(|()| true),
+        DbCommand::Retired(args) => super::retired_generations::run(args, format).map(|()| true),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,

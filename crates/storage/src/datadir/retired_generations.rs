@@ -31,7 +31,7 @@ const RETIRED_VOLUME_PREFIX: &str = "retired-";
 
 /// A database or file that the node has set aside in the folder `retired/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct RetiredDatabaseOrFile {
+pub struct RetiredGenerationOrFile {
     /// The name by which commands refer to this entry.
     pub name: String,
     /// The path of the retired folder or file.
@@ -55,7 +55,7 @@ pub enum RetiredDataKind {
 /// Describes a chain at the time when its database was set aside in `retired/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RetiredChainInfo {
+pub struct RetiredGenerationInfo {
     /// The last block in the database. The log may hold later ones.
     pub block: u64,
     /// The hash of the last block in the database.
@@ -102,10 +102,10 @@ impl Drop for RetiredGenerationCopy {
     }
 }
 
-impl RetiredDatabaseOrFile {
+impl RetiredGenerationOrFile {
     /// Returns the recorded head and reason of a database that was set aside, unless it is missing
     /// or damaged.
-    pub fn chain_info(&self) -> Option<RetiredChainInfo> {
+    pub fn chain_info(&self) -> Option<RetiredGenerationInfo> {
         serde_json::from_slice(&fs::read(self.path.join(RETIRED_INFO_FILE)).ok()?).ok()
     }
 
@@ -188,7 +188,10 @@ impl DataDir {
 
     /// Durably deletes a database or file that was set aside in `retired/`. An interrupted call can
     /// be repeated.
-    pub(crate) fn remove_retired(&self, entry: &RetiredDatabaseOrFile) -> Result<(), StorageError> {
+    pub(crate) fn remove_retired(
+        &self,
+        entry: &RetiredGenerationOrFile,
+    ) -> Result<(), StorageError> {
         let Some(number) = entry.generation_number() else {
             remove_file_if_exists(&entry.path)?;
             return sync_dir(&self.retired_folder());
@@ -243,7 +246,7 @@ impl DataDir {
 
     /// Lists the data that was set aside in `retired/`: first the files by name, then the
     /// generations from oldest to newest.
-    pub(crate) fn retired_entries(&self) -> Result<Vec<RetiredDatabaseOrFile>, StorageError> {
+    pub(crate) fn retired_entries(&self) -> Result<Vec<RetiredGenerationOrFile>, StorageError> {
         let classify = |path: PathBuf| {
             let name = path.file_name()?.to_str()?.to_owned();
             let kind = match parse_number_suffix(RETIRED_GENERATION_PREFIX, &path) {
@@ -256,7 +259,7 @@ impl DataDir {
                 }
                 _ => return None,
             };
-            Some(RetiredDatabaseOrFile { name, path, kind })
+            Some(RetiredGenerationOrFile { name, path, kind })
         };
         let mut paths = self.retired_paths()?;
         paths.sort_by_key(|path| parse_number_suffix(RETIRED_GENERATION_PREFIX, path));

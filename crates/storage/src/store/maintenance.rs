@@ -102,7 +102,7 @@ impl MaintenanceStore {
         let lock = Arc::new(DataDirLock::acquire(datadir)?);
         let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised_error())?);
         let identity = dir.read_identity()?;
-        super::database_archival::resume_retirement(&dir, options)?;
+        super::generation_retirement::resume_retirement(&dir, options)?;
         let generation = dir.current_generation()?;
         datadir::remove_folder(
             &dir.root().join(REBUILD_FOLDER_NAME),

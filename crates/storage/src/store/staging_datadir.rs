@@ -3,7 +3,7 @@
 use crate::{
     NodeIdentity, StorageError, StoreOptions,
     datadir::{self, DataDir, DataDirLock},
-    store::{database_archival, init_datadir},
+    store::{generation_retirement, init_datadir},
 };
 use blockraft_primitives::ClusterGenesis;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ impl StagingDataDir {
         let is_datadir_new = !datadir.exists();
         let lock = DataDirLock::acquire(datadir)?;
         let dir = DataDir::new(datadir);
-        database_archival::resume_retirement(&dir, StoreOptions::default())?;
+        generation_retirement::resume_retirement(&dir, StoreOptions::default())?;
         dir.ensure_replaceable()?;
         let path = dir.init_dir().root().to_owned();
         let staging = Self { dir, path, is_datadir_new, _lock: lock };
@@ -50,7 +50,7 @@ impl StagingDataDir {
         self.dir.remove_chain_records()?;
         datadir::remove_file_if_exists(&self.path.join(datadir::LOCK_FILE))?;
         self.dir.finish_init()?;
-        database_archival::update_downgrade_fence(&self.dir, StoreOptions::default())
+        generation_retirement::update_downgrade_fence(&self.dir, StoreOptions::default())
     }
 
     /// Deletes the staged data. After an interrupted [`Self::install`] the empty folder stays,

@@ -2,7 +2,7 @@
 //! not deleted.
 
 use crate::{
-    cli::{RetiredChainsArgs, RetiredChainsCommand},
+    cli::{RetiredGenerationsArgs, RetiredGenerationsCommand},
     commands::node::create_runtime,
     system::{
         progress_bar::copy_progress_printer,
@@ -13,8 +13,8 @@ use crate::{
 use anyhow::Context;
 use blockraft_node::{NodeError, offline::back_up_retired_generation};
 use blockraft_storage::{
-    AtomicFileWriter, RetiredChainInfo, RetiredDataKind, RetiredDatabaseOrFile, StorageError,
-    list_retired_generations, remove_retired_generation,
+    AtomicFileWriter, RetiredDataKind, RetiredGenerationInfo, RetiredGenerationOrFile,
+    StorageError, list_retired_generations, remove_retired_generation,
     state_transfer::{StateTransferError, backup::BackupReader},
 };
 use serde::Serialize;
@@ -23,15 +23,15 @@ use std::{fs::File, io, path::Path};
 
 /// One row in the output of `blockraft db retired list`.
 #[derive(Serialize)]
-struct RetiredChainRow<'a> {
+struct RetiredGenerationRow<'a> {
     #[serde(flatten)]
-    entry: &'a RetiredDatabaseOrFile,
+    entry: &'a RetiredGenerationOrFile,
     #[serde(flatten)]
-    chain: Option<RetiredChainInfo>,
+    chain: Option<RetiredGenerationInfo>,
     bytes: u64,
 }
 
-pub(super) fn run(args: RetiredChainsArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(super) fn run(args: RetiredGenerationsArgs, format: OutputFormat) -> anyhow::Result<()> {
     let datadir = args.datadir.context("specify the data directory with --datadir")?;
     let all = list_retired_generations(&datadir)?;
     let unknown = |name: &str| {
@@ -42,11 +42,13 @@ pub(super) fn run(args: RetiredChainsArgs, format: OutputFormat) -> anyhow::Resu
     };
     let find =
         |name: &str| all.iter().find(|entry| entry.name == name).with_context(|| unknown(name));
-    let (result, text) = match args.command.unwrap_or(RetiredChainsCommand::List) {
-        RetiredChainsCommand::List => format_retired_list(&all, &datadir),
-        RetiredChainsCommand::Save { name, file } => save_retired_as_backup(find(&name)?, &file)
-            .with_context(|| format!("cannot back up the retired chain {name}"))?,
-        RetiredChainsCommand::Remove { name } => {
+    let (result, text) = match args.command.unwrap_or(RetiredGenerationsCommand::List) {
+        RetiredGenerationsCommand::List => format_retired_list(&all, &datadir),
+        RetiredGenerationsCommand::Save { name, file } => {
+            save_retired_as_backup(find(&name)?, &file)
+                .with_context(|| format!("cannot back up the retired chain {name}"))?
+        }
+        RetiredGenerationsCommand::Remove { name } => {
             let is_removed = remove_retired_generation(&datadir, &name)
                 .with_context(|| format!("cannot remove the retired chain {name}"))?;
             anyhow::ensure!(is_removed, unknown(&name));
@@ -60,10 +62,10 @@ pub(super) fn run(args: RetiredChainsArgs, format: OutputFormat) -> anyhow::Resu
     Ok(())
 }
 
-fn format_retired_list(all: &[RetiredDatabaseOrFile], datadir: &Path) -> (Value, String) {
+fn format_retired_list(all: &[RetiredGenerationOrFile], datadir: &Path) -> (Value, String) {
     let rows: Vec<_> = all
         .iter()
-        .map(|entry| RetiredChainRow {
+        .map(|entry| RetiredGenerationRow {
             entry,
             chain: entry.chain_info(),
             bytes: entry.disk_bytes(),
@@ -75,7 +77,7 @@ fn format_retired_list(all: &[RetiredDatabaseOrFile], datadir: &Path) -> (Value,
         return (result, format!("{datadir} has no retired generations"));
     };
     let mut text = format!("{:<width$}  {:>14}  content\n", "name", "bytes");
-    for RetiredChainRow { entry, chain, bytes } in rows {
+    for RetiredGenerationRow { entry, chain, bytes } in rows {
         let content = match (chain, entry.kind) {
             (Some(chain), _) => {
                 format!("up to block {} ({}): {}", chain.block, chain.block_hash, chain.reason)
@@ -100,7 +102,7 @@ fn format_retired_list(all: &[RetiredDatabaseOrFile], datadir: &Path) -> (Value,
 }
 
 fn save_retired_as_backup(
-    entry: &RetiredDatabaseOrFile,
+    entry: &RetiredGenerationOrFile,
     file: &Path,
 ) -> anyhow::Result<(Value, String)> {
     anyhow::ensure!(

@@ -8,7 +8,7 @@
 //! **Invariant:** only [`remove_retired_generation`] deletes a retired generation.
 
 use crate::{
-    RaftLog, RetiredChainInfo, RetiredDataKind, RetiredDatabaseOrFile, StorageError, Store,
+    RaftLog, RetiredDataKind, RetiredGenerationInfo, RetiredGenerationOrFile, StorageError, Store,
     StoreOptions,
     datadir::{
         self, DataDir, DataDirLock, DataFolderKind, DatabaseGenerationPaths, RETIRED_INFO_FILE,
@@ -46,7 +46,7 @@ pub(super) struct PendingChainRetirement {
     /// The sequence number that the database gets in `retired/`.
     number: u64,
     genesis_hash: B256,
-    chain: RetiredChainInfo,
+    chain: RetiredGenerationInfo,
     /// The generation number of the database from a state transfer that replaces the retired one,
     /// if there is one. The log then stays in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -144,7 +144,7 @@ impl Store {
             generation: self.database().generation.number,
             number: self.dir().issue_retired_number()?,
             genesis_hash: self.genesis().hash(),
-            chain: RetiredChainInfo { block, block_hash, reason: reason.to_owned() },
+            chain: RetiredGenerationInfo { block, block_hash, reason: reason.to_owned() },
             successor,
         })
     }
@@ -186,7 +186,7 @@ impl Store {
 /// [`StorageError::DataDirLocked`] while that node is retiring its chain.
 pub fn list_retired_generations(
     datadir: &Path,
-) -> Result<Vec<RetiredDatabaseOrFile>, StorageError> {
+) -> Result<Vec<RetiredGenerationOrFile>, StorageError> {
     let dir = DataDir::new(datadir);
     if !dir.has_genesis() && !dir.retired_folder().exists() {
         return Err(dir.not_initialised_error());
