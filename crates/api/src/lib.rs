@@ -17,7 +17,7 @@ mod dev_chain_services;
 mod dev_console_log;
 mod engine_api;
 mod execution_mismatch_evidence;
-mod head_history;
+mod head_changes;
 mod hex_quantity;
 mod node_backend;
 mod node_status;
@@ -48,7 +48,7 @@ pub use engine_api::{
 pub use execution_mismatch_evidence::{
     AuditedBlockDifference, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
 };
-pub use head_history::{
+pub use head_changes::{
     HeadChange, HeadChangeNotification, HeadChangePosition, HeadChangeRecord, HeadHistory,
     HeadHistoryCursor,
 };

@@ -28,6 +28,7 @@
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next
 //! entry has been applied.
 
+mod applied_heads;
 mod bootstrap;
 mod chain_comparison;
 mod chain_divergence_check;
@@ -37,7 +38,6 @@ mod clock_skew_probes;
 mod discovery_handshake;
 mod diverged_member_quarantine;
 mod divergent_block_selection;
-mod head_history;
 mod leadership_digest;
 mod member_chain_summary;
 mod member_replacement;
@@ -46,6 +46,7 @@ mod relocation;
 mod replaced_database_retention;
 mod split_brain;
 
+pub use applied_heads::{AppliedHeadHistory, HeadAtLogIndex};
 pub use bootstrap::{ClusterBootstrapPolicy, ClusterBootstrapStep, PeerDiscoveryResponses};
 pub use chain_comparison::{
     ChainDivergenceDetector, DivergenceProbeContext, LocalChainStatus, PeerStateComparison,
@@ -60,7 +61,6 @@ pub use diverged_member_quarantine::{
     RaftLogIdReader,
 };
 pub use divergent_block_selection::find_disputed_blocks;
-pub use head_history::{AppliedHeadHistory, HeadAtLogIndex};
 pub use leadership_digest::LeadershipHistoryDigest;
 pub use member_chain_summary::PeerChainReport;
 pub use member_replacement::{

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 /// The number of recent log entries for which the resulting chain head is remembered. It covers
 /// several rounds of probes at the highest rate of entries.
-const HEAD_HISTORY_LEN_MAX: usize = 1 << 15;
+const APPLIED_HEAD_COUNT_MAX: usize = 1 << 15;
 
 /// A member's head, and the log index at which it had that head.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl AppliedHeadHistory {
     pub fn record(&mut self, point: HeadAtLogIndex) {
         self.clear_on_gap(&point);
         if self.points.back().is_none_or(|last| last.index < point.index) {
-            if self.points.len() == HEAD_HISTORY_LEN_MAX {
+            if self.points.len() == APPLIED_HEAD_COUNT_MAX {
                 self.points.pop_front();
             }
             self.points.push_back(point);
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn history_of_chain_heads_by_raft_index_evicts_its_oldest_records() {
         let mut journal = AppliedHeadHistory::default();
-        (0..=HEAD_HISTORY_LEN_MAX as u64).for_each(|index| journal.record(point(index, 0)));
+        (0..=APPLIED_HEAD_COUNT_MAX as u64).for_each(|index| journal.record(point(index, 0)));
         assert_eq!([0, 1].map(|index| journal.head_at_index(index)), [None, Some(point(1, 0))]);
     }
 }
