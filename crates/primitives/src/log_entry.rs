@@ -64,9 +64,11 @@ pub enum LogEntry {
     /// Appends a block together with its transactions, which have not passed through the pool.
     /// Written from cluster version 3 on.
     InstantBlock(Box<InstantBlockLogEntry>),
-    /// Appends a block that a consensus client submitted.
+    /// Appends a block that a consensus client submitted. It is only read, from the logs of earlier
+    /// releases; this release writes [`Self::NewHead`].
     Payload(Box<ExecutedPayloadLogEntry>),
-    /// Sets the head as a consensus client requested, and unwinds the blocks above it.
+    /// Sets the head as a consensus client requested, and unwinds the blocks above it. It is only
+    /// read, from the logs of earlier releases; this release writes [`Self::NewHead`].
     Forkchoice(ForkchoiceEntry),
     /// Changes the cluster's settings from this entry on.
     Settings(Box<SettingsLogEntry>),

@@ -26,8 +26,8 @@
 //!   [`RaftNode::wait_for_failure`] resolves, and nothing is acknowledged afterwards.
 //! - Votes and heartbeats, log replication, snapshots, the data plane and work units use
 //!   separate connections: bulk traffic cannot delay a heartbeat.
-//! - Clock, tasks, threads and sockets come from `runtime.rs`, so that the simulator runs the
-//!   production code.
+//! - Clock, tasks, threads and sockets come from `runtime_abstraction.rs`, so that the simulator
+//!   runs the production code.
 //! - The length of network input is checked before memory is allocated for it.
 //!
 //! # Terms

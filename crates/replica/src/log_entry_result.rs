@@ -138,8 +138,7 @@ pub enum ChainEvent {
         /// closed.
         executable: Vec<Transaction>,
     },
-    /// A pool eviction (a `MakeRoom` log entry) marked or removed this number of pooled
-    /// transactions.
+    /// An `EvictTransactions` entry marked or removed this number of pooled transactions.
     TransactionsEvicted(usize),
     /// A block became the head.
     BlockAdded(Arc<SealedBlock>),

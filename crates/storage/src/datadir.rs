@@ -65,7 +65,8 @@ const IDENTITY_FILE: &str = "identity";
 /// creates a new generation.
 const CURRENT_GENERATION_FILE: &str = "CURRENT";
 /// The file of a retired generation (a database that was set aside) that holds its
-/// [`RetiredGenerationInfo`](crate::RetiredGenerationInfo). It is written after all data has been moved.
+/// [`RetiredGenerationInfo`](crate::RetiredGenerationInfo). It is written after all data has been
+/// moved.
 pub(crate) const RETIRED_INFO_FILE: &str = "retired.json";
 /// The data file of an MDBX environment.
 pub(crate) const MDBX_DATA_FILE: &str = "mdbx.dat";

@@ -1,9 +1,9 @@
 //! Eviction from a nearly full pool, so that no sender can lock others out.
 //!
-//! The leader proposes a `MakeRoom` entry, and every node evicts the same transactions. Those
-//! behind nonce gaps are evicted first, oldest first, because they had the most time to have their
-//! gap closed. Next are the highest nonces of the sender whose next transaction pays least, because
-//! they would wait longest.
+//! The leader proposes an `EvictTransactions` entry, and every node evicts the same transactions.
+//! Those behind nonce gaps are evicted first, oldest first, because they had the most time to have
+//! their gap closed. Next are the highest nonces of the sender whose next transaction pays least,
+//! because they would wait longest.
 
 use super::{PoolRemovalReason, TransactionPool};
 use crate::PoolError;

@@ -76,7 +76,7 @@ pub(super) async fn bridge_websocket(
     handshake.headers_mut().remove(CONSISTENCY_HEADER);
     let (queue, queued) = mpsc::channel(RPC_WEBSOCKET_MESSAGE_COUNT_MAX);
     let session = Arc::new(WebSocketSession::new(client.clone(), queue));
-    // `websocket::run` limits the number and the size of in-flight requests.
+    // `run_websocket_loop` limits the number and the size of in-flight requests.
     let (requests, incoming) = mpsc::unbounded_channel();
     let bridge = WebSocketBridge {
         members: members.clone(),
