@@ -21,6 +21,8 @@
 //!   the path to a requested head.
 //! - Following another chain: [`UpstreamFollower`] decides which blocks to import from which URL,
 //!   and [`next_finality_hashes`] derives the safe and finalized blocks.
+//! - Messages: [`PeerRequest`] and [`PeerResponse`] carry transactions, proposals, read barriers
+//!   and shared work between members.
 //!
 //! **Invariants**: entries are applied in log order, and their effect depends only on the log and
 //! the genesis. A block is appended only to its parent. An entry counts as applied from its last
@@ -52,6 +54,7 @@ mod leader;
 mod log_entry_application;
 mod log_entry_result;
 mod next_block_options;
+mod peer_message;
 mod settings_log_entry;
 mod state_dump_restore;
 mod state_root_mismatch;
@@ -95,6 +98,9 @@ pub use log_entry_result::{AppliedEntryResult, ChainEvent, InvalidBlockReason, L
 pub use next_block_options::{
     BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
     current_tx_admission_rules, minimum_admission_fee,
+};
+pub use peer_message::{
+    PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,
 };
 pub use tx_admission::{
     are_transactions_known, is_transaction_known, precheck_transactions, restore_pool_from_records,

@@ -3,8 +3,8 @@
 //! **Public API**: an [`ExecutionPlanner`] groups transactions by their predicted conflicts and
 //! assigns the groups by the [`PartitionOwnerMap`]. A [`ExecutionJobTracker`] sends them to other
 //! members, where a [`WorkUnitFencingGuard`] decides which work units may run. A
-//! [`SenderRecoveryBalancer`] chooses the members that recover a gateway's senders. Members
-//! exchange this work in [`PeerRequest`]s and [`PeerResponse`]s.
+//! [`SenderRecoveryBalancer`] chooses the members that recover a gateway's senders. The
+//! messages that carry this work are in `blockraft_replica`.
 //!
 //! **Invariants**: the same events give the same commands. An outcome counts only if it belongs to
 //! a work unit of this term and this parent, and comes from that work unit's assignee. No hash map
@@ -14,7 +14,6 @@ mod account_partitions;
 mod execution_job_id;
 mod execution_jobs;
 mod execution_plan;
-mod peer_message;
 mod remote_work_unit;
 mod sender_recovery;
 
@@ -30,9 +29,6 @@ pub use execution_plan::{
     ExecutionDistributionPolicy, ExecutionPlanner, ExecutionPlannerOptions, ExecutionTime,
     LocalExecutionPlan, LocalExecutionReason, ObservedStateWrite, TxConflictGroupSummary,
     TxPlacementMode,
-};
-pub use peer_message::{
-    PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,
 };
 pub use remote_work_unit::{
     ExecutorNodeStatus, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit,

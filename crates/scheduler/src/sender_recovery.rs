@@ -4,7 +4,6 @@
 
 use crate::MonotonicMicros;
 use alloy_consensus::TxEnvelope;
-use alloy_primitives::{Address, B256, U256};
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     NodeId,
@@ -16,13 +15,6 @@ use std::collections::BTreeMap;
 /// Minimum number of transactions in a batch whose sender recovery is delegated to another member.
 /// For a smaller one, the round trip to another member would take longer than recovering locally.
 const DELEGATED_BATCH_LEN_MIN: usize = 16;
-/// Encoded size of a [`SignedHash`] in a peer message, in bytes.
-const SIGNED_HASH_BYTES: usize = 32 + 65;
-/// Offset of the recovery id in Ethereum's signatures.
-const RECOVERY_ID_OFFSET: u8 = 27;
-/// Encoded size of a recovered sender in a peer message, in bytes.
-const ENCODED_SENDER_BYTES: usize = 1 + 20;
-
 /// Maximum number of times that a peer's backoff doubles after repeated failures.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
@@ -52,49 +44,6 @@ pub fn sender_recovery_input(
         return Err(PoolError::Signature);
     }
     Ok(SignedHash::new(signature, tx.signature_hash()))
-}
-
-pub(crate) fn encode_signed_hashes(signed_hashes: &[SignedHash]) -> Vec<u8> {
-    let encode = |signed: &SignedHash| {
-        let [r, s] = [signed.r, signed.s].map(|number| number.to_be_bytes::<32>());
-        [&signed.hash[..], &r, &s, &[signed.recovery_id.wrapping_add(RECOVERY_ID_OFFSET)]].concat()
-    };
-    signed_hashes.iter().flat_map(encode).collect()
-}
-
-/// Decodes a list of signed hashes; `None` if the length is not a multiple of the item size.
-pub(crate) fn decode_signed_hashes(bytes: &[u8]) -> Option<Vec<SignedHash>> {
-    let (chunks, []) = bytes.as_chunks::<SIGNED_HASH_BYTES>() else { return None };
-    let decode = |chunk: &[u8; SIGNED_HASH_BYTES]| {
-        let number = |at: usize| U256::from_be_slice(&chunk[at..at + 32]);
-        SignedHash {
-            hash: B256::from_slice(&chunk[..32]),
-            r: number(32),
-            s: number(64),
-            // Any other byte becomes an id that has no sender.
-            recovery_id: chunk[96].wrapping_sub(RECOVERY_ID_OFFSET),
-        }
-    };
-    Some(chunks.iter().map(decode).collect())
-}
-
-pub(crate) fn encode_senders(senders: &[Option<Address>]) -> Vec<u8> {
-    let encode = |sender: &Option<Address>| {
-        let address = sender.unwrap_or_default();
-        std::iter::once(u8::from(sender.is_some())).chain(address.0.0)
-    };
-    senders.iter().flat_map(encode).collect()
-}
-
-/// Decodes a list of recovered senders; `None` if the length is not a multiple of the item size.
-pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
-    let (chunks, []) = bytes.as_chunks::<ENCODED_SENDER_BYTES>() else { return None };
-    let decode = |[has_sender, address @ ..]: &[u8; ENCODED_SENDER_BYTES]| match has_sender {
-        0 => Some(None),
-        1 => Some(Some(Address::from_slice(address))),
-        _ => None,
-    };
-    chunks.iter().map(decode).collect()
 }
 
 /// Chooses the member that recovers the senders of a node's next batch of transactions.
@@ -176,7 +125,7 @@ mod tests {
     use alloy_consensus::{
         Header, SignableTransaction, TxEip1559, TxLegacy, transaction::SignerRecoverable,
     };
-    use alloy_primitives::Signature;
+    use alloy_primitives::{Address, Signature, U256};
     use blockraft_primitives::{ChainSpec, ClusterOptions, fixture_network_config};
     use blockraft_test_support::TEST_CHAIN_ID;
 
@@ -273,18 +222,5 @@ mod tests {
         let signature = Signature::new(U256::from(7), U256::MAX >> 1, false);
         let high = TxEnvelope::from(TxEip1559::default().into_signed(signature));
         assert_eq!(sender_recovery_input(&high, &rules()), Err(PoolError::Signature));
-    }
-
-    #[test]
-    fn malformed_sender_recovery_messages_are_rejected() {
-        let one = SignedHash::new(&Signature::test_signature(), B256::repeat_byte(1));
-        let bytes = encode_signed_hashes(&[one, one]);
-        assert_eq!(decode_signed_hashes(&bytes), Some(vec![one, one]));
-        assert_eq!(decode_signed_hashes(&bytes[1..]), None);
-        let senders = [None, Some(Address::repeat_byte(3))];
-        let bytes = encode_senders(&senders);
-        assert_eq!(decode_senders(&bytes), Some(senders.to_vec()));
-        assert_eq!(decode_senders(&bytes[1..]), None);
-        assert_eq!(decode_senders(&[2; ENCODED_SENDER_BYTES]), None);
     }
 }

@@ -13,9 +13,8 @@ use crate::{
 use blockraft_primitives::{ClusterVersion, MonotonicMillis, NodeId, Transaction};
 use blockraft_replica::{
     BlockBuildId, BlockBuildRequest, BlockProducerAction, BlockProducerInput, ChainView,
-    ClockReading, TxBatchAdmissionResponse, precheck_transactions,
+    ClockReading, PeerRequest, PeerResponse, TxBatchAdmissionResponse, precheck_transactions,
 };
-use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 
 /// The submitter of a transaction batch, this node or a peer, that waits for the leader's admission

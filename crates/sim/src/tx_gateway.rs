@@ -11,10 +11,9 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{Transaction, TxAdmissionBatch, limits::NO_LEADER_TIMEOUT_MS};
 use blockraft_replica::{
-    TxBatchAdmissionResponse, TxForwardingRetryState, TxSubmissionFailure,
-    current_tx_admission_rules, is_transaction_known,
+    PeerRequest, PeerResponse, TxBatchAdmissionResponse, TxForwardingRetryState,
+    TxSubmissionFailure, current_tx_admission_rules, is_transaction_known,
 };
-use blockraft_scheduler::{PeerRequest, PeerResponse};
 use blockraft_txpool::{TxBatchRefusal, decode_raw_transaction};
 use std::collections::BTreeMap;
 

@@ -8,9 +8,10 @@ use blockraft_primitives::{
     limits::{WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS, WORK_UNIT_QUEUE_LEN_MAX},
 };
 use blockraft_raft::{RaftStatus, TaskSpawner};
+use blockraft_replica::PeerResponse;
 use blockraft_scheduler::{
-    PeerResponse, RefusedWorkUnit, WorkUnit, WorkUnitAcceptance, WorkUnitFencingGuard,
-    WorkUnitRefusal, WorkUnitResult,
+    RefusedWorkUnit, WorkUnit, WorkUnitAcceptance, WorkUnitFencingGuard, WorkUnitRefusal,
+    WorkUnitResult,
 };
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};

@@ -9,7 +9,7 @@ use crate::peers::{PeerMessageKind, state_download::StateDownloadError};
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTrafficClass, PeerTransportError};
-use blockraft_scheduler::{PeerNodeStatus, PeerRequest, PeerResponse};
+use blockraft_replica::{PeerNodeStatus, PeerRequest, PeerResponse};
 use blockraft_storage::Store;
 use tokio::time::Instant;
 

@@ -11,7 +11,7 @@ use blockraft_primitives::{
     LogEntry, SubmittedPayload, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number_from_raft_id,
 };
 use blockraft_raft::TaskSpawner;
-use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_replica::{PeerRequest, PeerResponse};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::{sync::Arc, time::Duration};
 use tokio::{

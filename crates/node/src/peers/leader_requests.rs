@@ -3,7 +3,7 @@
 use super::{PeerClient, PeerRequestError, TypedPeerRequest};
 use blockraft_api::RequestDeadline;
 use blockraft_raft::{RaftNode, ReadBarrierError};
-use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_replica::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};

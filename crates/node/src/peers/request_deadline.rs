@@ -245,7 +245,7 @@ impl Drop for InFlightLeaderWriteGuard {
 mod tests {
     use super::*;
     use crate::peers::wire_messages::assert_golden_bytes;
-    use blockraft_scheduler::PeerRequest;
+    use blockraft_replica::PeerRequest;
     use futures::FutureExt;
 
     #[test]

@@ -1,4 +1,4 @@
-//! Typed requests for the messages of [`blockraft_scheduler`], and for calls that are relayed for
+//! Typed requests for the messages of [`blockraft_replica`], and for calls that are relayed for
 //! clients.
 
 use super::{
@@ -16,8 +16,7 @@ use blockraft_primitives::{
     node_number_from_raft_id,
 };
 use blockraft_raft::{PeerTrafficClass, ProposeError, RaftNode};
-use blockraft_replica::AppliedEntryResult;
-use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_replica::{AppliedEntryResult, PeerRequest, PeerResponse};
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};

@@ -25,7 +25,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// A [`blockraft_scheduler::PeerRequest`], which has its own version and message types.
+    /// A [`blockraft_replica::PeerRequest`], which has its own version and message types.
     Protocol = 0,
     /// An operator's change of the membership.
     Membership = 2,

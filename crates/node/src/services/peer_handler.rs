@@ -22,7 +22,7 @@ use crate::{
 use blockraft_api::{ClusterStatus, RequestDeadline};
 use blockraft_primitives::{NodeId, TxAdmissionBatch, node_number_from_raft_id};
 use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass};
-use blockraft_scheduler::{PeerRequest, PeerResponse};
+use blockraft_replica::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};

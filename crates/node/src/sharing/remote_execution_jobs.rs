@@ -6,10 +6,10 @@ use crate::{
 };
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::TaskSpawner;
+use blockraft_replica::{PeerRequest, PeerResponse};
 use blockraft_scheduler::{
     ExecutionJobCommand, ExecutionJobEvent, ExecutionJobId, ExecutionJobTracker,
-    ExecutionMismatchEvidence, LocalExecutionReason, MonotonicMicros, PeerRequest, PeerResponse,
-    WorkUnit, WorkUnitId,
+    ExecutionMismatchEvidence, LocalExecutionReason, MonotonicMicros, WorkUnit, WorkUnitId,
 };
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};

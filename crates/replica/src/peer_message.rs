@@ -5,11 +5,8 @@
 //! again. Headers are RLP, everything else is postcard. The transport adds framing, deadlines and
 //! the identity of the peer.
 
-use crate::{
-    PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit, WorkUnitId, WorkUnitResult,
-    WorkUnitTask,
-    sender_recovery::{decode_senders, decode_signed_hashes, encode_senders, encode_signed_hashes},
-};
+mod sender_recovery;
+
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
@@ -17,7 +14,12 @@ use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     LogEntry, LogEntryDecodeError, NodeId, SubmittedPayload, TxAdmissionBatch,
 };
+use blockraft_scheduler::{
+    PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit, WorkUnitId, WorkUnitResult,
+    WorkUnitTask,
+};
 use blockraft_txpool::{PoolError, TxBatchRefusal};
+use sender_recovery::{decode_senders, decode_signed_hashes, encode_senders, encode_signed_hashes};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 

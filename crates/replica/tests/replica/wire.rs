@@ -23,10 +23,11 @@ use blockraft_primitives::{
     SlotChange, StateDiff, SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
     is_submitted_payload_entry,
 };
+use blockraft_replica::{PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse};
 use blockraft_scheduler::{
-    ExecutionJobId, PayloadExecutionTask, PeerMessageError, PeerNodeStatus, PeerRequest,
-    PeerResponse, PoolExecutionTask, RefusedWorkUnit, WorkUnit, WorkUnitFencingToken, WorkUnitId,
-    WorkUnitRefusal, WorkUnitResult, WorkUnitTask, sender_recovery_input,
+    ExecutionJobId, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit,
+    WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
+    sender_recovery_input,
 };
 use blockraft_txpool::{PoolError, TxAdmissionRules, TxBatchRefusal};
 use std::{fs, path::PathBuf, sync::Arc};
