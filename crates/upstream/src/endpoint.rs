@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json, value::RawValue};
-use std::{borrow::Cow, collections::VecDeque, path::PathBuf, time::Duration};
+use std::{collections::VecDeque, path::PathBuf, time::Duration};
 use tokio::time::timeout;
 use url::Url;
 
@@ -296,11 +296,11 @@ fn encode_rpc_request(calls: &[&UpstreamCall]) -> String {
         jsonrpc: &'static str,
         id: usize,
         method: &'a str,
-        params: Cow<'a, RawValue>,
+        params: &'a RawValue,
     }
     let mut requests = Vec::with_capacity(calls.len());
     for (id, call) in calls.iter().enumerate() {
-        let params = call.params_json();
+        let params = &*call.params;
         requests.push(UpstreamRpcRequest { jsonrpc: "2.0", id, method: &call.method, params });
     }
     let json = match &requests[..] {

@@ -199,7 +199,8 @@ impl FollowService {
         {
             if self.is_following()
                 && self.target_state(&target).await != ForwardingTargetState::Unusable
-                && let Ok(result) = target.upstream.request(&call.method, call.params.clone()).await
+                && let Ok(result) =
+                    target.upstream.request(&call.method, call.decode_params()).await
             {
                 return Some(result);
             }

@@ -205,13 +205,10 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
 
     /// Routes a method whose first two parameters are the ends of a block range. The second is
     /// optional.
-    async fn route_block_pair(
-        &self,
-        base: &ForkBackend,
-        mut call: UpstreamCall,
-    ) -> ForkRoutingResult {
+    async fn route_block_pair(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
         let mut numbers = Vec::new();
-        let ends = call.params.as_array_mut().into_iter().flatten().take(2);
+        let mut params = call.decode_params();
+        let ends = params.as_array_mut().into_iter().flatten().take(2);
         for block_param in ends.filter(|block_param| !block_param.is_null()) {
             let id = block_param
                 .as_u64()
@@ -227,7 +224,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         let fork_block = base.origin().number;
         match numbers[..] {
             [last] | [_, last] if last <= fork_block => {
-                Ok(Some(base.call_cached(call, |_| true).await?))
+                Ok(Some(base.call_cached(UpstreamCall::new(&call.method, params), |_| true).await?))
             }
             [first, _] if first < fork_block => Err(RpcError::invalid_params(format!(
                 "the range cannot span block {fork_block}, at which this fork begins"
@@ -269,7 +266,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         call: UpstreamCall,
         result_has_block_number: bool,
     ) -> ForkRoutingResult {
-        let Ok(hash) = B256::deserialize(&call.params[0]) else { return Ok(None) };
+        let Ok(hash) = B256::deserialize(&call.decode_params()[0]) else { return Ok(None) };
         let is_pooled = self.api.pool.read().get_by_hash(&hash).is_some();
         if is_pooled || self.api.store.transaction_location(&hash)?.is_some() {
             return Ok(None);
@@ -302,7 +299,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
 }
 
 async fn route_encoded_block(base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
-    let number = Bytes::deserialize(&call.params[0]).ok().and_then(|rlp| {
+    let number = Bytes::deserialize(&call.decode_params()[0]).ok().and_then(|rlp| {
         let mut fields = alloy_rlp::Header::decode_bytes(&mut &rlp[..], true).ok()?;
         Some(Header::decode(&mut fields).ok()?.number)
     });

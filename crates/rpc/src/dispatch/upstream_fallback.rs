@@ -35,7 +35,7 @@ pub(super) async fn respond_with_upstream_fallback(
     let local_result =
         serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
     let result = match route {
-        UpstreamRpcRouting::PendingNonce if call.params[1] == "pending" => {
+        UpstreamRpcRouting::PendingNonce if call.decode_params()[1] == "pending" => {
             upstream_pending_nonce(follower, call, &local_result).await
         }
         UpstreamRpcRouting::UnknownTransaction if local_result.is_null() => {

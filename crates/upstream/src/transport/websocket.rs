@@ -32,7 +32,7 @@ pub(crate) struct WebSocketTransport {
 
 impl ToRpcParams for &UpstreamCall {
     fn to_rpc_params(self) -> Result<Option<Box<RawValue>>, serde_json::Error> {
-        Ok(Some(self.params_json().into_owned()))
+        Ok(Some(self.params.clone()))
     }
 }
 

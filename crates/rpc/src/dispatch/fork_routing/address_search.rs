@@ -44,7 +44,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         call: UpstreamCall,
     ) -> ForkRoutingResult {
         let Ok((address, Quantity(block), Quantity(size))) =
-            <(Address, Quantity, Quantity)>::deserialize(&call.params)
+            <(Address, Quantity, Quantity)>::deserialize(call.decode_params())
         else {
             return Ok(None);
         };

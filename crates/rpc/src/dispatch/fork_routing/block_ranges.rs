@@ -27,7 +27,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         route: BlockRangeQuery,
         call: UpstreamCall,
     ) -> ForkRoutingResult {
-        let first_param = call.params[0].clone();
+        let first_param = call.decode_params()[0].clone();
         match route {
             BlockRangeQuery::FeeHistory => self.route_fee_history(base, call).await,
             BlockRangeQuery::NewFilter => self.route_new_filter(base, first_param).await,
@@ -43,7 +43,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
 
     /// Serves `eth_getFilterLogs` by the filter's criteria, which every member has.
     async fn route_filter_logs(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
-        let Ok(id) = U128::deserialize(&call.params[0]) else { return Ok(None) };
+        let Ok(id) = U128::deserialize(&call.decode_params()[0]) else { return Ok(None) };
         // This fails if the filter has expired, and fetches its record if this member lacks it.
         let local_part: Box<RawValue> = self.call_local(call).await?;
         let Some(criteria) = self.filters.log_criteria(id) else { return Ok(Some(local_part)) };
@@ -53,7 +53,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
 
     /// Puts the upstream's logs in front of a filter's first poll, if that includes past logs.
     async fn route_first_poll(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
-        let Ok(id) = U128::deserialize(&call.params[0]) else { return Ok(None) };
+        let Ok(id) = U128::deserialize(&call.decode_params()[0]) else { return Ok(None) };
         if !self.unpolled_filters.lock().contains(&id) {
             return Ok(None);
         }
@@ -149,8 +149,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
     }
 
     async fn route_fee_history(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
-        let parsed =
-            (U64::deserialize(&call.params[0]), BlockNumberOrTag::deserialize(&call.params[1]));
+        let params = call.decode_params();
+        let parsed = (U64::deserialize(&params[0]), BlockNumberOrTag::deserialize(&params[1]));
         let (Ok(count), Ok(newest)) = parsed else { return Ok(None) };
         let count = count.to::<u64>();
         let newest = self.resolve_block_tag(newest);
@@ -160,7 +160,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             return Ok(None);
         }
         let part = |count: u64, newest: u64| {
-            let percentiles = Some(&call.params[2]).filter(|list| !list.is_null());
+            let percentiles = Some(&params[2]).filter(|list| !list.is_null());
             UpstreamCall::new(
                 &call.method,
                 json!([U64::from(count), U64::from(newest), percentiles.unwrap_or(&json!([]))]),
@@ -196,7 +196,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
     }
 
     pub(super) async fn call_local<T: DeserializeOwned>(&self, call: UpstreamCall) -> RpcResult<T> {
-        let request = Request::owned(call.method, Some(to_raw_json(&call.params)?), Id::Number(0));
+        let request = Request::owned(call.method, Some(call.params), Id::Number(0));
         let response = self.inner.call(request).await.into_json();
         match decode_partial_response::<Response<'_, &RawValue>>(response.get())?.payload {
             ResponsePayload::Success(result) => decode_partial_response(result.get()),

@@ -34,7 +34,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         call: UpstreamCall,
     ) -> ForkRoutingResult {
         let fork_block = base.origin().number;
-        let block_param = &call.params[usize::from(wanted == OtterscanBlockQuery::HasCode)];
+        let params = call.decode_params();
+        let block_param = &params[usize::from(wanted == OtterscanBlockQuery::HasCode)];
         let id = BlockId::deserialize(block_param)
             .or_else(|_| Quantity::deserialize(block_param).map(|number| number.0.into()));
         let Ok(id) = id else { return Ok(None) };
@@ -51,12 +52,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             OtterscanBlockQuery::HasCode if number == fork_block => return Ok(None),
             OtterscanBlockQuery::HasCode => {
                 json!(
-                    fetch_from_upstream(
-                        base,
-                        "eth_getCode",
-                        json!([call.params[0], U64::from(number)])
-                    )
-                    .await?
+                    fetch_from_upstream(base, "eth_getCode", json!([params[0], U64::from(number)]))
+                        .await?
                         != "0x"
                 )
             }
@@ -64,7 +61,7 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
                 without_fields(block(false).await?, &["transactions", "uncles", "withdrawals"])
             }
             OtterscanBlockQuery::Transactions => {
-                let paging = [1, 2].map(|index| Quantity::deserialize(&call.params[index]).ok());
+                let paging = [1, 2].map(|index| Quantity::deserialize(&params[index]).ok());
                 let [Some(page), Some(size)] = paging else { return Ok(None) };
                 compose_transactions_page(base, block(true).await?, page.0, size.0).await?
             }
@@ -82,7 +79,11 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         call: UpstreamCall,
     ) -> ForkRoutingResult {
         let traced = self
-            .route_transaction(base, UpstreamCall::new("trace_transaction", call.params), false)
+            .route_transaction(
+                base,
+                UpstreamCall::with_encoded_params("trace_transaction", call.params),
+                false,
+            )
             .await?;
         let Some(traced) = traced else { return Ok(None) };
         let Some(calls) =
