@@ -1,4 +1,7 @@
 //! Intrinsic gas: the cost of a transaction before any code runs.
+//!
+//! The prices restate revm's, so that this crate does not depend on the EVM. The test
+//! `tests/txpool/intrinsic_gas.rs` compares them under every hardfork.
 
 use alloy_eips::{
     eip2930::AccessList,
