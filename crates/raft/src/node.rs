@@ -31,6 +31,7 @@ use crate::{
 };
 use blockraft_primitives::NodeId;
 use failover::FastFailoverTask;
+use futures::future::BoxFuture;
 use health::RaftHealthTask;
 use openraft::{
     Instant, Raft,
@@ -75,7 +76,20 @@ impl RaftNode {
     /// which must be the transport's own.
     ///
     /// Nothing reaches this node before [`Self::request_handler`] is served.
-    pub async fn start(
+    // An `async fn` is compiled in the crate that polls it, and this one brings all of openraft's
+    // core. Behind a boxed future that is never inlined, it is compiled here, once.
+    #[inline(never)]
+    pub fn start(
+        config: RaftConfig,
+        log: Arc<dyn RaftLogDevice>,
+        application: Arc<dyn RaftApplication>,
+        transport: PeerTransport,
+        spawner: TaskSpawner,
+    ) -> BoxFuture<'static, Result<Self, RaftError>> {
+        Box::pin(Self::start_core_and_tasks(config, log, application, transport, spawner))
+    }
+
+    async fn start_core_and_tasks(
         config: RaftConfig,
         log: Arc<dyn RaftLogDevice>,
         application: Arc<dyn RaftApplication>,
