@@ -5,6 +5,7 @@
 
 use super::{TEMPORARY_SUFFIX, remove_file_if_exists};
 use crate::StorageError;
+use nix::libc;
 use parking_lot::Mutex;
 use std::{
     fs::{self, File},
@@ -183,15 +184,21 @@ pub fn rename_durably(from: &Path, to: &Path) -> Result<(), StorageError> {
 /// Makes creations, renames and deletions in a directory durable. A directory that cannot be synced
 /// is not an error: it may be write-only, and some shared file systems lack the operation.
 pub fn sync_dir(path: &Path) -> Result<(), StorageError> {
-    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     let synced = match File::open(path) {
-        Err(error) if error.kind() == PermissionDenied => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
         opened => opened.and_then(|directory| directory.sync_all()),
     };
     match synced {
-        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        Err(error) if is_unsupported_operation(&error) => Ok(()),
         synced => synced.map_err(|error| StorageError::io(path, error)),
     }
+}
+
+/// Returns whether an error says that the file system lacks the operation. On macOS, `ENOTSUP`
+/// differs from `EOPNOTSUPP` and has no [`io::ErrorKind`].
+fn is_unsupported_operation(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
+        || error.raw_os_error() == Some(libc::ENOTSUP)
 }
 
 fn temporary_name(path: &Path, attempt: u32) -> PathBuf {
@@ -226,6 +233,13 @@ mod tests {
         assert!(first.publish_new().unwrap_err().to_string().contains("File exists"));
         assert_eq!(fs::read(&path).unwrap(), b"second");
         assert_eq!(crate::datadir::list_dir(dir.path()).unwrap(), [path]);
+    }
+
+    #[test]
+    fn missing_operation_is_told_apart_from_a_failed_one() {
+        let is_unsupported = |code| is_unsupported_operation(&io::Error::from_raw_os_error(code));
+        assert_eq!([libc::ENOTSUP, libc::EOPNOTSUPP, libc::EINVAL].map(is_unsupported), [true; 3]);
+        assert_eq!([libc::EIO, libc::ENOSPC, libc::EDQUOT].map(is_unsupported), [false; 3]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use crate::{
     tables::TableDefinition,
 };
 use blockraft_primitives::limits::MDBX_MAP_BYTES_MIN;
+use nix::libc::{EACCES, EDQUOT, EIO, ENOMEM, ENOSPC};
 use parking_lot::{Mutex, MutexGuard};
 use signet_libmdbx::{
     Database, DatabaseFlags, Environment, EnvironmentFlags, Geometry, MdbxError, Mode, ReadError,
@@ -500,18 +501,8 @@ fn check_record_size(table: TableDefinition, key: &[u8], value: &[u8]) -> Result
     Ok(())
 }
 
-/// The error code for a lack of memory. MDBX passes the operating system's codes through.
-const ENOMEM: i32 = 12;
-/// The error code for a full disk.
-const ENOSPC: i32 = 28;
-/// The error code for an exceeded disk quota.
-const EDQUOT: i32 = 122;
-/// The error code for a failed I/O operation. MDBX also reports it for a write of several pages of
-/// which the disk took only some.
-const EIO: i32 = 5;
-/// The error code for a missing permission.
-const EACCES: i32 = 13;
-
+/// Converts an error of MDBX, which passes the operating system's codes through. It also reports
+/// `EIO` for a write of several pages of which the disk took only some.
 fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageError {
     let path = path.to_owned();
     match source {
@@ -568,6 +559,11 @@ mod tests {
     fn an_io_error_on_a_disk_with_space_is_fatal() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!mdbx_error(dir.path(), "commit", MdbxError::Other(EIO)).is_out_of_space());
+    }
+
+    #[test]
+    fn exceeded_quota_is_a_full_disk() {
+        assert!(mdbx_error(Path::new("chain"), "put", MdbxError::Other(EDQUOT)).is_out_of_space());
     }
 
     #[test]
