@@ -1,9 +1,13 @@
-//! Memory and disk statistics from the operating system. Values that Linux provides in `/proc` are
-//! `None` on other systems.
+//! Memory and disk statistics from the operating system. The size of the memory is known on Linux
+//! and macOS, and is `None` on other systems.
 
 use crate::{StorageError, datadir::disk_space::disk_space};
 use nix::sys::resource::{UsageWho, getrusage};
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    sync::LazyLock,
+};
 
 /// Reads a kernel information file, such as one in `/proc`.
 #[cfg(all(target_os = "linux", not(portable)))]
@@ -37,14 +41,30 @@ pub fn major_page_fault_count() -> u64 {
 /// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit
 /// such as a container's.
 pub fn memory_limit_bytes() -> Option<u64> {
-    let machine = read_kernel_file("/proc/meminfo")?;
-    let machine = parse_named_number(&machine, "MemTotal:")? * 1024;
+    let machine = machine_memory_bytes()?;
     let groups = read_kernel_file("/proc/self/cgroup").unwrap_or_default();
     let limits = cgroup_limit_files(&groups).into_iter().filter_map(|file| {
         // The value "max", which means no limit, fails to parse.
         read_kernel_file(file)?.trim().parse::<u64>().ok()
     });
     Some(limits.fold(machine, u64::min))
+}
+
+fn machine_memory_bytes() -> Option<u64> {
+    /// The memory of a Mac. The system call needs unsafe code, so the program `sysctl` is run.
+    static MACOS_MEMORY_BYTES: LazyLock<Option<u64>> = LazyLock::new(|| {
+        read_printed_number(Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]))
+    });
+    if cfg!(target_os = "macos") {
+        return *MACOS_MEMORY_BYTES;
+    }
+    Some(parse_named_number(&read_kernel_file("/proc/meminfo")?, "MemTotal:")? * 1024)
+}
+
+/// Runs a program that prints one number. Returns `None` if it fails or prints anything else.
+fn read_printed_number(command: &mut Command) -> Option<u64> {
+    let output = command.output().ok().filter(|output| output.status.success())?;
+    std::str::from_utf8(&output.stdout).ok()?.trim().parse().ok()
 }
 
 /// Returns the files that may limit the memory of a process in these cgroups: those of its own
@@ -96,9 +116,19 @@ mod tests {
     }
 
     #[test]
+    fn number_is_read_only_from_a_program_that_succeeds() {
+        for (script, expected) in
+            [("echo 17179869184", Some(16 << 30)), ("echo 1; exit 1", None), ("echo unknown", None)]
+        {
+            assert_eq!(read_printed_number(Command::new("sh").args(["-c", script])), expected);
+        }
+        assert_eq!(read_printed_number(&mut Command::new("/not/there")), None);
+    }
+
+    #[test]
     fn host_resources_are_detected() {
-        let has_files = cfg!(all(target_os = "linux", not(portable)));
-        assert_eq!(memory_limit_bytes().is_some_and(|bytes| bytes > 0), has_files);
+        let is_known = cfg!(any(all(target_os = "linux", not(portable)), target_os = "macos"));
+        assert_eq!(memory_limit_bytes().is_some_and(|bytes| bytes > 0), is_known);
         assert!(free_disk_bytes(Path::new("/")).is_ok());
         assert!(free_disk_bytes(Path::new("/not/there")).is_err());
     }
