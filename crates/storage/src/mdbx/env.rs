@@ -54,6 +54,10 @@ const DIRTY_PAGES_MAX: u64 = 2048;
 const IDLE_READERS_MAX: usize = 64;
 /// The handle of MDBX's main table, which has a record for each named table.
 const MAIN_TABLE_HANDLE: u32 = 1;
+/// Whether `fsync` and `O_DSYNC` leave data in the drive's cache, as on macOS. There MDBX empties
+/// the cache (`F_FULLFSYNC`) only after the meta page of an explicit sync: neither before it, nor
+/// in a durable commit. No build option adds these flushes, so [`MdbxEnv`] makes them.
+const MDBX_LEAVES_DRIVE_CACHE: bool = cfg!(any(target_os = "macos", portable));
 
 /// The raw key and value of a record in an MDBX table.
 pub(crate) type TableRecord<'tx> = (Cow<'tx, [u8]>, Cow<'tx, [u8]>);
@@ -74,6 +78,9 @@ pub(crate) struct MdbxEnv {
     /// The data file, for read-ahead. It is closed after the environment, because closing it can
     /// release MDBX's file locks.
     data_file: OnceLock<Option<fs::File>>,
+    /// The data file, if every commit must empty the drive's cache. It too is closed after the
+    /// environment.
+    drive_flush_file: Option<fs::File>,
 }
 
 /// The idle read transactions of an environment.
@@ -127,17 +134,31 @@ impl MdbxEnv {
         sync_mode: SyncMode,
         map_bytes_max: usize,
     ) -> Result<Self, StorageError> {
+        let flushes_drive = MDBX_LEAVES_DRIVE_CACHE && sync_mode != SyncMode::UtterlyNoSync;
+        Self::open_with_drive_flush(path, tables, sync_mode, map_bytes_max, flushes_drive)
+    }
+
+    /// Like [`Self::open`]. With `flushes_drive`, MDBX syncs no commit, and
+    /// [`Self::flush_commit`] does.
+    pub(super) fn open_with_drive_flush(
+        path: &Path,
+        tables: &[TableDefinition],
+        sync_mode: SyncMode,
+        map_bytes_max: usize,
+        flushes_drive: bool,
+    ) -> Result<Self, StorageError> {
         fs::create_dir_all(path).map_err(|error| StorageError::io(path, error))?;
         preallocate_file(&path.join(MDBX_LOCK_FILE), LOCK_FILE_BYTES)?;
-        if sync_mode == SyncMode::SafeNoSync {
-            let file = path.join(MDBX_DATA_FILE);
-            force_rollback_of_unsynced_commits(&file)
-                .map_err(|error| StorageError::io(&file, error))?;
+        let file = path.join(MDBX_DATA_FILE);
+        let io_error = |error| StorageError::io(&file, error);
+        let mdbx_mode = if flushes_drive { SyncMode::SafeNoSync } else { sync_mode };
+        if mdbx_mode == SyncMode::SafeNoSync {
+            force_rollback_of_unsynced_commits(&file).map_err(io_error)?;
         }
-        let error = |source| mdbx_error(&path.join(MDBX_DATA_FILE), "open", source);
+        let error = |source| mdbx_error(&file, "open", source);
         let map_bytes = map_bytes_for_disk(disk_space(path)?.total_bytes).min(map_bytes_max);
         let environment =
-            open_with_map_size(path, tables.len(), sync_mode, map_bytes).map_err(error)?;
+            open_with_map_size(path, tables.len(), mdbx_mode, map_bytes).map_err(error)?;
         let tx = environment.begin_rw_unsync().map_err(error)?;
         let databases = tables
             .iter()
@@ -149,7 +170,8 @@ impl MdbxEnv {
             .collect::<Result<_, _>>()?;
         tx.commit().map_err(error)?;
         sync_dir(path)?;
-        Ok(Self {
+        let drive_flush_file = flushes_drive.then(|| fs::File::open(&file));
+        let env = Self {
             path: path.to_owned(),
             databases,
             sync_mode,
@@ -157,7 +179,10 @@ impl MdbxEnv {
             write_lock: Mutex::default(),
             environment,
             data_file: OnceLock::new(),
-        })
+            drive_flush_file: drive_flush_file.transpose().map_err(io_error)?,
+        };
+        env.flush_commit()?;
+        Ok(env)
     }
 
     /// The environment's directory.
@@ -193,7 +218,21 @@ impl MdbxEnv {
         if self.sync_mode == SyncMode::UtterlyNoSync {
             return Ok(());
         }
+        // A commit on another thread must reach the drive before MDBX marks it as synced.
+        let _writer = self.drive_flush_file.is_some().then(|| self.write_lock.lock());
         self.environment.sync(true).map(drop).map_err(|e| self.error("sync", e))
+    }
+
+    /// Empties the drive's cache after a commit, where MDBX does not. A meta page that marks the
+    /// commit as synced then cannot reach the drive before the commit's other pages.
+    fn flush_commit(&self) -> Result<(), StorageError> {
+        let Some(file) = &self.drive_flush_file else { return Ok(()) };
+        // Never `DiskFull`, which makes the caller repeat a commit that is already visible.
+        file.sync_all().map_err(|source| StorageError::Io { path: self.path.clone(), source })?;
+        if self.sync_mode == SyncMode::Durable {
+            self.environment.sync(true).map_err(|e| self.error("sync", e))?;
+        }
+        Ok(())
     }
 
     fn error(&self, action: &'static str, source: MdbxError) -> StorageError {
@@ -346,7 +385,7 @@ impl MdbxTx<'_, Rw> {
             std::mem::take(&mut pool.idle)
         };
         drop(idle);
-        Ok(())
+        env.flush_commit()
     }
 }
 

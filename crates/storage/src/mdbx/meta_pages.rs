@@ -96,4 +96,28 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn commit_that_flushes_the_drive_is_synced_only_if_the_environment_is_durable() {
+        for (sync_mode, expected) in [(SyncMode::Durable, 2), (SyncMode::SafeNoSync, 1)] {
+            let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            let env = MdbxEnv::open_with_drive_flush(
+                original.path(),
+                LOG_TABLES,
+                sync_mode,
+                1 << 30,
+                true,
+            );
+            let env = env.unwrap();
+            put(&env, 1);
+            env.sync().unwrap();
+            put(&env, 2);
+            fs::copy(original.path().join(MDBX_DATA_FILE), copy.path().join(MDBX_DATA_FILE))
+                .unwrap();
+            let reopened = open(copy.path());
+            let tx = reopened.begin_read().unwrap();
+            let value = tx.get(LOG_TABLES[0], b"key").unwrap().unwrap();
+            assert_eq!(*value, [expected], "{sync_mode:?}");
+        }
+    }
 }
