@@ -39,6 +39,7 @@ pub(crate) mod mounted_volumes;
 mod node_identity;
 pub(crate) mod retired_generations;
 pub(crate) mod system_resources;
+pub(crate) mod unflushed_directory;
 
 pub(crate) use database_generation::DatabaseGenerationPaths;
 pub(crate) use durable_write::{create_dirs_durably, rename_durably, sync_dir, write_file_durably};
@@ -46,6 +47,7 @@ pub(crate) use file_removal::{
     clear_folder, remove_file_if_exists, remove_folder, remove_folder_if_empty,
 };
 pub(crate) use layout::DataFolderKind;
+pub(crate) use unflushed_directory::is_unflushed;
 
 use crate::{AtomicFileWriter, StorageError};
 use alloy_primitives::B256;

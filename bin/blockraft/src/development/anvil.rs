@@ -33,6 +33,7 @@ use anyhow::Context;
 use blockraft_launch::LaunchedNode;
 use blockraft_primitives::{DevelopmentCommand, DevelopmentControlChange};
 use blockraft_rpc::DevChainRpcOptions;
+use blockraft_storage::UnflushedDirectory;
 use extra_rpc_listeners::ExtraRpcListenerFuture;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
@@ -94,7 +95,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         tx_block_printer::spawn_unthrottled_printer(!args.disable_console_log)
     };
     let node = DevNodeConfig {
-        datadir: datadir.0.clone(),
+        datadir: datadir.path.clone(),
         rpc_addr: local_addr,
         block_time_ms: genesis.options.block_time_ms,
         genesis,
@@ -103,7 +104,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         rpc_options: DevChainRpcOptions {
             artifacts: Some(Arc::new(ArtifactDirectories::open(
                 args.artifacts.clone(),
-                Some(&datadir.0),
+                Some(&datadir.path),
             ))),
             faucet_balance: None,
             prints_traces: args.print_traces,
@@ -257,8 +258,11 @@ async fn serve_until_stopped(
     }
 }
 
-/// A temporary data directory that is removed on drop.
-struct TemporaryDatadir(PathBuf);
+/// A temporary data directory that is not flushed, and is removed on drop.
+struct TemporaryDatadir {
+    path: PathBuf,
+    _unflushed: UnflushedDirectory,
+}
 
 impl TemporaryDatadir {
     /// Creates a temporary data directory in `folder`, and removes those that killed processes left
@@ -277,16 +281,17 @@ impl TemporaryDatadir {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        Ok(Self(create_temp_datadir(folder, TEMP_DATADIR_LABEL)?))
+        let path = create_temp_datadir(folder, TEMP_DATADIR_LABEL)?;
+        Ok(Self { _unflushed: UnflushedDirectory::new(&path), path })
     }
 }
 
 impl Drop for TemporaryDatadir {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
+        if let Err(error) = fs::remove_dir_all(&self.path) {
             terminal_output::print_progress(&format!(
                 "cannot remove {}: {error}",
-                self.0.display()
+                self.path.display()
             ));
         }
     }
@@ -389,7 +394,7 @@ mod tests {
         locks[1].lock().unwrap();
         let chain = TemporaryDatadir::new(folder.path()).unwrap();
         assert_eq!(stale.each_ref().map(|datadir| datadir.exists()), [false, true]);
-        let created = chain.0.clone();
+        let created = chain.path.clone();
         assert!(created.exists());
         drop(chain);
         assert!(!created.exists());

@@ -43,7 +43,7 @@ pub(crate) fn require_free_space(path: &Path, needed: u64) -> Result<(), Storage
 pub(crate) fn preallocate_file(path: &Path, bytes: u64) -> Result<(), StorageError> {
     let file = File::options().create(true).truncate(false).write(true).open(path);
     let file = file.map_err(|error| StorageError::io(path, error))?;
-    reserve_file_space(&file, bytes).map_err(|error| match StorageError::io(path, error) {
+    reserve_file_space(&file, path, bytes).map_err(|error| match StorageError::io(path, error) {
         StorageError::DiskFull { path } => match disk_space(&path) {
             Ok(DiskSpace { free_bytes, .. }) => {
                 StorageError::InsufficientSpace { path, free: free_bytes, needed: bytes }
@@ -56,7 +56,7 @@ pub(crate) fn preallocate_file(path: &Path, bytes: u64) -> Result<(), StorageErr
 
 /// Preallocates the first `bytes` of a file.
 #[cfg(all(target_os = "linux", not(portable)))]
-fn reserve_file_space(file: &File, bytes: u64) -> io::Result<()> {
+fn reserve_file_space(file: &File, _path: &Path, bytes: u64) -> io::Result<()> {
     use nix::{errno::Errno, fcntl::posix_fallocate};
     match posix_fallocate(file, 0, bytes.cast_signed()) {
         // File systems that cannot preallocate write immediately, so they do not run out of space
@@ -68,11 +68,11 @@ fn reserve_file_space(file: &File, bytes: u64) -> io::Result<()> {
 
 /// Appends zeros to a file until its length is `bytes`.
 #[cfg(not(all(target_os = "linux", not(portable))))]
-fn reserve_file_space(mut file: &File, bytes: u64) -> io::Result<()> {
+fn reserve_file_space(mut file: &File, path: &Path, bytes: u64) -> io::Result<()> {
     use std::io::{Read as _, Seek as _};
     let end = file.seek(io::SeekFrom::End(0))?;
     io::copy(&mut io::repeat(0).take(bytes.saturating_sub(end)), &mut file)?;
-    file.sync_all()
+    if super::is_unflushed(path) { Ok(()) } else { file.sync_all() }
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Durable writes. A file appears under its name only when it is complete, and both are on disk
 //! when the call returns. Every such write ends in [`AtomicFileWriter::publish`] or its
-//! non-replacing variant.
+//! non-replacing variant. Nothing is flushed below an
+//! [`UnflushedDirectory`](crate::UnflushedDirectory).
 #![expect(clippy::disallowed_methods, reason = "all durable writes go through this module")]
 
-use super::{TEMPORARY_SUFFIX, remove_file_if_exists};
+use super::{TEMPORARY_SUFFIX, is_unflushed, remove_file_if_exists};
 use crate::StorageError;
 use nix::libc;
 use parking_lot::Mutex;
@@ -128,7 +129,9 @@ impl AtomicFileWriter {
         rename: fn(&Path, &Path) -> io::Result<()>,
     ) -> Result<(), StorageError> {
         let path = std::path::absolute(&self.path).map_err(|e| StorageError::io(&self.path, e))?;
-        self.file.sync_all().map_err(|error| StorageError::io(&path, error))?;
+        if !is_unflushed(&path) {
+            self.file.sync_all().map_err(|error| StorageError::io(&path, error))?;
+        }
         {
             let mut temporaries = TEMPORARY_FILES.lock();
             rename(&self.temporary_path, &path).map_err(|error| StorageError::io(&path, error))?;
@@ -184,6 +187,9 @@ pub fn rename_durably(from: &Path, to: &Path) -> Result<(), StorageError> {
 /// Makes creations, renames and deletions in a directory durable. A directory that cannot be synced
 /// is not an error: it may be write-only, and some shared file systems lack the operation.
 pub fn sync_dir(path: &Path) -> Result<(), StorageError> {
+    if is_unflushed(path) {
+        return Ok(());
+    }
     let synced = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
         opened => opened.and_then(|directory| directory.sync_all()),

@@ -11,7 +11,7 @@ use crate::{
     datadir::{
         MDBX_DATA_FILE,
         disk_space::{disk_space, preallocate_file},
-        sync_dir,
+        is_unflushed, sync_dir,
     },
     tables::TableDefinition,
 };
@@ -134,6 +134,7 @@ impl MdbxEnv {
         sync_mode: SyncMode,
         map_bytes_max: usize,
     ) -> Result<Self, StorageError> {
+        let sync_mode = if is_unflushed(path) { SyncMode::UtterlyNoSync } else { sync_mode };
         let flushes_drive = MDBX_LEAVES_DRIVE_CACHE && sync_mode != SyncMode::UtterlyNoSync;
         Self::open_with_drive_flush(path, tables, sync_mode, map_bytes_max, flushes_drive)
     }
