@@ -8,7 +8,7 @@ use super::{
         createAndInitializePoolIfNecessaryCall, createProxyWithNonceCall, depositToCall, mintCall,
         setupCall,
     },
-    npm_artifacts::ContractArtifact,
+    npm_artifacts::{CompiledContract, ContractArtifact},
 };
 use crate::{genesis::CHAIN_ID, stdout::BenchOutputFormat, workload_generator::transferCall};
 use alloy_consensus::{Header, SignableTransaction, TxEip1559, transaction::Recovered};
@@ -18,7 +18,7 @@ use alloy_primitives::{
     aliases::{I24, U24},
 };
 use alloy_sol_types::{SolCall, SolValue};
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use blockraft_execution::execute_transaction;
 use blockraft_primitives::{ChainSpec, MemoryState, Receipt, fixture_network_config};
 use std::{
@@ -27,7 +27,7 @@ use std::{
 };
 
 /// The account that deploys the contracts and provides their liquidity. It is not in the genesis.
-const DEPLOYER: Address = Address::repeat_byte(0xde);
+pub(super) const DEPLOYER: Address = Address::repeat_byte(0xde);
 const SETUP_GAS_LIMIT: u64 = 10_000_000;
 /// The initial amount on each side of a pool and in each holder's balance, in the token's smallest
 /// unit.
@@ -51,6 +51,8 @@ pub(super) struct ContractDeployment {
     state: MemoryState,
     /// The addresses of contracts, by artifact and number of the instance.
     contracts: BTreeMap<(ContractArtifact, usize), Address>,
+    /// The addresses of libraries, by name.
+    libraries: BTreeMap<String, Address>,
     /// The tokens that have a Uniswap pool, by Uniswap version.
     pools: BTreeSet<(UniswapVersion, Address)>,
     /// The `(token, account)` pairs for which the account has received its initial token balance.
@@ -66,6 +68,7 @@ impl ContractDeployment {
             spec: ChainSpec::new(&fixture_network_config("Shanghai", CHAIN_ID)?)?,
             state,
             contracts: BTreeMap::new(),
+            libraries: BTreeMap::new(),
             pools: BTreeSet::new(),
             funded_holders: BTreeSet::new(),
         })
@@ -119,11 +122,39 @@ impl ContractDeployment {
                 self.ensure_deployed(ContractArtifact::EntryPoint)?.abi_encode()
             }
         };
-        let address = DEPLOYER.create(self.state.accounts[&DEPLOYER].nonce);
-        let input = [&artifact.creation_code(self.format)?[..], &arguments].concat();
-        self.apply_transaction(DEPLOYER, TxKind::Create, input, 0)?;
+
+        let (package, path) = artifact.package_and_path();
+        let address = self.deploy(package, path, &arguments)?;
         self.contracts.insert((artifact, number), address);
         Ok(address)
+    }
+
+    /// Deploys the artifact at `path` in an npm package, with encoded constructor arguments, and
+    /// returns its address.
+    pub(super) fn deploy(
+        &mut self,
+        package: &str,
+        path: &str,
+        arguments: &[u8],
+    ) -> anyhow::Result<Address> {
+        let cannot_deploy = || format!("cannot deploy {path} of {package}");
+        let contract = CompiledContract::load(package, path, self.format)?;
+        let mut input = contract.link(&self.libraries).with_context(cannot_deploy)?;
+        input.extend_from_slice(arguments);
+
+        let address = self.next_created_address(DEPLOYER);
+        self.apply_transaction(DEPLOYER, TxKind::Create, input, 0).with_context(cannot_deploy)?;
+        Ok(address)
+    }
+
+    /// Links the contracts that are deployed from now on to the library at `address`.
+    pub(super) fn register_library(&mut self, name: &str, address: Address) {
+        self.libraries.insert(name.to_owned(), address);
+    }
+
+    /// Returns the address of the next contract that an existing account creates with `CREATE`.
+    pub(super) fn next_created_address(&self, creator: Address) -> Address {
+        creator.create(self.state.accounts[&creator].nonce)
     }
 
     /// Returns the Uniswap router through which `token` trades against ether.
@@ -261,13 +292,15 @@ impl ContractDeployment {
         self.call_as_deployer(positions, &mintCall { position }, INITIAL_LIQUIDITY).map(drop)
     }
 
-    fn call_as_deployer(
+    /// Executes a call from [`DEPLOYER`], and fails unless it succeeds.
+    pub(super) fn call_as_deployer<C: SolCall>(
         &mut self,
         to: Address,
-        call: &impl SolCall,
+        call: &C,
         wei: u128,
     ) -> anyhow::Result<Receipt> {
         self.apply_transaction(DEPLOYER, to.into(), call.abi_encode(), wei)
+            .with_context(|| format!("cannot call {} at {to}", C::SIGNATURE))
     }
 
     /// Executes an unsigned transaction without fees, and fails unless it succeeds.
@@ -299,7 +332,7 @@ impl ContractDeployment {
         let (receipt, diff) = execute_transaction(&self.spec, &self.state, &header, &tx)?;
         ensure!(
             receipt.status.coerce_status(),
-            "a transaction that sets up the contracts failed: {to:?}"
+            "a transaction that sets up the contracts reverted or ran out of gas"
         );
         self.state.apply(&diff);
         Ok(receipt)

@@ -2,10 +2,11 @@
 //! user's cache folder and are not part of this repository.
 
 use crate::stdout::BenchOutputFormat;
-use alloy_primitives::Bytes;
+use alloy_primitives::{Address, hex};
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use std::{
+    collections::BTreeMap,
     env, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -35,31 +36,27 @@ pub(super) enum ContractArtifact {
     AccountFactory,
 }
 
+/// A contract as its package has compiled it.
 #[derive(Deserialize)]
-struct ContractArtifactJson {
-    bytecode: Bytes,
+#[serde(rename_all = "camelCase")]
+pub(super) struct CompiledContract {
+    /// The creation code in hex, with a placeholder for each address of a library.
+    bytecode: String,
+    /// The placeholders, by the source file and the name of their library.
+    #[serde(default)]
+    link_references: BTreeMap<String, BTreeMap<String, Vec<LibraryPlaceholder>>>,
+}
+
+#[derive(Deserialize)]
+struct LibraryPlaceholder {
+    /// The offset in the creation code, in bytes.
+    start: usize,
 }
 
 impl ContractArtifact {
-    /// Returns the contract's creation code, after installing its npm package if the cache lacks
-    /// it.
-    pub(super) fn creation_code(self, format: BenchOutputFormat) -> anyhow::Result<Bytes> {
-        let (package, path) = self.package_and_path();
-        let folder = artifact_cache_dir()?.join(package.trim_start_matches('@').replace('/', "-"));
-        if !folder.is_dir() {
-            format.print_progress(format_args!("installing {package} into {}", folder.display()));
-            install_npm_package(package, &folder)
-                .with_context(|| format!("cannot install {package}"))?;
-        }
-        let damaged =
-            || format!("cannot read {path}: delete {} to install it again", folder.display());
-        let json = fs::read(folder.join(path)).with_context(damaged)?;
-        Ok(serde_json::from_slice::<ContractArtifactJson>(&json).with_context(damaged)?.bytecode)
-    }
-
     /// Returns the npm package that contains the compiled contract, and the artifact's path in that
     /// package.
-    const fn package_and_path(self) -> (&'static str, &'static str) {
+    pub(super) const fn package_and_path(self) -> (&'static str, &'static str) {
         match self {
             Self::Token => (OPENZEPPELIN_PACKAGE, "build/contracts/ERC20PresetFixedSupply.json"),
             Self::Weth => (UNISWAP_V2_PERIPHERY_PACKAGE, "build/WETH9.json"),
@@ -86,6 +83,48 @@ impl ContractArtifact {
                 (ACCOUNT_ABSTRACTION_PACKAGE, "artifacts/SimpleAccountFactory.json")
             }
         }
+    }
+}
+
+impl CompiledContract {
+    /// Reads the artifact at `path` in an npm package, after installing the package if the cache
+    /// lacks it.
+    pub(super) fn load(
+        package: &str,
+        path: &str,
+        format: BenchOutputFormat,
+    ) -> anyhow::Result<Self> {
+        let folder = artifact_cache_dir()?.join(package.trim_start_matches('@').replace('/', "-"));
+        if !folder.is_dir() {
+            format.print_progress(format_args!("installing {package} into {}", folder.display()));
+            install_npm_package(package, &folder)
+                .with_context(|| format!("cannot install {package}"))?;
+        }
+
+        let damaged =
+            || format!("cannot read {path}: delete {} to install it again", folder.display());
+        let json = fs::read(folder.join(path)).with_context(damaged)?;
+        serde_json::from_slice(&json).with_context(damaged)
+    }
+
+    /// Returns the creation code, linked to the deployed `libraries`, whose keys are their names.
+    pub(super) fn link(&self, libraries: &BTreeMap<String, Address>) -> anyhow::Result<Vec<u8>> {
+        let mut digits = self.bytecode.trim_start_matches("0x").as_bytes().to_vec();
+        for (name, placeholders) in self.link_references.values().flatten() {
+            let address = libraries
+                .get(name)
+                .with_context(|| format!("the library {name} must be deployed first"))?;
+            let address_digits = hex::encode(address);
+            for placeholder in placeholders {
+                let start = 2 * placeholder.start;
+                digits
+                    .get_mut(start..start + address_digits.len())
+                    .with_context(|| format!("a placeholder for {name} lies outside the code"))?
+                    .copy_from_slice(address_digits.as_bytes());
+            }
+        }
+
+        hex::decode(digits).context("the creation code is not valid hex")
     }
 }
 
@@ -122,4 +161,40 @@ fn run_program(dir: &Path, program: &str, arguments: &[&str]) -> anyhow::Result<
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{program}` failed: {}", errors.trim());
     Ok(String::from_utf8(output.stdout)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn contract_with_a_library() -> CompiledContract {
+        let placeholder = format!("__${}$__", "0".repeat(34));
+        let places = json!([{ "start": 1, "length": 20 }, { "start": 22, "length": 20 }]);
+        serde_json::from_value(json!({
+            "bytecode": format!("0x73{placeholder}73{placeholder}00"),
+            "linkReferences": { "Logic.sol": { "Logic": places } },
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn linking_replaces_every_placeholder_with_the_address_of_its_library() {
+        let libraries = BTreeMap::from([("Logic".to_owned(), Address::repeat_byte(0xab))]);
+        let code = contract_with_a_library().link(&libraries).unwrap();
+        assert_eq!(hex::encode(code), format!("73{0}73{0}00", "ab".repeat(20)));
+    }
+
+    #[test]
+    fn linking_names_a_library_that_is_not_deployed() {
+        let error = contract_with_a_library().link(&BTreeMap::new()).unwrap_err();
+        assert_eq!(error.to_string(), "the library Logic must be deployed first");
+    }
+
+    #[test]
+    fn artifact_needs_neither_link_references_nor_a_hex_prefix() {
+        let contract: CompiledContract =
+            serde_json::from_value(json!({ "bytecode": "6080" })).unwrap();
+        assert_eq!(contract.link(&BTreeMap::new()).unwrap(), [0x60, 0x80]);
+    }
 }
