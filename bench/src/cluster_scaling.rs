@@ -349,12 +349,12 @@ mod tests {
 
     #[test]
     fn real_traffic_also_runs_without_sharing_unless_the_distribution_is_set() {
-        for (setting, off_count) in [("threads = 1", 7), ("distribution = 'always'", 0)] {
+        for (setting, off_count) in [("threads = 1", 8), ("distribution = 'always'", 0)] {
             let line =
                 ["scale", "--nodes", "1,3", "--workloads", "real,heavy", "--setting", setting];
             let all = run_configs(&ScaleTestCli::parse_from(line).args);
             let off: Vec<_> = all.iter().filter(|config| config.is_sharing_off).collect();
-            assert_eq!((all.len(), off.len()), (3 * 8 + off_count, off_count));
+            assert_eq!((all.len(), off.len()), (3 * 9 + off_count, off_count));
             assert!(off.iter().all(|config| config.nodes == 3));
         }
     }

@@ -1,8 +1,10 @@
-//! Traffic of widely used contracts: OpenZeppelin's token, Uniswap, Safe and ERC-4337. Senders are
-//! drawn uniformly, and pools by Zipf's law.
+//! Traffic of widely used contracts: OpenZeppelin's token, Uniswap, Safe, ERC-4337 and Aave.
+//! Senders are drawn uniformly, and pools and reserves by Zipf's law.
 
 mod abi;
 mod deployment;
+mod lending_actions;
+mod lending_market;
 mod npm_artifacts;
 
 use super::{
@@ -23,6 +25,8 @@ use alloy_signer_local::PrivateKeySigner;
 use alloy_sol_types::{SolCall, SolStruct, SolValue, eip712_domain};
 use clap::ValueEnum;
 use deployment::{ContractDeployment, UNISWAP_V3_FEE, UniswapVersion};
+use lending_actions::LendingActionGenerator;
+use lending_market::LendingMarket;
 use npm_artifacts::ContractArtifact;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use std::collections::BTreeMap;
@@ -52,6 +56,8 @@ pub(crate) enum TxTrafficKind {
     Safe,
     /// ERC-4337 bundles of one to three token transfers, from four bundlers.
     Erc4337,
+    /// Supplies, loans, withdrawals and repayments in 8 reserves of Aave V3.
+    Aave,
     /// Ether transfers, token transfers, swaps in 64 pools of each version, Safes and bundles.
     Mix,
 }
@@ -77,6 +83,9 @@ struct TrafficGenerator {
     safes: BTreeMap<usize, ContractWallet>,
     /// The ERC-4337 accounts, by the index of their owner.
     smart_accounts: BTreeMap<usize, ContractWallet>,
+    /// The lending market, once a call has needed it.
+    lending_market: Option<LendingMarket>,
+    lending_actions: LendingActionGenerator,
 }
 
 impl TxTrafficKind {
@@ -94,6 +103,8 @@ impl TxTrafficKind {
             senders: funded_accounts::workload_senders(accounts.max(BUNDLER_COUNT)),
             safes: BTreeMap::new(),
             smart_accounts: BTreeMap::new(),
+            lending_market: None,
+            lending_actions: LendingActionGenerator::default(),
         };
         let calls = (0..count).map(|_| generator.next_call(self)).collect::<anyhow::Result<_>>()?;
         let TrafficGenerator { deployment, senders, .. } = generator;
@@ -114,6 +125,7 @@ impl TrafficGenerator {
             TxTrafficKind::UniswapV3Wide => self.swap(UniswapVersion::V3, LARGE_POOL_COUNT),
             TxTrafficKind::Safe => self.safe_transaction(),
             TxTrafficKind::Erc4337 => self.user_operation_bundle(),
+            TxTrafficKind::Aave => self.lending_call(),
             TxTrafficKind::Mix => match self.rng.random_range(0..100) {
                 0..25 => Ok(self.ether_transfer()),
                 25..55 => self.token_transfer(),
@@ -131,15 +143,12 @@ impl TrafficGenerator {
         (index, self.senders[index].address())
     }
 
-    fn random_amount(&mut self) -> U256 {
-        U256::from(self.rng.random_range(ETHER / 1_000..ETHER / 10))
-    }
-
     /// Returns the token contract and the calldata with which `payer` pays a random sender.
     fn token_payment(&mut self, payer: Address) -> anyhow::Result<(Address, Bytes)> {
         let token = self.deployment.ensure_deployed(ContractArtifact::Token)?;
         self.deployment.fund_with_tokens(token, payer)?;
-        let transfer = transferCall { to: self.random_sender().1, value: self.random_amount() };
+        let transfer =
+            transferCall { to: self.random_sender().1, value: random_amount(&mut self.rng) };
         Ok((token, transfer.abi_encode().into()))
     }
 
@@ -150,7 +159,7 @@ impl TrafficGenerator {
             Bytes::new(),
             VALUE_TRANSFER_GAS,
         );
-        UnsignedCall { value: self.random_amount(), ..call }
+        UnsignedCall { value: random_amount(&mut self.rng), ..call }
     }
 
     fn token_transfer(&mut self) -> anyhow::Result<UnsignedCall> {
@@ -161,13 +170,12 @@ impl TrafficGenerator {
 
     /// Returns a Uniswap swap that buys a token for ether, or sells it.
     fn swap(&mut self, version: UniswapVersion, pool_count: usize) -> anyhow::Result<UnsignedCall> {
-        let ranks = Vec::from_iter(0..pool_count);
-        let rank = *ranks.choose_weighted(&mut self.rng, |rank| 1.0 / (*rank + 1) as f64)?;
+        let rank = random_zipf_rank(&mut self.rng, pool_count);
         let token = self.deployment.ensure_instance_deployed(ContractArtifact::Token, rank)?;
         let router = self.deployment.router_for_token(version, token)?;
         let weth = self.deployment.ensure_deployed(ContractArtifact::Weth)?;
         let (sender, to) = self.random_sender();
-        let amount = self.random_amount();
+        let amount = random_amount(&mut self.rng);
         let is_buy = self.rng.random_bool(0.5);
         if !is_buy {
             self.deployment.fund_with_tokens(token, to)?;
@@ -270,6 +278,39 @@ impl TrafficGenerator {
         let signature = self.senders[owner].sign_message_sync(hash.as_slice())?;
         Ok(UserOperation { signature: signature.as_bytes().into(), ..operation })
     }
+
+    /// Returns a call of the lending market, after adding what its sender needs to the genesis.
+    fn lending_call(&mut self) -> anyhow::Result<UnsignedCall> {
+        let market = match self.lending_market {
+            Some(market) => market,
+            None => *self.lending_market.insert(LendingMarket::deploy(&mut self.deployment)?),
+        };
+        let action = self.lending_actions.next_action(&mut self.rng, self.senders.len());
+        let sender = self.senders[action.sender_index].address();
+        let asset = market.assets[action.reserve];
+
+        if let Some(reserve) = action.initial_collateral {
+            market.add_collateral(&mut self.deployment, sender, reserve)?;
+        }
+        if action.pays_pool() {
+            self.deployment.fund_with_tokens(asset, sender)?;
+            self.deployment.approve(asset, sender, market.pool)?;
+        }
+
+        let input = action.calldata(asset, sender).into();
+        Ok(new_call(action.sender_index, market.pool, input, action.gas_limit))
+    }
+}
+
+fn random_amount(rng: &mut SmallRng) -> U256 {
+    U256::from(rng.random_range(ETHER / 1_000..ETHER / 10))
+}
+
+/// Draws a number below `count` by Zipf's law: 0 is twice as likely as 1, and three times as likely
+/// as 2.
+fn random_zipf_rank(rng: &mut SmallRng, count: usize) -> usize {
+    let ranks = Vec::from_iter(0..count);
+    *ranks.choose_weighted(rng, |rank| 1.0 / (*rank + 1) as f64).expect("the count is above 0")
 }
 
 /// Returns a contract wallet with its next nonce, and counts that nonce as used. `create` deploys a

@@ -81,4 +81,43 @@ sol! {
     function depositTo(address account);
     function execute(address to, uint256 value, bytes data);
     function handleOps(UserOperation[] operations, address beneficiary);
+
+    // Aave V3
+    #[derive(Default)]
+    struct ReserveInput {
+        address aTokenImpl;
+        address stableDebtTokenImpl;
+        address variableDebtTokenImpl;
+        uint8 underlyingAssetDecimals;
+        address interestRateStrategy;
+        address underlyingAsset;
+        address treasury;
+        address incentivesController;
+        string aTokenName;
+        string aTokenSymbol;
+        string variableDebtTokenName;
+        string variableDebtTokenSymbol;
+        string stableDebtTokenName;
+        string stableDebtTokenSymbol;
+        bytes params;
+    }
+    function setACLAdmin(address admin);
+    function setACLManager(address manager);
+    function addPoolAdmin(address admin);
+    function setPoolImpl(address implementation);
+    function setPoolConfiguratorImpl(address implementation);
+    function setPriceOracle(address oracle);
+    function initReserves(ReserveInput[] inputs);
+    function configureReserveAsCollateral(
+        address asset, uint256 loanToValue, uint256 liquidationThreshold, uint256 liquidationBonus
+    );
+    function setReserveBorrowing(address asset, bool enabled);
+    function setReserveFactor(address asset, uint256 factor);
+    function supply(address asset, uint256 amount, address onBehalfOf, uint16 referralCode);
+    function borrow(
+        address asset, uint256 amount, uint256 interestRateMode, uint16 referralCode,
+        address onBehalfOf
+    );
+    function withdraw(address asset, uint256 amount, address to);
+    function repay(address asset, uint256 amount, uint256 interestRateMode, address onBehalfOf);
 }
