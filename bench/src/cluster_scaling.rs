@@ -1,7 +1,9 @@
 //! `blockraft-bench scale`: throughput of clusters of several sizes, when each node has the same
 //! small share of a core.
 
+mod paired_ratio;
 mod report;
+mod schedule;
 mod workloads;
 
 use crate::{
@@ -21,6 +23,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use nix::time::ClockId;
 use report::{ClusterScalingReport, ClusterScalingRunResult, CpuSpeedCalibration};
+use schedule::{ClusterScalingPlan, ClusterScalingRunConfig, ScheduledScalingRun};
 use std::path::PathBuf;
 use workloads::{ClusterScalingWorkload, WorkloadChoice};
 
@@ -71,22 +74,19 @@ pub(crate) struct ClusterScalingBenchArgs {
     quotas: CpuQuotaArgs,
 }
 
-/// The configuration of one scaling run: a workload, a number of nodes, and each node's share of a
-/// core.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ClusterScalingRunConfig {
-    kind: ClusterScalingWorkload,
-    nodes: u16,
-    /// CPU quota of each node, in percent of a core; 0 means no quota.
-    quota: u64,
-    /// Whether the cluster runs with `--distribution off`, so that the leader executes all
-    /// transactions itself.
-    is_sharing_off: bool,
-}
-
 impl ClusterScalingBenchArgs {
     fn workload_kinds(&self) -> impl Iterator<Item = ClusterScalingWorkload> {
         self.workloads.iter().flat_map(|choice| choice.workload_kinds())
+    }
+
+    fn plan(&self) -> ClusterScalingPlan {
+        ClusterScalingPlan {
+            workloads: self.workload_kinds().collect(),
+            sizes: self.nodes.clone(),
+            quota: self.quota,
+            includes_sharing_off: !self.quotas.sets_distribution(),
+            includes_equal_cpu: !self.no_whole,
+        }
     }
 }
 
@@ -109,45 +109,19 @@ async fn measure_scaling(
     scenario: &ScenarioRunner,
 ) -> anyhow::Result<ClusterScalingReport> {
     let mut bench = ClusterScalingBenchmark::new(args, scenario)?;
-    let setups = run_configs(args);
-    let mut runs = Vec::new();
-    for repetition in 1..=args.repeats {
-        for config in &setups {
-            let run = bench.run_config(config).await.with_context(|| format!("{config:?}"))?;
-            scenario.format.print_progress(format_args!("repetition {repetition}: {run}"));
-            runs.push(run);
-        }
-    }
-    Ok(ClusterScalingReport::from_runs(runs, bench.calibration))
-}
+    let schedule = args.plan().schedule(args.repeats);
 
-/// Returns the configurations to run: each cluster size with a per-node quota, the same without
-/// distributed execution, and then a single node with a whole cluster's quota.
-fn run_configs(args: &ClusterScalingBenchArgs) -> Vec<ClusterScalingRunConfig> {
-    let mut setups = Vec::new();
-    for kind in args.workload_kinds() {
-        let size = |&nodes: &u16| ClusterScalingRunConfig {
-            kind,
-            nodes,
-            quota: args.quota,
-            is_sharing_off: false,
-        };
-        setups.extend(args.nodes.iter().map(size));
-        if matches!(kind, ClusterScalingWorkload::Real(_)) && !args.quotas.sets_distribution() {
-            let clusters = args.nodes.iter().filter(|nodes| **nodes > 1).map(size);
-            setups.extend(
-                clusters.map(|config| ClusterScalingRunConfig { is_sharing_off: true, ..config }),
-            );
-        }
-        if !args.no_whole && args.quota > 0 {
-            let whole = |nodes: &u16| ClusterScalingRunConfig {
-                quota: args.quota * u64::from(*nodes),
-                ..size(&1)
-            };
-            setups.extend(args.nodes.iter().filter(|nodes| **nodes > 1).map(whole));
-        }
+    let mut runs = Vec::new();
+    for scheduled in &schedule {
+        let ScheduledScalingRun { config, repetition, .. } = scheduled;
+        let run = bench.run_scheduled(scheduled).await;
+        let run = run.with_context(|| format!("cannot measure {config}"))?;
+        let place = format!("run {} of {}", runs.len() + 1, schedule.len());
+        scenario.format.print_progress(format_args!("repetition {repetition}, {place}: {run}"));
+        runs.push(run);
     }
-    setups
+
+    Ok(ClusterScalingReport::from_runs(runs, bench.calibration))
 }
 
 struct ClusterScalingBenchmark<'a> {
@@ -175,15 +149,34 @@ impl<'a> ClusterScalingBenchmark<'a> {
         Ok(Self { args, scenario, quotas, workloads, calibration, run_number: 0 })
     }
 
+    /// Performs one run. The machine's speed is measured before and after it, while no node runs.
+    async fn run_scheduled(
+        &mut self,
+        scheduled: &ScheduledScalingRun,
+    ) -> anyhow::Result<ClusterScalingRunResult> {
+        let speed_before = hashes_per_ms();
+        let run = self.run_config(&scheduled.config).await?;
+        let speed_after = hashes_per_ms();
+
+        self.calibration.record_hash_rate(speed_before);
+        self.calibration.record_hash_rate(speed_after);
+        Ok(ClusterScalingRunResult {
+            group: scheduled.group,
+            is_baseline: scheduled.is_baseline,
+            hashes_per_ms: speed_before.midpoint(speed_after),
+            ..run
+        })
+    }
+
     /// Sends one workload to a new cluster, and verifies the resulting chain.
     async fn run_config(
         &mut self,
         config: &ClusterScalingRunConfig,
     ) -> anyhow::Result<ClusterScalingRunResult> {
-        self.calibration.record_hash_rate(hashes_per_ms());
         self.run_number += 1;
         let dir = self.scenario.dir.join(format!("run{}", self.run_number));
         std::fs::create_dir(&dir)?;
+
         let cores = config.quota.div_ceil(100).max(1);
         let traffic = self.workloads.iter().find(|(kind, _)| *kind == config.kind);
         let (_, traffic) =
@@ -203,12 +196,14 @@ impl<'a> ClusterScalingBenchmark<'a> {
             &traffic.contracts,
         )
         .await?;
+
         let run = self.measure_load(config, &traffic.workload, &mut nodes).await?;
         nodes.stop_and_reexecute_chain(u64::from(config.nodes), self.quotas.as_mut())?;
         std::fs::remove_dir_all(&dir)?;
         Ok(run)
     }
 
+    /// Measures the workload on a running cluster. The fields for pairing keep their defaults.
     async fn measure_load(
         &self,
         config: &ClusterScalingRunConfig,
@@ -227,6 +222,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
             sample: None,
             poll_ms: 50,
         };
+
         // The setup transactions run without quotas, and are not measured.
         let SignedWorkload { setup: deployment, measured } = workload.clone();
         send_workload(
@@ -238,6 +234,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
         .await?;
         let head_before = cluster.highest_head_number().await;
         verify_chain_agreement(cluster, head_before).await?;
+
         let before = self.read_counters(config, &endpoints, leader).await?;
         nodes.set_cpu_quota(Some(config.quota))?;
         if let Some(quotas) = &self.quotas {
@@ -246,6 +243,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
         let measured = SignedWorkload { setup: Vec::new(), measured };
         let send_result = send_workload(measured, gateways, &options, &nodes.cluster.pids()).await;
         nodes.set_cpu_quota(None)?;
+
         let throttled = nodes
             .cgroups
             .iter()
@@ -254,6 +252,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
         let loader_throttled =
             self.quotas.as_ref().map_or(Ok(0), ScenarioCpuQuotas::leave_load_generator_cgroup)?;
         let sent = send_result?;
+
         let cluster = &mut nodes.cluster;
         let (leader_after, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         if leader_after != leader {
@@ -262,6 +261,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
         }
         let head = cluster.highest_head_number().await;
         verify_chain_agreement(cluster, head).await?;
+
         let counts = self.read_counters(config, &endpoints, leader).await?;
         let raw = workload.measured.iter().map(|tx| (tx.raw.len() as u64 - 2) / 2);
         Ok(ClusterScalingRunResult {
@@ -282,6 +282,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
             transactions: workload.measured.len() as u64,
             blocks: head - head_before,
             clean: sent.all_succeeded_once(),
+            ..Default::default()
         })
     }
 
@@ -338,7 +339,6 @@ fn hashes_per_ms() -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload_generator::WorkloadKind;
     use clap::Parser;
 
     #[derive(Parser)]
@@ -347,12 +347,27 @@ mod tests {
         args: ClusterScalingBenchArgs,
     }
 
+    /// Returns the runs of one repetition of a command line.
+    fn run_configs(line: &str) -> Vec<ClusterScalingRunConfig> {
+        let plan = ScaleTestCli::parse_from(line.split(' ')).args.plan();
+        plan.schedule(1).iter().map(|run| run.config).collect()
+    }
+
+    #[test]
+    fn real_traffic_includes_the_lending_market_on_five_members() {
+        let configs = run_configs("scale --workloads real");
+        let names: Vec<String> = configs.iter().map(ToString::to_string).collect();
+        assert!(
+            names.iter().any(|name| name == "aave on 5 members at 20 % of a core"),
+            "{names:?}"
+        );
+    }
+
     #[test]
     fn real_traffic_also_runs_without_sharing_unless_the_distribution_is_set() {
-        for (setting, off_count) in [("threads = 1", 8), ("distribution = 'always'", 0)] {
-            let line =
-                ["scale", "--nodes", "1,3", "--workloads", "real,heavy", "--setting", setting];
-            let all = run_configs(&ScaleTestCli::parse_from(line).args);
+        for (setting, off_count) in [("threads=1", 8), ("distribution='always'", 0)] {
+            let line = format!("scale --nodes 1,3 --workloads real,heavy --setting {setting}");
+            let all = run_configs(&line);
             let off: Vec<_> = all.iter().filter(|config| config.is_sharing_off).collect();
             assert_eq!((all.len(), off.len()), (3 * 9 + off_count, off_count));
             assert!(off.iter().all(|config| config.nodes == 3));
@@ -360,17 +375,15 @@ mod tests {
     }
 
     #[test]
-    fn each_cluster_size_gets_a_single_node_baseline_with_equal_cpu_quota() {
-        let ScaleTestCli { args } =
-            ScaleTestCli::parse_from(["scale", "--nodes", "1,3", "--workloads", "erc20"]);
-        let config = |nodes, quota| ClusterScalingRunConfig {
-            kind: ClusterScalingWorkload::Synthetic(WorkloadKind::Erc20),
-            nodes,
-            quota,
-            is_sharing_off: false,
-        };
-        assert_eq!(run_configs(&args), [config(1, 20), config(3, 20), config(1, 60)]);
-        let without = ClusterScalingBenchArgs { quota: 0, ..args };
-        assert_eq!(run_configs(&without), [config(1, 0), config(3, 0)]);
+    fn one_node_runs_with_the_total_quota_unless_that_is_left_out() {
+        for (flag, expected) in [
+            ("--quota 20", vec![(1, 20), (3, 20), (1, 60)]),
+            ("--no-whole", vec![(1, 20), (3, 20)]),
+            ("--quota 0", vec![(1, 0), (3, 0)]),
+        ] {
+            let configs = run_configs(&format!("scale --nodes 1,3 --workloads erc20 {flag}"));
+            let systems: Vec<_> = configs.iter().map(|it| (it.nodes, it.quota)).collect();
+            assert_eq!(systems, expected);
+        }
     }
 }

@@ -1,16 +1,15 @@
 //! The report of the scaling benchmark.
 
+use super::paired_ratio::{
+    PairedRatio, SPEED_DRIFT_PERCENT_MAX, ThroughputSample, speed_drift_percent,
+};
 use crate::{
     cluster_harness::ScenarioReport,
-    stats::{self, median},
+    stats,
     text_table::{TableColumn, TableLayout},
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
-
-/// Maximum variation of the measured CPU speed between runs, in percent. More indicates that
-/// another program used the machine.
-const CALIBRATION_DRIFT_PERCENT_MAX: f64 = 10.0;
 
 /// The columns of the text report.
 const SCALE_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
@@ -18,8 +17,8 @@ const SCALE_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
     TableColumn::Right("nodes", 6),
     TableColumn::Right("quota", 8),
     TableColumn::Right("tx/s (min-max)", 24),
-    TableColumn::Right("ratio", 8),
-    TableColumn::Right("equal CPU", 11),
+    TableColumn::Right("ratio (min-max)", 20),
+    TableColumn::Right("equal CPU", 20),
     TableColumn::Right("CPU us/tx, all nodes", 22),
     TableColumn::Right("leader", 9),
     TableColumn::Right("log/raw", 9),
@@ -29,7 +28,7 @@ const SCALE_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
 ]);
 
 /// The measurements of one run of a workload on one cluster.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClusterScalingRunResult {
     pub(crate) workload: String,
@@ -61,9 +60,28 @@ pub(crate) struct ClusterScalingRunResult {
     pub(crate) blocks: u64,
     /// Whether every transaction was included once and succeeded.
     pub(crate) clean: bool,
+    /// The number of the run's group. A run is compared only with those of its group.
+    pub(crate) group: u32,
+    /// Whether the other runs of the group are compared with this one.
+    pub(crate) is_baseline: bool,
+    /// The machine's speed: the mean of a measurement before the run and one after it.
+    pub(crate) hashes_per_ms: f64,
 }
 
 impl ClusterScalingRunResult {
+    fn has_config_of(&self, other: &Self) -> bool {
+        self.workload == other.workload
+            && self.nodes == other.nodes
+            && self.quota == other.quota
+            && self.is_sharing_off == other.is_sharing_off
+    }
+
+    /// Returns whether this is a run of one node with the total quota of `cluster`.
+    fn has_total_quota_of(&self, cluster: &Self) -> bool {
+        let total_quota = cluster.quota * u64::from(cluster.nodes);
+        self.nodes == 1 && self.quota == total_quota && total_quota > cluster.quota
+    }
+
     fn total_cpu_us(&self) -> f64 {
         self.cpu_us.iter().sum()
     }
@@ -114,7 +132,7 @@ impl fmt::Display for ClusterScalingRunResult {
     }
 }
 
-/// The range of CPU speeds, in hashes per millisecond, that a fixed loop measured before each run.
+/// The range of CPU speeds, in hashes per millisecond, that a fixed loop measured around the runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CpuSpeedCalibration {
@@ -130,7 +148,7 @@ impl CpuSpeedCalibration {
     }
 
     fn drift_percent(&self) -> f64 {
-        100.0 * (self.max - self.min) / self.max.max(1e-9)
+        speed_drift_percent(self.min, self.max)
     }
 }
 
@@ -160,11 +178,14 @@ struct ClusterScalingReportRow {
     quota: u64,
     is_sharing_off: bool,
     rate: MedianAndRange,
-    /// Throughput relative to the first cluster configuration that ran the same workload.
+    /// Throughput relative to the baseline: the median of `paired_ratio`.
     ratio: f64,
+    paired_ratio: PairedRatio,
     /// Throughput relative to one node with the CPU of all members; absent for a single node, and
     /// where that was not measured.
     ratio_at_equal_cpu: Option<f64>,
+    /// The pairs of which `ratio_at_equal_cpu` is the median.
+    paired_ratio_at_equal_cpu: Option<PairedRatio>,
     /// CPU time per transaction of all nodes together, in microseconds.
     cpu_us: MedianAndRange,
     leader_percent: MedianAndRange,
@@ -176,6 +197,91 @@ struct ClusterScalingReportRow {
     /// Whether the CPU quota was the bottleneck of every node in every run.
     throttled: bool,
     loader_throttled: bool,
+}
+
+impl ClusterScalingReportRow {
+    /// Aggregates those of `runs` that have the configuration of `example`.
+    fn from_runs(example: &ClusterScalingRunResult, runs: &[ClusterScalingRunResult]) -> Self {
+        let samples = throughput_samples(runs, |run| run.has_config_of(example));
+        let baselines = throughput_samples(runs, |run| run.is_baseline);
+        let equal_cpu_nodes = throughput_samples(runs, |run| run.has_total_quota_of(example));
+        let paired_ratio =
+            PairedRatio::from_samples(&samples, &baselines).expect("every group has a baseline");
+        let paired_ratio_at_equal_cpu = PairedRatio::from_samples(&samples, &equal_cpu_nodes);
+
+        let own_runs: Vec<_> = runs.iter().filter(|run| run.has_config_of(example)).collect();
+        let spread = |value: fn(&ClusterScalingRunResult) -> f64| {
+            MedianAndRange::from_values(own_runs.iter().map(|run| value(run)))
+        };
+        Self {
+            workload: example.workload.clone(),
+            nodes: example.nodes,
+            quota: example.quota,
+            is_sharing_off: example.is_sharing_off,
+            rate: spread(|run| run.rate),
+            ratio: paired_ratio.median,
+            paired_ratio,
+            ratio_at_equal_cpu: paired_ratio_at_equal_cpu.map(|ratio| ratio.median),
+            paired_ratio_at_equal_cpu,
+            cpu_us: spread(ClusterScalingRunResult::total_cpu_us),
+            leader_percent: spread(ClusterScalingRunResult::leader_cpu_percent),
+            log_ratio: spread(ClusterScalingRunResult::log_bytes_per_raw_byte),
+            wire_bytes_per_tx: spread(ClusterScalingRunResult::wire_bytes_per_tx),
+            shared_percent: spread(ClusterScalingRunResult::follower_executed_percent),
+            throttled: own_runs.iter().all(|run| run.are_all_nodes_throttled()),
+            loader_throttled: own_runs.iter().any(|run| run.loader_throttled > 0),
+        }
+    }
+
+    fn has_skewed_ratio(&self) -> bool {
+        self.paired_ratio.is_skewed_by_drift
+            || self.paired_ratio_at_equal_cpu.is_some_and(|ratio| ratio.is_skewed_by_drift)
+    }
+
+    fn format_line(&self) -> String {
+        let spread = |s: &MedianAndRange| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
+        let nodes = format!("{}{}", self.nodes, if self.is_sharing_off { " off" } else { "" });
+        let throttling = if self.quota == 0 {
+            "no quota"
+        } else if !self.throttled {
+            "NOT ALL NODES reached their quota"
+        } else if self.loader_throttled {
+            "nodes and load generator"
+        } else {
+            "nodes"
+        };
+
+        SCALE_TABLE.format_row(&[
+            &self.workload,
+            &nodes,
+            &format!("{}%", self.quota),
+            &spread(&self.rate),
+            &self.paired_ratio.to_string(),
+            &self
+                .paired_ratio_at_equal_cpu
+                .map_or_else(|| "-".to_owned(), |ratio| ratio.to_string()),
+            &spread(&self.cpu_us),
+            &format!("{:.0}%", self.leader_percent.median),
+            &format!("{:.2}", self.log_ratio.median),
+            &format!("{:.0}", self.wire_bytes_per_tx.median),
+            &format!("{:.0}%", self.shared_percent.median),
+            throttling,
+        ])
+    }
+}
+
+fn throughput_samples(
+    runs: &[ClusterScalingRunResult],
+    is_selected: impl Fn(&ClusterScalingRunResult) -> bool,
+) -> Vec<ThroughputSample> {
+    let selected = runs.iter().filter(|run| is_selected(run));
+    selected
+        .map(|run| ThroughputSample {
+            group: run.group,
+            rate: run.rate,
+            hashes_per_ms: run.hashes_per_ms,
+        })
+        .collect()
 }
 
 /// The geometric mean of one cluster size's speedup, with and without distributed execution, over
@@ -222,54 +328,49 @@ pub(crate) struct ClusterScalingReport {
 }
 
 impl ClusterScalingReport {
-    /// Aggregates the runs into one row for each configuration. There must be at least one run.
+    /// Aggregates the runs into one row for each configuration. Every group must have a baseline.
     pub(crate) fn from_runs(
         runs: Vec<ClusterScalingRunResult>,
         calibration: CpuSpeedCalibration,
     ) -> Self {
-        let mut order = Vec::new();
+        let mut examples: Vec<&ClusterScalingRunResult> = Vec::new();
         for run in &runs {
-            let key = (run.workload.clone(), run.nodes, run.quota, run.is_sharing_off);
-            if !order.contains(&key) {
-                order.push(key);
+            if !examples.iter().any(|example| example.has_config_of(run)) {
+                examples.push(run);
             }
         }
-        let mut first_rates = BTreeMap::new();
-        let rows = order.into_iter().map(|(workload, nodes, quota, is_sharing_off)| {
-            let config_runs: Vec<&ClusterScalingRunResult> = runs
-                .iter()
-                .filter(|r| r.workload == workload && r.nodes == nodes && r.quota == quota)
-                .filter(|run| run.is_sharing_off == is_sharing_off)
-                .collect();
-            let spread = |value: fn(&ClusterScalingRunResult) -> f64| {
-                MedianAndRange::from_values(config_runs.iter().map(|run| value(run)))
-            };
-            let rate = spread(|run| run.rate);
-            let first = *first_rates.entry(workload.clone()).or_insert(rate.median);
-            let whole = |run: &&ClusterScalingRunResult| {
-                (&run.workload, run.nodes, run.quota) == (&workload, 1, quota * u64::from(nodes))
-            };
-            let whole: Vec<f64> = runs.iter().filter(whole).map(|run| run.rate).collect();
-            let is_comparable = nodes > 1 && quota > 0 && !whole.is_empty();
-            ClusterScalingReportRow {
-                ratio_at_equal_cpu: is_comparable.then(|| rate.median / median(whole)),
-                nodes,
-                quota,
-                is_sharing_off,
-                ratio: rate.median / first,
-                rate,
-                cpu_us: spread(ClusterScalingRunResult::total_cpu_us),
-                leader_percent: spread(ClusterScalingRunResult::leader_cpu_percent),
-                log_ratio: spread(ClusterScalingRunResult::log_bytes_per_raw_byte),
-                wire_bytes_per_tx: spread(ClusterScalingRunResult::wire_bytes_per_tx),
-                shared_percent: spread(ClusterScalingRunResult::follower_executed_percent),
-                throttled: config_runs.iter().all(|run| run.are_all_nodes_throttled()),
-                loader_throttled: config_runs.iter().any(|run| run.loader_throttled > 0),
-                workload,
-            }
+
+        // A workload's rows are its baseline, the other sizes, the sizes without sharing, and the
+        // single nodes with a larger quota.
+        examples.sort_by_key(|example| {
+            let workload_position = runs.iter().position(|run| run.workload == example.workload);
+            (workload_position, example.quota, example.is_sharing_off, !example.is_baseline)
         });
-        let rows: Vec<ClusterScalingReportRow> = rows.collect();
+        let rows: Vec<_> = examples
+            .into_iter()
+            .map(|example| ClusterScalingReportRow::from_runs(example, &runs))
+            .collect();
+
         Self { means: MeanSpeedup::per_cluster_size(&rows), rows, calibration, runs }
+    }
+
+    /// Writes how much the machine's speed varied, and which figures that makes unreliable.
+    fn write_drift(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let drift = self.calibration.drift_percent();
+        write!(f, "the machine's speed varied by {drift:.1} %")?;
+        if drift <= SPEED_DRIFT_PERCENT_MAX {
+            return Ok(());
+        }
+
+        f.write_str(", so tx/s and CPU times are approximate\n")?;
+        if self.rows.iter().any(ClusterScalingReportRow::has_skewed_ratio) {
+            f.write_str(
+                "it also differed between paired runs, so ratios marked ? and their means are unreliable: \
+                 raise --repeats, or use a quieter machine",
+            )
+        } else {
+            f.write_str("the ratios are valid: paired runs had similar speeds")
+        }
     }
 }
 
@@ -283,55 +384,24 @@ impl fmt::Display for ClusterScalingReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", SCALE_TABLE.format_header())?;
         for row in &self.rows {
-            let spread =
-                |s: &MedianAndRange| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
-            let nodes = format!("{}{}", row.nodes, if row.is_sharing_off { " off" } else { "" });
-            let throttling = if row.quota == 0 {
-                "no quota"
-            } else if !row.throttled {
-                "NOT ALL NODES: the quota did not bind"
-            } else if row.loader_throttled {
-                "nodes, and the loader too"
-            } else {
-                "nodes"
-            };
-            let line = SCALE_TABLE.format_row(&[
-                &row.workload,
-                &nodes,
-                &format!("{}%", row.quota),
-                &spread(&row.rate),
-                &format!("{:.2}x", row.ratio),
-                &row.ratio_at_equal_cpu
-                    .map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}x")),
-                &spread(&row.cpu_us),
-                &format!("{:.0}%", row.leader_percent.median),
-                &format!("{:.2}", row.log_ratio.median),
-                &format!("{:.0}", row.wire_bytes_per_tx.median),
-                &format!("{:.0}%", row.shared_percent.median),
-                throttling,
-            ]);
-            writeln!(f, "{line}")?;
+            writeln!(f, "{}", row.format_line())?;
         }
         writeln!(
             f,
             "ratio: against the first row of the workload; equal CPU: against one node with the quotas of all members\n\
+             both are medians of the ratios between neighbouring runs\n\
              followers: transactions that a follower executed and the leader kept"
         )?;
+
         for MeanSpeedup { nodes, ratio, ratio_without_sharing } in &self.means {
             writeln!(
                 f,
                 "{nodes} members on real contracts, geometric mean: {ratio:.2}x, and {ratio_without_sharing:.2}x with sharing off"
             )?;
         }
-        let drift = self.calibration.drift_percent();
-        write!(
-            f,
-            "every block replayed serially: roots, receipts and gas are equal\ncalibration drift {drift:.1} %"
-        )?;
-        if drift > CALIBRATION_DRIFT_PERCENT_MAX {
-            write!(f, ": something else used the machine, the rates do not count")?;
-        }
-        Ok(())
+
+        writeln!(f, "every block replayed serially: roots, receipts and gas are equal")?;
+        self.write_drift(f)
     }
 }
 
@@ -358,19 +428,43 @@ mod tests {
             transactions: 1,
             blocks: 3,
             clean: true,
+            group: 1,
+            is_baseline: nodes == 1,
+            hashes_per_ms: 1_000.0,
         }
+    }
+
+    /// Returns a report on one node and on three members that are twice as fast. Each element has
+    /// the machine's speed during the two runs of a group.
+    fn report_at_speeds(speeds: &[[f64; 2]]) -> ClusterScalingReport {
+        let mut runs = Vec::new();
+        let mut calibration = CpuSpeedCalibration::default();
+        for (group, pair) in (1..).zip(speeds) {
+            for (nodes, rate, hashes_per_ms) in [(1, pair[0], pair[0]), (3, 2.0 * pair[1], pair[1])]
+            {
+                calibration.record_hash_rate(hashes_per_ms);
+                runs.push(ClusterScalingRunResult {
+                    group,
+                    hashes_per_ms,
+                    ..run(nodes, rate, &[40.0])
+                });
+            }
+        }
+        ClusterScalingReport::from_runs(runs, calibration)
     }
 
     #[test]
     fn runs_of_one_configuration_aggregate_into_one_report_row() {
-        let runs = vec![run(1, 100.0, &[70.0]), run(3, 210.0, &[40.0, 30.0, 30.0])];
-        let more = vec![run(1, 120.0, &[72.0]), run(3, 230.0, &[40.0, 30.0, 30.0])];
+        let runs = vec![run(1, 100.0, &[70.0]), run(3, 150.0, &[40.0, 30.0, 30.0])];
+        let more = [run(3, 300.0, &[40.0, 30.0, 30.0]), run(1, 120.0, &[72.0])]
+            .map(|run| ClusterScalingRunResult { group: 2, ..run })
+            .to_vec();
         let scale =
             ClusterScalingReport::from_runs([runs, more].concat(), CpuSpeedCalibration::default());
         assert_eq!(scale.rows.len(), 2);
         let row = &scale.rows[1];
         assert_eq!((row.nodes, row.ratio, row.leader_percent.median), (3, 2.0, 40.0));
-        assert_eq!(row.rate, MedianAndRange { median: 220.0, min: 210.0, max: 230.0 });
+        assert_eq!(row.rate, MedianAndRange { median: 225.0, min: 150.0, max: 300.0 });
         assert!(row.throttled && scale.is_passed());
         assert_eq!(row.ratio_at_equal_cpu, None);
     }
@@ -378,13 +472,14 @@ mod tests {
     #[test]
     fn ratios_with_and_without_sharing_are_averaged_over_the_workloads() {
         let mut runs = vec![run(1, 100.0, &[70.0]), run(3, 900.0, &[40.0; 3])];
-        for (workload, shared, off) in [("safe", 100.0, 50.0), ("mix", 400.0, 200.0)] {
+        for (group, workload, shared, off) in [(2, "safe", 100.0, 50.0), (3, "mix", 400.0, 200.0)] {
             for (nodes, rate, is_sharing_off) in
                 [(1, 100.0, false), (3, shared, false), (3, off, true)]
             {
                 runs.push(ClusterScalingRunResult {
                     workload: workload.to_owned(),
                     is_sharing_off,
+                    group,
                     ..run(nodes, rate, &[40.0])
                 });
             }
@@ -396,11 +491,50 @@ mod tests {
 
     #[test]
     fn cluster_is_compared_with_a_single_node_of_equal_total_cpu() {
-        let whole = ClusterScalingRunResult { quota: 60, ..run(1, 400.0, &[70.0]) };
+        let whole =
+            ClusterScalingRunResult { quota: 60, is_baseline: false, ..run(1, 400.0, &[70.0]) };
         let runs = vec![run(1, 100.0, &[70.0]), run(3, 200.0, &[40.0; 3]), whole];
         let scale = ClusterScalingReport::from_runs(runs, CpuSpeedCalibration::default());
         let ratios: Vec<_> = scale.rows.iter().map(|row| row.ratio_at_equal_cpu).collect();
         assert_eq!(ratios, [None, Some(0.5), None]);
-        assert!(scale.to_string().contains("2.00x      0.50x"), "{scale}");
+        assert!(scale.to_string().contains(&format!("2.00x{:>20}", "0.50x")), "{scale}");
+    }
+
+    #[test]
+    fn baseline_is_the_first_row_whatever_the_order_of_the_runs() {
+        let off = ClusterScalingRunResult { is_sharing_off: true, ..run(3, 150.0, &[40.0; 3]) };
+        let whole =
+            ClusterScalingRunResult { quota: 60, is_baseline: false, ..run(1, 400.0, &[70.0]) };
+        let runs = vec![whole, off, run(3, 200.0, &[40.0; 3]), run(1, 100.0, &[70.0])];
+        let scale = ClusterScalingReport::from_runs(runs, CpuSpeedCalibration::default());
+        let ratios: Vec<_> = scale.rows.iter().map(|row| row.ratio).collect();
+        assert_eq!(ratios, [1.0, 2.0, 1.5, 4.0]);
+    }
+
+    #[test]
+    fn drift_warning_names_only_the_figures_that_it_affects() {
+        for (speeds, ending) in [
+            ([[100.0, 100.0], [95.0, 95.0]], "the machine's speed varied by 5.0 %"),
+            (
+                [[100.0, 100.0], [50.0, 50.0]],
+                "the ratios are valid: paired runs had similar speeds",
+            ),
+            ([[100.0, 50.0], [100.0, 50.0]], "raise --repeats, or use a quieter machine"),
+        ] {
+            let text = report_at_speeds(&speeds).to_string();
+            assert!(text.ends_with(ending), "{text}");
+        }
+    }
+
+    #[test]
+    fn json_has_each_ratio_as_a_number_beside_its_pairs() {
+        let report = report_at_speeds(&[[100.0, 100.0], [100.0, 50.0], [50.0, 50.0]]);
+        let report = serde_json::to_value(report).unwrap();
+        let pairs = serde_json::json!({
+            "median": 2.0, "min": 1.0, "max": 2.0, "pairs": 3, "isSkewedByDrift": false,
+        });
+        assert_eq!(report["rows"][1]["ratio"], 2.0);
+        assert_eq!(report["rows"][1]["pairedRatio"], pairs);
+        assert_eq!(report["calibration"], serde_json::json!({ "min": 50.0, "max": 100.0 }));
     }
 }
