@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Measures transfers on `blockraft dev` with 100,000 listed senders against no list, in alternating rounds.
+"""Compares transfers on `blockraft dev` with an allowlist of 100,000 senders and without one, in alternating rounds.
 
-Usage: allowlist.py FOLDER, which holds blockraft and blockraft-bench. ROUNDS, COUNT and PORT change the defaults.
+Usage: allowlist.py FOLDER
+FOLDER contains blockraft and blockraft-bench. The environment variables ROUNDS, COUNT and PORT change the defaults.
 Prints the medians of the rounds' ratios, and fails if the list costs more than 3 % of CPU time.
 """
 

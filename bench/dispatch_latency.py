@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures what dispatching by partition adds to the time from sending a transfer to its receipt.
+"""Measures how much dispatching by partition adds to the time from sending a transfer to its receipt.
 
 Usage: dispatch_latency.py BLOCKRAFT [--count N] [--port PORT]
 
@@ -54,8 +54,8 @@ def measure(program: str, flags: list[str], port: int, count: int) -> float:
 def main() -> int:
     """Prints both medians and their difference."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("program", help="the blockraft binary")
-    parser.add_argument("--count", type=int, default=144, help="transfers on each devnet")
+    parser.add_argument("program", help="path of the blockraft program")
+    parser.add_argument("--count", type=int, default=144, help="number of transfers to send to each devnet")
     parser.add_argument("--port", type=int, default=18545, help="RPC port of the first node")
     args = parser.parse_args()
     default = measure(args.program, [], args.port, args.count)

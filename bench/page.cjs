@@ -1,4 +1,4 @@
-// What the live page costs: its frames a second, and the processor time of the member that serves it, watched and not, turn by turn.
+// Measures the live page's frame rate, and the CPU time of the member that serves it, with the page alternately open and closed.
 // Usage: node page.cjs URL PID, for a member of a cluster under load. Needs Linux, playwright-core, and CHROMIUM naming the browser.
 const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures blocks of the workloads `heavy` and `hot` through the Engine API, alternately.
 
-One node makes the blocks. In each repetition a new node, which has not seen their transactions, gets them by `reth_newPayload`.
-The variable PORT is the first of two ports.
+One node builds the blocks. Each repetition sends them by `reth_newPayload` to a new node, which has not seen their transactions.
+The environment variable PORT sets the first of two ports.
 """
 
 import argparse
@@ -91,9 +91,9 @@ def measure(programs: Path, blocks: list[tuple[str, int]], secret: Path) -> floa
 def main() -> None:
     """Prints the median of each workload, and their ratio."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path, help="has blockraft and blockraft-bench")
-    parser.add_argument("repeats", type=int, nargs="?", default=3)
-    parser.add_argument("-o", "--output", choices=("text", "json"), default="text")
+    parser.add_argument("folder", type=Path, help="folder that contains blockraft and blockraft-bench")
+    parser.add_argument("repeats", type=int, nargs="?", default=3, help="number of repetitions")
+    parser.add_argument("-o", "--output", choices=("text", "json"), default="text", help="output format")
     args = parser.parse_args()
     programs, repeats = args.folder, args.repeats
     rates: dict[str, list[float]] = {workload: [] for workload in WORKLOADS}

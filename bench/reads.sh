@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Cheap reads of `blockraft dev` and of anvil, turn by turn: requests a second over 16 connections, medians of three turns.
+# Compares cheap reads of `blockraft dev` and anvil. Prints requests per second over 16 connections, as medians of three alternating runs.
 # Usage: reads.sh BLOCKRAFT ANVIL. Needs wrk and curl. PORT is the first of three ports.
-# Where nginx is installed, its constant answer shows the most that any server reaches beside the load generator.
+# If nginx is installed, it serves a constant response, which shows the highest rate that any server can reach on this machine.
 set -euo pipefail
 ours="${PORT:-21845}" theirs=$((${PORT:-21845} + 1)) constant=$((${PORT:-21845} + 2))
 ports=("$ours" "$theirs")

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures the memory of a follower whose state disk hangs while the cluster commits 1 GB of entries.
 
-Usage: stalled_follower.py BLOCKRAFT. MEGABYTES changes the amount. Needs Linux and a C compiler.
+Usage: stalled_follower.py BLOCKRAFT
+The environment variable MEGABYTES sets the total size of the entries. Needs Linux and a C compiler.
 Fails if the follower grows by more than 128 MiB after it has stopped applying entries, or does not catch up afterwards.
 """
 

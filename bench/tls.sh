@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Three members with certificates and without, turn by turn: 100,000 transfers, included a second, medians of TURNS turns (9).
-# Usage: tls.sh FOLDER, which has blockraft and blockraft-bench. PORT is the first of six ports.
+# Compares three members with and without TLS on 100,000 transfers. Prints the median rates of TURNS alternating runs (default 9).
+# Usage: tls.sh FOLDER. FOLDER contains blockraft and blockraft-bench. PORT is the first of six ports.
 set -euo pipefail
 PATH="$(realpath "${1:?usage: tls.sh FOLDER}"):$PATH"
 genesis="$(realpath "$(dirname "$0")/../genesis/devnet-3.json")" port="${PORT:-21845}"

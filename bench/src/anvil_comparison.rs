@@ -46,50 +46,52 @@ const REPORT_LAYOUT: TableLayout<'static> = TableLayout::FixedWidth(&[
     TableColumn::Right("floors", 8),
 ]);
 
-/// Sends the same files to fresh `blockraft dev`, a fresh cluster and fresh anvil, alternately.
+/// Options of `blockraft-bench compare-anvil`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AnvilComparisonArgs {
-    /// A workload from `gen`, signed from nonce 0 by at most 20 accounts; may be repeated.
+    /// Workload file from `gen`, with at most 20 senders that start at nonce 0. May be repeated.
     #[arg(long, required = true)]
     file: Vec<PathBuf>,
     #[command(flatten)]
     peers: ComparedProgramArgs,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }
 
-/// The programs that are compared, and how.
+/// Options that select the programs to compare and the way to run them.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ComparedProgramArgs {
-    /// The anvil program (npm package `@foundry-rs/anvil`).
+    /// Path of the anvil program (npm package `@foundry-rs/anvil`).
     #[arg(long, default_value = "anvil")]
     anvil: PathBuf,
-    /// The Hardhat program of a project (`node_modules/.bin/hardhat`); its node is left out when
-    /// absent.
+    /// Also measure Hardhat's node, using this program of a project (`node_modules/.bin/hardhat`).
     #[arg(long)]
     hardhat: Option<PathBuf>,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// Runs of each.
+    /// Number of runs of each program.
     #[arg(long, default_value_t = 3)]
     runs: u32,
-    /// Nodes of ours, on this machine: 1 is `blockraft dev`, more a `blockraft devnet`. Several are
-    /// measured alternately.
+    /// BlockRaFT cluster sizes to measure on this machine, in alternating runs. Size 1 runs
+    /// `blockraft dev`, and larger sizes run `blockraft devnet`.
     #[arg(long, value_delimiter = ',', default_values_t = [1])]
     nodes: Vec<u16>,
-    /// Seconds between blocks on both sides. anvil's other mode makes a block a transaction.
+    /// Seconds between blocks, for all programs. Without a block time, anvil would mine a block for
+    /// each transaction.
     #[arg(long, default_value_t = 1.0)]
     block_time: f64,
-    /// Ways of sending, each CONNECTIONSxBATCH and a row of its own: `1x1,20x1,8x100` is a wallet,
-    /// many of them, and a load generator. `--connections` and `--batch` when absent.
+    /// Sending patterns, written as CONNECTIONSxBATCH. Each gets its own row. For example,
+    /// `1x1,20x1,8x100` models one wallet, many wallets and a load generator. By default,
+    /// `--connections` and `--batch` apply.
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["connections", "batch"])]
     sending: Vec<TxSendConcurrency>,
-    /// More arguments for `blockraft dev` and `devnet`.
+    /// Extra argument for `blockraft dev` and `blockraft devnet`. May be repeated.
     #[arg(long, allow_hyphen_values = true)]
     blockraft_arg: Vec<String>,
-    /// Port that all are started on; nodes of a cluster use those that follow, and from 100 above.
+    /// RPC port of each measured program. A cluster also uses the following ports, and its Raft
+    /// ports start at this port plus 100.
     #[arg(long, default_value_t = 21845)]
     port: u16,
     #[command(flatten)]

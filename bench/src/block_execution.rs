@@ -22,17 +22,18 @@ use std::path::PathBuf;
 /// `blockraft-bench engine`
 #[derive(Debug, Args)]
 pub(crate) struct ExecutionBenchArgs {
-    /// Repetitions of each comparison.
+    /// Number of repetitions of each comparison.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Only these groups of rows; all when absent.
+    /// Measure only these groups of rows. By default, all are measured.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<ExecutionBenchSection>,
-    /// Pack or folder of real blocks with their pre-states; `mainnet-blocks.tar.zst` in the folder
-    /// that `BLOCKRAFT_FIXTURES` names when absent.
+    /// Archive or folder of real blocks with their pre-states. The default is
+    /// `mainnet-blocks.tar.zst` in the folder that `BLOCKRAFT_FIXTURES` names.
     #[arg(long)]
     mainnet: Option<PathBuf>,
-    /// The `blockraft` program, which replays real blocks; the one beside this program when absent.
+    /// Path of the `blockraft` program that replays the real blocks. By default, it is in the same
+    /// folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
 }
@@ -40,21 +41,21 @@ pub(crate) struct ExecutionBenchArgs {
 /// Rows that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ExecutionBenchSection {
-    /// One thread with notes of reads and writes.
+    /// Execution on one thread that records reads and writes.
     Traced,
-    /// Two threads on independent work.
+    /// Independent transactions on two threads.
     Threads,
-    /// Real blocks.
+    /// Mainnet blocks.
     Mainnet,
-    /// One hot contract.
+    /// Transactions that conflict in one contract.
     Hot,
-    /// Outcomes that others computed.
+    /// Validating and committing results that other members computed.
     Seeds,
-    /// One hot contract among independent work.
+    /// Conflicting transactions mixed with independent ones.
     Mix,
-    /// Blocks with access lists.
+    /// Blocks with block access lists.
     Amsterdam,
-    /// Calls of the precompile that recovers signers.
+    /// Calls of the `ecrecover` precompile.
     Ecrecover,
 }
 

@@ -27,28 +27,28 @@ use std::{
 /// `blockraft-bench import`
 #[derive(Debug, Args)]
 pub(crate) struct BlockImportBenchArgs {
-    /// Genesis file of a chain to measure beside the generated ones.
+    /// Genesis file of an existing chain to measure in addition to the generated ones.
     #[arg(long, requires = "chain")]
     genesis: Option<PathBuf>,
-    /// Its blocks, concatenated RLP.
+    /// File with the blocks of that chain, as concatenated RLP.
     #[arg(long, requires = "genesis")]
     chain: Option<PathBuf>,
-    /// Full blocks of the generated chains.
+    /// Number of full blocks in each generated chain.
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=32))]
     blocks: u64,
-    /// Gas limit of those blocks, millions.
+    /// Block gas limit of the generated chains, in millions.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=1000))]
     mgas: u64,
-    /// Repetitions of each side.
+    /// Number of repetitions of the import and of the serial loop.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Executors that share a block.
+    /// Number of executors that share each block.
     #[arg(long, default_value_t = 1)]
     executors: u32,
-    /// Threads of the import; one for each core when absent.
+    /// Number of import threads. The default is one per core.
     #[arg(long)]
     threads: Option<u32>,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
 }

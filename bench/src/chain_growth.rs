@@ -42,33 +42,35 @@ const CONTAINER_MEMORY_MIB: f64 = 1024.0;
 /// `blockraft-bench age`
 #[derive(Debug, Args)]
 pub(crate) struct ChainAgeBenchArgs {
-    /// Transfers of the old chain, among the same accounts. The young one has a tenth.
+    /// Number of transfers in the old chain, all among the same accounts. The young chain has a
+    /// tenth as many.
     #[arg(long, default_value_t = 10_000_000, default_value_if("short", "true", "200000"), value_parser = clap::value_parser!(u64).range(100_000..))]
     age: u64,
-    /// Accounts of the large chain, which also has half as many slots in one contract. The small
-    /// one has a tenth. Filling takes 200 bytes of memory for each.
+    /// Number of accounts in the large chain, which also has one contract with half as many storage
+    /// slots. The small chain has a tenth as many. Creating the chain takes 200 bytes of memory per
+    /// account.
     #[arg(long, default_value_t = 2_000_000, default_value_if("short", "true", "100000"), value_parser = clap::value_parser!(u64).range(10_000..))]
     accounts: u64,
-    /// Transfers of each load.
+    /// Number of transfers in each load test.
     #[arg(long, default_value_t = 200_000, default_value_if("short", "true", "10000"), value_parser = clap::value_parser!(u64).range(KEYS_CHANGED_SINCE_PROOF..))]
     count: u64,
-    /// Loads on each chain, and proofs; their median counts.
+    /// Number of load tests and proofs on each chain. The median is reported.
     #[arg(long, alias = "turns", default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Empty blocks whose size is measured.
+    /// Number of empty blocks used to measure their size on disk.
     #[arg(long, default_value_t = 50_000, default_value_if("short", "true", "8000"), value_parser = clap::value_parser!(u64).range(1_000..))]
     empty_blocks: u64,
-    /// The limit of the trie in the last run on the large chain, MiB.
+    /// Memory limit of the trie in the last run on the large chain, in MiB.
     #[arg(long, default_value_t = 256, default_value_if("short", "true", "8"))]
     trie_memory: u32,
-    /// Small sizes, for half a minute. Times are printed, but only sizes on disk decide the exit
-    /// code.
+    /// Use small sizes, so that the run takes half a minute. Times are printed, but only sizes on
+    /// disk affect the exit code.
     #[arg(long)]
     short: bool,
-    /// The node's port; Raft takes the one a hundred above.
+    /// RPC port of the node. Its Raft port is this port plus 100.
     #[arg(long, default_value_t = 19_300)]
     port: u16,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
 }

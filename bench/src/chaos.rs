@@ -75,55 +75,56 @@ const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls of [`LOGGER_CONTRACT`] at one member, on a chain without a block time.
 const LOGGER_CALL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Disturbs a cluster under load in every way at hand, and checks that it kept its promises.
+/// Options of `blockraft-bench chaos`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChaosArgs {
-    /// How long.
+    /// Duration of the fault injection, in minutes.
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
-    /// Continues beyond `--minutes` until this many faults have been injected.
+    /// Continue after `--minutes` until this many faults have been injected.
     #[arg(long, default_value_t = 0)]
     faults: usize,
-    /// Puts the members on ext4 images, and makes about half of the faults power cuts, which drop
+    /// Run the members on ext4 images, and make about half of the faults power cuts, which drop
     /// unflushed writes. Needs root.
     #[arg(long)]
     power_cuts: bool,
-    /// Voters of the cluster. The seed adds one or two read replicas.
+    /// Number of voters. The cluster also has one or two read replicas, depending on the seed.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=9))]
     nodes: u16,
-    /// Repeats the features and the plan of faults; a new one when absent.
+    /// Random seed that selects the cluster's features and the faults. Use it to repeat a run. By
+    /// default, a new seed is chosen.
     #[arg(long)]
     seed: Option<u64>,
-    /// Transfers a second, over all nodes.
+    /// Transfers per second, in total over all nodes.
     #[arg(long, default_value_t = 100.0)]
     tps: f64,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// An older `blockraft` program. The cluster starts with it and is upgraded member by member,
-    /// among the first faults.
+    /// Start the cluster with this older `blockraft` program, and upgrade one member at a time
+    /// during the first faults.
     #[arg(long, value_name = "BIN")]
     upgrade_from: Option<PathBuf>,
-    /// Leaves one voter with the program of `--upgrade-from` for the whole run, and skips the
-    /// rounds of `--mistakes`.
+    /// Keep one voter on the program of `--upgrade-from` for the whole run, and skip the rounds of
+    /// `--mistakes`.
     #[arg(long, requires = "upgrade_from", conflicts_with = "mistakes")]
     stay_mixed: bool,
-    /// Rounds after the load, each with reverts if the seed has them, a data directory that comes
-    /// back older, a flipped bit and, with `--upgrade-from`, a member that goes back to that
-    /// program.
+    /// Number of rounds of operator mistakes after the load. Each round reverts the chain
+    /// (depending on the seed), restores an outdated data directory and flips a bit on disk. With
+    /// `--upgrade-from`, it also downgrades a member.
     #[arg(long, default_value_t = 1)]
     mistakes: u64,
-    /// Runs with block time 0 instead of 100 ms. The cluster then follows no other chain.
+    /// Use a block time of 0 instead of 100 ms. The cluster then never follows another chain.
     #[arg(long)]
     instant_blocks: bool,
-    /// Additional line for every member's `node.toml`; may be repeated.
+    /// Add this line to every member's `node.toml`. May be repeated.
     #[arg(long)]
     setting: Vec<String>,
-    /// RPC port of the first node; Raft ports begin 100 above, their proxies 200, and the
-    /// ports of the cluster address 300.
+    /// RPC port of the first node. Raft ports start at this port plus 100, their proxies at plus
+    /// 200, and the ports of the cluster address at plus 300.
     #[arg(long, default_value_t = 22045)]
     port: u16,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }

@@ -36,26 +36,26 @@ pub(crate) const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Options of the scenarios whose nodes have a share of a core each.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CpuQuotaArgs {
-    /// Percent of a core that the load generator has.
+    /// CPU quota of the load generator, in percent of a core.
     #[arg(long, default_value_t = 40)]
     loader_quota: u64,
     /// Seconds between blocks.
     #[arg(long, default_value_t = 0.25)]
     block_time: f64,
-    /// Additional line for every member's `node.toml`; may be repeated.
+    /// Add this line to every member's `node.toml`. May be repeated.
     #[arg(long)]
     setting: Vec<String>,
-    /// The `blockraft` program; by default the one beside this program.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// RPC port of the first node; Raft ports begin 100 above.
+    /// RPC port of the first node. Raft ports start at this port plus 100.
     #[arg(long, default_value_t = 21645)]
     port: u16,
-    /// Parent of the data directories, which are removed after success; by default memory
-    /// (`/dev/shm`) if there is such.
+    /// Folder in which to create the data directories, which are removed after a successful run.
+    /// The default is `/dev/shm` if it exists, and otherwise the temporary folder.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }

@@ -33,41 +33,43 @@ const CALIBRATION_HASHES: u32 = 200_000;
 /// Measures clusters of several sizes whose nodes have the same share of a core each.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClusterScalingBenchArgs {
-    /// Sizes of the clusters. The first is the baseline.
+    /// Cluster sizes to measure. The others are compared with the first.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7])]
     nodes: Vec<u16>,
     /// Kinds of transactions to send. With real contracts, each cluster also runs with
     /// `--distribution off`.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["transfer", "erc20"])]
     workloads: Vec<WorkloadChoice>,
-    /// Transactions of each run of the light workloads. Heavy calls are three tenths of them.
+    /// Number of transactions per run of `transfer`, `erc20`, `wallet`, `voting` and `token`. The
+    /// other workloads are heavier, and send 30 % as many.
     #[arg(long, default_value_t = 20_000)]
     count: u64,
-    /// Senders; in the synthetic workloads at most one for each transaction.
+    /// Number of senders. Synthetic workloads use at most one sender per transaction.
     #[arg(long, default_value_t = 10_000)]
     accounts: usize,
-    /// Repetitions of each setup, interleaved.
+    /// Number of repetitions. In each, every cluster runs next to the baseline, in alternating
+    /// order. The median of their ratios is reported.
     #[arg(long, default_value_t = 3)]
     repeats: u32,
-    /// Percent of a core that each node has; 0 runs without quotas.
+    /// CPU quota of each node, in percent of a core. Quotas need root; 0 disables them.
     #[arg(long, default_value_t = 20)]
     quota: u64,
-    /// Transactions in one request.
+    /// Number of transactions per request.
     #[arg(long, default_value_t = 50)]
     batch: usize,
-    /// Connections to each node.
+    /// Number of connections to each node.
     #[arg(long, default_value_t = 6)]
     connections: usize,
-    /// Send everything to the first node.
+    /// Send all transactions to the first node.
     #[arg(long)]
     one_gateway: bool,
-    /// Leave out one node with the whole quota of a cluster.
+    /// Skip the runs in which a single node gets the total CPU quota of a cluster.
     #[arg(long)]
     no_whole: bool,
-    /// Seconds until one run is given up.
+    /// Timeout of each run, in seconds.
     #[arg(long, default_value_t = 120)]
     timeout: u64,
-    /// Keep every node's `/metrics` after each run in this folder.
+    /// Save every node's `/metrics` to this folder after each run.
     #[arg(long)]
     keep_metrics: Option<PathBuf>,
     #[command(flatten)]

@@ -21,13 +21,13 @@ use std::{
 /// Compares BlockRaFT with other nodes and writes a page.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ComparisonReportArgs {
-    /// Folder for `index.html` and `data.json`; it is created.
+    /// Folder for `index.html` and `data.json`. It is created if it does not exist.
     #[arg(long, default_value = "bench-report")]
     out: PathBuf,
-    /// Transactions of each workload.
+    /// Number of transactions in each workload.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Repetitions of the comparison with the plain loop over revm.
+    /// Number of repetitions of the comparison with a serial loop over revm.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
     #[command(flatten)]

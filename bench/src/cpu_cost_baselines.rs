@@ -30,13 +30,13 @@ const BLOCK_GAS_LIMIT: u64 = 1_000_000_000;
 /// Maximum size of the baseline MDBX tables.
 const BASELINE_TABLES_BYTES_MAX: usize = 16 << 30;
 
-/// Measures the least that each stage of a transaction's way costs.
+/// Options of `blockraft-bench floors`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MinimumCostBenchArgs {
-    /// The workload, from `gen`, signed from nonce 0.
+    /// Workload file from `gen`, whose senders start at nonce 0.
     #[arg(long)]
     file: PathBuf,
-    /// Transactions in a block.
+    /// Number of transactions per block.
     #[arg(long, default_value_t = 10_000)]
     block: usize,
 }

@@ -25,43 +25,45 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// sent.
 const PRESIGNED_LOAD_PER_ROUND_S: f64 = 12.0;
 
-/// Kills the leader of a cluster under load with SIGKILL, round after round, and checks everything.
+/// Options of `blockraft-bench failover`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct FailoverBenchArgs {
-    /// Kills.
+    /// Number of times to kill the leader.
     #[arg(long, default_value_t = 20)]
     rounds: u32,
-    /// Stops the leader with SIGTERM instead, so that it hands over.
+    /// Stop the leader with SIGTERM instead of SIGKILL, so that it hands over its leadership.
     #[arg(long)]
     planned: bool,
-    /// An older program that all members start with; a stopped one comes back with the new program.
+    /// Start all members with this older `blockraft` program. A stopped member restarts with the
+    /// new program.
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
-    /// Members of the cluster.
+    /// Number of cluster members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// Genesis file; devnet-3.json when absent.
+    /// Genesis file. The default is devnet-3.json.
     #[arg(long)]
     genesis: Option<PathBuf>,
-    /// Transfers a second, over all nodes.
+    /// Transfers per second, in total over all nodes.
     #[arg(long, default_value_t = 300.0)]
     tps: f64,
-    /// Milliseconds of undisturbed load before each kill.
+    /// Duration of the undisturbed load before each kill, in milliseconds.
     #[arg(long, default_value_t = 1000)]
     steady_ms: u64,
-    /// Milliseconds that may pass from a kill to the next block.
+    /// Fail if the next block comes more than this many milliseconds after a kill.
     #[arg(long, default_value_t = 5000.0)]
     limit_ms: f64,
-    /// RPC port of the first node; Raft ports begin 100 above.
+    /// RPC port of the first node. Raft ports start at this port plus 100.
     #[arg(long, default_value_t = 21545)]
     port: u16,
-    /// Folder for data and logs, kept; a temporary one, removed after success, when absent.
+    /// Keep data and logs in this folder. By default, a temporary folder is used, and removed after
+    /// a successful run.
     #[arg(long)]
     datadir: Option<PathBuf>,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }

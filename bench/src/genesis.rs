@@ -25,7 +25,7 @@ const FUNDED_BALANCE_WEI: u128 = 10_000 * 1_000_000_000_000_000_000;
 /// Writes the genesis files.
 #[derive(Args, Debug)]
 pub(crate) struct GenesisArgs {
-    /// Folder for dev.json, devnet-3.json and stress-10k.json.
+    /// Folder in which to write dev.json, devnet-3.json and stress-10k.json.
     #[arg(long, default_value = "genesis")]
     out: PathBuf,
 }

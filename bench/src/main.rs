@@ -51,11 +51,11 @@ use stdout::BenchOutputFormat;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Makes workloads for Ethereum nodes, sends them, and measures what comes back.
+/// Generate workloads, send them to Ethereum nodes, and measure the results.
 #[derive(Debug, Parser)]
 #[command(name = "blockraft-bench", version)]
 struct BenchCli {
-    /// How results are printed.
+    /// Output format of the results.
     #[arg(short, long, global = true, value_enum, default_value_t)]
     output: BenchOutputFormat,
     #[command(subcommand)]
@@ -68,51 +68,55 @@ enum BenchCommand {
     Genesis(genesis::GenesisArgs),
     /// Sign a workload and write it to a file.
     Gen(workload_generator::GenerateWorkloadArgs),
-    /// Send a workload, wait for every receipt, and print what it took.
+    /// Send a workload, wait for every receipt, and report throughput and latency.
     Send(workload_sender::SendWorkloadArgs),
-    /// Send transfers at a steady rate until it is stopped.
+    /// Send transfers at a steady rate until stopped.
     Load(steady_load::SteadyTxLoadArgs),
-    /// Kill the leader of a cluster under load, round after round, and check everything.
+    /// Kill the leader of a cluster under load repeatedly, measure the failover time, and check
+    /// that no transaction is lost.
     Failover(failover::FailoverBenchArgs),
-    /// Measure the latency that the cluster address adds, and the wait of a request when its member
+    /// Measure the latency that the cluster address adds, and how long requests wait when a member
     /// dies or hangs.
     Address(proxy_latency::ClusterAddressBenchArgs),
-    /// Disturb a cluster under load in every way at hand, and check that it kept its promises.
+    /// Inject crashes, partitions, disk faults and clock jumps under load, and check the cluster's
+    /// guarantees.
     Chaos(chaos::ChaosArgs),
-    /// Measure how much an archive replica receives after it has missed blocks.
+    /// Measure how much data an archive replica downloads after it has missed blocks.
     CatchUp(replica_catch_up::ReplicaCatchUpBenchArgs),
-    /// Measure the least that each stage of a transaction's way costs.
+    /// Measure the minimum CPU time of each stage of processing a transaction.
     Floors(cpu_cost_baselines::MinimumCostBenchArgs),
-    /// Measure clusters of several sizes, each node with the same small share of a core.
+    /// Compare the throughput of cluster sizes, with the same CPU quota for every node.
     Scale(cluster_scaling::ClusterScalingBenchArgs),
-    /// Measure the serial time of a transaction, and CPU, latency and cold reads against a baseline
-    /// and anvil.
+    /// Measure the serial time per transaction, and compare CPU time, latency and cold reads with
+    /// another `blockraft` program and with anvil.
     Speed(speed_comparison::SpeedBenchArgs),
-    /// Measure the server CPU time of reads, by the size of their blocks, beside a baseline and
-    /// anvil.
+    /// Measure the server's CPU time for reads at several block sizes, and compare it with another
+    /// `blockraft` program and with anvil.
     Reads(rpc_reads::RpcReadBenchArgs),
-    /// Overload a slow leader with each read method, and check that no election follows.
+    /// Overload a slow leader with each read method, and check that this causes no election.
     Isolation(rpc_reads::election_isolation::ReadOverloadBenchArgs),
-    /// Measure how long blocks take while one member is slow, and while it is stopped.
+    /// Measure block times while one member is slow, and while it is stopped.
     Straggler(straggler::StragglerBenchArgs),
-    /// Run a cluster under a light load for long, and see whether its processes grow.
+    /// Run a cluster under a light load for a long time, and check for leaks of memory, files and
+    /// threads.
     Soak(soak::SoakArgs),
-    /// Measure one load on a chain and on one that is ten times as old, and ten times as large.
+    /// Compare performance on a chain with that on chains that are ten times as old or as large.
     Age(chain_growth::ChainAgeBenchArgs),
-    /// Measure what keeping the state costs: the trie, as ratios taken in one run.
+    /// Measure the cost of the state trie, of writing state and blocks to disk, and of historical
+    /// reads.
     State(state_storage::StateMaintenanceBenchArgs),
-    /// Measure the block engine against a plain loop over revm, as ratios taken in one run.
+    /// Compare the block execution engine with a serial loop over revm.
     Engine(block_execution::ExecutionBenchArgs),
-    /// Measure recovering senders in batches against libsecp256k1, as ratios taken in one run.
+    /// Compare batched sender recovery with libsecp256k1.
     Recovery(sender_recovery::SenderRecoveryBenchArgs),
-    /// Measure imports of chain files beside a plain serial loop over the same blocks.
+    /// Compare the import of chain files with serial execution of the same blocks.
     Import(block_import::BlockImportBenchArgs),
-    /// Send one file to `blockraft dev` and to anvil alternately, and print the ratios.
+    /// Send the same workload to BlockRaFT and to anvil in alternating runs, and compare them.
     CompareAnvil(anvil_comparison::AnvilComparisonArgs),
-    /// Compare `blockraft` with anvil, Hardhat's node and a plain loop over revm, and write a page
-    /// with plots and all figures.
+    /// Compare BlockRaFT with anvil, Hardhat's node and a serial loop over revm, and write an HTML
+    /// report.
     Report(comparison_report::ComparisonReportArgs),
-    /// Run the experiments of the BlockRaFT paper, and write a page with their plots and CSV files.
+    /// Run the experiments of the BlockRaFT paper, and write an HTML report and CSV files.
     Paper(paper_experiments::PaperExperimentsArgs),
 }
 

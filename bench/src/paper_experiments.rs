@@ -73,62 +73,64 @@ const GROWN_BLOCK_TX_COUNT_MAX: usize = 16_000;
 /// Runs the experiments of the BlockRaFT paper and writes a page.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PaperExperimentsArgs {
-    /// Only these figures; all when absent.
+    /// Measure only these figures. By default, all are measured.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<FigureName>,
-    /// Measure both workloads in every figure, at eleven levels of conflict, with more repetitions
-    /// and cluster sizes. This takes several times as long.
+    /// Measure both workloads in every figure, at eleven conflict rates, with more repetitions and
+    /// cluster sizes. This takes several times as long.
     #[arg(long)]
     thorough: bool,
     /// Like `--thorough`, with the paper's sizes: blocks of 4,000 transactions, and each workload
     /// at each weight.
     #[arg(long)]
     full: bool,
-    /// Folder for `index.html`, `data.json` and the CSV files; it is created.
+    /// Folder for `index.html`, `data.json` and the CSV files. It is created if it does not exist.
     #[arg(long, default_value = "paper-report")]
     out: PathBuf,
     /// Also write this run into `paper.md` and `paper/` of this documentation folder.
     #[arg(long, value_name = "FOLDER")]
     docs: Option<PathBuf>,
-    /// All voters of a running development cluster, as `host:port`, in place of the local cluster.
-    /// The run adds accounts and blocks to its chain, and pauses its mining until the end.
+    /// Use a running development cluster instead of a local one. List all its voters as
+    /// `host:port`. The run adds accounts and blocks to its chain, and pauses its mining until the
+    /// end.
     #[arg(long, value_delimiter = ',', value_parser = external_cluster::parse_host, conflicts_with_all = ["quota", "members"])]
     hosts: Vec<HttpEndpoint>,
-    /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of
-    /// `--hosts` hold. Under quotas, blocks of light calls then grow until they last twenty quota
-    /// periods.
+    /// Number of transactions per block. The default is 4,000 with `--full`, and otherwise 800, or
+    /// as many as fit into a block of `--hosts`. Under CPU quotas, blocks of light calls then grow
+    /// until they take twenty quota periods.
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
-    /// Blocks that are measured for each point: 3, or 5 with `--thorough`.
+    /// Number of measured blocks per data point. The default is 3, or 5 with `--thorough`.
     #[arg(long, alias = "turns", value_parser = value_parser!(u32).range(1..=1_000))]
     repeats: Option<u32>,
-    /// The contracts that the blocks call: wallet, or both with `--thorough`.
+    /// Contracts to call. The default is wallet, or both with `--thorough`.
     #[arg(long, value_enum, value_delimiter = ',')]
     workloads: Vec<ConflictWorkloadContract>,
-    /// Hashes that each call computes: 0 and 450. Without `--full`, only the first workload runs at
-    /// more than the first weight. Without this option, `--workloads` or `--thorough`, only the
-    /// figures `conflicts` and `stages` have weight 0.
+    /// Numbers of hashes that each call computes. The default is 0 and 450. Without `--full`, only
+    /// the first workload runs at all weights, and the others run at the first. Unless this option,
+    /// `--workloads` or `--thorough` is given, weight 0 is measured only in the figures `conflicts`
+    /// and `stages`.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u64).range(..=HASHES_PER_CALL_MAX))]
     weight: Vec<u64>,
-    /// Cluster sizes of the figures `members` and `crashes`: 1, 3 and 7, and 5 too with
-    /// `--thorough`.
+    /// Cluster sizes for the figures `members` and `crashes`. The default is 1, 3 and 7;
+    /// `--thorough` adds 5.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..=13))]
     members: Vec<u16>,
-    /// Highest number of operations on the Merkle tree, and its number of accounts: 20,000, or
-    /// 100,000 with `--thorough`.
+    /// Largest number of operations on the Merkle tree, which is also its number of accounts. The
+    /// default is 20,000, or 100,000 with `--thorough`.
     #[arg(long, value_parser = value_parser!(u32).range(100..=10_000_000))]
     operations: Option<u32>,
-    /// Percent of a core for each process; 0 runs without quotas. When absent: an equal share of
-    /// the machine, if control groups are available.
+    /// CPU quota of each process, in percent of a core; 0 disables quotas. By default, each gets an
+    /// equal share of the machine if cgroups are available.
     #[arg(long, value_parser = value_parser!(u64).range(..=100_000))]
     quota: Option<u64>,
-    /// Decides the transfers and the operations.
+    /// Random seed for the transfers and the operations on the Merkle tree.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// RPC port of the first node; Raft ports begin 100 above.
+    /// RPC port of the first node. Raft ports start at this port plus 100.
     #[arg(long, default_value_t = 21845, value_parser = value_parser!(u16).range(1..=65_000))]
     port: u16,
 }

@@ -44,17 +44,19 @@ const SUBSCRIPTION_WATCH_DURATION: Duration = Duration::from_secs(1);
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClusterAddressBenchArgs {
-    /// Rounds, in each of which the member behind the address gets SIGKILL and SIGSTOP, under a
-    /// request and under a subscription.
+    /// Number of rounds. Each sends SIGKILL and SIGSTOP to the member that serves the address,
+    /// during requests and during a subscription.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Reads through the address, which alternate with as many at its member.
+    /// Number of reads through the cluster address. They alternate with as many direct reads from
+    /// its member.
     #[arg(long, default_value_t = 5000, value_parser = value_parser!(u32).range(1..))]
     reads: u32,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// Port of the address. The members' RPC ports follow it, and their Raft ports begin 101 above.
+    /// Port of the cluster address. The members' RPC ports follow it, and their Raft ports start at
+    /// this port plus 101.
     #[arg(long, default_value_t = 21544, value_parser = value_parser!(u16).range(1..65_000))]
     port: u16,
 }

@@ -38,19 +38,20 @@ const NODE_SETTINGS: &str =
 /// Measures how much an archive replica receives after an absence.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ReplicaCatchUpBenchArgs {
-    /// Accounts of the state.
+    /// Number of accounts in the state.
     #[arg(long, default_value_t = 3_000_000)]
     keys: u64,
-    /// Blocks that the replica misses, with one transfer each.
+    /// Number of blocks that the replica misses. Each has one transfer.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..))]
     blocks: u64,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// Another program for the voter, such as an earlier release.
+    /// Run the voter with this `blockraft` program, such as an earlier release.
     #[arg(long, value_name = "BIN")]
     voter_bin: Option<PathBuf>,
-    /// RPC port of the voter; the replica's is the next, and Raft ports begin 100 above.
+    /// RPC port of the voter. The replica uses the next port, and Raft ports start at this port
+    /// plus 100.
     #[arg(long, default_value_t = 22445)]
     port: u16,
 }

@@ -36,25 +36,26 @@ const SUBSCRIBED_BLOCK_COUNT: usize = 3;
 /// `blockraft-bench reads`
 #[derive(Args, Debug)]
 pub(crate) struct RpcReadBenchArgs {
-    /// The `blockraft` program under test; the one beside this program when absent.
+    /// Path of the `blockraft` program to measure. By default, it is in the same folder as this
+    /// program.
     #[arg(long, value_name = "PROGRAM")]
     bin: Option<PathBuf>,
-    /// The `blockraft` program to compare with, such as the previous release.
+    /// Path of a `blockraft` program to compare with, such as the previous release.
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
-    /// The anvil program to compare with (npm package `@foundry-rs/anvil`).
+    /// Path of the anvil program to compare with (npm package `@foundry-rs/anvil`).
     #[arg(long, value_name = "PROGRAM")]
     anvil: Option<PathBuf>,
-    /// Transactions in a block. Each size gets its own chain.
+    /// Numbers of transactions per block. Each size gets its own chain.
     #[arg(long, value_delimiter = ',', default_value = "10,500,5000", value_parser = value_parser!(u16).range(3..=10_000))]
     sizes: Vec<u16>,
-    /// WebSocket connections of the rows of subscribers.
+    /// Number of WebSocket connections in the subscription measurements.
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=5_000))]
     subscribers: u16,
     /// RPC port of the nodes.
     #[arg(long, default_value_t = 19_700, value_parser = value_parser!(u16).range(1..))]
     port: u16,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }

@@ -35,40 +35,40 @@ const RESOURCE_SAMPLE_COUNT: u32 = 120;
 /// Number of resource usage samples between two progress lines.
 const SAMPLES_PER_PROGRESS_LINE: u32 = 10;
 
-/// Runs a cluster under a light load for long, and looks whether its processes grow.
+/// Options of `blockraft-bench soak`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SoakArgs {
-    /// How long. Caches fill during the first 500,000 transactions, so a run of fewer than a
-    /// million reports growth.
+    /// Duration of the run, in minutes. Caches fill during the first 500,000 transactions, so a run
+    /// with fewer than a million reports memory growth.
     #[arg(long, default_value_t = 60.0)]
     minutes: f64,
-    /// Transactions a second.
+    /// Transactions per second.
     #[arg(long, default_value_t = 100.0)]
     tps: f64,
-    /// Transactions in one request.
+    /// Number of transactions per request.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=1_000))]
     batch: u16,
-    /// Hashes that each transaction computes. A low weight permits a high rate.
+    /// Number of hashes that each transaction computes. A lower weight allows a higher rate.
     #[arg(long, default_value_t = HASHES_PER_HEAVY_CALL, value_parser = value_parser!(u64).range(1..=HASHES_PER_HEAVY_CALL))]
     weight: u64,
-    /// Members.
+    /// Number of cluster members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
-    /// WebSocket connections to each member; each subscribes to blocks, logs and pending
+    /// Number of WebSocket connections to each member. Each subscribes to blocks, logs and pending
     /// transactions.
     #[arg(long, default_value_t = 5)]
     subscribers: usize,
-    /// Clients of each member that poll filters every second; as many read blocks, balances and
-    /// receipts.
+    /// Number of clients per member that poll filters every second. The same number of clients read
+    /// blocks, balances and receipts.
     #[arg(long, default_value_t = 5)]
     pollers: usize,
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// RPC port of the first member; Raft ports begin 100 above.
+    /// RPC port of the first member. Raft ports start at this port plus 100.
     #[arg(long, default_value_t = 21845)]
     port: u16,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }

@@ -25,45 +25,47 @@ use std::{fs, path::PathBuf};
 /// `blockraft-bench speed`
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Other commands measure the rest:
+Related measurements:
   blockraft-bench scale --nodes 1,3 --workloads transfer   three members against one
   blockraft-bench engine --mainnet PACK --only mainnet     mainnet blocks against plain revm
   blockraft replay --executors 16 PACK                     mainnet blocks on simulated executors")]
 pub(crate) struct SpeedBenchArgs {
-    /// The `blockraft` program under test; the one beside this program when absent.
+    /// Path of the `blockraft` program to measure. By default, it is in the same folder as this
+    /// program.
     #[arg(long, value_name = "PROGRAM")]
     bin: Option<PathBuf>,
-    /// The `blockraft` program to compare with, such as the previous release.
+    /// Path of a `blockraft` program to compare with, such as the previous release.
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
-    /// The anvil program to compare with (npm package `@foundry-rs/anvil`).
+    /// Path of the anvil program to compare with (npm package `@foundry-rs/anvil`).
     #[arg(long, value_name = "PROGRAM")]
     anvil: Option<PathBuf>,
-    /// Rows to measure; all when absent.
+    /// Measure only these rows. By default, all are measured.
     #[arg(long, value_name = "ROW", value_enum, value_delimiter = ',')]
     only: Vec<SpeedBenchCase>,
-    /// Repetitions of each row. Each runs both programs, in alternating order.
+    /// Number of repetitions of each row. Each runs both programs, in alternating order.
     #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Transactions of a load that is sent in batches.
+    /// Number of transactions in the rows that send batches.
     #[arg(long, default_value_t = 100_000, default_value_if("short", "true", "2000"), value_parser = value_parser!(u64).range(1_000..))]
     count: u64,
-    /// Senders of the loads that are sent in batches.
+    /// Number of senders in the rows that send batches.
     #[arg(long, default_value_t = 10_000, default_value_if("short", "true", "200"), value_parser = value_parser!(u16).range(1..=10_000))]
     accounts: u16,
-    /// Requests of a load that is sent one by one. The rows against anvil send five times as many.
+    /// Number of requests in the rows that send one at a time. Comparisons with anvil send five
+    /// times as many.
     #[arg(long, default_value_t = 1_500, default_value_if("short", "true", "40"), value_parser = value_parser!(u64).range(1..=20_000))]
     requests: u64,
-    /// Storage slots in the data directory of `backup`, `scrub` and `cold-slots`.
+    /// Number of storage slots in the data directory for `backup`, `scrub` and `cold-slots`.
     #[arg(long, default_value_t = 3_000_000, default_value_if("short", "true", "10000"), value_parser = value_parser!(u64).range(1_000..))]
     keys: u64,
-    /// Small sizes and one repetition, which show in half a minute that every row works.
+    /// Use small sizes and one repetition, to check in half a minute that every row works.
     #[arg(long)]
     short: bool,
-    /// RPC port of the first node; Raft ports begin 100 above.
+    /// RPC port of the first node. Raft ports start at this port plus 100.
     #[arg(long, default_value_t = 19_500, value_parser = value_parser!(u16).range(1..65_000))]
     port: u16,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }
@@ -71,32 +73,33 @@ pub(crate) struct SpeedBenchArgs {
 /// A measurement of the `speed` command, which is one row of its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum SpeedBenchCase {
-    /// Serial time of a transfer on `dev`, by stage, and the throughput ceiling that follows from
-    /// it.
+    /// Serial time per transfer on `dev`, by stage, and the resulting throughput limit.
     SerialTransfer,
-    /// Serial time of a token transfer on `dev`, by stage, and the throughput ceiling that follows
-    /// from it.
+    /// Serial time per token transfer on `dev`, by stage, and the resulting throughput limit.
     SerialToken,
-    /// CPU time of a transfer in batches on `dev`, against the baseline.
+    /// CPU time per transfer sent in batches to `dev`, compared with the baseline.
     Batches,
-    /// CPU time of a lone transfer on three members without blocks, against the baseline.
+    /// CPU time per transfer sent singly to three members that mine no blocks, compared with the
+    /// baseline.
     LoneCluster,
-    /// CPU time of a lone transfer on `dev` without blocks, against the baseline.
+    /// CPU time per transfer sent singly to `dev` while it mines no blocks, compared with the
+    /// baseline.
     LoneDev,
-    /// Median latency of `eth_sendRawTransactionSync` with instant blocks on three members, against
-    /// the baseline.
+    /// Median latency of `eth_sendRawTransactionSync` on three members with instant blocks,
+    /// compared with the baseline.
     InstantCluster,
-    /// Transfers a second over one connection to `dev`, which stores them durably, against anvil.
+    /// Transfers per second over one connection to `dev`, which stores them durably, compared with
+    /// anvil.
     OneConnection,
-    /// Server CPU time of `anvil_setBalance`, against anvil.
+    /// Server CPU time of `anvil_setBalance`, compared with anvil.
     SetBalance,
-    /// Server CPU time of `evm_snapshot` with `evm_revert`, against anvil.
+    /// Server CPU time of `evm_snapshot` and `evm_revert`, compared with anvil.
     SnapshotRevert,
-    /// Keys a second of `snapshot save` with a cold page cache, against the baseline.
+    /// Keys per second of `snapshot save` with a cold page cache, compared with the baseline.
     Backup,
-    /// Keys a second of `db scrub` with a cold page cache, against the baseline.
+    /// Keys per second of `db scrub` with a cold page cache, compared with the baseline.
     Scrub,
-    /// Slots a second of calls that update slots outside the page cache, against the baseline.
+    /// Storage slots updated per second with a cold page cache, compared with the baseline.
     ColdSlots,
 }
 

@@ -21,16 +21,16 @@ use std::{fmt, path::PathBuf};
 /// `blockraft-bench state`
 #[derive(Debug, Args)]
 pub(crate) struct StateMaintenanceBenchArgs {
-    /// Accounts of the state, and slots of the one large contract.
+    /// Number of accounts in the state, and of storage slots in its one large contract.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1_000..))]
     accounts: u32,
-    /// Blocks of the history that balances and logs are read from.
+    /// Number of blocks in the history from which balances and logs are read.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1_000..))]
     blocks: u32,
-    /// Measure these parts only.
+    /// Measure only these parts. By default, all are measured.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<StateBenchSection>,
-    /// Where databases are made, and removed again.
+    /// Folder for the temporary databases.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
 }
@@ -38,13 +38,13 @@ pub(crate) struct StateMaintenanceBenchArgs {
 /// A group of measurements of the `state` command, which `--only` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum StateBenchSection {
-    /// The trie in memory.
+    /// Updates and memory use of the state trie.
     Trie,
-    /// From memory to disk.
+    /// Writing state changes to disk.
     Persistence,
-    /// Blocks with their receipts on disk.
+    /// Storing blocks and their receipts on disk.
     Blocks,
-    /// Reads of earlier blocks, and the log index.
+    /// Reading past state, and searching the log index.
     History,
 }
 

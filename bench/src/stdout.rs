@@ -7,10 +7,10 @@ use std::fmt::Display;
 /// The output format that `-o` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BenchOutputFormat {
-    /// Lines for people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object, the last line of standard output.
+    /// One JSON object on the last line of standard output.
     Json,
 }
 

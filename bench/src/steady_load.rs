@@ -34,13 +34,13 @@ const RECEIVER_COUNT: u64 = 1_000;
 /// Sends transfers of the development accounts at a steady rate.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SteadyTxLoadArgs {
-    /// Where to send; repeat it to spread the load over nodes.
+    /// URL of the node to send to. Repeat the option to spread the load over several nodes.
     #[arg(long, default_value = "http://127.0.0.1:8545")]
     rpc_url: Vec<HttpEndpoint>,
-    /// Transactions a second.
+    /// Transactions per second.
     #[arg(long, default_value_t = 50.0)]
     tps: f64,
-    /// Seconds until it ends; for ever when absent.
+    /// Stop after this many seconds. By default, the load runs until it is interrupted.
     #[arg(long)]
     seconds: Option<u64>,
 }

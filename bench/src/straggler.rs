@@ -23,28 +23,28 @@ const PHASE_GRACE_SECONDS: u64 = 60;
 /// Measures how long blocks take while one member is slow, and while it is stopped.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StragglerBenchArgs {
-    /// Members.
+    /// Number of cluster members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
     /// Kind of transactions to send.
     #[arg(long, value_enum, default_value_t = WorkloadKind::Heavy)]
     workload: WorkloadKind,
-    /// Transactions a second, to the members that stay as they are.
+    /// Transactions per second. They are sent only to the members that are not slowed down.
     #[arg(long, default_value_t = 350.0)]
     tps: f64,
-    /// Seconds of each phase.
+    /// Duration of each phase, in seconds.
     #[arg(long, default_value_t = 40)]
     seconds: u64,
-    /// Repetitions of all phases.
+    /// Number of repetitions of all phases.
     #[arg(long, default_value_t = 1)]
     repeats: u32,
-    /// Senders.
+    /// Number of senders.
     #[arg(long, default_value_t = 400)]
     accounts: usize,
-    /// Percent of a core that each node has.
+    /// CPU quota of each node, in percent of a core.
     #[arg(long, default_value_t = 20)]
     quota: u64,
-    /// How many times slower the slow member is.
+    /// Factor by which the slow member's CPU quota is reduced.
     #[arg(long, default_value_t = 20)]
     slower: u64,
     #[command(flatten)]

@@ -70,17 +70,18 @@ pub(crate) const FUNDED_ACCOUNT_COUNT: usize =
 /// The kind of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum WorkloadKind {
-    /// 1 wei each to an address that was never seen before.
+    /// Transfers of 1 wei, each to a new address.
     Transfer,
-    /// One token unit each to a holder that had none; setup deploys the token and mints.
+    /// Transfers of one token unit, each to a new holder. The setup deploys and mints the token.
     Erc20,
-    /// Calls as heavy as a swap, in contracts and slots that no two senders share.
+    /// Calls that take as long as a swap. No two senders share a storage slot.
     Heavy,
     /// Heavy calls that all write the same slots of one contract.
     Hot,
-    /// Transfers between the holders of a shared wallet, at a level of conflict.
+    /// Transfers between the holders of a shared wallet, with a configurable conflict rate.
     Wallet,
-    /// Eleven transfers of votes for each vote that is cast, at a level of conflict.
+    /// Calls of a voting contract (eleven vote transfers per vote cast), with a configurable
+    /// conflict rate.
     Voting,
 }
 
@@ -120,13 +121,14 @@ pub(crate) struct GenerateWorkloadArgs {
     /// The kind of transactions.
     #[arg(long, value_enum, default_value = "transfer")]
     pub(crate) workload: WorkloadKind,
-    /// Transactions, those of the setup not counted.
+    /// Number of transactions, not counting the setup.
     #[arg(long, default_value_t = 20_000)]
     pub(crate) count: u64,
-    /// Senders: the 20 of the mnemonic, then those that stress-10k.json funds.
+    /// Number of senders. The first 20 are the development accounts; more need the genesis
+    /// stress-10k.json.
     #[arg(long, default_value_t = 20)]
     pub(crate) accounts: usize,
-    /// Decides the recipients.
+    /// Random seed for the recipients.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// EIP-155 chain id.
@@ -135,7 +137,7 @@ pub(crate) struct GenerateWorkloadArgs {
     /// Nonce of every sender's first transaction.
     #[arg(long, default_value_t = 0)]
     pub(crate) nonce: u64,
-    /// The file to write, NDJSON.
+    /// Output file, with one JSON object per line.
     #[arg(long)]
     pub(crate) out: PathBuf,
     #[command(flatten)]
@@ -145,15 +147,16 @@ pub(crate) struct GenerateWorkloadArgs {
 /// Options of the wallet and voting workloads.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TxConflictWorkloadArgs {
-    /// Wallet and voting: percent of all pairs of transactions that touch a common account; 3 when
-    /// absent.
+    /// For wallet and voting: percentage of transaction pairs that touch a common account. The
+    /// default is 3.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
     conflict: Option<u8>,
-    /// Wallet and voting: disjoint groups of holders; the paper's number for the level when absent.
+    /// For wallet and voting: number of disjoint groups of holders. The default is the paper's
+    /// number for the conflict rate.
     #[arg(long)]
     groups: Option<usize>,
-    /// Wallet and voting: hashes that each call computes; 450 take as long as a swap. 0 when
-    /// absent.
+    /// For wallet and voting: number of hashes that each call computes; 450 take as long as a swap.
+    /// The default is 0.
     #[arg(long, value_parser = clap::value_parser!(u64).range(..=HASHES_PER_CALL_MAX))]
     pub(crate) weight: Option<u64>,
 }

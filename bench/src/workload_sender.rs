@@ -33,21 +33,21 @@ use tokio::{sync::watch as watch_channel, task::JoinSet};
 /// Maximum number of error messages of refused transactions that a report includes.
 const QUOTED_REFUSALS_MAX: usize = 5;
 
-/// Sends a workload, waits for every receipt, and prints what it took.
+/// Options of `blockraft-bench send`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SendWorkloadArgs {
-    /// The workload, from `gen`.
+    /// Workload file from `gen`.
     #[arg(long)]
     file: PathBuf,
-    /// Where to send; repeat it to spread the load over nodes.
+    /// URL of the node to send to. Repeat the option to spread the load over several nodes.
     #[arg(long, default_value = "http://127.0.0.1:8545")]
     rpc_url: Vec<HttpEndpoint>,
     #[command(flatten)]
     options: SendWorkloadOptions,
-    /// A process under test, whose CPU time is reported; may be repeated.
+    /// Report the CPU time of the process with this id. May be repeated.
     #[arg(long)]
     pid: Vec<u32>,
-    /// Also writes the report as JSON to this file.
+    /// Also write the report as JSON to this file.
     #[arg(long)]
     report: Option<PathBuf>,
 }
@@ -55,23 +55,25 @@ pub(crate) struct SendWorkloadArgs {
 /// Options for sending a workload.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SendWorkloadOptions {
-    /// Connections. Each carries whole senders and has one request in flight.
+    /// Number of connections. Each has one request in flight, and a sender always uses the same
+    /// connection.
     #[arg(long, default_value_t = 20)]
     pub(crate) connections: usize,
-    /// Transactions in one request.
+    /// Number of transactions per request.
     #[arg(long, default_value_t = 1)]
     pub(crate) batch: usize,
-    /// Transactions a second to offer, independent of answers: latency then counts from when a
-    /// transaction was due. Without it, every connection sends as soon as it has an answer.
+    /// Send this many transactions per second, regardless of responses. Latency then counts from
+    /// the time at which a transaction was due. By default, each connection sends its next request
+    /// as soon as it has a response.
     #[arg(long)]
     pub(crate) tps: Option<f64>,
-    /// Seconds until the run is given up.
+    /// Timeout of the run, in seconds.
     #[arg(long, default_value_t = 300)]
     pub(crate) timeout: u64,
-    /// Number of transactions whose receipts are read; the others are only looked up in blocks.
+    /// Fetch the receipts of only this many transactions. The others are only looked up in blocks.
     #[arg(long)]
     pub(crate) sample: Option<usize>,
-    /// Milliseconds between looks for new blocks.
+    /// Interval between polls for new blocks, in milliseconds.
     #[arg(long, default_value_t = 20)]
     pub(crate) poll_ms: u64,
 }

@@ -104,10 +104,9 @@ impl ValueEnum for WorkloadChoice {
     fn to_possible_value(&self) -> Option<PossibleValue> {
         match self {
             Self::Single(kind) => kind.possible_value(),
-            Self::AllReal => Some(
-                PossibleValue::new("real")
-                    .help("The workloads from `token` to `mix`, with contracts from npm"),
-            ),
+            Self::AllReal => Some(PossibleValue::new("real").help(
+                "All workloads from `token` to `mix`; their contracts are installed from npm",
+            )),
         }
     }
 }

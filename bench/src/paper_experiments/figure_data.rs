@@ -11,19 +11,19 @@ use std::fmt::{self, Write};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum FigureName {
-    /// Time of a block by level of conflict.
+    /// Block time by conflict rate.
     Conflicts,
-    /// Time of a block by its number of transactions.
+    /// Block time by number of transactions.
     BlockSize,
-    /// Time of a block by threads.
+    /// Block time by number of threads.
     Threads,
-    /// Time of a block and the leader's CPU by members.
+    /// Block time and the leader's CPU time by number of members.
     Members,
-    /// Time of a block in which members die, and of later ones.
+    /// Block time while members crash, and afterwards.
     Crashes,
-    /// Time of each stage by level of conflict.
+    /// Time of each stage by conflict rate.
     Stages,
-    /// A serial against a concurrent Merkle tree.
+    /// Serial and concurrent updates of a Merkle tree.
     Merkle,
 }
 

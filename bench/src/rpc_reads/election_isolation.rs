@@ -37,22 +37,22 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// `blockraft-bench isolation`
 #[derive(Args, Debug)]
 pub(crate) struct ReadOverloadBenchArgs {
-    /// The `blockraft` program; the one beside this program when absent.
+    /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long, value_name = "PROGRAM")]
     bin: Option<PathBuf>,
-    /// Transactions in a block.
+    /// Number of transactions per block.
     #[arg(long, default_value_t = 5_000, value_parser = value_parser!(u16).range(3..=10_000))]
     size: u16,
-    /// Clients that repeat a read.
+    /// Number of clients that repeat each read concurrently.
     #[arg(long, default_value_t = 32, value_parser = value_parser!(u16).range(1..=500))]
     clients: u16,
-    /// Duration of each row.
+    /// Duration of the test of each read, in seconds.
     #[arg(long, default_value_t = 7, value_parser = value_parser!(u16).range(1..))]
     seconds: u16,
-    /// Percent of a core that the leader has, which needs root; 0 for no limit.
+    /// CPU quota of the leader, in percent of a core. A quota needs root; 0 disables it.
     #[arg(long, default_value_t = 33)]
     quota: u16,
-    /// RPC port of the first member; Raft ports begin 100 above.
+    /// RPC port of the first member. Raft ports start at this port plus 100.
     #[arg(long, default_value_t = 19_750, value_parser = value_parser!(u16).range(1..65_000))]
     port: u16,
 }

@@ -43,7 +43,7 @@ const KNOWN_HOLDER_GAS: u64 = 8_000;
 pub(crate) enum ConflictWorkloadContract {
     /// Transfers between the holders of a shared wallet.
     Wallet,
-    /// A voting contract, which receives eleven transfers of votes for each vote that is cast.
+    /// Calls of a voting contract: eleven vote transfers per vote cast.
     Voting,
 }
 
