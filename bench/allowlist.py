@@ -48,7 +48,7 @@ def measure(programs: Path, genesis: Path, workload: Path) -> tuple[float, float
             send += ["--rpc-url", f"http://127.0.0.1:{PORT}", "-o", "json"]
             report = json.loads(subprocess.check_output([programs / "blockraft-bench", *send]).splitlines()[-1])
     if report["acked"] != report["count"]:
-        sys.exit(f"transactions were refused: {report['refusals']}")
+        sys.exit(f"the node refused transactions: {report['refusals']}")
     return 1000 * report["cpu"][0]["ms"] / report["count"], report["submittedPerS"]
 
 
@@ -71,7 +71,7 @@ def main(programs: Path) -> None:
     for name, ratios in [("CPU per transaction", cpu_ratios), ("admitted per second", rate_ratios)]:
         print(f"{name}, listed / no list: {statistics.median(ratios):.3f} ({min(ratios):.3f} to {max(ratios):.3f})")
     if statistics.median(cpu_ratios) > RATIO_MAX:
-        sys.exit(f"the list costs more than {RATIO_MAX - 1:.0%}")
+        sys.exit(f"failed: the allowlist adds more than {RATIO_MAX - 1:.0%} of CPU time")
 
 
 if __name__ == "__main__":

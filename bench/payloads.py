@@ -82,7 +82,7 @@ def measure(programs: Path, blocks: list[tuple[str, int]], secret: Path) -> floa
             status = call_engine("reth_newPayload", rlp)
             seconds += time.perf_counter() - began if gas else 0
             if status["status"] != "VALID":
-                raise RuntimeError(f"a block was not taken: {status}")
+                raise RuntimeError(f"the node did not accept a block: {status}")
             heads = dict.fromkeys(["headBlockHash", "safeBlockHash", "finalizedBlockHash"], status["latestValidHash"])
             call_engine("reth_forkchoiceUpdated", heads)
     return sum(gas for _, gas in blocks) / seconds / 1e6

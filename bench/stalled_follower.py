@@ -45,7 +45,7 @@ def measure(leader: RpcClient, follower: RpcClient, pid: int, switch: Path) -> i
         leader.call("anvil_mine", hex(60))
     time.sleep(2)
     if height(follower) == height(leader):
-        sys.exit("the follower still applies entries")
+        sys.exit("cannot measure: the follower kept applying entries, although its state disk should hang")
 
     before = peak = memory_mib(pid)
     for number in range(MEGABYTES * 10**6 // ENTRY_BYTES):
@@ -83,7 +83,7 @@ def main(program: Path) -> None:
                 switch.unlink(missing_ok=True)
     print(f"behind {MEGABYTES} MB of entries, the follower grew by {growth} MiB")
     if growth > GROWTH_MIB_MAX:
-        sys.exit(f"that is more than {GROWTH_MIB_MAX} MiB")
+        sys.exit(f"failed: the follower's memory grew by more than the limit of {GROWTH_MIB_MAX} MiB")
 
 
 if __name__ == "__main__":

@@ -68,7 +68,7 @@ def cut(image: Path, folder: Path, keep: str, seed: int) -> None:
     device = os.fstat(root).st_dev
     backing_file = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/loop/backing_file")
     if not backing_file.exists() or Path(backing_file.read_text().rstrip("\n")) != image.resolve():
-        sys.exit(f"{folder} is not a mount of {image}; no other file system is shut down")
+        sys.exit(f"refusing to shut down {folder}: it is not a mount of {image}; pass the image and the folder that `create` was given")
     if keep == "pages":
         write_back_random_ranges(folder, random.Random(seed))
     fcntl.ioctl(root, EXT4_IOC_SHUTDOWN, struct.pack("I", flags))
@@ -113,7 +113,7 @@ def create(image: Path, folder: Path) -> None:
     # Another process may flush all file systems during an attempt.
     if not any(loses_only_unflushed_writes(image, folder) for _ in range(3)):
         unmount(folder)
-        sys.exit("the control failed: a power cut does not drop exactly the unflushed writes")
+        sys.exit("cannot simulate power cuts on this machine: a trial cut kept an unflushed write or lost a flushed one")
 
 
 if __name__ == "__main__":

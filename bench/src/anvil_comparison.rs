@@ -302,11 +302,13 @@ fn anvil_command(args: &ComparedProgramArgs) -> Command {
 /// from a file, and runs only in its project's folder.
 fn hardhat_command(args: &ComparedProgramArgs, dir: &Path) -> anyhow::Result<Option<Command>> {
     let Some(program) = &args.hardhat else { return Ok(None) };
-    let program = program.canonicalize().with_context(|| program.display().to_string())?;
+    let program = program
+        .canonicalize()
+        .with_context(|| format!("cannot find the Hardhat program {}", program.display()))?;
     let packages = program.ancestors().find(|folder| folder.ends_with("node_modules"));
     let project = packages.and_then(Path::parent);
     let project = project.with_context(|| {
-        format!("{} is not inside the node_modules directory of a project", program.display())
+        format!("{} is not in the node_modules folder of a project: pass node_modules/.bin/hardhat to --hardhat", program.display())
     })?;
     let config = dir.join("hardhat.config.cjs");
     let settings = json!({ "networks": { "hardhat": {
@@ -337,7 +339,7 @@ async fn launch_and_send(
 ) -> anyhow::Result<SendWorkloadReport> {
     let name = command.get_program().to_string_lossy().into_owned();
     let launcher = NodeLauncher::new(command, args.port).with_node_count(nodes);
-    let node = launcher.launch(log).await.with_context(|| name.clone())?;
+    let node = launcher.launch(log).await.with_context(|| format!("cannot start {name}"))?;
     if nodes > 1 {
         // The election is not part of the measurement.
         node.wait_for_leader().await?;

@@ -201,13 +201,17 @@ fn measure_import_seconds(
         command.args(["--threads", &threads.to_string()]);
     }
     let output = command.stderr(Stdio::inherit()).output()?;
-    ensure!(output.status.success(), "the import of {} failed", chain.name);
+    ensure!(
+        output.status.success(),
+        "the import of {} failed: see the output of `blockraft import` above",
+        chain.name
+    );
     let imported: ImportCommandOutput = serde_json::from_slice(&output.stdout)
-        .context("cannot parse the output of `blockraft import`")?;
+        .context("cannot parse the output of `blockraft import`: use a --bin of the same release as this program")?;
     let expected = chain.blocks.len();
     ensure!(
         imported.imported == expected,
-        "imported only {} of {expected} blocks",
+        "`blockraft import` imported only {} of {expected} blocks",
         imported.imported
     );
     Ok(imported.seconds)

@@ -155,7 +155,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
             !can_lose_power,
             "power cuts: they need --power-cuts, root, python3, mkfs.ext4 and a loop device for each member",
         ),
-        (injector.disks.is_none(), "full disks: they need the right to mount a tmpfs"),
+        (injector.disks.is_none(), "full disks: they need permission to mount a tmpfs"),
         (
             injector.clocks.is_none(),
             "clock jumps: they need libfaketime and a dynamically linked program",
@@ -164,10 +164,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
             injector.flush_delays.is_none(),
             "slow and hanging disks: they need `cc` and a dynamically linked program",
         ),
-        (
-            args.upgrade_from.is_none(),
-            "the rolling upgrade and the earlier release: they need --upgrade-from",
-        ),
+        (args.upgrade_from.is_none(), "upgrades and downgrades: they need --upgrade-from"),
     ];
     let left_out: Vec<_> =
         omissions.iter().filter_map(|(is_omitted, text)| is_omitted.then_some(*text)).collect();
@@ -176,7 +173,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         .for_each(|text| scenario.format.print_progress(format_args!("LEFT OUT: {text}")));
 
     let duration = Duration::try_from_secs_f64(args.minutes * 60.0)
-        .context("--minutes is not a valid duration")?;
+        .context("--minutes must be a finite number that is not negative")?;
     let longest = duration.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
     let seconds = (longest + CLUSTER_SETTLE_TIMEOUT).as_secs_f64();
     let mut load = BackgroundTxLoad::start(&injector.cluster, args.tps, seconds)?;
@@ -334,7 +331,11 @@ async fn start_cluster(
 ) -> anyhow::Result<(FaultInjector, Option<UpstreamDevNode>)> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let first_binary = args.upgrade_from.as_ref().unwrap_or(&binary);
-    ensure!(first_binary.is_file(), "binary {} does not exist", first_binary.display());
+    ensure!(
+        first_binary.is_file(),
+        "the program {} does not exist: check --bin and --upgrade-from",
+        first_binary.display()
+    );
     let retentions = features.member_retentions();
     let count = retentions.len() as u16;
     let ids = || 1..=u64::from(count);
@@ -457,7 +458,10 @@ async fn run_fault_plan(
         format
             .print_progress(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
         clients.begin_step(is_mixed);
-        injector.run_step(&step).await.with_context(|| step.to_string())?;
+        injector
+            .run_step(&step)
+            .await
+            .with_context(|| format!("cannot inject this fault: {step}"))?;
         let cluster = &mut injector.cluster;
         let step_ended_at = Instant::now();
         let height = cluster.highest_head_number().await.max(readers.highest_seen_height());

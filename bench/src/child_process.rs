@@ -45,7 +45,7 @@ impl ChildProcess {
     pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
             Some(status) => bail!(
-                "a child process exited unexpectedly ({status}); its log is {}",
+                "a child process exited unexpectedly ({status}); see its log, {}",
                 self.log.display()
             ),
             None => Ok(()),
@@ -83,7 +83,7 @@ impl ChildProcess {
             std::thread::sleep(Duration::from_millis(20));
         }
         bail!(
-            "process {pid} is still running {TERMINATE_TIMEOUT:?} after SIGTERM; its log is {}",
+            "process {pid} is still running {TERMINATE_TIMEOUT:?} after SIGTERM; see its log, {}",
             self.log.display()
         )
     }
@@ -98,7 +98,7 @@ impl ChildProcess {
             let log = self.log.display();
             ensure!(
                 Instant::now() < deadline,
-                "a child process did not finish within {timeout:?}; its log is {log}"
+                "a child process did not finish within {timeout:?}; see its log, {log}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -108,7 +108,7 @@ impl ChildProcess {
     pub(crate) async fn wait_for_success(mut self, timeout: Duration) -> anyhow::Result<()> {
         ensure!(
             self.wait(timeout).await?,
-            "a child process exited with a failure status; its log is {}",
+            "a child process failed; see its log, {}",
             self.log.display()
         );
         Ok(())

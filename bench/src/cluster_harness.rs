@@ -121,7 +121,7 @@ impl ScenarioRunner {
     ) -> anyhow::Result<bool> {
         self.format.print_progress(format_args!("data and logs: {}", self.dir.display()));
         let report = tokio::select! {
-            report = measurement => report?,
+            report = measurement => report.inspect_err(|_| self.print_kept_dir())?,
             // This drops the measurement, which ends its processes.
             _ = tokio::signal::ctrl_c() => {
                 self.remove_dir()?;
@@ -136,6 +136,11 @@ impl ScenarioRunner {
             self.remove_dir()?;
         }
         Ok(report.is_passed())
+    }
+
+    fn print_kept_dir(&self) {
+        let dir = self.dir.display();
+        self.format.print_progress(format_args!("the run failed; any data and logs are in {dir}"));
     }
 
     fn remove_dir(&self) -> anyhow::Result<()> {

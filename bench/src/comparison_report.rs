@@ -66,7 +66,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<bool> {
     let page = args.out.join("index.html");
     let data = args.out.join("data.json");
-    fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
+    fs::create_dir_all(&args.out)
+        .with_context(|| format!("cannot create the --out folder {}", args.out.display()))?;
     let dir = create_scratch_dir("report")?;
     let files = write_workload_files(args, &dir)?;
     let nodes = anvil_comparison::measure_workload_files(&args.peers, &files, format).await?;

@@ -95,7 +95,7 @@ pub(crate) fn measure_minimum_costs(
 ) -> anyhow::Result<MinimumTxCpuCosts> {
     ensure!(
         txs_per_block > 0 && !workload.measured.is_empty(),
-        "nothing to measure: the workload is empty or the block size is 0"
+        "nothing to measure: --file must contain transactions, and --block must be at least 1"
     );
     // The trie hashes on all threads of the current pool, so limit the pool to one.
     let single_thread_pool = ThreadPoolBuilder::new().num_threads(1).build()?;
@@ -196,7 +196,7 @@ impl TxCpuCostBenchmark {
             build_block(&self.genesis.spec, &self.state, &self.parent, &attributes, &transactions)?;
         ensure!(
             built.included_indices.len() == transactions.len(),
-            "cannot measure this workload: one of its transactions was invalid or did not fit into the block"
+            "cannot measure this workload: one of its transactions was invalid or did not fit into the block; generate it from nonce 0, or lower --block"
         );
         let env = evm_env(&self.genesis.spec, &built.header);
         let mut database = RevmBaselineState::new(&self.state);
@@ -238,8 +238,9 @@ fn raw_transactions(txs: &[SignedTx]) -> anyhow::Result<Vec<Bytes>> {
 }
 
 fn decode_and_hash(raw: &Bytes) -> anyhow::Result<TxEnvelope> {
-    let tx = TxEnvelope::decode_2718(&mut raw.as_ref())
-        .context("cannot decode a transaction in the workload file")?;
+    let tx = TxEnvelope::decode_2718(&mut raw.as_ref()).context(
+        "cannot decode a transaction in the workload file: generate the file again with `gen`",
+    )?;
     tx.tx_hash();
     Ok(tx)
 }

@@ -44,13 +44,15 @@ impl FromStr for HttpEndpoint {
     type Err = String;
 
     fn from_str(url: &str) -> Result<Self, String> {
-        let rest = url.strip_prefix("http://").ok_or("only http:// URLs are supported")?;
+        let rest = url.strip_prefix("http://").ok_or("the URL must start with http://")?;
         let (authority, path) = match rest.find('/') {
             Some(slash) => rest.split_at(slash),
             None => (rest, "/"),
         };
         let (host, port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
-        let port = port.parse().map_err(|_| format!("`{port}` is not a port"))?;
+        let port = port
+            .parse()
+            .map_err(|_| format!("invalid port `{port}`: expected a number up to 65535"))?;
         Ok(Self { host: host.trim_matches(['[', ']']).into(), port, path: path.into() })
     }
 }
@@ -312,8 +314,8 @@ mod tests {
         for (text, expected) in [
             ("http://127.0.0.1:8545", Ok("http://127.0.0.1:8545/".to_owned())),
             ("http://node/rpc", Ok("http://node:80/rpc".to_owned())),
-            ("https://node", Err("only http:// URLs are supported".to_owned())),
-            ("http://node:x", Err("`x` is not a port".to_owned())),
+            ("https://node", Err("the URL must start with http://".to_owned())),
+            ("http://node:x", Err("invalid port `x`: expected a number up to 65535".to_owned())),
         ] {
             assert_eq!(endpoint(text), expected, "{text}");
         }

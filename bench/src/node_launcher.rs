@@ -48,7 +48,7 @@ impl ReadinessProbe {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= deadline => {
                     return Err(error.context(format!(
-                        "the process did not become ready in time; its log is {}",
+                        "the process did not become ready in time; see its log, {}",
                         process.log_path().display()
                     )));
                 }

@@ -193,7 +193,7 @@ pub(crate) async fn run(
         && let Err(error) = hosts.resume_mining().await
     {
         format.print_progress(format_args!(
-            "mining is still paused on --hosts; evm_setIntervalMining resumes it: {error:#}"
+            "cannot resume mining on --hosts ({error:#}): call evm_setIntervalMining there to resume it"
         ));
     }
     let arguments: Vec<_> = std::env::args().skip(1).collect();
@@ -229,7 +229,7 @@ async fn measure_until_signal(
         None if hosts.is_some() => None,
         None => CgroupTree::new()
             .inspect_err(|_| {
-                format.print_progress("no control groups (they need root): members share the cores")
+                format.print_progress("running without CPU quotas, which need cgroups and root: the members share the cores")
             })
             .ok(),
     };
@@ -305,7 +305,7 @@ impl ExperimentPlan {
         };
         ensure!(
             args.only.iter().all(is_possible),
-            "the `members` and `crashes` figures start and kill members, so they cannot be used with --hosts"
+            "the `members` and `crashes` figures start and kill members, so they cannot be used with --hosts: remove them from --only"
         );
         let figures: BTreeSet<_> = match &args.only[..] {
             [] => FigureName::value_variants().iter().copied().filter(is_possible).collect(),
@@ -336,7 +336,7 @@ impl ExperimentPlan {
                 let variant = WorkloadContractVariant { contract, hashes_per_call };
                 ensure!(
                     !variants.contains(&variant),
-                    "variant {variant} is specified more than once"
+                    "`{variant}` is selected more than once: remove the duplicate from --workloads or --weight"
                 );
                 variants.push(variant);
             }

@@ -280,8 +280,8 @@ async fn measure_subscription_stall_ms(
 async fn next_head_number(heads: &mut Subscription<NewHeadNotification>) -> anyhow::Result<u64> {
     let head = timeout(CLUSTER_SETTLE_TIMEOUT, heads.next())
         .await
-        .context("the subscription is silent")?;
-    Ok(head.context("the subscription ended")??.number.to())
+        .context("timed out waiting for the subscription to report a new block")?;
+    Ok(head.context("the subscription to new blocks ended unexpectedly")??.number.to())
 }
 
 /// Kills a member if it still runs, starts it again, and waits until it has caught up.

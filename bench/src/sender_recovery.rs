@@ -36,7 +36,7 @@ pub(crate) fn run(
     let recoverer = SignatureRecoverer::new(B256::ZERO);
     ensure!(
         recoverer.uses_simd(),
-        "cannot benchmark SIMD sender recovery: this processor does not support AVX2"
+        "cannot benchmark SIMD sender recovery: this processor does not support AVX2; run this command on one that does"
     );
     let signed = (0..256).map(sample_signed_hash).collect::<anyhow::Result<Vec<SignedHash>>>()?;
     let mut one_by_one = f64::MAX;

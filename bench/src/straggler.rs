@@ -87,7 +87,7 @@ async fn measure_straggler(
     let mut reports = Vec::new();
     for (phase, workload) in phase_workloads(args)? {
         let report = bench.run_phase(phase, workload).await;
-        let report = report.with_context(|| format!("{phase:?}"))?;
+        let report = report.with_context(|| format!("cannot measure the phase {phase:?}"))?;
         scenario.format.print_progress(format_args!("{report}"));
         reports.push(report);
     }
@@ -164,7 +164,7 @@ impl StragglerBenchmark<'_> {
             self.nodes.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         ensure!(
             current_leader == self.leader,
-            "the leader changed during the measurement: node {current_leader} replaced node {}",
+            "the leader changed during the measurement: node {current_leader} replaced node {}; run again, or raise --quota",
             self.leader
         );
         let units = WorkUnitCounts::from_metrics(&metrics_scraper::fetch_metrics(leader).await?)

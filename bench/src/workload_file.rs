@@ -58,7 +58,7 @@ impl SignedWorkload {
             let next = next_nonces.entry(tx.from).or_insert(tx.nonce);
             ensure!(
                 tx.nonce == *next,
-                "invalid workload: for sender {}, nonce {} does not directly follow nonce {}",
+                "for sender {}, nonce {} does not directly follow nonce {}; generate the file again with `gen`",
                 tx.from,
                 tx.nonce,
                 *next - 1
@@ -69,7 +69,7 @@ impl SignedWorkload {
                 Some(WorkloadPhase::Setup) => {
                     ensure!(
                         workload.measured.is_empty(),
-                        "invalid workload: setup transaction {} must come before the measured transactions",
+                        "setup transaction {} must come before the measured transactions",
                         tx.hash
                     );
                     workload.setup.push(tx);
@@ -86,12 +86,13 @@ impl SignedWorkload {
         let mut lines = Vec::new();
         for (index, line) in BufReader::new(text).lines().enumerate() {
             let location = || format!("{}:{}", path.display(), index + 1);
-            let line = line.with_context(location)?;
+            let line = line.with_context(|| format!("cannot read {}", location()))?;
             if !line.trim().is_empty() {
-                lines.push(serde_json::from_str(&line).with_context(location)?);
+                let invalid = || format!("{}: expected a transaction from `gen`", location());
+                lines.push(serde_json::from_str(&line).with_context(invalid)?);
             }
         }
-        Self::new(lines).with_context(|| path.display().to_string())
+        Self::new(lines).with_context(|| format!("invalid workload file {}", path.display()))
     }
 
     /// Returns all transactions in file order.

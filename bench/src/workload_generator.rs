@@ -200,7 +200,7 @@ impl fmt::Display for GeneratedWorkloadReport {
         let Some(conflicts) = conflicts else { return Ok(()) };
         write!(f, "\n{conflicts}")?;
         if conflicts.holders > DEV_ACCOUNT_COUNT {
-            f.write_str("\nthe holders need a chain that funds them: genesis/stress-10k.json")?;
+            f.write_str("\nstart the chain with --genesis genesis/stress-10k.json, which funds these senders")?;
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ pub(crate) fn run(args: &GenerateWorkloadArgs, format: BenchOutputFormat) -> any
     let conflicts = if args.workload.conflict_contract().is_some() {
         ensure!(
             args.accounts == DEV_ACCOUNT_COUNT,
-            "--accounts does not apply to {}: --conflict and --groups determine the number of accounts",
+            "--accounts does not apply to {}: remove it, because --conflict and --groups determine the number of accounts",
             args.workload
         );
         Some(TxConflictStatistics::from_transfers(&args.conflict_pattern().generate_transfers()?))
@@ -246,7 +246,7 @@ pub(crate) fn generate_workload(args: &GenerateWorkloadArgs) -> anyhow::Result<S
     ensure!(args.accounts > 0, "--accounts must be at least 1");
     ensure!(
         args.accounts <= FUNDED_ACCOUNT_COUNT,
-        "--accounts must be at most {FUNDED_ACCOUNT_COUNT}, the number that the genesis files fund"
+        "--accounts must be at most {FUNDED_ACCOUNT_COUNT}, because the genesis files fund only that many"
     );
     let (senders, calls) = match args.workload.conflict_contract() {
         Some(contract) => conflict_workload_calls(args, contract)?,

@@ -45,14 +45,15 @@ pub(super) fn measure(
         None => {
             let fixtures = std::env::var_os("BLOCKRAFT_FIXTURES").map(PathBuf::from);
             fixtures
-                .context("no mainnet blocks were given: specify them with --mainnet")?
+                .context("no mainnet blocks were given: pass --mainnet, set BLOCKRAFT_FIXTURES, or select other rows with --only")?
                 .join(MAINNET_ARCHIVE_NAME)
         }
     };
     let (blocks, unpacked) = if source.is_dir() {
         (source, None)
     } else {
-        let folder = unpack_archive(&source).with_context(|| source.display().to_string())?;
+        let folder = unpack_archive(&source)
+            .with_context(|| format!("cannot unpack {}", source.display()))?;
         (folder.join("pevm/complete"), Some(folder))
     };
     let result = add_replay_rows(args.repeats, &binary, &blocks, report);
@@ -79,7 +80,7 @@ fn add_replay_rows(
             run_replay_command(repeats, binary, blocks, threads)?;
         ensure!(
             failed == 0 && passed > 0,
-            "mainnet replay was unsuccessful: {passed} blocks passed, {failed} failed"
+            "the replay of mainnet blocks failed ({passed} passed, {failed} failed): run `blockraft replay` on them for details"
         );
         let millis =
             |seconds: &[f64]| SampleSpread::from_values(seconds.iter().copied()).value * 1e3;
@@ -115,8 +116,8 @@ fn run_replay_command(
         .args(["--repeats", &repeats.to_string(), "--threads", &threads.to_string()])
         .arg(blocks)
         .output()
-        .with_context(|| binary.display().to_string())?;
+        .with_context(|| format!("cannot run {}", binary.display()))?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "replay failed: {errors}");
-    serde_json::from_slice(&output.stdout).context("cannot parse the output of `blockraft replay`")
+    ensure!(output.status.success(), "`blockraft replay` failed: {errors}");
+    serde_json::from_slice(&output.stdout).context("cannot parse the output of `blockraft replay`: use a --bin of the same release as this program")
 }

@@ -53,9 +53,10 @@ pub(super) struct BlockWithSenders {
 impl ChainFile {
     /// Reads a chain file and recovers its senders.
     pub(super) fn read(genesis_file: &Path, file: &Path) -> anyhow::Result<Self> {
-        let genesis = fs::read(genesis_file).with_context(|| genesis_file.display().to_string())?;
+        let genesis = fs::read(genesis_file)
+            .with_context(|| format!("cannot read {}", genesis_file.display()))?;
         let genesis = ClusterGenesis::from_file(genesis.as_slice())?;
-        let bytes = fs::read(file).with_context(|| file.display().to_string())?;
+        let bytes = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
         let mut rest = bytes.as_slice();
         let mut blocks = Vec::new();
         while !rest.is_empty() {
@@ -173,7 +174,7 @@ fn build_full_blocks(
         let taken: Vec<_> = candidates.drain(..fitting).collect();
         ensure!(
             !taken.is_empty(),
-            "cannot generate the chain to import: no signed transaction is left that fits into the next block"
+            "cannot generate the chain to import: no remaining transaction fits into the next block; try other values of --blocks and --mgas"
         );
         let built = build_block(&genesis.spec, &state, &parent, &attributes, &taken)?;
         ensure!(
@@ -186,7 +187,7 @@ fn build_full_blocks(
         let block = committed.block;
         ensure!(
             block.header.base_fee_per_gas < Some(BASE_FEE_WEI_MAX),
-            "too many full blocks raised the base fee to the generated transactions' fee cap: generate fewer or smaller blocks"
+            "too many full blocks raised the base fee to the generated transactions' fee cap: lower --blocks or --mgas"
         );
         state.block_hashes.insert(block.number(), block.hash());
         parent = block.header.clone();

@@ -125,7 +125,10 @@ impl MeasuredNode {
             &[],
         )
         .await?;
-        ensure!(report.all_succeeded_once(), "the load test did not succeed:\n{report}");
+        ensure!(
+            report.all_succeeded_once(),
+            "some transactions of the load test did not succeed:\n{report}"
+        );
         tokio::time::sleep(PERSIST_DELAY).await;
         let after = resource_usage()?;
         Ok(TransactionLoadCost {
@@ -175,7 +178,8 @@ fn list_file_sizes(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
 /// Reads a number from a file of `/proc/PID`.
 fn read_proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
     let path = Path::new("/proc").join(pid.to_string()).join(file);
-    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let text =
+        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
     Ok(value
         .with_context(|| format!("{} does not contain the field {name}", path.display()))?

@@ -77,7 +77,9 @@ async fn impersonate(client: &mut RecordedClient, account: Address) -> anyhow::R
     loop {
         let result = client.call::<Value>("anvil_impersonateAccount", vec![json!(account)]).await;
         if result.is_ok() || Instant::now() >= deadline {
-            return result.map(drop).context("cannot impersonate the payer");
+            return result
+                .map(drop)
+                .context("cannot impersonate the account that sends the test payments");
         }
         sleep(PAYMENT_INTERVAL).await;
     }
@@ -157,7 +159,10 @@ impl AddressClients {
                 .await
                 .is_ok_and(|nonces| nonces[0] == nonces[1])
             {
-                ensure!(Instant::now() < deadline, "transactions of {sender} stay in the pool");
+                ensure!(
+                    Instant::now() < deadline,
+                    "transactions of {sender} are still in the pool after {SETTLE_TIMEOUT:?}"
+                );
                 sleep(POLL_INTERVAL).await;
             }
         }

@@ -66,7 +66,12 @@ impl RecordedClient {
 
     /// Returns the client's WebSocket, which is opened again if it was closed.
     pub(crate) async fn websocket(&self) -> anyhow::Result<Arc<WsClient>> {
-        let mut socket = self.socket.as_ref().context("the client uses HTTP")?.lock().await;
+        let mut socket = self
+            .socket
+            .as_ref()
+            .context("cannot open a WebSocket: this client uses HTTP")?
+            .lock()
+            .await;
         if let Some(open) = socket.as_ref().filter(|socket| socket.is_connected()) {
             return Ok(open.clone());
         }

@@ -78,7 +78,7 @@ impl MemberFileSystems {
         for cut in cuts.collect::<Vec<_>>() {
             let output = cut.await??;
             let reason = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "cannot cut the power of a disk: {reason}");
+            ensure!(output.status.success(), "cannot simulate a power cut: {reason}");
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ impl MemberFileSystems {
         let space = disk_space(self.mount_point(id))?;
         let path = self.mount_point(id).join(FILLER_FILE_NAME);
         let file = fs::File::options().create(true).append(true).open(&path);
-        let mut file = file.with_context(|| path.display().to_string())?;
+        let mut file = file.with_context(|| format!("cannot open {}", path.display()))?;
         // Allocating or shrinking saves writing gigabytes. If it fails because the member has just
         // used the space, filling takes longer.
         if self.are_ext4_images {
@@ -113,7 +113,7 @@ impl MemberFileSystems {
             self.mount_point(id).display()
         );
         let path = self.mount_point(id).join(FILLER_FILE_NAME);
-        fs::remove_file(&path).with_context(|| path.display().to_string())?;
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         // A power cut must not bring the file back.
         Ok(sync_dir(self.mount_point(id))?)
     }

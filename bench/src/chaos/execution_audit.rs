@@ -35,7 +35,10 @@ pub(super) async fn wait_for_audits(
     for endpoint in cluster.endpoints() {
         let mut metrics = fetch_metrics(&endpoint).await?;
         while metrics.value("blockraft_audit_pending_blocks") > 0 {
-            ensure!(Instant::now() < deadline, "a member's execution audit does not finish");
+            ensure!(
+                Instant::now() < deadline,
+                "the execution audit at {endpoint} did not finish within {CLUSTER_SETTLE_TIMEOUT:?}"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
             metrics = fetch_metrics(&endpoint).await?;
         }

@@ -76,8 +76,9 @@ impl NetworkFaultProxies {
         for index in 0..count {
             let port = first_proxy_port + index;
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-            let listener =
-                listener.with_context(|| format!("cannot listen on proxy port {port}"))?;
+            let listener = listener.with_context(|| {
+                format!("cannot listen on proxy port {port}: choose other ports with --port")
+            })?;
             listeners.spawn(accept_connections(
                 listener,
                 kind,

@@ -54,13 +54,13 @@ impl CgroupTree {
     pub(crate) fn new() -> anyhow::Result<Self> {
         let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
         let (version, root) = find_cpu_controller(&mounts).context(
-            "this system has no cpu cgroup controller: give --quota 0 to run without quotas",
+            "this system has no cpu cgroup controller: pass --quota 0 to run without quotas",
         )?;
         remove_stale_cgroups(&root);
         let parent_path = root.join(format!("{PARENT_CGROUP_PREFIX}{}", std::process::id()));
         fs::create_dir(&parent_path).with_context(|| {
             format!(
-                "cannot create the cgroup {}: quotas need root; give --quota 0 to run without them",
+                "cannot create the cgroup {}: run as root, or pass --quota 0 to run without quotas",
                 parent_path.display()
             )
         })?;
@@ -73,7 +73,7 @@ impl CgroupTree {
         if version == CgroupVersion::V2 {
             for parent in [root.as_path(), &groups.parent_path] {
                 fs::write(parent.join("cgroup.subtree_control"), "+cpu").with_context(|| {
-                    format!("the cpu cgroup controller is not available under {}", parent.display())
+                    format!("the cpu cgroup controller is not available under {}: enable it, or pass --quota 0 to run without quotas", parent.display())
                 })?;
             }
         }
@@ -141,7 +141,8 @@ impl CpuCgroup {
     /// Returns the number of periods in which the cgroup was throttled by its CPU quota.
     pub(crate) fn throttled_periods(&self) -> anyhow::Result<u64> {
         let path = self.path.join("cpu.stat");
-        let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+        let text =
+            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         parse_throttled_periods(&text).with_context(|| {
             format!("the cgroup statistics in {} have no nr_throttled field", path.display())
         })

@@ -11,7 +11,8 @@ use std::path::Path;
 /// bloom and state root with the stored values. Returns the number of blocks. An error names the
 /// first mismatching block and field.
 pub(crate) fn reexecute_stored_chain(datadir: &Path) -> anyhow::Result<u64> {
-    let store = Store::open(datadir).with_context(|| datadir.display().to_string())?;
+    let store = Store::open(datadir)
+        .with_context(|| format!("cannot open the data directory {}", datadir.display()))?;
     let genesis = store.genesis();
     // The store's genesis has no accounts.
     let allocation = read_stored_genesis(datadir)?

@@ -53,7 +53,7 @@ impl ClusterScalingWorkload {
             Self::Real(traffic) => {
                 ensure!(
                     (1..=FUNDED_ACCOUNT_COUNT).contains(&accounts),
-                    "--accounts must be from 1 to {FUNDED_ACCOUNT_COUNT}, the number that the genesis funds"
+                    "--accounts must be from 1 to {FUNDED_ACCOUNT_COUNT}, because the genesis funds only that many"
                 );
                 traffic.generate(count, accounts, format)
             }

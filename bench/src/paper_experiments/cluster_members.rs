@@ -146,7 +146,7 @@ impl ClusterMembers {
         let is_agreed = |all: &[MemberStatusResponse]| {
             all.iter().any(leads) && all.iter().all(|status| status.leader == all[0].leader)
         };
-        let statuses = self.wait_until("common leader", is_agreed).await?;
+        let statuses = self.wait_until("members to agree on a leader", is_agreed).await?;
         Ok(statuses.into_iter().find(leads).expect("one of them leads"))
     }
 
@@ -205,14 +205,17 @@ impl ClusterMembers {
         let count = txs.len();
         let is_full =
             |all: &[MemberStatusResponse]| all.iter().all(|status| status.pool_pending == count);
-        self.wait_until(&format!("pool of exactly {count} transactions"), is_full).await?;
+        self.wait_until(&format!("pool to hold exactly {count} transactions"), is_full).await?;
         Ok(elapsed_ms)
     }
 
     /// Waits until every running member has the leader's head block, and returns its number.
     pub(super) async fn wait_for_head(&mut self) -> anyhow::Result<u64> {
         let head = self.wait_for_leader().await?.block_number;
-        self.wait_until("common head", |all| all.iter().all(|s| s.block_number >= head)).await?;
+        self.wait_until("members to reach the same block", |all| {
+            all.iter().all(|s| s.block_number >= head)
+        })
+        .await?;
         Ok(head)
     }
 

@@ -61,7 +61,7 @@ impl ExternalCluster {
         let gas_limit = block.gas_limit.to();
         ensure!(
             leader.pool_pending == 0,
-            "the cluster given with --hosts must be idle: its transaction pool is not empty"
+            "the cluster given with --hosts has transactions in its pool: stop other clients, and wait until the pool is empty"
         );
         let ChainSettingsResponse { chain_id, block_time_ms } =
             nodes.call_leader("blockraft_clusterReport", json!([])).await?;

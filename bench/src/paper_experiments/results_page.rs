@@ -161,7 +161,9 @@ impl PaperDocTemplate {
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join("paper.md");
         let text = fs::read_to_string(&path);
-        let text = text.with_context(|| format!("--docs: cannot read {}", path.display()))?;
+        let text = text.with_context(|| {
+            format!("cannot read {}: --docs must name the repository's docs folder", path.display())
+        })?;
         let (head, _) = text.split_once(GENERATED_SECTION_MARKER).with_context(|| {
             format!(
                 "cannot update {} for --docs: it does not contain the marker line {}",
@@ -186,7 +188,8 @@ impl PaperDocTemplate {
     /// CSV files to `paper/` beside it. Returns the path of the document.
     pub(super) fn write(&self, data: &PaperResults) -> anyhow::Result<PathBuf> {
         let folder = self.dir.join("paper");
-        fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+        fs::create_dir_all(&folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
         let mut text = self.above_rows.clone();
         for cells in data.summary_rows() {
             writeln!(text, "{}", SUMMARY_TABLE.format_row(&cells.each_ref().map(String::as_str)))?;

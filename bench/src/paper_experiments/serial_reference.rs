@@ -114,7 +114,7 @@ impl SerialExecutionOracle {
         let with_sender = |tx: TxEnvelope| {
             let sender = senders.get(tx.tx_hash());
             let sender = *sender
-                .context("the block contains a transaction that this benchmark did not send")?;
+                .context("the block contains a transaction that this benchmark did not send: stop other clients of the cluster")?;
             anyhow::Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
         };
         let transactions: Vec<Transaction> =

@@ -302,7 +302,7 @@ impl ReadBenchNode {
             }
         }
         bail!(
-            "timed out waiting for the node to become idle: its background CPU usage would distort the measurement"
+            "timed out waiting for the node to become idle: its background CPU usage would distort the measurement; try smaller blocks"
         )
     }
 
@@ -311,6 +311,8 @@ impl ReadBenchNode {
     }
 
     fn cpu_ms(&self) -> anyhow::Result<f64> {
-        precise_cpu_ms(self.pid).context("the node's CPU time cannot be read")
+        precise_cpu_ms(self.pid).context(
+            "cannot read the node's CPU time: the node has exited, or this system is not Linux",
+        )
     }
 }

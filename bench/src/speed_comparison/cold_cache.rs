@@ -96,7 +96,7 @@ impl SpeedBenchmark<'_> {
             self.program(BenchmarkedProgramRole::Tested),
         ) else {
             anyhow::bail!(
-                "the cold-cache benchmarks need both the current binary and the baseline binary (--baseline)"
+                "the cold-cache benchmarks compare two programs: pass the second with --baseline"
             );
         };
         let original = self.scenario.dir.join("filled");
@@ -288,7 +288,9 @@ async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f
     let result: String = text.lines().skip_while(|line| !line.starts_with('{')).collect();
     let result = serde_json::from_str(&result);
     Ok((
-        result.with_context(|| format!("{} contains no benchmark result", log.display()))?,
+        result.with_context(|| {
+            format!("the command printed no JSON result; see its log, {}", log.display())
+        })?,
         seconds,
     ))
 }

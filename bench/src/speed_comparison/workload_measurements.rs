@@ -48,7 +48,10 @@ impl SpeedBenchmark<'_> {
             *us = (*us - before.get(stage).unwrap_or(&0.0)) / count as f64;
         }
         let value = stages.values().sum();
-        ensure!(value > 0.0, "the node does not export the metric {SERIAL_SECONDS_METRIC}");
+        ensure!(
+            value > 0.0,
+            "the node does not export the metric {SERIAL_SECONDS_METRIC}: use a newer --bin, or select other rows with --only"
+        );
         Ok(SpeedBenchSample { value, stages })
     }
 
@@ -138,7 +141,10 @@ pub(super) async fn send_and_verify(
         SendWorkloadOptions { connections, batch, tps: None, timeout: 120, sample, poll_ms: 20 };
     let workload = SignedWorkload { setup: Vec::new(), measured: transactions };
     let report = send_workload(workload, &node.endpoints, &options, &node.server_pids()?).await?;
-    ensure!(report.all_succeeded_once(), "the load test did not succeed:\n{report}");
+    ensure!(
+        report.all_succeeded_once(),
+        "some transactions of the load test did not succeed:\n{report}"
+    );
     Ok(report)
 }
 

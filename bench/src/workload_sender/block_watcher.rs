@@ -222,7 +222,7 @@ impl CollectedReceipts {
             .current_client()
             .call_batch("eth_getBlockReceipts", params)
             .await
-            .context("cannot fetch receipts with eth_getBlockReceipts")?;
+            .context("cannot fetch receipts: check that the node is running and supports eth_getBlockReceipts")?;
         for receipt in blocks.into_iter().flatten() {
             if self.by_hash.insert(receipt.transaction_hash, receipt).is_some() {
                 self.duplicates.push(receipt.transaction_hash);

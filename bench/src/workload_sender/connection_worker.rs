@@ -320,13 +320,13 @@ fn classify_responses(
                     RetryDecision::Done(SubmissionOutcome::Acked)
                 } else {
                     RetryDecision::Done(SubmissionOutcome::Rejected(format!(
-                        "answered with {hash:?}"
+                        "the node returned the wrong transaction hash: {hash:?}"
                     )))
                 }
             }
-            (None, None) => {
-                RetryDecision::Done(SubmissionOutcome::Rejected("answered with null".into()))
-            }
+            (None, None) => RetryDecision::Done(SubmissionOutcome::Rejected(
+                "the node returned null instead of a transaction hash".into(),
+            )),
         };
     }
     Ok(decisions)
@@ -387,7 +387,11 @@ mod tests {
         for (body, is_retry, expected) in [
             (acked.clone(), false, Some(SubmissionOutcome::Acked)),
             (format!("[{acked}]"), true, Some(SubmissionOutcome::Acked)),
-            (response(r#""result":null"#), false, rejected("answered with null")),
+            (
+                response(r#""result":null"#),
+                false,
+                rejected("the node returned null instead of a transaction hash"),
+            ),
             (error(-32002, "no leader"), false, None),
             (error(-32000, "txpool is full"), false, None),
             (error(-32000, "already known"), true, Some(SubmissionOutcome::Known)),

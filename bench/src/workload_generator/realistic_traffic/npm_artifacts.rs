@@ -131,7 +131,9 @@ impl CompiledContract {
 fn artifact_cache_dir() -> anyhow::Result<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")));
-    let cache = cache.context("no folder for contracts from npm: set HOME or XDG_CACHE_HOME")?;
+    let cache = cache.context(
+        "cannot find a cache folder for the contracts from npm: set HOME or XDG_CACHE_HOME",
+    )?;
     Ok(cache.join("blockraft/contracts"))
 }
 
@@ -156,8 +158,9 @@ fn install_npm_package(package: &str, folder: &Path) -> anyhow::Result<()> {
 fn run_program(dir: &Path, program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output =
         Command::new(program).args(arguments).current_dir(dir).stdin(Stdio::null()).output();
-    let output =
-        output.with_context(|| format!("cannot run `{program}`, which this workload needs"))?;
+    let output = output.with_context(|| {
+        format!("cannot run `{program}`, which this workload needs: install it, or add it to PATH")
+    })?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{program}` failed: {}", errors.trim());
     Ok(String::from_utf8(output.stdout)?)
