@@ -5,11 +5,15 @@ use alloy_consensus::Eip658Value;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_rlp::{BufMut, Encodable, Header};
 
+/// Spare capacity of an encoded list, as a divisor of its length. The storage appends a few bytes
+/// to the list, which would otherwise copy it into a buffer of twice the size.
+const SPARE_CAPACITY_DIVISOR: usize = 32;
+
 /// Encodes transactions as an RLP list whose only item is the list of transactions.
 pub(super) fn encode_transaction_list(transactions: &[Transaction]) -> Vec<u8> {
     let transactions: Vec<_> = transactions.iter().map(StoredTransactionEncoder::new).collect();
     let header = Header { list: true, payload_length: transactions.length() };
-    let mut out = Vec::with_capacity(header.length() + header.payload_length);
+    let mut out = buffer_for(header.length() + header.payload_length);
     header.encode(&mut out);
     transactions.encode(&mut out);
     out
@@ -17,7 +21,14 @@ pub(super) fn encode_transaction_list(transactions: &[Transaction]) -> Vec<u8> {
 
 /// Encodes receipts as an RLP list.
 pub(super) fn encode_receipt_list(receipts: &[Receipt]) -> Vec<u8> {
-    alloy_rlp::encode(receipts.iter().map(StoredReceiptEncoder::new).collect::<Vec<_>>())
+    let receipts: Vec<_> = receipts.iter().map(StoredReceiptEncoder::new).collect();
+    let mut out = buffer_for(receipts.length());
+    receipts.encode(&mut out);
+    out
+}
+
+fn buffer_for(length: usize) -> Vec<u8> {
+    Vec::with_capacity(length + length / SPARE_CAPACITY_DIVISOR)
 }
 
 /// Encodes a borrowed transaction in the format of
