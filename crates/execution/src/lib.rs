@@ -60,7 +60,10 @@ pub use evm::{
         execution_request_contracts,
     },
 };
-pub use parallel::worker::{execute_block_prefix, execute_tx_subset};
+pub use parallel::{
+    second_round::{execute_on_predicted_slots, predict_stale_outcomes},
+    worker::{execute_block_prefix, execute_tx_subset},
+};
 pub use reference::{
     execute_block, execute_block_with_inspector, execute_block_with_intermediate_roots,
     execute_transaction,

@@ -15,6 +15,7 @@
 pub(crate) mod commit_progress;
 pub(crate) mod committer;
 pub(crate) mod receipt_hashing;
+pub(crate) mod second_round;
 mod stale_read_prediction;
 mod sync_primitives;
 pub(crate) mod tx_assignment;

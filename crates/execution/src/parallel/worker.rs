@@ -76,7 +76,7 @@ pub(super) type IndexedTxOutcomes = Vec<(usize, Option<SpeculativeTxOutcome>)>;
 
 /// Calls `run` with a worker on the state before the block's first transaction, and returns the
 /// outcomes that it adds.
-fn with_worker(
+pub(super) fn with_worker(
     input: &BlockExecutionInput<'_>,
     state: &dyn StateReader,
     options: ExecutionOptions,

@@ -22,5 +22,6 @@ mod options_tests;
 mod oversized_fee_tests;
 mod parallel_tests;
 mod retry_tests;
+mod second_round_tests;
 mod sender_tests;
 mod settings_tests;

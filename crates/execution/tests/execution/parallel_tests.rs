@@ -166,6 +166,7 @@ pub(crate) fn check_parallel_execution(
     let retried = check_round_robin_outcomes(rng, input, parent, &expected);
     check_early_outcomes(rng, input, parent, &expected);
     check_planned_threads(input, parent, &expected);
+    crate::second_round_tests::check_second_round(input, parent, &expected);
     (again, retried)
 }
 
