@@ -58,7 +58,9 @@ pub use datadir::marker_file::MarkerFile;
 pub use datadir::retired_generations::{
     RetiredDataKind, RetiredGenerationCopy, RetiredGenerationInfo, RetiredGenerationOrFile,
 };
-pub use datadir::system_resources::{free_disk_bytes, major_page_fault_count, memory_limit_bytes};
+pub use datadir::system_resources::{
+    free_disk_bytes, major_page_fault_count, memory_limit_bytes, thread_major_page_fault_count,
+};
 pub use datadir::unflushed_directory::UnflushedDirectory;
 pub use error::StorageError;
 pub use log::RaftLog;

@@ -5,7 +5,8 @@
 //! no outcome depends on it.
 //!
 //! The slots of a call are found by trial runs when it is admitted. Their gas budget grows with the
-//! pages read from disk, so a node whose state is in memory makes no trial runs.
+//! pages of the state that prefetching reads from disk. Any other page fault of the process funds
+//! only a small sample, so a node whose state is in memory makes next to no trial runs.
 
 mod speculative_calls;
 
@@ -14,7 +15,7 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{LogEntry, StateDiff, StateReader, Transaction, TxAdmissionBatch};
 use blockraft_raft::TaskSpawner;
-use blockraft_storage::{Store, major_page_fault_count};
+use blockraft_storage::{Store, major_page_fault_count, thread_major_page_fault_count};
 use parking_lot::Mutex;
 use speculative_calls::PrefetchSlotReadMode;
 use std::{
@@ -44,6 +45,10 @@ const TRIAL_RUN_GAS_PER_PAGE: u64 = 1 << 17;
 /// Maximum gas budget of trial runs (calls executed only to find slots to prefetch), not counting
 /// the runs in progress.
 const TRIAL_RUN_GAS_BUDGET_MAX: u64 = 1 << 27;
+/// The gas for a sample of trial runs, which shows whether page faults come from the state.
+const TRIAL_RUN_SAMPLE_GAS: u64 = 1 << 21;
+/// Minimum interval between two samples of trial runs.
+const TRIAL_RUN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A state key to prefetch: an account, or one of its storage slots.
 type StatePrefetchKey = (Address, Option<U256>);
@@ -97,8 +102,7 @@ struct ColdPageCacheDetector {
     /// The gas that prefetching trial runs may still use. It outlasts `is_cache_cold`, because
     /// calls are admitted between the reads of blocks.
     trial_gas_budget: u64,
-    /// Number of pages that the process had read from disk when `trial_gas_budget` was last raised.
-    credited_page_count: u64,
+    since_last_sample: Stopwatch,
 }
 
 impl StateReadAhead {
@@ -106,7 +110,8 @@ impl StateReadAhead {
     pub(crate) fn start(&self, store: Store, spawner: TaskSpawner) {
         let detector = Arc::new(Mutex::new(ColdPageCacheDetector::new(major_page_fault_count())));
         let shared = detector.clone();
-        let run = move |job| run_read_ahead_job(&store, &shared, job, major_page_fault_count);
+        let run =
+            move |job| run_read_ahead_job(&store, &shared, job, &thread_major_page_fault_count);
         self.0.get_or_init(|| (ReadAheadWorkers::new(Box::new(run), spawner), detector));
     }
 
@@ -152,14 +157,24 @@ impl StateReadAhead {
     }
 }
 
-/// Runs a read-ahead job and returns its follow-up jobs. Errors are ignored, because the real read
-/// will report them.
+/// Runs a read-ahead job and returns its follow-up jobs. `page_count` returns how many pages the
+/// calling thread has read from disk.
 fn run_read_ahead_job(
     store: &Store,
     detector: &Mutex<ColdPageCacheDetector>,
     job: ReadAheadJob,
-    page_count: fn() -> u64,
+    page_count: &dyn Fn() -> u64,
 ) -> Vec<ReadAheadJob> {
+    let is_new_call =
+        matches!(job, ReadAheadJob::TrialRun(_, PrefetchSlotReadMode::AssumeZeroSlots));
+    if is_new_call && detector.lock().trial_gas_budget == 0 {
+        return Vec::new();
+    }
+
+    // Errors are ignored, because the real read will report them.
+    let pages_before = page_count();
+    let mut follow_ups = Vec::new();
+    let mut gas = 0;
     match job {
         ReadAheadJob::ReadKey((address, slot)) => {
             // A fork's base state is not on this disk.
@@ -172,17 +187,13 @@ fn run_read_ahead_job(
             drop(store.trie_store().prefetch_slot(&address, slot))
         }
         ReadAheadJob::TrialRun(tx, mode) => {
-            let page_count = page_count();
-            if detector.lock().credit_trial_gas(page_count) > 0
-                || mode == PrefetchSlotReadMode::ReadStoredSlots
-            {
-                let (jobs, gas) = speculative_calls::execute_trial_run(store, &tx, mode);
-                detector.lock().charge_trial_gas(gas);
-                return jobs;
-            }
+            (follow_ups, gas) = speculative_calls::execute_trial_run(store, &tx, mode);
         }
     }
-    Vec::new()
+
+    let pages = page_count().saturating_sub(pages_before);
+    detector.lock().settle_trial_gas(pages, gas);
+    follow_ups
 }
 
 impl ReadAheadWorkers {
@@ -251,34 +262,23 @@ impl ReadAheadWorkers {
 }
 
 impl ColdPageCacheDetector {
-    /// Creates the detector for a process that has read `page_count` pages from disk. They count
-    /// towards the trial run budget, since a start with a cold page cache is followed by cold
-    /// calls.
+    /// Creates the detector for a process that has read `page_count` pages from disk. A start with
+    /// a cold page cache is followed by cold calls, so it funds a sample of trial runs.
     fn new(page_count: u64) -> Self {
-        let mut detector = Self {
+        Self {
             since_last_check: Stopwatch::start(),
             page_count,
             key_count: 0,
             is_cache_cold: false,
-            trial_gas_budget: 0,
-            credited_page_count: 0,
-        };
-        detector.credit_trial_gas(page_count);
-        detector
+            trial_gas_budget: if page_count > 0 { TRIAL_RUN_SAMPLE_GAS } else { 0 },
+            since_last_sample: Stopwatch::start(),
+        }
     }
 
-    /// Adds gas for the pages that were read since the last call, and returns the gas that trial
-    /// runs may use.
-    fn credit_trial_gas(&mut self, page_count: u64) -> u64 {
-        let pages = page_count.saturating_sub(self.credited_page_count);
-        self.credited_page_count += pages;
-        self.trial_gas_budget =
-            TRIAL_RUN_GAS_BUDGET_MAX.min(self.trial_gas_budget + pages * TRIAL_RUN_GAS_PER_PAGE);
-        self.trial_gas_budget
-    }
-
-    fn charge_trial_gas(&mut self, gas: u64) {
-        self.trial_gas_budget = self.trial_gas_budget.saturating_sub(gas);
+    /// Adds gas for the pages that a job has read from disk, and subtracts the gas that it used.
+    fn settle_trial_gas(&mut self, pages: u64, gas: u64) {
+        let budget = self.trial_gas_budget + pages * TRIAL_RUN_GAS_PER_PAGE;
+        self.trial_gas_budget = budget.saturating_sub(gas).min(TRIAL_RUN_GAS_BUDGET_MAX);
     }
 
     /// Records the use of `count` state keys, and returns whether to prefetch them.
@@ -296,7 +296,11 @@ impl ColdPageCacheDetector {
         self.since_last_check = Stopwatch::start();
         self.page_count = page_count;
         self.key_count = 0;
-        self.credit_trial_gas(page_count);
+
+        if pages > 0 && self.since_last_sample.elapsed() >= TRIAL_RUN_SAMPLE_INTERVAL {
+            self.trial_gas_budget = self.trial_gas_budget.max(TRIAL_RUN_SAMPLE_GAS);
+            self.since_last_sample = Stopwatch::start();
+        }
     }
 }
 
@@ -364,28 +368,39 @@ mod tests {
     }
 
     #[test]
-    fn cache_prewarming_spends_gas_only_in_proportion_to_pages_read_from_disk() {
+    fn trial_runs_are_funded_by_their_own_disk_reads_and_not_by_other_page_faults() {
         let dir = tempfile::tempdir().unwrap();
         let store = speculative_calls::tests::store_with_contract(&dir);
-        let detector = Mutex::new(ColdPageCacheDetector::new(0));
-        let calls_run = |page_count: fn() -> u64| {
-            let runs = |_: &u32| {
+        let calls_run = |process_pages: u64, pages_per_job: u64| {
+            let detector = Mutex::new(ColdPageCacheDetector::new(process_pages));
+            let thread_pages = std::cell::Cell::new(0);
+            let page_count = || thread_pages.replace(thread_pages.get() + pages_per_job);
+            let runs = |number: &u64| {
+                detector.lock().update(process_pages * (2 + number));
                 let mut jobs = vec![ReadAheadJob::TrialRun(
                     speculative_calls::tests::contract_call(3, 100_000),
                     PrefetchSlotReadMode::AssumeZeroSlots,
                 )];
                 let mut count = 0;
                 while let Some(job) = jobs.pop() {
-                    jobs.extend(run_read_ahead_job(&store, &detector, job, page_count));
+                    jobs.extend(run_read_ahead_job(&store, &detector, job, &page_count));
                     count += 1;
                 }
+                // The test covers one interval between samples, however slow the machine is.
+                detector.lock().since_last_sample = Stopwatch::start();
                 count > 1
             };
-            (0..20).filter(runs).count()
+            (0..100).filter(runs).count()
         };
-        // The two runs of a call use about 95,000 gas.
-        assert_eq!([calls_run(|| 0), calls_run(|| 3), calls_run(|| 3)], [0, 5, 0]);
-        assert_eq!(detector.lock().credit_trial_gas(u32::MAX.into()), TRIAL_RUN_GAS_BUDGET_MAX);
+
+        // The two runs of a call use about 95,000 gas, so a sample covers some twenty calls.
+        assert_eq!(calls_run(0, 0), 0);
+        assert!((15..30).contains(&calls_run(1_000, 0)));
+        assert_eq!(calls_run(1, 1), 100);
+
+        let mut detector = ColdPageCacheDetector::new(0);
+        detector.settle_trial_gas(u32::MAX.into(), 0);
+        assert_eq!(detector.trial_gas_budget, TRIAL_RUN_GAS_BUDGET_MAX);
     }
 
     #[tokio::test]

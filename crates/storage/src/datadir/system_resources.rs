@@ -38,6 +38,16 @@ pub fn major_page_fault_count() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
 }
 
+/// Returns the number of major page faults of the calling thread so far. Where the system does not
+/// count them by thread, it is that of the process.
+pub fn thread_major_page_fault_count() -> u64 {
+    #[cfg(target_os = "linux")]
+    let who = UsageWho::RUSAGE_THREAD;
+    #[cfg(not(target_os = "linux"))]
+    let who = UsageWho::RUSAGE_SELF;
+    getrusage(who).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
+}
+
 /// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit
 /// such as a container's.
 pub fn memory_limit_bytes() -> Option<u64> {
