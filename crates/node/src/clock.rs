@@ -138,15 +138,37 @@ pub(crate) fn thread_cpu_time() -> Option<Duration> {
     ClockId::CLOCK_THREAD_CPUTIME_ID.now().ok().map(Duration::from)
 }
 
-/// Runs a function and measures its duration and the process's CPU usage.
-pub(crate) fn measure_run_time<T>(run: impl FnOnce() -> T) -> (T, ExecutionTime) {
+/// Runs a function on one of a block's `threads` threads, and measures the time that it would have
+/// taken without the process's other work.
+pub(crate) fn measure_run_time<T>(threads: usize, run: impl FnOnce() -> T) -> (T, ExecutionTime) {
     let stopwatch = Stopwatch::start();
-    let cpu_start = process_cpu_time();
+    let read_clocks = || thread_cpu_time().zip(process_cpu_time());
+    let start = read_clocks();
     let result = run();
-    let cpu = process_cpu_time().zip(cpu_start).map(|(end, start)| end.saturating_sub(start));
-    let wall_ns = stopwatch.elapsed_ns();
-    let cpu_permille = cpu.and_then(|cpu| (cpu.as_nanos() as u64 * 1000).checked_div(wall_ns));
-    (result, ExecutionTime { wall_ns, cpu_permille: cpu_permille.unwrap_or(1000) })
+    let clocks = start.zip(read_clocks());
+    let elapsed = stopwatch.elapsed();
+
+    let (thread_cpu, process_cpu) = match clocks {
+        Some((start, end)) => (end.0.saturating_sub(start.0), end.1.saturating_sub(start.1)),
+        None => (elapsed, elapsed),
+    };
+    (result, undisturbed_time(elapsed, thread_cpu, process_cpu, threads))
+}
+
+/// Returns the time that a thread would have needed if the block's `threads` threads had got all of
+/// the process's CPU time.
+fn undisturbed_time(
+    elapsed: Duration,
+    thread_cpu: Duration,
+    process_cpu: Duration,
+    threads: usize,
+) -> ExecutionTime {
+    let [elapsed, thread_cpu, process_cpu] =
+        [elapsed, thread_cpu, process_cpu].map(|time| time.as_nanos().max(1));
+    let wall_ns =
+        (elapsed * thread_cpu * threads as u128 / process_cpu).max(thread_cpu).min(elapsed);
+    let cpu_permille = (thread_cpu * 1000 / wall_ns).clamp(1, 1000);
+    ExecutionTime { wall_ns: wall_ns as u64, cpu_permille: cpu_permille as u64 }
 }
 
 /// Measures the time elapsed since its creation.
@@ -172,5 +194,31 @@ impl Stopwatch {
     pub(crate) fn record_stage(self, stage: &'static str) {
         metrics::histogram!("blockraft_pipeline_stage_duration_seconds", "stage" => stage)
             .record(self.0.elapsed().as_secs_f64());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn run_time_excludes_other_threads_but_not_a_cpu_quota() {
+        // Elapsed time, CPU time of the thread and of the process, threads; time and CPU share.
+        let rows = [
+            ((100, 100, 100, 1), (100, 1000)),
+            ((100, 100, 180, 1), (100, 1000)),
+            ((100, 50, 100, 1), (50, 1000)),
+            ((100, 25, 25, 1), (100, 250)),
+            ((100, 10, 25, 1), (40, 250)),
+            ((100, 10, 20, 2), (100, 100)),
+            ((100, 100, 100, 8), (100, 1000)),
+        ];
+        for ((elapsed, thread, process, threads), (wall_ms, cpu_permille)) in rows {
+            let [elapsed, thread, process] = [elapsed, thread, process].map(Duration::from_millis);
+            assert_eq!(
+                undisturbed_time(elapsed, thread, process, threads),
+                ExecutionTime { wall_ns: wall_ms * 1_000_000, cpu_permille }
+            );
+        }
     }
 }

@@ -71,10 +71,10 @@ impl NodeServices {
     async fn start_unboxed(config: NodeServicesConfig) -> Result<Self, NodeError> {
         let metrics = telemetry::install_metrics_recorder()?;
         let spawner = TaskSpawner::default();
-        let (store, builder, base_maintenance) = storage::open_storage(&config, &spawner).await?;
+        let (builder, base_maintenance) = storage::open_storage(&config, &spawner).await?;
         let chain = builder.chain.clone();
         let sources = UpstreamSources::open(&config.follow_chain, &chain).await?;
-        let persister = BlockPersistenceHandle::start(&config, &store)?;
+        let persister = BlockPersistenceHandle::start(&config, &chain)?;
         let consensus =
             RaftService::start(&config, &chain, &persister.persistence, &spawner).await?;
         let tasks = NodeTaskHandles::start(

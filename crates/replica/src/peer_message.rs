@@ -39,6 +39,7 @@ const KIND_EXECUTED: u8 = 19;
 const KIND_WORK_UNIT_REFUSED: u8 = 20;
 const KIND_EXECUTE_PAYLOAD: u8 = 21;
 // 22 and 23 are reserved: releases up to 0.2.0 shared the hashing of the state trie with them.
+const KIND_EXECUTE_AGAIN: u8 = 24;
 const KIND_RECOVER_SENDERS: u8 = 32;
 const KIND_RECOVERED_SENDERS: u8 = 33;
 const KIND_READ_INDEX: u8 = 48;
@@ -172,7 +173,14 @@ impl PeerRequest {
             Self::Status => frame_message(KIND_STATUS, &[]),
             Self::ProposeEntry(entry) => frame_message(KIND_PROPOSE, entry),
             Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Pool(work) }) => {
-                frame_message(KIND_EXECUTE, &to_postcard(&(id, work)))
+                if work.predicted_slots.is_empty() {
+                    frame_message(KIND_EXECUTE, &to_postcard(&(id, work)))
+                } else {
+                    frame_message(
+                        KIND_EXECUTE_AGAIN,
+                        &to_postcard(&(id, work, &work.predicted_slots)),
+                    )
+                }
             }
             Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Payload(work) }) => {
                 let header = alloy_rlp::encode(&*work.header);
@@ -215,6 +223,11 @@ impl PeerRequest {
             },
             (KIND_EXECUTE, payload) => {
                 let (id, task): (WorkUnitId, PoolExecutionTask) = from_postcard(payload)?;
+                Ok(Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Pool(task) }))
+            }
+            (KIND_EXECUTE_AGAIN, payload) => {
+                let (id, task, predicted_slots) = from_postcard(payload)?;
+                let task = PoolExecutionTask { predicted_slots, ..task };
                 Ok(Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Pool(task) }))
             }
             (KIND_EXECUTE_PAYLOAD, payload) => {
@@ -265,8 +278,8 @@ impl PeerResponse {
         }
     }
 
-    /// Decodes a response from another member.
-    pub fn decode(bytes: &[u8]) -> Result<Self, PeerMessageError> {
+    /// Decodes a response from another member. Outcomes share the memory of `bytes`.
+    pub fn decode(bytes: &Bytes) -> Result<Self, PeerMessageError> {
         match unframe_message(bytes)? {
             (KIND_VERDICTS, payload) => from_postcard(payload).map(Self::AdmissionVerdicts),
             (KIND_REFUSED, payload) => from_postcard(payload).map(Self::Refused),
@@ -275,7 +288,7 @@ impl PeerResponse {
                 from_postcard(payload).map(|accepted| Self::Proposed { accepted })
             }
             (KIND_EXECUTED, payload) => {
-                decode_work_unit_result(payload).map(Self::WorkUnitExecuted)
+                decode_work_unit_result(&bytes.slice_ref(payload)).map(Self::WorkUnitExecuted)
             }
             (KIND_WORK_UNIT_REFUSED, payload) => from_postcard(payload).map(Self::WorkUnitRefused),
             (KIND_RECOVERED_SENDERS, payload) => decode_senders(payload)
@@ -302,14 +315,14 @@ fn encode_work_unit_result(response: &WorkUnitResult) -> Bytes {
         .into()
 }
 
-fn decode_work_unit_result(payload: &[u8]) -> Result<WorkUnitResult, PeerMessageError> {
+fn decode_work_unit_result(payload: &Bytes) -> Result<WorkUnitResult, PeerMessageError> {
     let (header, result) = postcard::take_from_bytes::<(WorkUnitId, NodeId, u64)>(payload)?;
     let (unit_id, executor, execution_time_us) = header;
     Ok(WorkUnitResult {
         unit_id,
         executor,
         execution_time_us,
-        encoded_outcomes: Bytes::copy_from_slice(result),
+        encoded_outcomes: payload.slice_ref(result),
     })
 }
 

@@ -39,6 +39,7 @@ use crate::{
     execution_plan::{
         AvailableExecutorNode, ExecutionDistributionPolicy, ExecutionPlanner, LocalExecutionReason,
         TxConflictGroupSummary,
+        sharing_trials::{SharingHistory, SharingTrial},
     },
     remote_work_unit::{
         RefusedWorkUnit, WorkUnit, WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal,
@@ -218,6 +219,9 @@ pub(crate) struct ExecutionJobBlock {
 #[derive(Debug)]
 pub struct ExecutionJobTracker {
     planner: ExecutionPlanner,
+    history: SharingHistory,
+    /// The latest block under `auto`, until its time is reported.
+    trial: Option<SharingTrial>,
     /// The conflict group of each transaction in the latest block; empty if no plan was made for
     /// it.
     groups: Vec<TxConflictGroupSummary>,
@@ -266,6 +270,8 @@ impl ExecutionJobTracker {
         };
         Self {
             planner: ExecutionPlanner::default(),
+            history: SharingHistory::default(),
+            trial: None,
             groups: Vec::new(),
             threads,
             node,
@@ -440,10 +446,13 @@ impl ExecutionJobTracker {
         shares: impl Iterator<Item = (NodeId, Vec<usize>, u64)>,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
-        self.counters.count_decision("distributed");
         let (id, fence) = self.allocate_job_id(target);
         self.speeds.start_job(id);
+        let other_work_us = self.planner.other_work_ns(block.transaction_count()) / 1000;
         let mut open = DistributedExecutionJob::new(id, fence, block);
+        if self.distribution == ExecutionDistributionPolicy::Auto {
+            open.reserve_local_time(now, other_work_us);
+        }
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
@@ -457,7 +466,7 @@ impl ExecutionJobTracker {
         for member in assignees {
             self.assign_shares(now, member, false, commands);
         }
-        self.start_local_shares(commands);
+        self.start_local_shares(now, commands);
     }
 
     /// Sends a few transactions as a speed probe to members that have had nothing to execute for a

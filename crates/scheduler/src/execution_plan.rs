@@ -15,13 +15,16 @@ mod conflict_groups;
 mod cost_model;
 mod flattened_vec;
 mod partition_affinity;
+pub(crate) mod sharing_trials;
 mod worker_placement;
 mod write_prediction;
 
 use crate::account_partitions::{AccountPartitionId, PartitionOwnerMap};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{NodeId, Transaction};
-use cost_model::{PredictedTxCost, TxCostModel};
+use conflict_groups::PredictedTxConflicts;
+use cost_model::{PredictedTxCost, RunningMean, TxCostModel};
+use flattened_vec::FlattenedPerTxLists;
 use partition_affinity::{PartitionAffinityResolver, repeated_senders};
 use worker_placement::{EstimatedExecutionPlan, TxGroupScheduler};
 use write_prediction::StateWritePredictor;
@@ -35,8 +38,8 @@ const HEAVY_CALL_NS_MIN: u64 = 20_000;
 /// The leader's time to receive, decode and validate the outcome of a transaction that another
 /// member executed, in nanoseconds.
 const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
-/// The leader's time per transaction besides executing it (admission, log, trie), in nanoseconds.
-/// Other members cannot take this work over.
+/// The leader's minimum time per transaction besides executing it (admission, log, persistence), in
+/// nanoseconds. Other members cannot take this work over.
 const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
 /// When a block's execution must be distributed, the leader's other duties count as at most 1 /
 /// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
@@ -53,6 +56,14 @@ const TXS_PER_THREAD_MIN: usize = 16;
 /// Local execution time that must pass for each transaction whose writes were recorded, which
 /// bounds the overhead of learning.
 const WRITE_RECORDING_INTERVAL_NS: u64 = 100_000;
+/// Once this many distributed blocks in a row were predicted well, the planner learns from only one
+/// block in this many.
+const LEARNING_INTERVAL_BLOCKS: u64 = 4;
+/// A distributed block has few stale outcomes if they are at most one in this many.
+const FEW_STALE_OUTCOMES_DIVISOR: usize = 16;
+/// Number of distributed blocks without a second round after one in which most outcomes were stale
+/// again.
+const SECOND_ROUND_BACKOFF_BLOCKS: u32 = 16;
 
 /// A cluster member that is available to execute transactions, with its speed and round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,14 +227,25 @@ pub struct LocalExecutionPlan {
 /// the account itself.
 pub type ObservedStateWrite = (usize, Address, Option<U256>);
 
-/// The elapsed time and CPU usage of executing some transactions.
+/// The time and CPU usage of executing some transactions on one thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecutionTime {
-    /// Elapsed time, in nanoseconds.
+    /// The elapsed time without the delay by other threads of the process, in nanoseconds.
     pub wall_ns: u64,
-    /// The process's CPU time relative to the elapsed time. It is below 1000 under a CPU quota or
-    /// on a busy machine.
+    /// The thread's CPU time relative to `wall_ns`. It is below 1000 under a CPU quota or on a busy
+    /// machine.
     pub cpu_permille: u64,
+}
+
+/// The time that this node took for a block, from its plan to the last committed transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MeasuredBlockTime {
+    /// The elapsed time, in nanoseconds.
+    pub elapsed_ns: u64,
+    /// The part of it that the node's other duties needed, such as admission and persistence.
+    pub other_work_ns: u64,
+    /// The gas that the block used.
+    pub gas_used: u64,
 }
 
 /// The measurements of an executed block. Transactions are identified by their indices.
@@ -238,6 +260,10 @@ pub struct BlockExecutionFeedback {
     /// The transactions that were executed speculatively in a distributed block, and whether each
     /// result passed validation. Empty for a local block.
     pub speculation_results: Vec<(usize, bool)>,
+    /// For each transaction that ran in a second round, whether that result passed validation.
+    pub second_round_results: Vec<bool>,
+    /// The time of the whole block, if it was measured.
+    pub block_time: Option<MeasuredBlockTime>,
 }
 
 /// Assigns a block's transactions to members and threads, by costs and conflicts that it learns
@@ -249,6 +275,14 @@ pub struct ExecutionPlanner {
     /// Local execution time that remains until transactions' writes are recorded again for conflict
     /// prediction, in nanoseconds.
     recording_delay_ns: u64,
+    /// The measured time of this node's other duties while it builds a block, per transaction.
+    other_work_ns: RunningMean,
+    /// Number of consecutive distributed blocks with few stale outcomes and no new kind of call.
+    well_predicted_block_count: u64,
+    /// Whether the first round of the last distributed block left few stale outcomes.
+    had_few_stale_outcomes: bool,
+    /// Number of distributed blocks that still get no second round.
+    second_round_backoff: u32,
 }
 
 impl ExecutionPlanner {
@@ -266,30 +300,35 @@ impl ExecutionPlanner {
         if transactions.is_empty() {
             return Err(LocalExecutionReason::TooLittleWork);
         }
+
         let costs: Vec<PredictedTxCost> =
             transactions.iter().map(|tx| self.costs.predict(tx)).collect();
-        let estimate = BlockTimeEstimate::new(&costs, threads);
+        let mut estimate = BlockTimeEstimate::new(&costs, threads);
         let mut workers = options.workers.to_vec();
-        let mut reserved_ns = estimate.leader_overhead_ns;
-        if mode == TxPlacementMode::IfFaster {
+        let reserved_ns = if mode == TxPlacementMode::IfFaster {
             estimate.check_speedup_possible()?;
+            estimate.raise_leader_overhead(self.other_work_ns(transactions.len()));
+            estimate.leader_overhead_ns
         } else {
-            workers.iter_mut().for_each(|worker| worker.overhead_ns = 0);
-            reserved_ns = reserved_ns.min(estimate.work_ns / threads / LEADER_OVERHEAD_DIVISOR);
-        }
+            for worker in &mut workers {
+                worker.overhead_ns = 0;
+            }
+            estimate.leader_overhead_ns.min(estimate.work_ns / threads / LEADER_OVERHEAD_DIVISOR)
+        };
+
         let costs_ns = costs.iter().map(|cost| cost.run_ns).collect();
         let conflicts = self.writes.predict_conflicts(transactions, costs_ns);
         let anchors =
             PartitionAffinityResolver::new(transactions, options.partition_map, options.workers);
-        let is_by_partition = mode == TxPlacementMode::ByPartition;
-        let placer = TxGroupScheduler {
+        let scheduler = TxGroupScheduler {
             workers: &workers,
             threads,
             reserved_ns,
             anchors: Some(&anchors),
-            is_by_partition,
+            is_by_partition: mode == TxPlacementMode::ByPartition,
         };
-        let placement = placer.place(&conflicts);
+        let placement = scheduler.place(&conflicts);
+
         let is_useful = match mode {
             TxPlacementMode::IfFaster => estimate.is_improved_by(&placement, workers[0].node),
             TxPlacementMode::ByPartition | TxPlacementMode::Balanced => {
@@ -297,6 +336,58 @@ impl ExecutionPlanner {
             }
         };
         if is_useful { Ok(placement.plan) } else { Err(LocalExecutionReason::NoSpeedup) }
+    }
+
+    /// Assigns the transactions of a second round to members, if that is faster than running them
+    /// here. They are independent, because each comes with its predicted inputs.
+    pub(crate) fn plan_second_round(
+        &self,
+        transactions: &[Transaction],
+        workers: &[AvailableExecutorNode],
+        threads: usize,
+    ) -> Option<Vec<AssignedTxSubset>> {
+        let threads = threads.max(1) as u64;
+        let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
+        let work_ns: u64 = costs_ns.iter().sum();
+        if work_ns < DISTRIBUTED_WORK_NS_MIN {
+            return None;
+        }
+
+        let mut no_keys = FlattenedPerTxLists::default();
+        for _ in transactions {
+            no_keys.push([]);
+        }
+        let reserved_ns = self.other_work_ns(transactions.len());
+        let scheduler = TxGroupScheduler {
+            workers,
+            threads,
+            reserved_ns,
+            anchors: None,
+            is_by_partition: false,
+        };
+        let placement = scheduler.place(&PredictedTxConflicts::new(&no_keys, costs_ns));
+
+        let path_ns = placement.finish_ns + transactions.len() as u64 * REMOTE_OUTCOME_COST_NS;
+        saves_enough_time(path_ns, work_ns / threads + reserved_ns)
+            .then_some(placement.plan.tx_assignments)
+    }
+
+    /// Returns whether searching a distributed block for stale outcomes that a second round could
+    /// replace is likely to be worth its time.
+    pub(crate) const fn expects_second_round(&self) -> bool {
+        !self.had_few_stale_outcomes && self.second_round_backoff == 0
+    }
+
+    /// Returns whether the planner learns from the writes of the next distributed block.
+    pub(crate) const fn needs_writes(&self) -> bool {
+        self.well_predicted_block_count < LEARNING_INTERVAL_BLOCKS
+            || self.well_predicted_block_count.is_multiple_of(LEARNING_INTERVAL_BLOCKS)
+    }
+
+    /// Returns the time that this node's other duties will take while it builds a block of
+    /// `tx_count` transactions, in nanoseconds; 0 until that has been measured.
+    pub(crate) const fn other_work_ns(&self, tx_count: usize) -> u64 {
+        self.other_work_ns.value().saturating_mul(tx_count as u64)
     }
 
     /// Plans a block that this node executes locally on `threads` threads. `distribution` is the
@@ -312,6 +403,7 @@ impl ExecutionPlanner {
         if distribution == ExecutionDistributionPolicy::Off && threads < 2 {
             return plan;
         }
+
         plan.record_writes = distribution == ExecutionDistributionPolicy::Always
             && transactions.iter().any(|tx| call_conflict_hints::callee(tx).is_some());
         let count = transactions.len() as u64;
@@ -319,6 +411,7 @@ impl ExecutionPlanner {
         if work_ns < DISTRIBUTED_WORK_NS_MIN {
             return plan;
         }
+
         // The engine's dynamic assignment is better for light calls, and for diverse ones whose
         // costs are uncertain.
         let is_planned = threads > 1
@@ -330,6 +423,7 @@ impl ExecutionPlanner {
                 None => plan.is_serial = true,
             }
         }
+
         self.recording_delay_ns = self.recording_delay_ns.saturating_sub(work_ns);
         if self.recording_delay_ns == 0
             && (is_planned || distribution == ExecutionDistributionPolicy::Auto)
@@ -349,9 +443,10 @@ impl ExecutionPlanner {
     ) -> Option<Vec<Option<usize>>> {
         let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
         let work_ns = costs_ns.iter().sum();
+
         let workers =
             &Vec::from_iter((0..threads as u64).map(AvailableExecutorNode::at_local_speed));
-        let placer = TxGroupScheduler {
+        let scheduler = TxGroupScheduler {
             workers,
             threads: 1,
             reserved_ns: 0,
@@ -359,17 +454,20 @@ impl ExecutionPlanner {
             is_by_partition: true,
         };
         let EstimatedExecutionPlan { plan, finish_ns, stale_ns, .. } =
-            placer.place(&self.writes.predict_conflicts(transactions, costs_ns));
+            scheduler.place(&self.writes.predict_conflicts(transactions, costs_ns));
         if !saves_enough_time(finish_ns + stale_ns, work_ns) {
             return None;
         }
+
         let repeated_senders = repeated_senders(transactions);
         let mut assigned = vec![None; transactions.len()];
         for AssignedTxSubset { node, tx_indices, .. } in plan.tx_assignments {
             for index in tx_indices {
                 let is_grouped = plan.conflict_group_by_tx[index].tx_count > 1;
                 let is_repeated = repeated_senders.contains(&transactions[index].signer());
-                assigned[index] = (is_grouped || is_repeated).then_some(node as usize);
+                if is_grouped || is_repeated {
+                    assigned[index] = Some(node as usize);
+                }
             }
         }
         Some(assigned)
@@ -387,26 +485,60 @@ impl ExecutionPlanner {
         transactions: &[Transaction],
         feedback: &BlockExecutionFeedback,
     ) {
-        let BlockExecutionFeedback { gas_used, writes, local_run_times, speculation_results } =
-            feedback;
+        let BlockExecutionFeedback {
+            gas_used, writes, local_run_times, speculation_results, ..
+        } = feedback;
+        let sampled =
+            gas_used.iter().filter_map(|(index, gas)| Some((transactions.get(*index)?, gas)));
+
         // This precedes the creation of new kinds' profiles: a first block says nothing about the
         // quality of learned predictions.
         let ran = speculation_results
             .iter()
             .filter_map(|(index, is_valid)| Some((transactions.get(*index)?, *is_valid)));
         self.costs.record_outcomes(ran);
-        if speculation_results.is_empty() && !writes.is_empty() {
-            self.costs.decay_stale_rates(transactions);
+        if speculation_results.is_empty() {
+            self.costs.decay_stale_rates(sampled.clone().map(|(tx, _)| tx));
         }
-        for (index, gas_used) in gas_used {
-            let Some(tx) = transactions.get(*index) else { continue };
-            self.costs.record_gas(tx, *gas_used);
+
+        let mut has_new_kind = false;
+        for (tx, gas) in sampled {
+            has_new_kind |= self.costs.record_gas(tx, *gas);
         }
         for (indices, time) in local_run_times {
             let share = indices.iter().filter_map(|index| transactions.get(*index));
             self.costs.calibrate(share, *time);
         }
         self.writes.learn(transactions, writes);
+
+        if !speculation_results.is_empty() {
+            self.record_distributed_block(feedback, has_new_kind);
+        }
+    }
+
+    /// Updates what the planner expects of the next distributed block: this node's other work, the
+    /// need to learn, and the use of a second round.
+    fn record_distributed_block(&mut self, feedback: &BlockExecutionFeedback, has_new_kind: bool) {
+        let BlockExecutionFeedback { speculation_results, second_round_results, .. } = feedback;
+        let tx_count = speculation_results.len();
+        if let Some(time) = feedback.block_time {
+            self.other_work_ns.add(u128::from(time.other_work_ns) / tx_count as u128);
+        }
+
+        let is_few = |count: usize| count * FEW_STALE_OUTCOMES_DIVISOR <= tx_count;
+        let stale_count = speculation_results.iter().filter(|(_, is_valid)| !is_valid).count();
+        if is_few(stale_count) && !has_new_kind {
+            self.well_predicted_block_count += 1;
+        } else {
+            self.well_predicted_block_count = 0;
+        }
+
+        let replaced_count = second_round_results.iter().filter(|is_valid| **is_valid).count();
+        self.had_few_stale_outcomes = is_few(stale_count + replaced_count);
+        self.second_round_backoff = self.second_round_backoff.saturating_sub(1);
+        if 2 * replaced_count < second_round_results.len() {
+            self.second_round_backoff = SECOND_ROUND_BACKOFF_BLOCKS;
+        }
     }
 }
 
@@ -440,8 +572,16 @@ impl BlockTimeEstimate {
         let saved =
             heavy.map(|cost| (cost.run_ns / threads).saturating_sub(REMOTE_OUTCOME_COST_NS));
         let stale_ns = costs.iter().map(|cost| cost.stale_ns).sum();
+
         let local_ns = work_ns / threads + leader_overhead_ns;
         Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
+    }
+
+    /// Replaces the assumed time of the leader's other duties by a measured one that is longer.
+    fn raise_leader_overhead(&mut self, measured_ns: u64) {
+        let added_ns = measured_ns.saturating_sub(self.leader_overhead_ns);
+        self.leader_overhead_ns += added_ns;
+        self.local_ns += added_ns;
     }
 
     /// Declines to distribute a block that no assignment to members could make faster, before its
@@ -468,14 +608,17 @@ impl BlockTimeEstimate {
         let remote = tx_assignments.iter().filter(|share| share.node != leader);
         let remote_count: u64 = remote.map(|share| share.tx_indices.len() as u64).sum();
         let parallel_ns = (local_finish_ns + remote_count * REMOTE_OUTCOME_COST_NS).max(*finish_ns);
+
         let unplaced_ns =
             self.work_ns - tx_assignments.iter().map(|share| share.cost_ns).sum::<u64>();
         let serial_ns = unplaced_ns + self.stale_ns.max(*stale_ns);
+
         // The commit follows the longest share, whatever else the leader does while it waits.
         let longest_ns = tx_assignments.iter().map(|share| share.cost_ns).max().unwrap_or_default();
         let path_ns = longest_ns + remote_count * REMOTE_OUTCOME_COST_NS + serial_ns;
         let path_ns_max =
             (self.local_ns - self.leader_overhead_ns) / 100 * CRITICAL_PATH_PERCENT_MAX;
+
         tx_assignments.len() > 1
             && path_ns <= path_ns_max
             && saves_enough_time(parallel_ns + serial_ns, self.local_ns)

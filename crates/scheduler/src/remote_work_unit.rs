@@ -102,6 +102,10 @@ pub struct PoolExecutionTask {
     /// The pool sequence numbers of the transactions, in block order. Their bytes and senders are
     /// in every member's pool.
     pub transactions: Vec<PoolAdmissionId>,
+    /// In a second round, the slots that each transaction is predicted to read, encoded by the
+    /// execution crate; otherwise empty. Such a task is a message of its own, which appends them.
+    #[serde(skip)]
+    pub predicted_slots: Vec<Bytes>,
 }
 
 /// A member's response after it has executed some of a block's transactions for another member.
@@ -378,6 +382,7 @@ mod tests {
                 gas_limit: 30_000_000,
                 pool_index: 40,
                 transactions: vec![PoolAdmissionId(3)],
+                predicted_slots: Vec::new(),
             }),
         };
         change(&mut unit);

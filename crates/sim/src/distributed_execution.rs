@@ -123,6 +123,7 @@ impl SimulatedNode {
             gas_limit: attributes.gas_limit,
             pool_log_index: plan.applied_log_index,
             admission_ids: plan.admission_ids().to_vec(),
+            predicted_slots: Vec::new(),
         });
         let work = BlockToExecute {
             height: parent.number + 1,

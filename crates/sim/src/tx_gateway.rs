@@ -138,7 +138,7 @@ impl SimulatedNode {
         response: &[u8],
         ctx: &mut NodeEventContext<'_>,
     ) {
-        match PeerResponse::decode(response) {
+        match PeerResponse::decode(&response.to_vec().into()) {
             Ok(PeerResponse::AdmissionVerdicts(verdicts)) => {
                 self.finish_forward_attempt(attempt, Ok(verdicts), ctx)
             }

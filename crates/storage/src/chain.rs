@@ -121,7 +121,7 @@ impl ChainDatabase {
 
     /// Atomically and durably appends blocks, applies the pool changes, stores any new settings and
     /// development state, and advances the position. `pool` is sorted by id and has one effect per
-    /// id.
+    /// id. `pause` is called before each block and before the commit.
     pub(crate) fn write(
         &self,
         blocks: &[&CommittedBlock],
@@ -129,9 +129,10 @@ impl ChainDatabase {
         settings: Option<&StoredClusterSettings>,
         development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
+        pause: &dyn Fn(),
     ) -> Result<(), StorageError> {
         let tx = self.env.begin_write()?;
-        self.blocks.append(&tx, blocks)?;
+        self.blocks.append(&tx, blocks, pause)?;
         write_pool(&tx, pool)?;
         if let Some(settings) = settings {
             let json = serde_json::to_vec(settings).expect("settings are plain data");
@@ -142,6 +143,7 @@ impl ChainDatabase {
         fail::fail_point!("persist-chain-before-commit", |_| Err(StorageError::Injected {
             point: "persist-chain-before-commit"
         }));
+        pause();
         tx.commit()
     }
 

@@ -5,13 +5,14 @@ use super::{
     ReplicatedChain,
     account_prefetch::PrefetchedStateReader,
     block_capacity_estimate::BlockCapacityEstimator,
+    distributed_execution::{DistributedExecution, source_if_state_is_shared},
     uploaded_replay_block::{DeferredReplayMeasurements, StagedReplayBlock},
 };
 use crate::{
     clock::{Stopwatch, measure_run_time},
     error::NodeError,
     observe::{block_timeline::BlockBuildTimes, execution_attribution::BlockExecutionRecord},
-    sharing::execution_distributor::{ExecutionCostSamples, ExecutionDistributor},
+    sharing::execution_distributor::ExecutionDistributor,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::U256;
@@ -20,7 +21,7 @@ use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BlockExecutionInput, BuiltBlock, CodeCache, ExecutedBlock,
     ExecutionDeadline, ExecutionError, ExecutionOptions, ParallelExecutionResult,
     SpeculativeTxOutcome, SystemSlotSkippingReader, TxTimeoutWatchdog, build_block_parallel,
-    execute_block_parallel, execute_tx_subset, next_block_header,
+    execute_block_parallel, next_block_header,
 };
 use blockraft_primitives::{
     ChainSpec, ReplicatedSettings, StateReader, Transaction, TransactionDropReason,
@@ -30,10 +31,7 @@ use blockraft_replica::{
     BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, LocalBlockOptions,
     TxSelectionLimit, state_after_unapplied_blocks,
 };
-use blockraft_scheduler::{
-    BlockExecutionFeedback, BlockToExecute, ExecutionJobBlockSource, ExecutionTime,
-    LocalExecutionPlan, PoolBlockBuildParams,
-};
+use blockraft_scheduler::{ExecutionJobBlockSource, ExecutionTime, PoolBlockBuildParams};
 use parking_lot::Mutex;
 use rayon::ThreadPool;
 use std::{
@@ -71,7 +69,7 @@ pub(crate) struct BlockBuilder {
     pub(super) staged_replay_block: Mutex<Option<Arc<StagedReplayBlock>>>,
     pub(super) replay_feedback: Mutex<Option<DeferredReplayMeasurements>>,
     /// Distributes block execution across members. Set once the node can reach other members.
-    distributor: OnceLock<ExecutionDistributor>,
+    pub(super) distributor: OnceLock<ExecutionDistributor>,
 }
 
 impl fmt::Debug for BlockBuilder {
@@ -87,19 +85,6 @@ pub(crate) enum ParentStateAvailability {
     AllMembers,
     /// The parent is a non-canonical payload, so only this node has its state.
     LocalOnly,
-}
-
-/// A callback that describes a block to the members that help to execute it. Its argument is the
-/// number of leading candidates that are distributed.
-type DescribeDistributedBlockFn<'a> = &'a dyn Fn(usize) -> ExecutionJobBlockSource;
-
-/// Returns `source` if other members have the block's state, and otherwise the reason to run the
-/// block here.
-fn source_if_state_is_shared(
-    has_state: bool,
-    source: DescribeDistributedBlockFn<'_>,
-) -> Result<DescribeDistributedBlockFn<'_>, TxLocalExecutionReason> {
-    has_state.then_some(source).ok_or(TxLocalExecutionReason::LocalState)
 }
 
 /// Fails unless a header decodes to itself. The leader applies its own entries without decoding
@@ -207,27 +192,28 @@ impl BlockBuilder {
     /// Builds a block from the pool, and returns it with the times of its stages.
     pub(crate) fn build(
         &self,
-        order: &BlockBuildRequest,
+        request: &BlockBuildRequest,
     ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
-        let built = self.build_within_limits(order);
-        built.inspect_err(|error| self.chain.divergence.report_if_wrong_state(error, None))
+        self.build_within_limits(request)
+            .inspect_err(|error| self.chain.divergence.report_if_wrong_state(error, None))
     }
 
     fn build_within_limits(
         &self,
-        order: &BlockBuildRequest,
+        request: &BlockBuildRequest,
     ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
-        let mut cut = TxSelectionLimit::FULL_BLOCK;
+        let mut limit = TxSelectionLimit::FULL_BLOCK;
         loop {
-            let (proposal, stages) = self.build_once(order, cut)?;
+            let (proposal, stages) = self.build_once(request, limit)?;
             let Some(smaller) = self.limits.reduced_selection_limit(&*self.chain, &proposal) else {
                 report_dropped_transactions(&proposal);
                 return Ok((proposal, stages));
             };
-            cut = smaller;
+
+            limit = smaller;
             tracing::warn!(
                 bytes = proposal.encoded_entry.len(),
-                ?cut,
+                cut = ?limit,
                 "the block's log entry or receipts exceed the size limit; rebuilding the block with fewer transactions"
             );
             self.chain.trie.abandon_block(proposal.block.header.hash())?;
@@ -236,20 +222,23 @@ impl BlockBuilder {
 
     fn build_once(
         &self,
-        order: &BlockBuildRequest,
-        cut: TxSelectionLimit,
+        request: &BlockBuildRequest,
+        limit: TxSelectionLimit,
     ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
         let ReplicatedChain { timelines, trie, .. } = &*self.chain;
         let mut stages =
             BlockBuildTimes { started_at: timelines.now(), ..BlockBuildTimes::default() };
-        let mut plan = BlockBuildPlan::new(&*self.chain, order, cut)?;
-        plan.select_instant_batch(&*self.chain, order, cut)?;
+        let mut plan = BlockBuildPlan::new(&*self.chain, request, limit)?;
+        plan.select_instant_batch(&*self.chain, request, limit)?;
         stages.cut_at = timelines.now();
-        let built = self.execute_plan(order, &mut plan)?;
-        order.verify_batch_included(&built)?;
+
+        let built = self.execute_plan(request, &mut plan)?;
+        request.verify_batch_included(&built)?;
         verify_header_round_trip(&built.header)?;
         stages.executed_at = timelines.now();
-        let mut lease = trie.lease(&order.unapplied_blocks, order.parent_hash)?;
+
+        let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;
+        let _on_block_path = self.chain.block_path.enter();
         let root = lease.update(&built.diff)?;
         let root = super::fault_injection::maybe_corrupt_state_root(
             &self.chain.store,
@@ -257,6 +246,7 @@ impl BlockBuilder {
             root,
         );
         stages.root_computed_at = timelines.now();
+
         let proposal = plan.seal(built, root);
         stages.encoded_at = timelines.now();
         lease.finish_with_block(proposal.block.header.hash(), proposal.block.diff.clone());
@@ -266,7 +256,7 @@ impl BlockBuilder {
     /// Executes the candidate transactions of a block plan, and completes the block's state diff.
     fn execute_plan(
         &self,
-        order: &BlockBuildRequest,
+        request: &BlockBuildRequest,
         plan: &mut BlockBuildPlan<'_>,
     ) -> Result<BuiltBlock, NodeError> {
         let view = self.chain.store.state_view(plan.head_number)?;
@@ -274,42 +264,49 @@ impl BlockBuilder {
         if let Some(base) = &base {
             self.fetch_base_values(base, &view, plan)?;
         }
+
         let input = plan.execution_input();
         let source = |count: usize| {
             ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
-                term: order.proposer.term,
+                term: request.proposer.term,
                 timestamp: input.attributes.timestamp,
                 fee_recipient: input.attributes.fee_recipient,
                 gas_limit: input.attributes.gas_limit,
                 pool_log_index: plan.applied_log_index,
                 admission_ids: plan.admission_ids()[..count].to_vec(),
+                predicted_slots: Vec::new(),
             })
         };
         // Other members may not have a fork's base values yet.
         let mut source =
             source_if_state_is_shared(!plan.has_overrides() && base.is_none(), &source);
-        if source.is_ok() && order.instant_mining_batch.is_some() {
+        if source.is_ok() && request.instant_mining_batch.is_some() {
             source = Err(self
                 .distributor
                 .get()
                 .map_or(TxLocalExecutionReason::Off, |it| it.small_block_reason()));
         }
+
         let state = state_after_unapplied_blocks(view, plan.unapplied_blocks);
         // A read of a fork's state may be a request to its upstream.
         let prefetched = if base.is_none() { input.candidate_transactions } else { &[] };
         let estimate = self.capacity.lock().estimate(
             prefetched,
             input.attributes.gas_limit,
-            order.execution_time_max,
+            request.execution_time_max,
         );
         let state = PrefetchedStateReader::new(state, &prefetched[..estimate.count], &self.workers);
         let state = SystemSlotSkippingReader::new(state, base.as_ref().map(|_| &input));
+
         let distribute =
             |block: &BlockExecutionInput<'_>| self.distribute_execution(block, source, &state);
         let mut built =
-            self.execute_candidates(&input, distribute, order.execution_time_max, &state)?;
+            self.execute_candidates(&input, distribute, request.execution_time_max, &state)?;
         built.diff = plan.diff_with_dev_edits(&*self.chain, built.diff, &state)?;
-        base.as_ref().map_or(Ok(()), |base| base.block_until_replicated())?;
+
+        if let Some(base) = &base {
+            base.block_until_replicated()?;
+        }
         Ok(built)
     }
 
@@ -350,31 +347,36 @@ impl BlockBuilder {
         let source = |_: usize| ExecutionJobBlockSource::Payload(Arc::new(header.clone()));
         let source =
             source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
-        let (remote_tx_outcomes, samples, dispatch) =
+        let stopwatch = Stopwatch::start();
+        let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
             self.distribute_execution(&input, source, state);
+
         let early_count = pre_executed_tx_outcomes.len();
-        let planned = self.planned_execution_options(&input, &dispatch);
+        let planned = self.planned_execution_options(&input, &record);
         let options = ExecutionOptions { remote_tx_outcomes, pre_executed_tx_outcomes, ..planned };
+        let running = Stopwatch::start();
         let (result, mut time) = self.run_timed_on_workers(transactions, || {
             execute_block_parallel(&input, state, options)
         })?;
-        let used_outcomes = result.valid_remote_indices;
-        let included_candidates = (0..transactions.len()).collect();
-        let dispatch = BlockExecutionRecord { used_outcomes, included_candidates, ..dispatch };
+        let commit = (running.elapsed(), time);
+        let block_time =
+            samples.block_time(stopwatch.elapsed(), commit, self.thread_count(), header.gas_used);
+
         // The cost model needs the time of the whole block, so that of the early transactions is
         // extrapolated.
         let per_tx_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
         time.wall_ns = per_tx_ns * transactions.len() as u64;
-        self.update_planner(
-            transactions,
-            &samples.into_feedback(
-                &dispatch,
-                &result.block.receipts,
-                result.written_locations,
-                time,
-            ),
-        );
-        self.record_execution(header, dispatch, result.reexecuted_tx_count);
+        let record = BlockExecutionRecord {
+            used_outcomes: result.valid_remote_indices,
+            included_candidates: (0..transactions.len()).collect(),
+            ..record
+        };
+        let mut feedback =
+            samples.into_feedback(&record, &result.block.receipts, result.written_locations, time);
+        feedback.block_time = Some(block_time);
+
+        self.update_planner(transactions, &feedback);
+        self.record_execution(header, record, result.reexecuted_tx_count);
         Ok(result.block)
     }
 
@@ -384,13 +386,7 @@ impl BlockBuilder {
     pub(super) fn execute_candidates(
         &self,
         input: &BlockBuildInput<'_>,
-        distribute: impl FnOnce(
-            &BlockExecutionInput<'_>,
-        ) -> (
-            Vec<(usize, SpeculativeTxOutcome)>,
-            ExecutionCostSamples,
-            BlockExecutionRecord,
-        ),
+        distribute: impl FnOnce(&BlockExecutionInput<'_>) -> DistributedExecution,
         time_max: Option<Duration>,
         state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
@@ -398,6 +394,7 @@ impl BlockBuilder {
             *input;
         let header = &next_block_header(spec, parent, attributes);
         let stopwatch = Stopwatch::start();
+
         let estimate = self.capacity.lock().estimate(transactions, header.gas_limit, time_max);
         let shared = &transactions[..estimate.count];
         let block = BlockExecutionInput {
@@ -407,15 +404,19 @@ impl BlockBuilder {
             ommers: &[],
             withdrawals: &[],
         };
-        let (remote_tx_outcomes, samples, dispatch) = distribute(&block);
-        let is_distributed = dispatch.local_reason.is_none();
+        let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
+            distribute(&block);
+        let is_distributed = record.local_reason.is_none();
+        let _on_block_path = is_distributed.then(|| self.chain.block_path.enter());
+
         // The remaining candidates wait for the next block: here they would run while the other
         // members are idle.
         let is_cut = is_distributed && estimate.is_limited_by_time;
         let candidate_transactions = if is_cut { shared } else { transactions };
         let input = &BlockBuildInput { candidate_transactions, ..*input };
         let watchdog = Some(self.watchdog.clone());
-        let planned = self.planned_execution_options(&block, &dispatch);
+        let planned = self.planned_execution_options(&block, &record);
+
         // The time limit starts here, so that outcomes which other members have computed are not
         // discarded.
         let running = Stopwatch::start();
@@ -425,9 +426,11 @@ impl BlockBuilder {
         let (result, time) = self.run_timed_on_workers(candidate_transactions, || {
             build_block_parallel(input, state, options)
         })?;
+        let commit = (running.elapsed(), time);
         if is_distributed {
             running.record_stage("commit");
         }
+
         let ParallelExecutionResult {
             block,
             valid_remote_indices: used_outcomes,
@@ -435,26 +438,30 @@ impl BlockBuilder {
             written_locations,
             ..
         } = result;
-        let dispatch = BlockExecutionRecord {
+        let record = BlockExecutionRecord {
             used_outcomes,
             included_candidates: block.included_indices.clone(),
-            ..dispatch
+            ..record
         };
-        let feedback = samples.into_feedback(&dispatch, &block.receipts, written_locations, time);
+        let elapsed = stopwatch.elapsed();
+        let block_time = samples.block_time(elapsed, commit, self.thread_count(), block.gas_used);
+        let mut feedback = samples.into_feedback(&record, &block.receipts, written_locations, time);
+        feedback.block_time = Some(block_time);
+
         match self.distributor.get() {
             Some(distributor) if is_distributed => {
                 distributor.defer_feedback(candidate_transactions, feedback)
             }
             _ => self.update_planner(candidate_transactions, &feedback),
         }
-        self.record_execution(header, dispatch, reexecuted_tx_count);
+        self.record_execution(header, record, reexecuted_tx_count);
+
         let gas_limits =
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
+        let is_overdue = time_max.is_some_and(|time_max| elapsed > time_max);
         let mut capacity = self.capacity.lock();
         capacity.record_gas(gas_limits, block.gas_used);
-        let elapsed = stopwatch.elapsed();
-        let is_overdue = time_max.is_some_and(|time_max| elapsed > time_max);
-        capacity.record_time(gas_limits, (is_cut || is_overdue).then_some(elapsed));
+        capacity.record_time(gas_limits, elapsed, is_cut || is_overdue);
         Ok(block)
     }
 
@@ -465,89 +472,17 @@ impl BlockBuilder {
         transactions: &[Transaction],
         run: impl FnOnce() -> Result<T, ExecutionError> + Send,
     ) -> Result<(T, ExecutionTime), ExecutionError> {
-        let run = || measure_run_time(run);
-        let (result, time) = if transactions.len() < 2 { run() } else { self.workers.install(run) };
+        if transactions.len() < 2 {
+            // Reading the CPU clocks would take four system calls.
+            let stopwatch = Stopwatch::start();
+            let result = run()?;
+            let time = ExecutionTime { wall_ns: stopwatch.elapsed_ns(), cpu_permille: 1000 };
+            return Ok((result, time));
+        }
+
+        let threads = self.thread_count();
+        let (result, time) = self.workers.install(|| measure_run_time(threads, run));
         Ok((result?, time))
-    }
-
-    /// Executes transactions speculatively on this node and other members before the block is
-    /// built, if that is predicted to be faster. Returns their outcomes by index.
-    fn distribute_execution(
-        &self,
-        input: &BlockExecutionInput<'_>,
-        source: Result<DescribeDistributedBlockFn<'_>, TxLocalExecutionReason>,
-        state: &impl StateReader,
-    ) -> (Vec<(usize, SpeculativeTxOutcome)>, ExecutionCostSamples, BlockExecutionRecord) {
-        let (Some(distributor), Ok(source)) = (self.distributor.get(), source) else {
-            let reason = source.err().unwrap_or(TxLocalExecutionReason::Off);
-            let dispatch = BlockExecutionRecord::local(self.chain.store.identity().node_id, reason);
-            return (Vec::new(), ExecutionCostSamples::default(), dispatch);
-        };
-        let work = || BlockToExecute {
-            height: input.header.number,
-            parent_hash: input.header.parent_hash,
-            source: source(input.transactions.len()),
-            transactions: input.transactions.to_vec(),
-        };
-        let run_local = |indices: &[usize]| {
-            execute_tx_subset(input, state, indices, self.base_execution_options())
-        };
-        let (outcomes, dispatch) = distributor.distribute_block(work, &self.workers, run_local);
-        let (outcomes, samples) = self.workers.install(|| outcomes.decode());
-        (outcomes, samples, dispatch)
-    }
-
-    /// Records which members executed a block, and counts the transactions that ran again.
-    fn record_execution(
-        &self,
-        header: &Header,
-        dispatch: BlockExecutionRecord,
-        executed_again: usize,
-    ) {
-        self.chain.timelines.record_execution(header.parent_hash, dispatch);
-        if let Some(distributor) = self.distributor.get() {
-            distributor.publish_metrics();
-        }
-        metrics::counter!("blockraft_execution_executed_again_txs_total")
-            .increment(executed_again as u64);
-        // A released metric must exist before the first block is applied.
-        metrics::counter!("blockraft_execution_seeds_kept_total").increment(0);
-    }
-
-    fn update_planner(&self, transactions: &[Transaction], feedback: &BlockExecutionFeedback) {
-        if let Some(distributor) = self.distributor.get() {
-            distributor.update_planner(transactions, feedback);
-        }
-    }
-
-    /// Updates the execution planner with the measurements of the last distributed block. Call it
-    /// once that block is on its way to the other members, which are idle until it arrives.
-    pub(crate) fn apply_deferred_feedback(&self) {
-        if let Some(distributor) = self.distributor.get() {
-            distributor.apply_deferred_feedback();
-        }
-    }
-
-    /// Returns the options for running or committing a block on this node's threads, with the
-    /// planner's instructions.
-    fn planned_execution_options(
-        &self,
-        input: &BlockExecutionInput<'_>,
-        dispatch: &BlockExecutionRecord,
-    ) -> ExecutionOptions {
-        let plan = match (self.distributor.get(), dispatch.local_reason) {
-            (_, None) => {
-                LocalExecutionPlan { record_writes: true, ..LocalExecutionPlan::default() }
-            }
-            (Some(distributor), _) => distributor.plan_local_execution(input.transactions),
-            (None, _) => LocalExecutionPlan::default(),
-        };
-        ExecutionOptions {
-            threads: if plan.is_serial { 1 } else { self.thread_count() },
-            thread_by_tx: plan.thread_by_tx,
-            record_writes: plan.record_writes,
-            ..self.base_execution_options()
-        }
     }
 
     /// Returns the default execution options with this builder's code cache, as used for a share of

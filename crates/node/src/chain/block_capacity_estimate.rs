@@ -12,14 +12,14 @@ const GAS_RATIO_SCALE: u64 = 1024;
 /// do not fit.
 const GAS_RATIO_MAX: u64 = 2;
 
-/// Estimates the capacity of the next block from the last one, as a sum of gas limits.
+/// Estimates the capacity of the next block from the last ones, as a sum of gas limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockCapacityEstimator {
     /// The summed gas limits of the last block relative to its gas used, in units of
     /// [`GAS_RATIO_SCALE`].
     gas_ratio: u64,
-    /// The summed gas limits of the transactions that execute in one second. Present only while
-    /// time limits the blocks.
+    /// The summed gas limits of the transactions that execute in one second. Present once time has
+    /// limited a block.
     gas_per_second: Option<u64>,
 }
 
@@ -67,10 +67,22 @@ impl BlockCapacityEstimator {
         }
     }
 
-    /// Records the summed gas limits of a block, and its execution time if time has limited it.
-    pub(super) fn record_time(&mut self, gas_limits: u64, limited_after: Option<Duration>) {
-        self.gas_per_second =
-            limited_after.map(|time| saturating_mul_div(gas_limits, 1_000_000, time.as_micros()));
+    /// Records the summed gas limits and the execution time of a block, and whether time has
+    /// limited it.
+    ///
+    /// A block that ended earlier can only raise the rate, because its fixed costs weigh more. It
+    /// must not lift the limit: the next block would overrun its time and empty the pool, and the
+    /// members would then idle until the following one is due.
+    pub(super) fn record_time(&mut self, gas_limits: u64, elapsed: Duration, is_limited: bool) {
+        let rate = saturating_mul_div(gas_limits, 1_000_000, elapsed.as_micros());
+        self.gas_per_second = match self.gas_per_second {
+            None if is_limited => Some(rate),
+            None => None,
+            Some(known) if !is_limited && rate < known => Some(known),
+            // A rate that has more than doubled or halved belongs to other traffic.
+            Some(known) if rate / 2 > known || known / 2 > rate => Some(rate),
+            Some(known) => Some(known.midpoint(rate)),
+        };
     }
 }
 
@@ -131,13 +143,33 @@ mod tests {
     #[test]
     fn time_limits_only_timed_blocks_after_one_that_it_has_limited() {
         let mut capacity = BlockCapacityEstimator::default();
-        capacity.record_time(50_000, Some(2 * SECOND));
+        capacity.record_time(1_000, SECOND / 2, false);
+        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (80, false));
+        capacity.record_time(50_000, 2 * SECOND, true);
         assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (25, true));
         assert_eq!(estimate_for_uniform_txs(&capacity, 10_000, Some(SECOND)), (10, false));
         assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, None), (80, false));
-        capacity.record_time(25_000, Some(SECOND / 2));
-        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (50, true));
-        capacity.record_time(1_000, None);
-        assert_eq!(estimate_for_uniform_txs(&capacity, 80_000, Some(SECOND)), (80, false));
+    }
+
+    #[test]
+    fn time_limit_outlasts_small_blocks_and_follows_other_traffic_at_once() {
+        // The gas per second of the next block, whether time limited it, and the new capacity.
+        let rows = [
+            (0, false, 20),
+            (2_000, false, 20),
+            (30_000, false, 25),
+            (90_000, false, 90),
+            (16_000, true, 18),
+            (30_000, true, 25),
+            (5_000, true, 5),
+            (90_000, true, 90),
+        ];
+        for (rate, is_limited, expected) in rows {
+            let mut capacity = BlockCapacityEstimator::default();
+            capacity.record_time(20_000, SECOND, true);
+            capacity.record_time(rate / 2, SECOND / 2, is_limited);
+            let estimate = estimate_for_uniform_txs(&capacity, u64::MAX, Some(SECOND));
+            assert_eq!(estimate, (expected, true), "{rate}, {is_limited}");
+        }
     }
 }

@@ -5,7 +5,7 @@ use super::{BlockBuilder, ReplicatedChain, block_replay::REPLAY_SENTINEL_HEIGHT}
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{
     BlockAttributes, BlockExecutionInput, ExecutionDeadline, ExecutionOptions, encode_tx_outcomes,
-    execute_tx_subset, next_block_header,
+    execute_on_predicted_slots, execute_tx_subset, next_block_header,
 };
 use blockraft_primitives::{ChainSpec, StateReader, Transaction};
 use blockraft_raft::RaftStatus;
@@ -67,8 +67,18 @@ impl BlockBuilder {
                     .then(|| ExecutionDeadline::new(move || status.borrow().term > id.fence.term)),
                 ..self.base_execution_options()
             };
-            let outcomes =
-                execute_tx_subset(&input, state, &all, options).map_err(|e| log_failure(&e))?;
+
+            let _on_block_path = self.chain.block_path.enter();
+            let outcomes = match &unit.task {
+                WorkUnitTask::Pool(work) if !work.predicted_slots.is_empty() => {
+                    execute_on_predicted_slots(&input, state, &all, &work.predicted_slots, options)
+                }
+                WorkUnitTask::Pool(_) | WorkUnitTask::Payload(_) => {
+                    execute_tx_subset(&input, state, &all, options)
+                }
+            };
+            let outcomes = outcomes.map_err(|e| log_failure(&e))?;
+
             // Incomplete outcomes are not sent, because they would differ from another member's.
             let known = raft.borrow().term;
             if is_pool && known > fence.term {

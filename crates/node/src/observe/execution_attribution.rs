@@ -42,6 +42,8 @@ pub(crate) struct BlockExecutionRecord {
     /// The shares of the block's work: each has the member that executed it, and its ascending
     /// candidate indices.
     pub(crate) shares: Vec<(NodeId, Vec<usize>)>,
+    /// The shares of the second round, whose outcomes replaced stale ones of `shares`.
+    pub(crate) second_round: Vec<(NodeId, Vec<usize>)>,
     /// Ascending indices of the candidate transactions whose speculative outcomes went into the
     /// block.
     pub(crate) used_outcomes: Vec<usize>,
@@ -65,13 +67,20 @@ impl BlockExecutionRecord {
         if self.local_reason.is_some() {
             return Some((self.builder_id, self.local_reason));
         }
+
+        let is_kept = self.used_outcomes.binary_search(&index).is_ok();
+        match self.second_round_executor(index) {
+            Some(member) if member != self.builder_id && is_kept => return Some((member, None)),
+            Some(_) => return Some((self.builder_id, Some(TxLocalExecutionReason::RunAgain))),
+            None => {}
+        }
+
         let part = self.shares.iter().find(|(_, indices)| indices.binary_search(&index).is_ok());
         let binding = self.partition_map.as_ref().filter(|planned| planned.is_binding);
         let anchor = self.group_of(position).and_then(|group| group.anchor_partition);
         let is_owner = binding
             .zip(anchor)
             .map(|(planned, anchor)| planned.map.owner(anchor) == self.builder_id);
-        let is_kept = self.used_outcomes.binary_search(&index).is_ok();
         let reason = match (part, is_owner) {
             _ if index >= self.groups.len() => TxLocalExecutionReason::Unplanned,
             (Some((member, _)), _) if *member != self.builder_id && is_kept => {
@@ -85,6 +94,12 @@ impl BlockExecutionRecord {
             (None, None) | (_, Some(false)) => TxLocalExecutionReason::Late,
         };
         Some((self.builder_id, Some(reason)))
+    }
+
+    /// Returns the member that ran a candidate in the second round, if one did.
+    fn second_round_executor(&self, index: usize) -> Option<NodeId> {
+        let mut shares = self.second_round.iter();
+        shares.find(|(_, indices)| indices.binary_search(&index).is_ok()).map(|(member, _)| *member)
     }
 
     /// Returns the group (transactions placed on one member together) of the block's transaction at
@@ -115,14 +130,22 @@ impl BlockExecutionRecord {
                 (self.included_candidates.len(), self.included_candidates.len()),
             );
         }
-        for (member, indices) in &self.shares {
-            let (ran, kept) = counts.entry(node_number_from_raft_id(*member)).or_default();
-            *ran += indices.len();
-            *kept += indices
-                .iter()
-                .filter(|index| self.used_outcomes.binary_search(index).is_ok())
-                .count();
+
+        let mut replaced: Vec<usize> =
+            self.second_round.iter().flat_map(|(_, indices)| indices).copied().collect();
+        replaced.sort_unstable();
+        for (shares, replaced) in [(&self.shares, &replaced[..]), (&self.second_round, &[][..])] {
+            let is_kept = |index: &&usize| {
+                self.used_outcomes.binary_search(index).is_ok()
+                    && replaced.binary_search(index).is_err()
+            };
+            for (member, indices) in shares {
+                let (ran, kept) = counts.entry(node_number_from_raft_id(*member)).or_default();
+                *ran += indices.len();
+                *kept += indices.iter().filter(is_kept).count();
+            }
         }
+
         let report = |(node_id, (ran, kept))| MemberExecutionReport {
             node_id,
             transaction_count: ran as u64,
@@ -167,6 +190,7 @@ mod tests {
             }),
             groups: vec![TxConflictGroupSummary { tx_count: 2, anchor_partition: Some(anchor) }; 6],
             shares: vec![(1, vec![0]), (2, vec![1, 2, 3]), (1, vec![4]), (3, Vec::new())],
+            second_round: Vec::new(),
             used_outcomes: vec![0, 2, 4],
             included_candidates: vec![0, 2, 3, 4, 5, 6],
         }
@@ -197,6 +221,18 @@ mod tests {
             ..BlockExecutionRecord::local(1, Light)
         };
         assert_eq!(local.executor_of(0), Some((1, Some(Light))));
+    }
+
+    #[test]
+    fn outcome_of_a_second_round_counts_for_the_member_that_ran_it() {
+        let record = BlockExecutionRecord {
+            second_round: vec![(3, vec![2, 3]), (1, vec![0])],
+            ..distributed_block(false, REMOTE_PARTITION)
+        };
+        let executors = [0, 1, 2].map(|position| record.executor_of(position).unwrap());
+        assert_eq!(executors, [(1, Some(RunAgain)), (3, None), (1, Some(RunAgain))]);
+        let counts = record.report().into_iter().map(|it| (it.transaction_count, it.kept_count));
+        assert_eq!(Vec::from_iter(counts), [(3, Some(2)), (3, Some(0)), (2, Some(1))]);
     }
 
     #[test]

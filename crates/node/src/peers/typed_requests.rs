@@ -86,7 +86,7 @@ impl TypedPeerRequest for PeerRequest {
     }
 
     fn decode_response(bytes: Bytes) -> Result<PeerResponse, MalformedMessageError> {
-        PeerResponse::decode(&bytes).map_err(MalformedMessageError::new)
+        PeerResponse::decode(&bytes.into()).map_err(MalformedMessageError::new)
     }
 }
 

@@ -4,8 +4,8 @@ use super::chain_mode;
 use crate::{
     NodeServicesConfig,
     chain::{
-        self, BlockBuilder, BlockBuilderOptions, BlockSourceMode, persister::PersistenceService,
-        trie,
+        self, BlockBuilder, BlockBuilderOptions, BlockSourceMode, ReplicatedChain,
+        persister::PersistenceService, trie,
     },
     development::fork_base::ForkBaseTask,
     error::NodeError,
@@ -30,7 +30,7 @@ const OPEN_TASK_ENDED_ERROR: NodeError = NodeError::TaskEnded("database opening 
 pub(super) async fn open_storage(
     config: &NodeServicesConfig,
     spawner: &TaskSpawner,
-) -> Result<(Store, Arc<BlockBuilder>, Option<ForkBaseTask>), NodeError> {
+) -> Result<(Arc<BlockBuilder>, Option<ForkBaseTask>), NodeError> {
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
     options.state_history_blocks =
@@ -98,7 +98,7 @@ pub(super) async fn open_storage(
         if is_driven {
             chain.restore_submitted_payloads()?;
         }
-        Ok((store, builder, maintenance))
+        Ok((builder, maintenance))
     });
     opening.await.map_err(|_| OPEN_TASK_ENDED_ERROR)?
 }
@@ -164,15 +164,19 @@ pub(super) struct BlockPersistenceHandle {
 }
 
 impl BlockPersistenceHandle {
-    pub(super) fn start(config: &NodeServicesConfig, store: &Store) -> Result<Self, NodeError> {
+    pub(super) fn start(
+        config: &NodeServicesConfig,
+        chain: &ReplicatedChain,
+    ) -> Result<Self, NodeError> {
         let persistence = Arc::new(PersistenceService::new(trie_memory_bytes(config)));
         let (failure, failure_receiver) = oneshot::channel();
-        let store = store.clone();
+        let store = chain.store.clone();
+        let block_path = chain.block_path.clone();
         let running = persistence.clone();
         let thread = std::thread::Builder::new()
             .name("persister".to_owned())
             .spawn(move || {
-                if let Err(error) = running.run(&store) {
+                if let Err(error) = running.run(&store, &block_path) {
                     tracing::error!(
                         %error,
                         "failed to persist the state, so the node is shutting down; check the disk before restarting it"

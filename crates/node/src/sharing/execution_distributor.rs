@@ -2,7 +2,7 @@
 //! run this node's own shares.
 
 use crate::{
-    clock::{Stopwatch, measure_run_time},
+    clock::{Stopwatch, measure_run_time, process_cpu_time},
     observe::execution_attribution::{BlockExecutionRecord, PlannedAccountPartitions},
     peers::PeerClient,
     sharing::{
@@ -17,14 +17,14 @@ use blockraft_raft::TaskSpawner;
 use blockraft_scheduler::{
     BlockExecutionFeedback, BlockToExecute, ExecutionDistributionPolicy, ExecutionJobEvent,
     ExecutionJobId, ExecutionJobTracker, ExecutionMismatchEvidence, ExecutionTime,
-    LocalExecutionPlan, ObservedStateWrite, PartitionOwnerMap,
+    LocalExecutionPlan, MeasuredBlockTime, ObservedStateWrite, PartitionOwnerMap,
 };
 use parking_lot::Mutex;
 use rayon::{
     ThreadPool,
     iter::{IntoParallelIterator, ParallelExtend, ParallelIterator},
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// Approximate number of transactions per block whose gas used is sampled for the cost model.
 const GAS_SAMPLE_TX_COUNT: usize = 256;
@@ -32,8 +32,7 @@ const GAS_SAMPLE_TX_COUNT: usize = 256;
 /// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
 pub(crate) struct SpeculativeTxOutcomes {
-    /// Other members' encoded execution results that arrived after this node finished its last
-    /// share of the block.
+    /// Other members' encoded execution results that arrived last, and are not decoded yet.
     encoded: Vec<RemoteTxBatchResult>,
     /// The transaction outcomes that are not in `encoded`, by index in the block.
     decoded: Vec<(usize, SpeculativeTxOutcome)>,
@@ -62,9 +61,38 @@ pub(crate) struct ExecutionCostSamples {
     /// The transaction indices of each share of the block that this node executed, and how long
     /// each took one thread.
     local_shares: Vec<(Vec<usize>, ExecutionTime)>,
+    /// The CPU time that the process spent on other work than those shares while members executed.
+    other_cpu_time: Duration,
 }
 
 impl ExecutionCostSamples {
+    /// Adds the samples of a second round. `block_indices` has the index in the block of each of
+    /// its transactions.
+    pub(crate) fn add_second_round(&mut self, round: Self, block_indices: &[usize]) {
+        for (indices, time) in round.local_shares {
+            self.local_shares.push((indices.iter().map(|it| block_indices[*it]).collect(), time));
+        }
+        self.other_cpu_time += round.other_cpu_time;
+    }
+
+    /// Returns the time of a block that took `elapsed` on `threads` threads. Its commit, or its
+    /// local execution, took `commit_elapsed`, and would have taken `commit_time` undisturbed.
+    pub(crate) fn block_time(
+        &self,
+        elapsed: Duration,
+        (commit_elapsed, commit_time): (Duration, ExecutionTime),
+        threads: usize,
+        gas_used: u64,
+    ) -> MeasuredBlockTime {
+        let elapsed_ns = elapsed.as_nanos() as u64;
+        let cpu_permille = commit_time.cpu_permille * threads as u64;
+        let during_shares_ns = self.other_cpu_time.as_nanos() as u64 * 1000 / cpu_permille.max(1);
+        let during_commit_ns =
+            (commit_elapsed.as_nanos() as u64).saturating_sub(commit_time.wall_ns);
+        let other_work_ns = (during_shares_ns + during_commit_ns).min(elapsed_ns);
+        MeasuredBlockTime { elapsed_ns, other_work_ns, gas_used }
+    }
+
     /// Returns the measurements that the execution planner learns from, for an executed block.
     /// `local_time` is its duration, which is used if it was not distributed.
     pub(crate) fn into_feedback(
@@ -74,7 +102,9 @@ impl ExecutionCostSamples {
         writes: Vec<ObservedStateWrite>,
         local_time: ExecutionTime,
     ) -> BlockExecutionFeedback {
-        let BlockExecutionRecord { included_candidates, shares, used_outcomes, .. } = dispatch;
+        let BlockExecutionRecord {
+            included_candidates, shares, second_round, used_outcomes, ..
+        } = dispatch;
         let local_shares = if self.local_shares.is_empty() {
             vec![(included_candidates.clone(), local_time)]
         } else {
@@ -87,16 +117,26 @@ impl ExecutionCostSamples {
             .zip(gas_used_per_transaction(receipts))
             .step_by(step)
             .collect();
+
         let ran = shares.iter().flat_map(|(_, indices)| indices);
         let speculation_results = ran
             .filter(|index| included_candidates.binary_search(index).is_ok())
             .map(|index| (*index, used_outcomes.binary_search(index).is_ok()))
             .collect();
+        let second_round_results = second_round
+            .iter()
+            .flat_map(|(_, indices)| indices)
+            .filter(|index| included_candidates.binary_search(index).is_ok())
+            .map(|index| used_outcomes.binary_search(index).is_ok())
+            .collect();
+
         BlockExecutionFeedback {
             gas_used,
             writes,
             local_run_times: local_shares,
             speculation_results,
+            second_round_results,
+            block_time: None,
         }
     }
 }
@@ -207,24 +247,70 @@ impl ExecutionDistributor {
         dispatch.local_reason = job.err().map(Into::into);
         let Ok(job) = job else { return (SpeculativeTxOutcomes::default(), dispatch) };
 
+        let outcomes;
+        (outcomes, dispatch.shares) = self.run_job(job, workers, run_local);
+        (outcomes, dispatch)
+    }
+
+    /// Returns whether the block that was just distributed should be searched for stale outcomes.
+    pub(crate) fn expects_second_round(&self) -> bool {
+        self.runner.with_tracker(|tracker| tracker.expects_second_round())
+    }
+
+    /// Returns whether the committer must record the writes of the block that was just distributed.
+    pub(crate) fn needs_writes(&self) -> bool {
+        self.runner.with_tracker(|tracker| tracker.needs_writes())
+    }
+
+    /// Runs the transactions of a second round as [`Self::distribute_block`] does. Returns `None`
+    /// if this node is faster alone.
+    pub(crate) fn distribute_second_round(
+        &self,
+        work: BlockToExecute,
+        workers: &ThreadPool,
+        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
+        + Sync,
+    ) -> Option<(SpeculativeTxOutcomes, Vec<(NodeId, Vec<usize>)>)> {
+        let job = self.runner.start_job(|tracker, now| tracker.start_second_round(now, work));
+        Some(self.run_job(job.ok()?, workers, run_local))
+    }
+
+    /// Runs this node's shares of a job, and collects the other members' results until the job is
+    /// closed. Also returns the member and the indices of each share that has outcomes.
+    fn run_job(
+        &self,
+        job: ExecutionJobId,
+        workers: &ThreadPool,
+        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
+        + Sync,
+    ) -> (SpeculativeTxOutcomes, Vec<(NodeId, Vec<usize>)>) {
+        let cpu_start = process_cpu_time().unwrap_or_default();
+        let mut share_cpu_time = Duration::ZERO;
         let mut outcomes = SpeculativeTxOutcomes::default();
         let mut decoded = Vec::new();
-        while self.wait_for_local_share(job) {
-            for work in workers.broadcast(|_| self.run_local_shares(job, &run_local)) {
+        while self.wait_for_work(job) {
+            let run_shares = |context: rayon::BroadcastContext<'_>| {
+                self.run_local_shares(job, context.num_threads(), &run_local)
+            };
+            for work in workers.broadcast(run_shares) {
                 decoded.extend(work.remote_shares);
-                for share in work.local_shares {
-                    outcomes.decoded.extend(share.outcomes);
-                    outcomes.samples.local_shares.push((share.indices, share.time));
+                for LocallyExecutedTxBatch { indices, outcomes: share, time } in work.local_shares {
+                    share_cpu_time += Duration::from_nanos(time.wall_ns * time.cpu_permille / 1000);
+                    outcomes.decoded.extend(share);
+                    outcomes.samples.local_shares.push((indices, time));
                 }
             }
         }
+
+        let cpu_time = process_cpu_time().unwrap_or_default().saturating_sub(cpu_start);
+        outcomes.samples.other_cpu_time = cpu_time.saturating_sub(share_cpu_time);
         outcomes.encoded = self.runner.take_results(job);
         let executors = self.runner.finish_job(job);
+
         // A result may have been disputed since it was decoded.
         let undisputed = decoded.into_iter().filter(|(share, _)| executors.contains_key(share));
         outcomes.decoded.extend(undisputed.flat_map(|(_, outcomes)| outcomes));
-        dispatch.shares = executors.into_values().collect();
-        (outcomes, dispatch)
+        (outcomes, executors.into_values().collect())
     }
 
     /// Returns the reason to report for a block that is too small to be offered to other members.
@@ -234,30 +320,31 @@ impl ExecutionDistributor {
             .map_or(TxLocalExecutionReason::Light, Into::into)
     }
 
-    /// Waits for another share of the block for this node to execute, and returns `false` once the
-    /// block's distributed execution is closed. It runs on the thread that builds the block, not on
-    /// a worker.
-    fn wait_for_local_share(&self, job: ExecutionJobId) -> bool {
+    /// Waits for a share to execute or a result to decode, and returns `false` once the job is
+    /// closed. It runs on the thread that builds the block, not on a worker.
+    fn wait_for_work(&self, job: ExecutionJobId) -> bool {
         let waiting = Stopwatch::start();
-        let has_local_share = self.runner.wait_for_local_share(job);
+        let has_work = self.runner.wait_for_work(job);
         waiting.record_stage("gather");
-        has_local_share
+        has_work
     }
 
-    /// Runs this node's shares of a block's transactions on one thread, until none is left. Results
-    /// that arrive meanwhile are decoded first, so that the other members do not wait for that
-    /// later.
+    /// Runs this node's shares on one of `threads` threads, until none is left. Results that arrive
+    /// meanwhile are decoded at once, so that the other members do not wait for that later.
     fn run_local_shares(
         &self,
         job: ExecutionJobId,
+        threads: usize,
         run: &impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>,
     ) -> ExecutionThreadOutput {
         let mut work = ExecutionThreadOutput::default();
-        while let Some((share, indices)) = self.runner.next_local_share(job) {
-            let (outcomes, time) = measure_run_time(|| run(&indices));
-            let arrived = self.runner.take_results(job).into_iter();
-            work.remote_shares
-                .extend(arrived.map(|result| (result.share, decode_share_result(result))));
+        loop {
+            for result in self.runner.take_results(job) {
+                work.remote_shares.push((result.share, decode_share_result(result)));
+            }
+
+            let Some((share, indices)) = self.runner.next_local_share(job) else { return work };
+            let (outcomes, time) = measure_run_time(threads, || run(&indices));
             self.runner.report_local_share_done(job, share, time.wall_ns);
             match outcomes {
                 Ok(outcomes) => {
@@ -270,7 +357,6 @@ impl ExecutionDistributor {
                 ),
             }
         }
-        work
     }
 
     /// Plans the execution of a block that is not distributed.

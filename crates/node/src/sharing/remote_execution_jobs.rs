@@ -132,10 +132,10 @@ impl ExecutionJobRunner {
         Some((share, part))
     }
 
-    /// Waits for another share of the block for this node to execute. Returns `false` when the job
-    /// is closed, because the results are complete, its deadline has passed, or this node no longer
-    /// leads.
-    pub(crate) fn wait_for_local_share(self: &Arc<Self>, job: ExecutionJobId) -> bool {
+    /// Waits for a share for this node to execute, or a result to decode. Returns `false` when the
+    /// job is closed, because the results are complete, its deadline has passed, or this node no
+    /// longer leads.
+    pub(crate) fn wait_for_work(self: &Arc<Self>, job: ExecutionJobId) -> bool {
         let mut state = self.state.lock();
         loop {
             let Some(running) = state.job_mut(job) else { return false };
@@ -143,6 +143,10 @@ impl ExecutionJobRunner {
             if has_local_share || running.is_closed {
                 return has_local_share;
             }
+            if !running.results.is_empty() {
+                return true;
+            }
+
             let now = self.clock.elapsed_micros();
             if state.wake_at.take_if(|wake| *wake <= now).is_some() {
                 self.step(&mut state, now, ExecutionJobEvent::Timer);

@@ -402,8 +402,15 @@ fn unit() -> WorkUnit {
             gas_limit: 30_000_000,
             pool_index: 999,
             transactions: vec![PoolAdmissionId(5), PoolAdmissionId(70_000)],
+            predicted_slots: Vec::new(),
         }),
     }
+}
+
+fn second_round_unit() -> WorkUnit {
+    let WorkUnit { id, task: WorkUnitTask::Pool(task) } = unit() else { unreachable!() };
+    let predicted_slots = vec![Bytes::from_static(&[1, 2, 3]), Bytes::new()];
+    WorkUnit { id, task: WorkUnitTask::Pool(PoolExecutionTask { predicted_slots, ..task }) }
 }
 
 fn payload_unit() -> WorkUnit {
@@ -457,6 +464,7 @@ fn peer_request_encoding_is_stable() {
         ("request_status", PeerRequest::Status),
         ("request_propose", PeerRequest::ProposeEntry(LogEntry::Forkchoice(forkchoice()).encode())),
         ("request_execute", PeerRequest::ExecuteWorkUnit(unit())),
+        ("request_execute_again", PeerRequest::ExecuteWorkUnit(second_round_unit())),
         ("request_execute_given", PeerRequest::ExecuteWorkUnit(payload_unit())),
         ("request_recover", PeerRequest::RecoverSenders(signed_hashes())),
         ("request_barrier", PeerRequest::ReadIndex),
@@ -520,7 +528,7 @@ fn peer_response_encoding_is_stable() {
 #[test]
 fn unrecognised_bytes_are_rejected_as_messages() {
     let request = |bytes: &[u8]| PeerRequest::decode(bytes).unwrap_err();
-    let response = |bytes: &[u8]| PeerResponse::decode(bytes).unwrap_err();
+    let response = |bytes: &[u8]| PeerResponse::decode(&Bytes::copy_from_slice(bytes)).unwrap_err();
     assert_eq!(request(&[]), PeerMessageError::TooShort);
     assert_eq!(request(&[2]), PeerMessageError::TooShort);
     assert_eq!(request(b"GET / HTTP/1.1"), PeerMessageError::UnsupportedVersion { got: b'G' });
@@ -556,7 +564,7 @@ fn truncated_messages_are_refused() {
     let verdicts = pool_errors().into_iter().map(Err).collect();
     let bytes = PeerResponse::AdmissionVerdicts(verdicts).encode();
     for len in 0..bytes.len() {
-        assert!(PeerResponse::decode(&bytes[..len]).is_err(), "{len}");
+        assert!(PeerResponse::decode(&bytes.slice(..len)).is_err(), "{len}");
     }
     let bytes = LogEntry::Block(Box::new(block())).encode();
     for len in 0..bytes.len() {

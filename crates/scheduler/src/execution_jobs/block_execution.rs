@@ -16,11 +16,12 @@ use crate::{
         AssignedTxSubset, AvailableExecutorNode, BlockExecutionFeedback,
         ExecutionDistributionPolicy, ExecutionPlannerOptions, LocalExecutionPlan,
         LocalExecutionReason, TxConflictGroupSummary, TxPlacementMode,
+        sharing_trials::{SharingScope, SharingTrial, TrafficClass},
     },
     remote_work_unit::{PayloadExecutionTask, PoolExecutionTask, WorkUnitTask},
 };
 use alloy_consensus::Header;
-use alloy_primitives::{Address, B256};
+use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{NodeId, PoolAdmissionId, Transaction};
 use std::sync::Arc;
 
@@ -68,6 +69,9 @@ pub struct PoolBlockBuildParams {
     pub pool_log_index: u64,
     /// The pool sequence numbers of the block's transactions.
     pub admission_ids: Vec<PoolAdmissionId>,
+    /// In a second round, the encoded slots that each transaction is predicted to read; otherwise
+    /// empty.
+    pub predicted_slots: Vec<Bytes>,
 }
 
 impl BlockToExecute {
@@ -77,6 +81,11 @@ impl BlockToExecute {
             ExecutionJobBlockSource::Pool(block) => Some(block.term),
             ExecutionJobBlockSource::Payload(_) => None,
         }
+    }
+
+    fn target(&self) -> ExecutionJobBlock {
+        let term = self.term().unwrap_or_default();
+        ExecutionJobBlock { term, height: self.height, parent: self.parent_hash }
     }
 }
 
@@ -89,6 +98,10 @@ pub(super) struct DistributedBlock {
 }
 
 impl DistributedBlock {
+    pub(super) const fn transaction_count(&self) -> usize {
+        self.transactions.len()
+    }
+
     /// Returns the task that asks another member to execute the block's transactions at `indices`.
     pub(super) fn task_for(&self, indices: &[usize]) -> WorkUnitTask {
         match &self.source {
@@ -98,6 +111,10 @@ impl DistributedBlock {
                 gas_limit: pool.gas_limit,
                 pool_index: pool.pool_log_index,
                 transactions: indices.iter().map(|index| pool.admission_ids[*index]).collect(),
+                predicted_slots: indices
+                    .iter()
+                    .filter_map(|index| pool.predicted_slots.get(*index).cloned())
+                    .collect(),
             }),
             ExecutionJobBlockSource::Payload(header) => {
                 WorkUnitTask::Payload(PayloadExecutionTask {
@@ -134,11 +151,8 @@ impl ExecutionJobTracker {
         let mut commands = Vec::new();
         self.close_job(&mut commands);
         let is_by_partition = self.assigns_by_partition(&work);
-        let target = ExecutionJobBlock {
-            term: work.term().unwrap_or_default(),
-            height: work.height,
-            parent: work.parent_hash,
-        };
+        let target = work.target();
+
         let shares = match self.plan_shares(&work) {
             Ok(shares) => shares,
             Err(reason) => {
@@ -166,19 +180,74 @@ impl ExecutionJobTracker {
                 return commands;
             }
         };
+
+        self.counters.count_decision("distributed");
         let local_share = shares.iter().find(|share| share.node == self.node);
         let sampled =
             local_share.or_else(|| shares.first()).map_or(&[][..], |share| &share.tx_indices);
         let sample = self.build_probe(&work, sampled.iter().copied());
-        // This node always gets a share, which may be empty because it has other duties.
-        let empty = local_share.is_none().then(|| (self.node, Vec::new(), 0));
-        let shares = shares.into_iter().map(|s| (s.node, s.tx_indices, s.cost_ns / 1000));
-        let BlockToExecute { source, transactions, .. } = work;
-        let block = DistributedBlock { source, transactions };
-        self.start_job(now, target, block, shares.chain(empty), &mut commands);
+        self.start_shares(now, work, shares, &mut commands);
         self.send_probes(now, target, sample, &mut commands);
         self.close_or_set_timer(&mut commands);
         commands
+    }
+
+    /// Returns whether the block that was just distributed should be searched for stale outcomes,
+    /// for [`Self::start_second_round`].
+    pub fn expects_second_round(&self) -> bool {
+        self.distribution == ExecutionDistributionPolicy::Auto
+            && self.planner.expects_second_round()
+    }
+
+    /// Distributes the transactions of a pool block whose outcomes are stale, if that is faster
+    /// than executing them again here. `work` holds only those, with their predicted slots.
+    pub fn start_second_round(
+        &mut self,
+        now: MonotonicMicros,
+        work: BlockToExecute,
+    ) -> Vec<ExecutionJobCommand> {
+        let mut commands = Vec::new();
+        self.close_job(&mut commands);
+
+        let scope = self.trial.map_or(SharingScope::All, |trial| trial.scope);
+        let workers = self.available_workers(work.term(), work.height);
+        let shares = workers.and_then(|mut workers| {
+            limit_workers(&mut workers, scope);
+            let shares = self.planner.plan_second_round(&work.transactions, &workers, self.threads);
+            shares.ok_or(LocalExecutionReason::NoSpeedup)
+        });
+
+        match shares {
+            Ok(shares) => {
+                self.start_shares(now, work, shares, &mut commands);
+                self.close_or_set_timer(&mut commands);
+            }
+            Err(reason) => commands.push(ExecutionJobCommand::ExecuteLocally { reason }),
+        }
+        commands
+    }
+
+    /// Opens the job for a block's planned shares.
+    fn start_shares(
+        &mut self,
+        now: MonotonicMicros,
+        work: BlockToExecute,
+        shares: Vec<AssignedTxSubset>,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        // This node always gets a share, which may be empty because it has other duties.
+        let has_local_share = shares.iter().any(|share| share.node == self.node);
+        let empty = (!has_local_share).then(|| (self.node, Vec::new(), 0));
+        let shares = shares.into_iter().map(|it| (it.node, it.tx_indices, it.cost_ns / 1000));
+
+        let target = work.target();
+        let block = DistributedBlock { source: work.source, transactions: work.transactions };
+        self.start_job(now, target, block, shares.chain(empty), commands);
+    }
+
+    /// Returns whether the committer must record the writes of the block that was just distributed.
+    pub fn needs_writes(&self) -> bool {
+        self.distribution != ExecutionDistributionPolicy::Auto || self.planner.needs_writes()
     }
 
     /// Returns whether each group of conflicting transactions must go to a member that owns one of
@@ -210,6 +279,9 @@ impl ExecutionJobTracker {
         feedback: &BlockExecutionFeedback,
     ) {
         self.planner.update_predictions(transactions, feedback);
+        if let Some((trial, time)) = self.trial.take().zip(feedback.block_time) {
+            self.history.record(trial, time);
+        }
     }
 
     /// Returns the reason why this node must execute every block without other members, whatever it
@@ -244,7 +316,11 @@ impl ExecutionJobTracker {
             ExecutionJobBlockSource::Pool(block) => {
                 let admission_ids =
                     selected.iter().map(|index| block.admission_ids[*index]).collect();
-                ExecutionJobBlockSource::Pool(PoolBlockBuildParams { admission_ids, ..*block })
+                ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
+                    admission_ids,
+                    predicted_slots: Vec::new(),
+                    ..*block
+                })
             }
             payload @ ExecutionJobBlockSource::Payload(_) => payload.clone(),
         };
@@ -261,6 +337,7 @@ impl ExecutionJobTracker {
         work: &BlockToExecute,
     ) -> Result<Vec<AssignedTxSubset>, LocalExecutionReason> {
         self.groups.clear();
+        self.trial = None;
         let is_by_partition = self.assigns_by_partition(work);
         let mut workers = match self.available_workers(work.term(), work.height) {
             Err(LocalExecutionReason::NoPeerAvailable) if is_by_partition => {
@@ -268,6 +345,7 @@ impl ExecutionJobTracker {
             }
             workers => workers?,
         };
+
         let mut owners = self.members.clone();
         if is_by_partition {
             workers.retain(|worker| !self.workers.has_outstanding_work(worker.node, None));
@@ -279,6 +357,7 @@ impl ExecutionJobTracker {
             .unwrap_or_else(|| PartitionOwnerMap::split_evenly(&self.members));
         let partition_map =
             self.partition_map.insert(partition_map.reassign(&self.members, &owners));
+
         let tx_placement = match self.distribution {
             _ if is_by_partition => TxPlacementMode::ByPartition,
             ExecutionDistributionPolicy::Always => TxPlacementMode::Balanced,
@@ -286,6 +365,16 @@ impl ExecutionJobTracker {
                 TxPlacementMode::IfFaster
             }
         };
+        if tx_placement == TxPlacementMode::IfFaster {
+            let class = TrafficClass::of_block(&work.transactions);
+            let scope = self.history.choose(class, workers.len() - 1);
+            self.trial = Some(SharingTrial { class, scope, local_execution_ns: None });
+            if scope == SharingScope::None {
+                return Err(LocalExecutionReason::NoSpeedup);
+            }
+            limit_workers(&mut workers, scope);
+        }
+
         let options = ExecutionPlannerOptions {
             partition_map,
             workers: &workers,
@@ -301,7 +390,20 @@ impl ExecutionJobTracker {
                 LocalExecutionReason::NoSpeedup
             });
         }
+
+        if let Some(trial) = &mut self.trial {
+            let work_ns: u64 = plan.tx_assignments.iter().map(|share| share.cost_ns).sum();
+            trial.local_execution_ns = Some(work_ns / self.threads.max(1) as u64);
+        }
         Ok(plan.tx_assignments)
+    }
+}
+
+/// Keeps this node, which is the first worker, and as many of the fastest others as `scope` allows.
+fn limit_workers(workers: &mut Vec<AvailableExecutorNode>, scope: SharingScope) {
+    if scope != SharingScope::All {
+        workers[1..].sort_by_key(|worker| (worker.relative_run_time_permille, worker.overhead_ns));
+        workers.truncate(1 + scope.peer_count(workers.len() - 1));
     }
 }
 

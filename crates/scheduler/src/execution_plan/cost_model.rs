@@ -21,7 +21,7 @@ const WORK_SAMPLE_TX_COUNT: usize = 64;
 const CALLS_PER_KIND_MIN: usize = 8;
 /// Each locally executed block lowers the estimated re-execution rate of its kinds of calls by 1 /
 /// `STALE_RATE_DECAY_DIVISOR`.
-const STALE_RATE_DECAY_DIVISOR: u64 = 64;
+const STALE_RATE_DECAY_DIVISOR: u64 = 24;
 /// Approximate number of transactions that are sampled from a timed execution to update the
 /// predicted run time per callee and selector.
 const CALIBRATION_SAMPLE_TX_COUNT: usize = 256;
@@ -89,17 +89,22 @@ pub(super) fn has_few_call_kinds(transactions: &[Transaction]) -> bool {
 
 /// A running mean of measurements.
 #[derive(Clone, Copy, Debug, Default)]
-struct RunningMean {
+pub(super) struct RunningMean {
     value: u64,
     /// Number of measurements so far, capped at [`SMOOTHING_DIVISOR`].
     count: u64,
 }
 
 impl RunningMean {
+    /// Returns the mean; 0 before the first measurement.
+    pub(super) const fn value(self) -> u64 {
+        self.value
+    }
+
     /// Adds a measurement. The first one has full weight, later ones a proportional weight, and
     /// none can raise the mean by more than a limited factor: a machine that paused must not change
     /// the whole plan.
-    fn add(&mut self, sample: u128) {
+    pub(super) fn add(&mut self, sample: u128) {
         self.count = (self.count + 1).min(SMOOTHING_DIVISOR);
         let ceiling = match self.count {
             1 => TX_COST_NS_MAX,
@@ -185,16 +190,18 @@ impl TxCostModel {
         costs.filter(|cost| cost.is_heavy).map(|cost| cost.run_ns * step as u64).sum()
     }
 
-    /// Records the gas that a transaction used.
-    pub(super) fn record_gas(&mut self, tx: &Transaction, gas_used: u64) {
+    /// Records the gas that a transaction used. Returns whether it is of a new kind.
+    pub(super) fn record_gas(&mut self, tx: &Transaction, gas_used: u64) -> bool {
         self.clock += 1;
         let kind = TxCostCategory::of_transaction(tx);
-        if !self.profiles.contains_key(&kind) {
+        let is_new = !self.profiles.contains_key(&kind);
+        if is_new {
             self.evict_oldest_if_full();
         }
         let profile = self.profiles.entry(kind).or_default();
         profile.used_at = self.clock;
         profile.gas = gas_used;
+        is_new
     }
 
     /// Updates the re-execution rates of known callees and selectors with the transactions of a
@@ -218,9 +225,11 @@ impl TxCostModel {
 
     /// Lowers the estimated re-execution rates of the calls in a locally executed block, so that
     /// distribution is eventually tried again.
-    pub(super) fn decay_stale_rates(&mut self, transactions: &[Transaction]) {
-        for kind in transactions.iter().map(TxCostCategory::of_transaction).collect::<BTreeSet<_>>()
-        {
+    pub(super) fn decay_stale_rates<'a>(
+        &mut self,
+        transactions: impl Iterator<Item = &'a Transaction>,
+    ) {
+        for kind in transactions.map(TxCostCategory::of_transaction).collect::<BTreeSet<_>>() {
             if let Some(profile) = self.profiles.get_mut(&kind) {
                 profile.stale_permille -= profile.stale_permille.div_ceil(STALE_RATE_DECAY_DIVISOR);
             }
@@ -366,7 +375,9 @@ mod tests {
     fn equally_expensive_call_types_converge_to_equal_cost_estimates() {
         let mut model = TxCostModel::default();
         let calls: Vec<Transaction> = (1..4).map(|selector| call(1, selector)).collect();
-        calls.iter().for_each(|tx| model.record_gas(tx, 50_000));
+        for tx in &calls {
+            model.record_gas(tx, 50_000);
+        }
         model.calibrate(calls[..1].iter(), unthrottled(900_000));
         model.calibrate(calls[1..].iter(), unthrottled(200_000));
         assert_eq!(model.predict(&calls[0]).run_ns, 900_000);

@@ -288,3 +288,70 @@ fn conflict_prediction_is_skipped_for_local_blocks_of_cheap_or_unrelated_calls()
         );
     }
 }
+
+/// Reports a distributed block of 300 calls, of which `stale_count` stayed stale.
+fn report_distributed_block(
+    planner: &mut ExecutionPlanner,
+    stale_count: usize,
+    second_round_results: Vec<bool>,
+    other_work_ns: u64,
+) {
+    let feedback = BlockExecutionFeedback {
+        gas_used: vec![(0, HEAVY_GAS)],
+        speculation_results: (0..300).map(|index| (index, index >= stale_count)).collect(),
+        second_round_results,
+        block_time: Some(MeasuredBlockTime { elapsed_ns: 1, other_work_ns, gas_used: 1 }),
+        ..BlockExecutionFeedback::default()
+    };
+    planner.update_predictions(&calls(300), &feedback);
+}
+
+#[test]
+fn leader_takes_a_smaller_share_the_more_other_work_it_was_measured_to_have() {
+    for (other_work_ns, expected) in [(0, 80..100), (7_500_000, 40..60), (16_000_000, 0..1)] {
+        let mut planner = heavy_planner();
+        report_distributed_block(&mut planner, 0, Vec::new(), other_work_ns);
+        let plan = plan(&planner, &calls(300), &workers(3, 0), TxPlacementMode::IfFaster, 1);
+        let count = count_on(&plan.unwrap(), 1);
+        assert!(expected.contains(&count), "{other_work_ns} ns: {count}");
+    }
+}
+
+#[test]
+fn planner_learns_from_every_block_only_until_its_predictions_hold() {
+    let mut planner = heavy_planner();
+    let mut needs_writes_after = |stale_count| {
+        report_distributed_block(&mut planner, stale_count, Vec::new(), 0);
+        planner.needs_writes()
+    };
+    let expected = [true, true, true, true, false, false, false, true, false];
+    assert_eq!([0; 9].map(&mut needs_writes_after), expected);
+    assert!(needs_writes_after(30));
+}
+
+#[test]
+fn second_round_is_expected_only_while_it_replaces_stale_outcomes() {
+    let mut planner = heavy_planner();
+    assert!(planner.expects_second_round());
+    let rows = [(0, vec![], false), (60, vec![], true), (0, vec![true; 60], true)];
+    for (stale_count, second_round_results, expected) in rows {
+        report_distributed_block(&mut planner, stale_count, second_round_results, 0);
+        assert_eq!(planner.expects_second_round(), expected, "{stale_count}");
+    }
+
+    report_distributed_block(&mut planner, 60, vec![false; 60], 0);
+    for _ in 0..SECOND_ROUND_BACKOFF_BLOCKS {
+        assert!(!planner.expects_second_round());
+        report_distributed_block(&mut planner, 60, Vec::new(), 0);
+    }
+    assert!(planner.expects_second_round());
+}
+
+#[test]
+fn second_round_is_distributed_only_if_that_is_faster() {
+    let rows = [(5, 0, None), (90, 0, Some(3)), (90, 20_000_000, None)];
+    for (count, overhead_ns, share_count) in rows {
+        let shares = heavy_planner().plan_second_round(&calls(count), &workers(3, overhead_ns), 1);
+        assert_eq!(shares.as_ref().map(Vec::len), share_count, "{count} calls, {overhead_ns} ns");
+    }
+}

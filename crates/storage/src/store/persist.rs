@@ -40,7 +40,7 @@ impl GenerationDatabase {
 
     /// Writes the applied state machine steps up to the last block to disk. See
     /// [`crate::Store::persist_blocks`].
-    pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
+    pub(crate) fn persist_blocks(&self, pause: &dyn Fn()) -> Result<PersistReport, StorageError> {
         let _writer = self.write_lock.lock();
         let mut steps = self.next_persist_batch();
         // Stop at the last block unless the batch is full, which keeps the queue bounded.
@@ -48,7 +48,7 @@ impl GenerationDatabase {
             let last = steps.iter().rposition(|step| step.block.is_some());
             steps.truncate(last.map_or(0, |last| last + 1));
         }
-        let report = self.write_steps(&steps)?;
+        let report = self.write_steps(&steps, pause)?;
         self.write_trie_flushes()?;
         Ok(report)
     }
@@ -56,7 +56,7 @@ impl GenerationDatabase {
     /// Writes a bounded batch of applied state machine steps to disk. The caller must hold
     /// [`Self::write_lock`].
     pub(crate) fn persist_locked(&self) -> Result<PersistReport, StorageError> {
-        self.write_steps(&self.next_persist_batch())
+        self.write_steps(&self.next_persist_batch(), &|| {})
     }
 
     /// Blocks until the step's entry is durable in the log, so that the database on disk is never
@@ -72,6 +72,7 @@ impl GenerationDatabase {
     fn write_steps(
         &self,
         steps: &[Arc<StateMachineUpdate>],
+        pause: &dyn Fn(),
     ) -> Result<PersistReport, StorageError> {
         let durable = self.persisted_meta.read().clone();
         let Some(last) = steps.last() else {
@@ -94,11 +95,11 @@ impl GenerationDatabase {
         let development = steps.iter().rev().find_map(|step| step.dev_chain_state.as_deref());
         let meta = ChainMeta { head, applied: last.applied_position.clone(), ..durable };
 
-        let oldest = self.write_shards(&diffs, head, durable.head.0)?;
+        let oldest = self.write_shards(&diffs, head, durable.head.0, pause)?;
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
             point: "persist-shards-synced"
         }));
-        self.chain.write(&blocks, &pool, settings, development, &meta)?;
+        self.chain.write(&blocks, &pool, settings, development, &meta, pause)?;
         fail::fail_point!("persist-chain-written", |_| Err(StorageError::Injected {
             point: "persist-chain-written"
         }));
@@ -107,6 +108,7 @@ impl GenerationDatabase {
             block_count: blocks.len(),
             key_count,
         };
+        pause();
         self.evict_persisted(steps, meta, oldest);
         Ok(persisted)
     }
@@ -135,6 +137,7 @@ impl GenerationDatabase {
         diffs: &[(u64, &StateDiff)],
         head: (u64, alloy_primitives::B256),
         durable_head: u64,
+        pause: &dyn Fn(),
     ) -> Result<u64, StorageError> {
         let mut oldest_block = self.oldest_state_block();
         if diffs.is_empty() {
@@ -148,9 +151,13 @@ impl GenerationDatabase {
         if self.history_hold_count.load(Ordering::Acquire) == 0 {
             oldest_block = oldest_block.max(retention_start.min(step_limit));
         }
+
+        pause();
         let hashed = HashedStateDiffs::new(diffs.to_vec());
         let work = hashed.split_by_shard(self.shards.len());
         let target = StateShardCheckpoint { number, hash, oldest_block };
+
+        pause();
         let written =
             self.shards.par_iter().zip(work).map(|(shard, work)| write_shard(shard, work, target));
         // Let every write finish, even if one fails.

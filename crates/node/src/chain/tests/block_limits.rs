@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::{
-    chain::block_capacity_estimate::BlockCapacityEstimator,
+    chain::{
+        block_capacity_estimate::BlockCapacityEstimator,
+        distributed_execution::DistributedExecution,
+    },
     observe::execution_attribution::BlockExecutionRecord,
-    sharing::execution_distributor::ExecutionCostSamples,
 };
 use blockraft_api::TxLocalExecutionReason;
 use blockraft_execution::{BlockAttributes, BlockBuildInput, BlockExecutionInput};
@@ -77,7 +79,7 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
         (1_000_000, Some(HOUR), None, 3, 20),
     ] {
         *world.builder.capacity.lock() = BlockCapacityEstimator::default();
-        world.builder.capacity.lock().record_time(6 * 300_000, Some(HOUR));
+        world.builder.capacity.lock().record_time(6 * 300_000, HOUR, true);
         let attributes = &BlockAttributes {
             gas_limit,
             use_exact_gas_limit: true,
@@ -91,11 +93,8 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
         let row = format!("{gas_limit} gas, {time_max:?}, {local_reason:?}");
         let distribute = |block: &BlockExecutionInput<'_>| {
             assert_eq!(block.transactions.len(), shared_count, "{row}");
-            (
-                Vec::new(),
-                ExecutionCostSamples::default(),
-                BlockExecutionRecord { local_reason, ..BlockExecutionRecord::default() },
-            )
+            let record = BlockExecutionRecord { local_reason, ..BlockExecutionRecord::default() };
+            DistributedExecution { record, ..DistributedExecution::default() }
         };
         let built =
             world.builder.execute_candidates(&input, distribute, time_max, &world.expected_state);

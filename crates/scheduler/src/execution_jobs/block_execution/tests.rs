@@ -37,6 +37,7 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockToExecute {
         gas_limit: 30_000_000,
         pool_log_index: 3,
         admission_ids: (0..count).map(|id| PoolAdmissionId(100 + id)).collect(),
+        predicted_slots: Vec::new(),
     });
     BlockToExecute {
         height,
@@ -570,6 +571,7 @@ fn idle_member_steals_remaining_execution_tasks() {
     assert!(run[&3] < 60 && run[&1] > 200 && run[&2] > 200, "{run:?}");
 }
 
+mod measured_sharing;
 mod partition_owners;
 mod property;
 mod slow_workers;
