@@ -64,7 +64,9 @@ pub enum AllowlistError {
     #[error("Cannot remove an absent account from allowlist")]
     Absent(Address),
     /// The allowlist would exceed its maximum length.
-    #[error("an allowlist holds at most {ALLOWLIST_ADDRESS_COUNT_MAX} accounts, got {got}")]
+    #[error(
+        "an allowlist can hold at most {ALLOWLIST_ADDRESS_COUNT_MAX} accounts, but this one has {got}"
+    )]
     TooLong {
         /// The number of accounts that the allowlist would have.
         got: usize,

@@ -112,7 +112,10 @@ pub enum SettingsError {
     #[error("nothing to set: specify at least one setting to change")]
     EmptyChange,
     /// The settings change is outdated, because another settings entry was applied first.
-    #[error("the settings have been changed meanwhile: look at them and ask again")]
+    #[error(
+        "the settings were changed by another request in the meantime: check them with `blockraft \
+         settings show`, and try again"
+    )]
     Outdated,
     /// The cluster has already taken over building the blocks of the chain that it followed, which
     /// is final.
@@ -137,8 +140,8 @@ pub enum SettingsError {
     },
     /// The chain has passed the hardfork's old or new activation point.
     #[error(
-        "`{key}` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be \
-         rescheduled, and a new fork must activate in the future"
+        "`{key}` cannot be changed: {at} is not after the latest block, which is at {head}; an \
+         active fork cannot be rescheduled, and a new fork must activate in the future"
     )]
     HardforkAlreadyActive {
         /// The hardfork's genesis key.
@@ -177,7 +180,9 @@ pub enum SettingsError {
         fork: String,
     },
     /// Too many settings changes are scheduled for future blocks.
-    #[error("{got} changes wait for their blocks already")]
+    #[error(
+        "too many settings changes are scheduled already ({got}): wait until one has taken effect"
+    )]
     TooManyPendingChanges {
         /// The number of settings changes that are scheduled for future blocks.
         got: usize,

@@ -128,13 +128,15 @@ impl<'a> CompactLogEntryDecoder<'a> {
         if self.remaining.is_empty() {
             Ok(())
         } else {
-            Err(LogEntryDecodeError::Malformed("bytes left over"))
+            Err(LogEntryDecodeError::Malformed("unexpected trailing bytes"))
         }
     }
 
     pub(crate) fn read_byte(&mut self) -> Result<u8, LogEntryDecodeError> {
-        let (&byte, rest) =
-            self.remaining.split_first().ok_or(LogEntryDecodeError::Malformed("too short"))?;
+        let (&byte, rest) = self
+            .remaining
+            .split_first()
+            .ok_or(LogEntryDecodeError::Malformed("the data is truncated"))?;
         self.remaining = rest;
         Ok(byte)
     }
@@ -174,7 +176,7 @@ impl<'a> CompactLogEntryDecoder<'a> {
         let (bytes, rest) = self
             .remaining
             .split_at_checked(length)
-            .ok_or(LogEntryDecodeError::Malformed("too short"))?;
+            .ok_or(LogEntryDecodeError::Malformed("the data is truncated"))?;
         self.remaining = rest;
         Ok(bytes)
     }
@@ -196,7 +198,7 @@ impl<'a> CompactLogEntryDecoder<'a> {
         }
         let bytes = self.read_raw(usize::from(significant))?;
         if bytes.first() == Some(&0) {
-            return Err(LogEntryDecodeError::Malformed("leading zero"));
+            return Err(LogEntryDecodeError::Malformed("a number has a leading zero byte"));
         }
         word[32 - bytes.len()..].copy_from_slice(bytes);
         Ok(word)
@@ -206,11 +208,11 @@ impl<'a> CompactLogEntryDecoder<'a> {
         let tag = self.read_byte()?;
         if tag == REPEATED_WORD_TAG {
             let dictionary_index = usize::try_from(self.read_varint()?).unwrap_or(usize::MAX);
-            return self
-                .dictionary
-                .get(dictionary_index)
-                .copied()
-                .ok_or(LogEntryDecodeError::Malformed("repeated word"));
+            return self.dictionary.get(dictionary_index).copied().ok_or(
+                LogEntryDecodeError::Malformed(
+                    "a reference to an earlier 32-byte word is out of range",
+                ),
+            );
         }
         let word = B256::new(self.read_trimmed_word(tag)?);
         if usize::from(tag) >= DICTIONARY_WORD_BYTES_MIN {

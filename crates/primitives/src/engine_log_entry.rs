@@ -259,6 +259,8 @@ fn list_to_option<T>(list: Vec<T>) -> Result<Option<T>, LogEntryDecodeError> {
     let mut items = list.into_iter();
     match (items.next(), items.next()) {
         (item, None) => Ok(item),
-        (_, Some(_)) => Err(LogEntryDecodeError::Malformed("more than one of what may be absent")),
+        (_, Some(_)) => {
+            Err(LogEntryDecodeError::Malformed("an optional field has more than one value"))
+        }
     }
 }

@@ -342,7 +342,7 @@ pub enum GenesisError {
     },
     /// The genesis block number is not 0. Only a development chain, or one with a first header, can
     /// start above block 0.
-    #[error("genesis number must be 0, got {got}")]
+    #[error("the genesis block's `number` must be 0, got {got}")]
     NonZeroBlockNumber {
         /// The genesis block number in the file.
         got: u64,

@@ -472,7 +472,9 @@ fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, LogEntryDecodeError> {
     let tx = TxEnvelope::decode_2718(&mut raw)
         .map_err(|error| LogEntryDecodeError::MalformedTransaction(error.to_string()))?;
     if !raw.is_empty() {
-        return Err(LogEntryDecodeError::MalformedTransaction("bytes left over".to_owned()));
+        return Err(LogEntryDecodeError::MalformedTransaction(
+            "unexpected trailing bytes".to_owned(),
+        ));
     }
     Ok(tx)
 }
@@ -525,7 +527,7 @@ impl TryFrom<RlpReceipt> for Receipt {
             [0] => Eip658Value::Eip658(false),
             [1] => Eip658Value::Eip658(true),
             root if root.len() == 32 => Eip658Value::PostState(B256::from_slice(root)),
-            _ => return Err(alloy_rlp::Error::Custom("receipt status")),
+            _ => return Err(alloy_rlp::Error::Custom("invalid receipt status")),
         };
         Ok(Self { status, cumulative_gas_used: rlp.cumulative_gas_used, logs: rlp.logs })
     }

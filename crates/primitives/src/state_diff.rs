@@ -179,7 +179,9 @@ impl Decodable for AccountChange {
             return if nonce == 0 {
                 Ok(Self::Deleted)
             } else {
-                Err(alloy_rlp::Error::Custom("an account change of one field is a deletion"))
+                Err(alloy_rlp::Error::Custom(
+                    "an account change with a single field must be a deletion",
+                ))
             };
         }
         let balance = U256::decode(&mut fields)?;

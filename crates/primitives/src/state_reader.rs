@@ -22,7 +22,7 @@ pub enum StateReadError {
     #[error("header not found")]
     UnknownBlock(u64),
     /// The database failed. This error stops the node.
-    #[error("state database: {0}")]
+    #[error("cannot read the state: {0}")]
     Database(String),
     /// A state value could not be fetched from the remote chain that this one was forked from.
     /// Never fatal: the read may succeed later.

@@ -73,9 +73,9 @@ pub(super) fn diagnose_allowlist_key(
         return Some((GenesisDiagnosticSeverity::Refused, advice));
     }
     let advice = if has_field(EVOLVE_DEPLOYERS_KEY) {
-        "has a `deployAllowlist` without effect: `config.blockraft` overrides it"
+        "has a `deployAllowlist` that is ignored: `config.blockraft` overrides it"
     } else if has_field(EVOLVE_ACTIVATION_KEY) {
-        "has a `deployAllowlistActivationHeight` without effect: the list of deployers applies from the start"
+        "has a `deployAllowlistActivationHeight` that is ignored: the deployer allowlist applies from genesis"
     } else {
         "has no effect here, apart from `deployAllowlist`"
     };

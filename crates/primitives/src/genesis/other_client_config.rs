@@ -49,7 +49,8 @@ impl ClusterGenesis {
             diagnostics.push(GenesisDiagnostic { key: key.to_owned(), severity, advice });
         };
         if self.genesis.timestamp > TIMESTAMP_SECONDS_MAX {
-            let advice = "looks like milliseconds, and the chain's time would stand still: give seconds since 1970";
+            let advice = "looks like milliseconds, which would keep block timestamps far in the \
+                          future: give seconds since 1970";
             report("timestamp", (GenesisDiagnosticSeverity::Refused, advice));
         }
         for key in SCHEDULABLE_HARDFORK_KEYS.iter().filter(|key| key.ends_with("Time")) {

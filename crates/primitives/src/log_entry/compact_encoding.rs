@@ -142,7 +142,7 @@ fn decode_drop_reason(code: u8) -> Result<TransactionDropReason, LogEntryDecodeE
     match code {
         1 => Ok(TransactionDropReason::Invalid),
         2 => Ok(TransactionDropReason::Poison),
-        _ => Err(LogEntryDecodeError::Malformed("drop reason")),
+        _ => Err(LogEntryDecodeError::Malformed("invalid reason code for a dropped transaction")),
     }
 }
 
@@ -170,7 +170,7 @@ fn read_admission_ids(
         let remaining = (count - ids.len()) as u64;
         let last = start.checked_add(length.wrapping_sub(1));
         let Some(last) = last.filter(|_| (1..=remaining).contains(&length)) else {
-            return Err(LogEntryDecodeError::Malformed("transaction run"));
+            return Err(LogEntryDecodeError::Malformed("invalid range of transaction ids"));
         };
         ids.extend((start..=last).map(PoolAdmissionId));
         end = last.wrapping_add(1);
@@ -183,7 +183,7 @@ fn read_transaction_count(
 ) -> Result<usize, LogEntryDecodeError> {
     let count = input.read_varint()?;
     if count > BLOCK_TX_COUNT_MAX as u64 {
-        return Err(LogEntryDecodeError::Malformed("transaction count"));
+        return Err(LogEntryDecodeError::Malformed("the transaction count exceeds the limit"));
     }
     Ok(count as usize)
 }
@@ -252,7 +252,7 @@ fn read_account_diff(
     let address = input.read_address()?;
     let flags = input.read_byte()?;
     if flags & !ACCOUNT_KNOWN_BITS != 0 {
-        return Err(LogEntryDecodeError::Malformed("account change"));
+        return Err(LogEntryDecodeError::Malformed("invalid flags in an account change"));
     }
     let change = match flags & ACCOUNT_CHANGE_MASK {
         ACCOUNT_UNCHANGED => AccountChange::Unchanged,
@@ -341,7 +341,7 @@ fn read_receipts(
             STATUS_FAILED => Eip658Value::Eip658(false),
             STATUS_SUCCEEDED => Eip658Value::Eip658(true),
             STATUS_POST_STATE_ROOT => Eip658Value::PostState(B256::from_slice(input.read_raw(32)?)),
-            _ => return Err(LogEntryDecodeError::Malformed("receipt status")),
+            _ => return Err(LogEntryDecodeError::Malformed("invalid receipt status")),
         };
         if flags & SAME_GAS_FLAG == 0 {
             gas = input.read_varint()?;
@@ -374,7 +374,7 @@ fn read_log(
     let needed = length.saturating_add(32 * topics.len());
     *remaining_log_bytes = remaining_log_bytes
         .checked_sub(needed)
-        .ok_or(LogEntryDecodeError::Malformed("logs too long"))?;
+        .ok_or(LogEntryDecodeError::Malformed("the receipts' logs exceed the size limit"))?;
     let data = if length.is_multiple_of(32) {
         // Each word takes at least one byte of the input.
         let mut data = Vec::with_capacity(length.min(32 * input.remaining_mut().len()));

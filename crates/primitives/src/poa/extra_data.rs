@@ -18,7 +18,7 @@ const RLP_ZERO: &[u8] = &[EMPTY_STRING_CODE];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoaExtraDataError {
     /// The extra data does not have the engine's layout.
-    #[error("extra data does not have the layout of {0}")]
+    #[error("the header's extra data does not have the layout that {0} requires")]
     InvalidLayout(PoaEngine),
     /// No key can be recovered from the proposer's signature.
     #[error("the signature in the extra data is invalid")]

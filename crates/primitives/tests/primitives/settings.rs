@@ -116,7 +116,7 @@ fn blob_parameters_can_change_only_with_a_future_hardfork() {
     let max_at = |time| after.spec().blob_params(time).unwrap().max_blob_count;
     assert_eq!([TIME + 59, TIME + 60].map(max_at), [9, 15]);
     for (fork, target, reason) in [
-        ("prague", 10, "`pragueTime` cannot be changed: 0 is not after the last block"),
+        ("prague", 10, "`pragueTime` cannot be changed: 0 is not after the latest block"),
         ("bpo2", 16, "`target` must be 1 blob or more, and no more than `max`, got 16"),
         (
             "atlantis",
@@ -140,7 +140,7 @@ fn invalid_or_retroactive_settings_changes_are_rejected() {
         .unwrap_err();
     let already_active = |at, head| {
         format!(
-            "`osakaTime` cannot be changed: {at} is not after the last block, which is at {head}; an active fork cannot be rescheduled, and a new fork must activate in the future"
+            "`osakaTime` cannot be changed: {at} is not after the latest block, which is at {head}; an active fork cannot be rescheduled, and a new fork must activate in the future"
         )
     };
     assert_eq!(moved.to_string(), already_active(TIME + 60, TIME + 61));
