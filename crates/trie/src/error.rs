@@ -14,7 +14,7 @@ pub enum TrieError {
         expected: B256,
     },
     /// A leaf was supplied out of key order, twice, or to the wrong subtrie.
-    #[error("leaf {key} is out of order in subtrie {prefix:#04x}")]
+    #[error("the state is corrupt: key {key} is out of order in trie partition {prefix:#04x}")]
     LeafOutOfOrder {
         /// The first key byte of the subtrie that was being built.
         prefix: u8,
@@ -27,7 +27,10 @@ pub enum TrieError {
     SourceFailed(String),
     /// The accounts or slots on disk below an evicted trie node do not hash to that node's
     /// reference. The trie must be discarded.
-    #[error("flat state below the first {nibbles} nibbles of {key} is not the trie's")]
+    #[error(
+        "the stored accounts or slots under the first {nibbles} nibbles of key {key} do not match \
+         the state trie: stop the node and run `blockraft db scrub`"
+    )]
     FlatStateMismatch {
         /// A hashed address or slot whose leading nibbles are the path of the mismatching trie
         /// node.
@@ -36,7 +39,10 @@ pub enum TrieError {
         nibbles: usize,
     },
     /// Some subtrie roots are missing or duplicated.
-    #[error("state root from {got} different subtries ({given} given), expected 256")]
+    #[error(
+        "cannot compute the state root: expected the roots of 256 subtries, got {got} distinct \
+         ones of {given}"
+    )]
     IncompleteSubtrieRoots {
         /// Number of distinct subtrie prefixes among the given roots.
         got: usize,
