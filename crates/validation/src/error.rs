@@ -9,7 +9,7 @@ use blockraft_primitives::{PoaEngine, PoaExtraDataError};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConsensusError {
     /// The parent hash does not match the parent block.
-    #[error("parent hash {got}, expected {expected}")]
+    #[error("parent hash mismatch: the header has {got}, expected {expected}")]
     ParentHashMismatch {
         /// The parent hash in the invalid block's header.
         got: B256,
@@ -17,7 +17,7 @@ pub enum ConsensusError {
         expected: B256,
     },
     /// The block number is not the parent's plus one.
-    #[error("block number {got}, expected {expected}")]
+    #[error("block number mismatch: the header has {got}, expected {expected}")]
     BlockNumberMismatch {
         /// The number in the invalid block's header.
         got: u64,
@@ -25,7 +25,7 @@ pub enum ConsensusError {
         expected: u64,
     },
     /// The timestamp does not advance from the parent's.
-    #[error("timestamp {got} is not above the parent's {parent}")]
+    #[error("timestamp {got} is not greater than the parent's timestamp {parent}")]
     TimestampTooEarly {
         /// The timestamp in the invalid block's header.
         got: u64,
@@ -33,7 +33,7 @@ pub enum ConsensusError {
         parent: u64,
     },
     /// The extra data is longer than 32 bytes.
-    #[error("extra data of {got} bytes, at most 32 are allowed")]
+    #[error("the header's extra data has {got} bytes, but at most 32 are allowed")]
     ExtraDataTooLong {
         /// The length of the extra data.
         got: usize,
@@ -42,13 +42,13 @@ pub enum ConsensusError {
     #[error("extra data of a block at the DAO fork must be `dao-hard-fork`")]
     DaoExtraDataMissing,
     /// The gas limit is below 5000 or does not fit in 63 bits.
-    #[error("gas limit {got} is out of range")]
+    #[error("gas limit {got} is out of range: it must be at least 5000 and below 2^63")]
     GasLimitOutOfRange {
         /// The gas limit in the invalid block's header.
         got: u64,
     },
     /// The gas limit differs from the parent's by 1/1024 or more.
-    #[error("gas limit {got} is too far from the parent's {parent}")]
+    #[error("gas limit {got} differs too much from the parent's gas limit {parent}")]
     GasLimitChangeTooLarge {
         /// The gas limit in the invalid block's header.
         got: u64,
@@ -64,7 +64,7 @@ pub enum ConsensusError {
         limit: u64,
     },
     /// The base fee does not follow from the parent (EIP-1559).
-    #[error("base fee {got:?}, expected {expected:?}")]
+    #[error("base fee mismatch: the header has {got:?}, expected {expected:?}")]
     BaseFeeMismatch {
         /// The base fee in the invalid block's header.
         got: Option<u64>,
@@ -72,7 +72,7 @@ pub enum ConsensusError {
         expected: Option<u64>,
     },
     /// The difficulty does not match the formula, or is not zero after the merge (EIP-3675).
-    #[error("difficulty {got}, expected {expected}")]
+    #[error("difficulty mismatch: the header has {got}, expected {expected}")]
     DifficultyMismatch {
         /// The difficulty in the invalid block's header.
         got: U256,
@@ -80,7 +80,7 @@ pub enum ConsensusError {
         expected: U256,
     },
     /// The difficulty is not one that the proof-of-authority engine uses.
-    #[error("difficulty {got} is not possible under {engine}")]
+    #[error("difficulty {got} is not valid under {engine}")]
     InvalidPoaDifficulty {
         /// The difficulty in the invalid block's header.
         got: U256,
@@ -91,11 +91,14 @@ pub enum ConsensusError {
     #[error(transparent)]
     InvalidPoaSeal(#[from] PoaExtraDataError),
     /// A proof-of-authority block has ommers.
-    #[error("a block of signers has no ommers")]
+    #[error("a proof-of-authority block must not have ommers")]
     OmmersInPoaBlock,
     /// A proof-of-authority block comes after the merge, or after the cluster has taken the chain
     /// over or built one of its blocks.
-    #[error("a block of signers cannot follow the take-over or the merge")]
+    #[error(
+        "a proof-of-authority block is not allowed after the merge, or after this cluster has \
+         taken over the chain"
+    )]
     PoaBlockAfterTransition,
     /// The timestamp is in nanoseconds, as on GoQuorum's Raft chains.
     #[error(
@@ -116,10 +119,10 @@ pub enum ConsensusError {
         index: usize,
     },
     /// The header's nonce is not zero after the merge (EIP-3675).
-    #[error("nonce is not zero")]
+    #[error("the header's nonce must be zero after the merge")]
     NonceNotZero,
     /// The header has a field that its hardfork does not define, or lacks one that it requires.
-    #[error("header field {field} is {}", if *.present { "not known in this fork" } else { "missing" })]
+    #[error("header field {field} is {}", if *.present { "not allowed in this hard fork" } else { "missing" })]
     HardforkFieldMismatch {
         /// The JSON name of the header field.
         field: &'static str,
@@ -127,7 +130,7 @@ pub enum ConsensusError {
         present: bool,
     },
     /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).
-    #[error("excess blob gas {got}, expected {expected}")]
+    #[error("excess blob gas mismatch: the header has {got}, expected {expected}")]
     ExcessBlobGasMismatch {
         /// The excess blob gas in the invalid block's header.
         got: u64,
@@ -136,7 +139,9 @@ pub enum ConsensusError {
     },
     /// The blob gas used exceeds the hardfork's maximum or is not a whole number of blobs
     /// (EIP-4844).
-    #[error("blob gas used {got} is not possible, the maximum is {limit}")]
+    #[error(
+        "blob gas used {got} is invalid: it must be a multiple of the gas per blob, and at most {limit}"
+    )]
     BlobGasOutOfRange {
         /// The blob gas used in the invalid block's header.
         got: u64,
@@ -144,7 +149,7 @@ pub enum ConsensusError {
         limit: u64,
     },
     /// The blob gas used differs from the sum over the transactions (EIP-4844).
-    #[error("blob gas used {got}, expected {expected}")]
+    #[error("blob gas used mismatch: the header has {got}, expected {expected}")]
     BlobGasUsedMismatch {
         /// The blob gas used in the invalid block's header.
         got: u64,
@@ -152,7 +157,7 @@ pub enum ConsensusError {
         expected: u64,
     },
     /// Too many blobs in the block's transactions (EIP-4844).
-    #[error("blob gas of transactions {got} is above the maximum of {limit}")]
+    #[error("the transactions use {got} blob gas, but the maximum is {limit}")]
     TooManyBlobs {
         /// The blob gas of the transactions.
         got: u64,
@@ -160,7 +165,7 @@ pub enum ConsensusError {
         limit: u64,
     },
     /// The transactions root does not match the body.
-    #[error("transactions root {got}, expected {expected}")]
+    #[error("transactions root mismatch: the header has {got}, expected {expected}")]
     TransactionsRootMismatch {
         /// The transactions root in the invalid block's header.
         got: B256,
@@ -168,7 +173,7 @@ pub enum ConsensusError {
         expected: B256,
     },
     /// The withdrawals root does not match the body (EIP-4895).
-    #[error("withdrawals root {got:?}, expected {expected:?}")]
+    #[error("withdrawals root mismatch: the header has {got:?}, expected {expected:?}")]
     WithdrawalsRootMismatch {
         /// The withdrawals root in the invalid block's header.
         got: Option<B256>,
@@ -176,7 +181,7 @@ pub enum ConsensusError {
         expected: Option<B256>,
     },
     /// The ommers hash does not match the body.
-    #[error("ommers hash {got}, expected {expected}")]
+    #[error("ommers hash mismatch: the header has {got}, expected {expected}")]
     OmmersHashMismatch {
         /// The ommers hash in the invalid block's header.
         got: B256,
@@ -184,22 +189,22 @@ pub enum ConsensusError {
         expected: B256,
     },
     /// The block has ommers after the merge (EIP-3675).
-    #[error("a block has no ommers after the merge")]
+    #[error("a block must not have ommers after the merge")]
     OmmersAfterMerge,
     /// The block has more than two ommers.
-    #[error("{got} ommers, at most 2 are allowed")]
+    #[error("the block has {got} ommers, but at most 2 are allowed")]
     TooManyOmmers {
         /// The number of ommers in the body.
         got: usize,
     },
     /// An ommer was already included, appears twice, or is an ancestor.
-    #[error("ommer {hash} was included before")]
+    #[error("ommer {hash} was already included")]
     DuplicateOmmer {
         /// The ommer's hash.
         hash: B256,
     },
     /// An ommer is not a child of a recent ancestor.
-    #[error("ommer {hash} is no sibling of a recent ancestor")]
+    #[error("ommer {hash} is not a sibling of a recent ancestor")]
     InvalidOmmerParent {
         /// The ommer's hash.
         hash: B256,
@@ -213,7 +218,7 @@ pub enum ConsensusError {
         error: Box<Self>,
     },
     /// The block exceeds the RLP size limit (EIP-7934).
-    #[error("block of {got} bytes, at most {limit} are allowed")]
+    #[error("the block has {got} bytes, but at most {limit} are allowed")]
     BlockTooLarge {
         /// The block's RLP size in bytes.
         got: usize,
@@ -221,7 +226,7 @@ pub enum ConsensusError {
         limit: usize,
     },
     /// A transaction in the block includes its blob sidecar (EIP-4844).
-    #[error("transaction {index} carries blobs")]
+    #[error("transaction {index} includes its blob sidecar, which is not allowed in a block")]
     UnexpectedBlobSidecar {
         /// Index of the transaction in the block.
         index: usize,
@@ -233,7 +238,7 @@ pub enum ConsensusError {
         index: usize,
     },
     /// A transaction has a replay-protected signature before EIP-155 is active.
-    #[error("transaction {index} is replay-protected before EIP-155")]
+    #[error("transaction {index} has EIP-155 replay protection, which is not active at this block")]
     ReplayProtectionBeforeEip155 {
         /// Index of the transaction in the block.
         index: usize,
@@ -245,7 +250,7 @@ pub enum ConsensusError {
         rule: BlockAccessListValidationError,
     },
     /// A system contract that the active hardfork requires has no code (EIP-7002, EIP-7251).
-    #[error("no code at system contract {address}")]
+    #[error("the system contract at {address} has no code, but the active hard fork requires it")]
     SystemContractMissing {
         /// The contract's address.
         address: Address,
