@@ -23,7 +23,7 @@ pub struct DatabaseError(DatabaseErrorKind);
 enum DatabaseErrorKind {
     #[error(transparent)]
     State(Arc<StateReadError>),
-    #[error("ran past its time")]
+    #[error("the transaction exceeded its execution time limit")]
     TxTimeout,
 }
 

@@ -24,7 +24,8 @@ pub enum ExecutionError {
     },
     /// A transaction's gas limit exceeds the block's remaining gas.
     #[error(
-        "transaction {index} ({hash}) does not fit: gas limit {gas_limit}, the block has {available} left"
+        "transaction {index} ({hash}) does not fit into the block: its gas limit is {gas_limit}, \
+         and only {available} gas is left"
     )]
     BlockGasExceeded {
         /// Index of the transaction in the block.
@@ -37,7 +38,7 @@ pub enum ExecutionError {
         available: u64,
     },
     /// The EVM itself failed on a transaction of an existing block.
-    #[error("transaction {index} ({hash}) made the executor fail: {reason}")]
+    #[error("the EVM failed unexpectedly on transaction {index} ({hash}): {reason}")]
     EvmFailure {
         /// Index of the transaction in the block.
         index: usize,
@@ -59,7 +60,7 @@ pub enum ExecutionError {
     },
     /// The block access list exceeds its limit of one account or slot per 2,000 gas of the block's
     /// gas limit (EIP-7928).
-    #[error("block access list of {got} accounts and slots, at most {limit} are allowed")]
+    #[error("the block access list has {got} accounts and slots, but at most {limit} are allowed")]
     AccessListTooLarge {
         /// Number of accounts and slots that the block loads.
         got: u64,
@@ -67,7 +68,7 @@ pub enum ExecutionError {
         limit: u64,
     },
     /// The new block's timestamp is before its parent's.
-    #[error("timestamp {got} is below the parent's {parent}")]
+    #[error("timestamp {got} is earlier than the parent's timestamp {parent}")]
     TimestampBeforeParent {
         /// The new block's timestamp.
         got: u64,
@@ -75,7 +76,7 @@ pub enum ExecutionError {
         parent: u64,
     },
     /// The extra data is longer than 32 bytes.
-    #[error("extra data of {got} bytes, at most 32 are allowed")]
+    #[error("the header's extra data has {got} bytes, but at most 32 are allowed")]
     ExtraDataTooLong {
         /// The length of the extra data.
         got: usize,
@@ -86,7 +87,7 @@ pub enum ExecutionError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderMismatch {
     /// The gas used differs from the sum over the transactions.
-    #[error("gas used {got}, expected {expected}")]
+    #[error("gas used mismatch: the header has {got}, expected {expected}")]
     GasUsed {
         /// The value in the block header.
         got: u64,
@@ -94,7 +95,7 @@ pub enum HeaderMismatch {
         expected: u64,
     },
     /// The header's receipts root differs from the computed one.
-    #[error("receipts root {got}, expected {expected}")]
+    #[error("receipts root mismatch: the header has {got}, expected {expected}")]
     ReceiptsRoot {
         /// The value in the block header.
         got: B256,
@@ -102,7 +103,7 @@ pub enum HeaderMismatch {
         expected: B256,
     },
     /// The header's logs bloom differs from the computed one.
-    #[error("logs bloom {got}, expected {expected}")]
+    #[error("logs bloom mismatch: the header has {got}, expected {expected}")]
     LogsBloom {
         /// The value in the block header.
         got: Box<Bloom>,
@@ -111,7 +112,7 @@ pub enum HeaderMismatch {
     },
     /// The header's blob gas used differs from the computed one (EIP-4844). It is absent before
     /// Cancun.
-    #[error("blob gas used {got:?}, expected {expected:?}")]
+    #[error("blob gas used mismatch: the header has {got:?}, expected {expected:?}")]
     BlobGasUsed {
         /// The value in the block header.
         got: Option<u64>,
@@ -120,7 +121,7 @@ pub enum HeaderMismatch {
     },
     /// The header's requests hash differs from the computed one (EIP-7685). It is absent before
     /// Prague.
-    #[error("requests hash {got:?}, expected {expected:?}")]
+    #[error("requests hash mismatch: the header has {got:?}, expected {expected:?}")]
     RequestsHash {
         /// The value in the block header.
         got: Option<B256>,
@@ -129,7 +130,7 @@ pub enum HeaderMismatch {
     },
     /// The header's block access list hash differs from the computed one (EIP-7928). It is absent
     /// before Amsterdam.
-    #[error("block access list hash {got:?}, expected {expected:?}")]
+    #[error("block access list hash mismatch: the header has {got:?}, expected {expected:?}")]
     AccessListHash {
         /// The value in the block header.
         got: Option<B256>,

@@ -523,10 +523,21 @@ fn header_mismatch_with_execution_results_is_reported() {
             .unwrap_err()
             .to_string()
     };
-    assert_eq!(check(&|h| h.gas_used = 1), "block 1: gas used 1, expected 21000");
-    assert!(check(&|h| h.receipts_root = KECCAK256_EMPTY).contains("receipts root 0xc5d2"));
+    assert_eq!(
+        check(&|h| h.gas_used = 1),
+        "block 1: gas used mismatch: the header has 1, expected 21000"
+    );
+    assert!(
+        check(&|h| h.receipts_root = KECCAK256_EMPTY)
+            .contains("receipts root mismatch: the header has 0xc5d2")
+    );
     assert!(check(&|h| h.logs_bloom = Bloom::repeat_byte(1)).contains("logs bloom"));
-    assert_eq!(check(&|h| h.blob_gas_used = None), "block 1: blob gas used None, expected Some(0)");
-    assert!(check(&|h| h.requests_hash = None).contains("requests hash None"));
+    assert_eq!(
+        check(&|h| h.blob_gas_used = None),
+        "block 1: blob gas used mismatch: the header has None, expected Some(0)"
+    );
+    assert!(
+        check(&|h| h.requests_hash = None).contains("requests hash mismatch: the header has None")
+    );
     assert!(check(&|h| h.gas_limit = 50_000).contains("does not fit"));
 }

@@ -126,7 +126,7 @@ fn timed_out_transaction_is_reported_during_block_validation() {
         };
         match execute_block_parallel(&input, &state, options) {
             Err(ExecutionError::EvmFailure { index: 20, reason, .. }) => {
-                assert_eq!(reason, "ran past its time");
+                assert_eq!(reason, "the transaction exceeded its execution time limit");
             }
             other => panic!("{threads} threads: {other:?}"),
         }
