@@ -298,25 +298,27 @@ fn format_as_ether(wei: &U256) -> String {
 pub enum TxBatchRefusal {
     /// This node is not the leader: nothing was proposed, so the transaction batch may be sent
     /// elsewhere at once.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader {
         /// The leader, if known here.
         leader: Option<NodeId>,
     },
     /// Too many transactions wait to enter the pool: nothing was proposed.
-    #[error("too many transactions wait for a verdict")]
+    #[error("too many transactions wait for admission to the pool")]
     QueueFull,
     /// The transaction batch does not fit into one Raft log entry. The gateway must send smaller
     /// batches.
-    #[error("the batch is larger than one log entry may be")]
+    #[error("the transaction batch exceeds the size limit of a Raft log entry")]
     BatchTooLarge,
     /// The transaction batch was proposed to the Raft log and leadership was lost: it may be
     /// committed or not. Sending it again is safe, because a transaction that is in the pool
     /// results in [`PoolError::AlreadyKnown`].
-    #[error("the outcome is unknown")]
+    #[error(
+        "leadership was lost, so the outcome is unknown: send the same signed transactions again"
+    )]
     OutcomeUnknown,
     /// The leader could not read the senders' accounts: nothing was proposed. A gateway of an
     /// earlier release cannot decode this variant, and treats it as [`Self::OutcomeUnknown`].
-    #[error("the state could not be read")]
+    #[error("the leader could not read the state to check the transactions")]
     StateRead,
 }
