@@ -155,7 +155,9 @@ pub enum WorkUnitRefusal {
         known: NodeId,
     },
     /// The leader has reassigned the account partitions since it sent the execution request.
-    #[error("the request uses a different partition map: the current epoch is {known}")]
+    #[error(
+        "the request uses a different assignment of accounts to members: the current epoch is {known}"
+    )]
     Epoch {
         /// The version of the newer assignment of account partitions to members.
         known: u64,
