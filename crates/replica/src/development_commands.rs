@@ -72,8 +72,9 @@ pub fn unwind_refusal_reason(
     };
     (target_number < oldest).then(|| {
         format!(
-            "block {target_number} is too far back: the history begins at block {oldest}. For a new \
-             chain, start with a new --datadir; with --block-time 0, idle time uses up no history"
+            "block {target_number} is too far back: the retained history begins at block {oldest}. \
+             For a new chain, start with a new --datadir; with --block-time 0, no empty blocks \
+             push older ones out of the history"
         )
     })
 }
@@ -125,7 +126,11 @@ pub(crate) fn development_entry_steps(
     let refusal = if chain.settings().is_development_in_replicated_state() {
         unwind_refusal_reason(chain, &command)
     } else {
-        Some("this chain is not for development".to_owned())
+        Some(
+            "this is not a development chain, so test methods (such as anvil_* and evm_*) are not \
+             available"
+                .to_owned(),
+        )
     };
     match refusal {
         Some(reason) => Ok(DevCommandApplySteps::Single(context.refuse(reason))),
@@ -251,7 +256,8 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let count = pending_mining_count(&controls);
         if count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
             return self.refuse(format!(
-                "{count} blocks are more than {DEVELOPMENT_MINED_BLOCK_COUNT_MAX}, which can be asked for at once"
+                "cannot mine {count} blocks: at most {DEVELOPMENT_MINED_BLOCK_COUNT_MAX} can be \
+                 requested at once"
             ));
         }
         let after = self.state_before.with_controls(self.position.index, controls);
@@ -287,7 +293,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
     fn rollback(&self, depth: u64) -> Result<LogEntryApplyStep, StateReadError> {
         let count = self.head.number - self.chain.genesis().header.number;
         if depth > count {
-            let reason = format!("the chain has {count} blocks, not {depth}, to take back");
+            let reason = format!("cannot roll back {depth} blocks: the chain has only {count}");
             return Ok(self.refuse(reason));
         }
         let target_number = self.head.number - depth;

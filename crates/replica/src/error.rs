@@ -14,7 +14,9 @@ pub enum ReplicaError {
     #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
     UndecodableEntry(#[from] LogEntryDecodeError),
     /// A hardfork is active that this release does not support.
-    #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
+    #[error(
+        "the hard fork `{fork}` is active, but this release does not support it: install a newer release"
+    )]
     UnsupportedHardfork {
         /// The hardfork's key in a genesis file.
         fork: String,
@@ -24,7 +26,7 @@ pub enum ReplicaError {
     #[error("the transaction batch cannot be mined immediately and must go through the pool")]
     BatchNeedsPool,
     /// The parent of a new block is neither the head nor a descendant of it.
-    #[error("the head is {got}, the block was to be built on {expected}")]
+    #[error("the head changed to {got} while a block was being built on {expected}")]
     HeadMoved {
         /// The hash of the head.
         got: B256,

@@ -155,7 +155,7 @@ pub enum PeerMessageError {
     #[error("malformed list of signatures or senders")]
     MalformedSenderRecovery,
     /// The proposed log entry is of a kind that only the leader itself may propose.
-    #[error("only entries of a consensus client can be proposed from another node")]
+    #[error("another node may propose only log entries that come from a consensus client")]
     ForbiddenEntry,
 }
 

@@ -36,7 +36,8 @@ pub(crate) fn next_restore_step(
     let mut block = match decode_saved_block(&saved, &head) {
         Ok(block) => block,
         Err(problem) => {
-            let reason = format!("block {} {problem}", saved.header.number);
+            let reason =
+                format!("cannot load the state dump: block {} {problem}", saved.header.number);
             return finish(DevelopmentCommandOutcome::Refused(reason));
         }
     };
@@ -59,17 +60,19 @@ fn decode_saved_block(
 ) -> Result<ExecutedPayloadLogEntry, &'static str> {
     let header = block.header.clone();
     if header.number != parent.number + 1 {
-        return Err("does not follow the last block");
+        return Err("is not a child of the previous block");
     }
     if Header::decode(&mut alloy_rlp::encode(&header).as_slice()).as_ref() != Ok(&header) {
-        return Err("has a header with fields of a fork and without those of an earlier one");
+        return Err(
+            "has a header that has the fields of one hard fork but lacks those of an earlier one",
+        );
     }
     let transactions = decode_stored_transactions(&mut block.transactions.as_ref());
     let transactions = transactions.map_err(|_| "has malformed transactions")?;
     let receipts = decode_stored_receipts(&block.receipts).map_err(|_| "has malformed receipts")?;
     let is_sorted = receipts.is_sorted_by_key(|receipt| receipt.cumulative_gas_used);
     if receipts.len() != transactions.len() || !is_sorted {
-        return Err("has receipts that do not fit its transactions");
+        return Err("has receipts that do not match its transactions");
     }
     let withdrawals = header.withdrawals_root.map(|_| Vec::new());
     let diff = StateDiff::default();

@@ -536,7 +536,7 @@ fn unrecognised_bytes_are_rejected_as_messages() {
     assert_eq!(request(&[2, 2, 0]), PeerMessageError::TrailingBytes { count: 1 });
     assert_eq!(
         request(&[2, 1, 0, 0]).to_string(),
-        "malformed batch: malformed log entry: bytes left over"
+        "malformed batch: malformed log entry: unexpected trailing bytes"
     );
     // A forwarded entry must decode, and must be of a kind that another node may propose.
     assert_eq!(
