@@ -61,7 +61,8 @@ impl ClusterBootstrapPolicy {
                 }
                 Err(reason) => {
                     return ClusterBootstrapStep::Wait(format!(
-                        "founding a cluster requires all nodes of --members, and node {expected} is not available: {reason}"
+                        "creating a cluster requires all nodes of --members, and node {expected} \
+                         is not available: {reason}"
                     ));
                 }
                 Ok(peer) if node_number_from_raft_id(peer.id) != *expected => {
@@ -75,7 +76,8 @@ impl ClusterBootstrapPolicy {
                 Ok(_) if !local.founders.contains(expected) => {}
                 Ok(peer) if peer.founders != local.founders => {
                     return ClusterBootstrapStep::Wait(format!(
-                        "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
+                        "--members lists the nodes {:?} here but {:?} on node {expected}: give all \
+                         initial members the same list",
                         local.founders, peer.founders
                     ));
                 }
@@ -88,9 +90,9 @@ impl ClusterBootstrapPolicy {
             );
         }
         match local.founders.first() {
-            Some(first) if *first != number => {
-                ClusterBootstrapStep::Wait(format!("waiting for node {first} to found the cluster"))
-            }
+            Some(first) if *first != number => ClusterBootstrapStep::Wait(format!(
+                "waiting for node {first} to create the cluster"
+            )),
             _ => {
                 let peers = local.founders.iter().filter_map(|it| responses.get(it)?.as_ref().ok());
                 ClusterBootstrapStep::Bootstrap(
@@ -139,8 +141,8 @@ mod tests {
             plan(&all[number - 1], &responses, true, false)
         };
         assert_eq!(plan_of(1), ClusterBootstrapStep::Bootstrap([1, 2, 3].map(id).into()));
-        assert_eq!(plan_of(2), wait("waiting for node 1 to found the cluster"));
-        assert_eq!(plan_of(3), wait("waiting for node 1 to found the cluster"));
+        assert_eq!(plan_of(2), wait("waiting for node 1 to create the cluster"));
+        assert_eq!(plan_of(3), wait("waiting for node 1 to create the cluster"));
     }
 
     #[test]
@@ -154,7 +156,8 @@ mod tests {
         check(
             Err("connection refused".to_owned()),
             wait(
-                "founding a cluster requires all nodes of --members, and node 3 is not available: connection refused",
+                "creating a cluster requires all nodes of --members, and node 3 is not available: \
+                 connection refused",
             ),
         );
         let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
@@ -166,7 +169,10 @@ mod tests {
         );
         check(
             Ok(node_without_log(3, &[3])),
-            wait("--members names the nodes {1, 2, 3} here and {3} at node 3: make them equal"),
+            wait(
+                "--members lists the nodes {1, 2, 3} here but {3} on node 3: give all initial \
+                 members the same list",
+            ),
         );
         check(
             Ok(node_without_log(1, &[1, 2, 3])),

@@ -83,12 +83,13 @@ pub fn decide_rejoin(
     let got = node_number_from_raft_id(introduction.id);
     if got != number {
         return RejoinDecision::Refuse(format!(
-            "node {got} answers at the address of node {number}"
+            "node {got} answers at the address of node {number}: check the members' addresses and node ids"
         ));
     }
     if !introduction.members.is_empty() && introduction.members.keys().all(|id| !ids.contains(id)) {
         return RejoinDecision::Refuse(format!(
-            "node {number} has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again"
+            "node {number} has a chain of its own, created separately from this cluster: stop it, \
+             save and then remove its data directory, and start it again to join"
         ));
     }
     let learners =
@@ -185,9 +186,12 @@ mod tests {
         check(generated_id(3, 8), &[], add_learner());
         check(generated_id(3, 8), &[1, 3], add_learner());
         check(3, &[1, 2, 3], RejoinDecision::AlreadyMember);
-        let other = "node 4 answers at the address of node 3";
+        let other =
+            "node 4 answers at the address of node 3: check the members' addresses and node ids";
         check(generated_id(4, 8), &[], RejoinDecision::Refuse(other.to_owned()));
-        let split_brain = "node 3 has a chain of its own, founded apart from this cluster: stop it, save and then remove its data directory, and it joins when it starts again";
+        let split_brain = "node 3 has a chain of its own, created separately from this cluster: \
+                           stop it, save and then remove its data directory, and start it again to \
+                           join";
         check(
             generated_id(3, 8),
             &[generated_id(3, 8)],

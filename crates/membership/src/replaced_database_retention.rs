@@ -141,9 +141,12 @@ impl DatabaseRetirementCause {
     pub fn reason(self) -> &'static str {
         match self {
             Self::Diverged => "the cluster continued with another chain",
-            Self::ContinuityUnproven => "the cluster's chain could not be shown to continue it",
+            Self::ContinuityUnproven => {
+                "it could not be confirmed that the cluster's chain continues this one"
+            }
             Self::DonorLacksHistory => {
-                "its donor had pruned its old blocks or states; this is no divergence"
+                "the member that supplied the new state had pruned the old blocks or states that \
+                 this database has; this is no divergence"
             }
         }
     }
