@@ -240,9 +240,9 @@ impl UpstreamEndpoint {
             }
         }
         let missing = || {
-            Err(unmatched
-                .clone()
-                .unwrap_or_else(|| self.malformed_response_error("a call has no response")))
+            Err(unmatched.clone().unwrap_or_else(|| {
+                self.malformed_response_error("a request in the batch has no response")
+            }))
         };
         Ok(outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect())
     }

@@ -98,11 +98,11 @@ pub enum UpstreamError {
     /// The upstream's configured address is not a URL. The error omits it, because it may hold an
     /// API key.
     #[error(
-        "the upstream's address is neither a URL with http, https, ws or wss nor the path of an IPC socket"
+        "invalid RPC endpoint: expected an http, https, ws or wss URL, or the path of an IPC socket"
     )]
     Url,
     /// A configured HTTP header for the upstream is malformed.
-    #[error("a header for the upstream must read `Name: value`")]
+    #[error("invalid HTTP header for the RPC endpoint: expected `Name: value`")]
     Header,
     /// The connection failed or the request timed out.
     #[error("no connection to {host}: {reason}")]
@@ -153,19 +153,25 @@ pub enum UpstreamError {
         reason: String,
     },
     /// The fork is in offline mode, so no request is sent to the upstream.
-    #[error("it is not in the cache, and --fork-offline allows no request")]
+    #[error(
+        "the data is not in the cache, and --fork-offline forbids fetching it: run without that flag"
+    )]
     Offline,
     /// Clients that lack the key for test RPC methods have exhausted their budget of upstream
     /// requests.
     #[error(
-        "clients without the test key have used up their requests to the forked chain: try again in a minute"
+        "clients without the test key have used up their quota of requests to the forked chain: \
+         try again in a minute"
     )]
     Budget,
     /// This member has no upstream, and no other member that has one responds.
-    #[error("this node has no --fork-url, and reaches no member that has one")]
+    #[error(
+        "this node has no --fork-url, and cannot reach a member that has one: start such a member, \
+         or restart this node with --fork-url"
+    )]
     NoRelay,
     /// The requested block is above the upstream's head.
-    #[error("block {number} lies beyond the head of {host}, which is block {head}")]
+    #[error("block {number} does not exist yet: the latest block of {host} is {head}")]
     BeyondHead {
         /// The endpoint's scheme, host and port.
         host: String,
@@ -196,7 +202,8 @@ pub enum UpstreamError {
     },
     /// The upstream has a different block at the height that the fork continues from.
     #[error(
-        "{host} has another block {number}: {got}, not {expected}; if the chain was reorganised, fork it again"
+        "{host} has another block {number}: its hash is {got}, expected {expected}; if the chain \
+         was reorganised, fork it again"
     )]
     OtherBlock {
         /// The endpoint's scheme, host and port.
@@ -209,7 +216,7 @@ pub enum UpstreamError {
         expected: B256,
     },
     /// The endpoint serves another chain.
-    #[error("{host} has chain id {got}, not {expected}")]
+    #[error("{host} has chain id {got}, not {expected}: use an endpoint of the right chain")]
     OtherChain {
         /// The endpoint's scheme, host and port.
         host: String,

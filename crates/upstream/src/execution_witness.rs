@@ -192,7 +192,9 @@ fn insert_children(
         };
         let added = fits.then(|| drop(trie.insert(position.join(&below), item)));
         added.ok_or_else(|| {
-            StateReadError::Remote("the witness has a key of another length than a hash".to_owned())
+            StateReadError::Remote(
+                "the witness has a trie key that is not 32 bytes long".to_owned(),
+            )
         })
     };
     match node {

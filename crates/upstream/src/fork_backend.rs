@@ -429,7 +429,8 @@ impl StateReader for ForkBackend {
         let code = self.values().code(code_hash)?;
         code.ok_or_else(|| {
             StateReadError::Remote(format!(
-                "no account of the forked chain that was read has the code {code_hash}"
+                "the code with hash {code_hash} is not available: it belongs to no account that \
+                 was fetched from the forked chain"
             ))
         })
     }

@@ -164,7 +164,7 @@ impl SpeculativeForkStateReader {
             }
             None if guesses.try_guess(key, self.backend.calls_to_fetch(&key)) => Ok(T::default()),
             None => Err(StateReadError::Remote(
-                "the run is repeated when its keys are fetched".to_owned(),
+                "the state is not fetched yet; execution will be retried once it is".to_owned(),
             )),
         }
     }

@@ -285,7 +285,11 @@ impl UpstreamValueCache {
     }
 
     fn get<T: Decodable>(&self, key: B256) -> Result<Option<T>, StateReadError> {
-        let malformed = |error| StateReadError::Database(format!("base value {key}: {error}"));
+        let malformed = |error| {
+            StateReadError::Database(format!(
+                "the stored value of the forked chain for {key} is malformed: {error}"
+            ))
+        };
         self.get_encoded(key)?
             .map(|bytes| alloy_rlp::decode_exact(bytes).map_err(malformed))
             .transpose()

@@ -111,7 +111,8 @@ impl ForkBackend {
         match timeout(Duration::from_millis(NO_LEADER_TIMEOUT_MS), logged_or_closed).await {
             Ok(Ok(logged)) if logged >= added => Ok(()),
             _ => Err(StateReadError::Remote(
-                "no leader has taken the values of the forked chain".to_owned(),
+                "cannot record the state fetched from the forked chain, because no leader accepted \
+                 it in time: try again".to_owned(),
             )),
         }
     }
