@@ -221,7 +221,10 @@ fn read_finality(env: &MdbxEnv) -> Result<FinalityHashes, StorageError> {
             safe: B256::from_slice(safe),
             finalized: B256::from_slice(finalized),
         }),
-        _ => Err(StorageError::corrupt("finality", "not two hashes")),
+        _ => Err(StorageError::corrupt(
+            "finality",
+            "the record does not consist of two block hashes",
+        )),
     }
 }
 

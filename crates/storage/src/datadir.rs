@@ -304,9 +304,8 @@ impl DataDir {
         expected: B256,
         changes: &[String],
     ) -> StorageError {
-        let mut problem = format!(
-            "it gives the genesis hash {got}, and the chain has {expected}. {GENESIS_ADVICE}"
-        );
+        let mut problem =
+            format!("its genesis hash is {got}, but the chain's is {expected}. {GENESIS_ADVICE}");
         if !changes.is_empty() {
             problem += &format!(
                 ". It has {}. `blockraft settings set` changes the rules of a running chain",

@@ -39,7 +39,8 @@ pub enum StorageError {
     },
     /// An MDBX environment has reached the maximum size that it was opened with. Unwritten data
     /// stays queued.
-    #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
+    #[error("{}: the database has reached its maximum size, which is the size that its disk had \
+             when the node started: restart the node", path.display())]
     MapFull {
         /// The path of the MDBX environment.
         path: PathBuf,
@@ -75,14 +76,16 @@ pub enum StorageError {
     },
     /// The directory has the maximum number of retired generations (databases that were set aside).
     #[error(
-        "the data directory already has {count} retired generations (abandoned chains), which is the limit"
+        "the data directory already has {count} retired generations (copies of abandoned chains), \
+         which is the limit"
     )]
     TooManyRetiredGenerations {
         /// The number of databases that have been set aside in `retired/`.
         count: usize,
     },
     /// Another process has the directory open.
-    #[error("data directory {} is in use by another process", datadir.display())]
+    #[error("data directory {} is in use by another process: stop that process, or use another \
+             --datadir", datadir.display())]
     DataDirLocked {
         /// The data directory.
         datadir: PathBuf,
@@ -96,7 +99,8 @@ pub enum StorageError {
         missing: &'static str,
     },
     /// The data directory holds a chain with another genesis.
-    #[error("data directory {} belongs to the chain with genesis hash {got}, not {expected}", datadir.display())]
+    #[error("data directory {} belongs to the chain with genesis hash {got}, not {expected}: use \
+             that chain's genesis file, or another --datadir", datadir.display())]
     GenesisMismatch {
         /// The data directory.
         datadir: PathBuf,
@@ -126,7 +130,7 @@ pub enum StorageError {
         datadir: PathBuf,
     },
     /// A snapshot belongs to another chain.
-    #[error("snapshot is of the chain with genesis hash {got}, not {expected}")]
+    #[error("the snapshot belongs to the chain with genesis hash {got}, not {expected}")]
     SnapshotGenesisMismatch {
         /// Genesis hash in the snapshot.
         got: B256,
@@ -231,7 +235,7 @@ pub enum StorageError {
         expected: u64,
     },
     /// The block is below the first one that the store has.
-    #[error("block {number} is not kept: the blocks here begin at {first}")]
+    #[error("block {number} is not kept on this node: its oldest stored block is {first}")]
     BlockPruned {
         /// The requested block number.
         number: u64,
@@ -243,7 +247,10 @@ pub enum StorageError {
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The target of an unwind is outside the retained state history.
-    #[error("cannot go back to block {to}: the history begins at {oldest}, the head is {head}")]
+    #[error(
+        "cannot roll back to block {to}: the retained history begins at block {oldest}, and the \
+         head is block {head}"
+    )]
     UnwindOutOfRange {
         /// The target block of the unwind.
         to: u64,
@@ -254,9 +261,10 @@ pub enum StorageError {
     },
     /// The log ends before the last entry that the database has applied.
     #[error(
-        "{}: the raft log has lost entries: it ends before entry {next}, and the database has applied entry {applied}. Put the \
-         log back if it still exists. Otherwise a member of a cluster gets the entries from the others when it starts, and an \
-         only voter continues without them after `blockraft recover --accept-log-loss`",
+        "{}: the raft log has lost entries: it ends before entry {next}, but the database has \
+         applied entry {applied}. Put the log back if it still exists. Otherwise, start the node \
+         to fetch the entries from the other members; if it is the only voter, continue without \
+         them with `blockraft recover --accept-log-loss`",
         path.display()
     )]
     LogBehindDatabase {

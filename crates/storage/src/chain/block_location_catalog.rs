@@ -76,7 +76,12 @@ impl StoredBlockRanges {
 
     fn decode(row: Option<Cow<'_, [u8]>>) -> Result<Self, StorageError> {
         row.map_or(Some(Self::EMPTY), |row| checksum::decode_verified(EXTENT_KEY, &row)).ok_or_else(
-            || StorageError::corrupt("the extent of the blocks", "it does not match its checksum"),
+            || {
+                StorageError::corrupt(
+                    "the record of which blocks are stored",
+                    "it does not match its checksum",
+                )
+            },
         )
     }
 }

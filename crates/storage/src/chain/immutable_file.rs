@@ -109,7 +109,7 @@ impl ImmutableFileReader {
             return Ok(());
         }
         Err(self.corruption_error(format!(
-            "it has {} bytes, and the listed file had {expected_bytes}",
+            "it has {} bytes, but should have {expected_bytes}",
             self.len
         )))
     }
@@ -119,8 +119,9 @@ impl ImmutableFileReader {
     pub(super) fn read_verified(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
         let mut bytes = self.read(offset, len)?;
         if checksum::verify_checksum(&offset.to_be_bytes(), &bytes).is_none() {
-            return Err(self
-                .corruption_error(format!("the bytes from {offset} do not match their checksum")));
+            return Err(self.corruption_error(format!(
+                "the data at offset {offset} does not match its checksum"
+            )));
         }
         bytes.truncate(len - CHECKSUM_BYTES);
         Ok(bytes)
@@ -135,7 +136,7 @@ impl ImmutableFileReader {
         match self.file.read_exact_at(&mut bytes, offset) {
             Ok(()) => Ok(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(self.corruption_error("it ends too early"))
+                Err(self.corruption_error("it is truncated"))
             }
             Err(error) => Err(StorageError::io(&self.path, error)),
         }

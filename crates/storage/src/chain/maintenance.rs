@@ -76,7 +76,7 @@ impl BlockStore {
         let follows_head =
             parent.is_none_or(|hash| first.number() == end && hash == first.parent_hash());
         if !skips_blocks && !follows_head {
-            let problem = format!("it does not follow the {end} blocks that are stored");
+            let problem = format!("it does not continue the {end} blocks that are stored");
             return Err(StorageError::corrupt(format!("block {}", first.number()), problem));
         }
         self.with_maintenance_lock(|state| {
@@ -142,7 +142,8 @@ impl BlockStore {
     ) -> Result<T, StorageError> {
         let mut state = self.maintenance.lock();
         if state.is_frozen {
-            let cause = std::io::Error::other("the database has been retired");
+            let cause =
+                std::io::Error::other("the database has been replaced and is now read-only");
             return Err(StorageError::io(self.env.path(), cause));
         }
         work(&mut state).inspect_err(|error| {

@@ -241,7 +241,8 @@ impl BlockStore {
                     };
                     if parent.is_some_and(|parent| parent != record.parent_hash()) && is_settled() {
                         let problem = format!(
-                            "{}: it is of another chain than the block before it",
+                            "{}: the block is not a child of the block before it, so it belongs to \
+                             another chain",
                             self.block_file_path(number)
                         );
                         damage.push(block_damage(SEGMENTS.name, number, problem));
@@ -378,6 +379,6 @@ fn block_damage(table: &'static str, number: u64, problem: String) -> DataCorrup
 }
 
 fn index_damage(blocks: &Range<u64>, problem: &str) -> DataCorruptionReport {
-    let problem = format!("{problem} (up to block {}; it is made again)", blocks.end - 1);
+    let problem = format!("{problem} (up to block {}; the index will be rebuilt)", blocks.end - 1);
     block_damage(INDEX_TABLE_NAME, blocks.start, problem)
 }

@@ -362,7 +362,7 @@ impl SegmentFile {
         let stored = stored.filter(|stored| stored.frames.len() == stored.outline.slices.len());
         stored.ok_or_else(|| {
             self.file.corruption_error(format!(
-                "the outline of block {} is malformed",
+                "the layout record of block {} is malformed",
                 frame.first_block
             ))
         })

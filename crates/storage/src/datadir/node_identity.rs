@@ -233,7 +233,7 @@ fn changed_rules(file: &ClusterGenesis, recorded: &ClusterGenesis) -> Vec<String
         }
     }
     if file.header.state_root != recorded.header.state_root {
-        changes.push("alloc: other accounts".to_owned());
+        changes.push("alloc: different accounts".to_owned());
     }
     changes
 }

@@ -63,7 +63,11 @@ fn save_log_tail(
         }
     }
     if omitted > 0 {
-        tracing::warn!(omitted, "the last discarded transactions exceed the limit of the evidence");
+        tracing::warn!(
+            omitted,
+            "some discarded transactions were not saved, because the `evidence` directory has \
+             reached its size limit"
+        );
     }
     if text.is_empty() {
         return Ok(());
@@ -91,7 +95,10 @@ fn save_log_tail(
         bytes += older.metadata().map_or(0, |file| file.len()).max(EVIDENCE_FILE_BYTES_MIN);
         if bytes > bytes_max {
             datadir::remove_file_if_exists(&older)?;
-            tracing::info!("evicted {} to stay within the limit of the evidence", older.display());
+            tracing::info!(
+                "deleted {} to keep the `evidence` directory within its size limit",
+                older.display()
+            );
         }
     }
     Ok(())

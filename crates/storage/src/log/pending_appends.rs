@@ -72,7 +72,7 @@ impl RaftLog {
                 return Err(StorageError::DiskFull { path: path.clone() });
             }
             if state.is_abandoned {
-                let problem = format!("the log has stopped before entry {index} was written");
+                let problem = format!("the Raft log was closed before entry {index} was written");
                 return Err(StorageError::io(path, io::Error::other(problem)));
             }
             pending.changed.wait(&mut state);

@@ -44,7 +44,7 @@ pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccountRecord<'_>, Stor
         Ok(AccountChange::Set(account)) => Some(account),
         Ok(AccountChange::Deleted) => None,
         Ok(AccountChange::Unchanged) => {
-            return Err(corrupt_error("accounts", "not an account"));
+            return Err(corrupt_error("accounts", "a record is not a valid account"));
         }
         Err(error) => return Err(corrupt_error("accounts", &error.to_string())),
     };
@@ -65,7 +65,7 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
     }
     match AccountChange::decode(&mut bytes) {
         Ok(AccountChange::Set(account)) if bytes.is_empty() => Ok(Some(account)),
-        Ok(_) => Err(corrupt_error("reverse_diffs", "not an account")),
+        Ok(_) => Err(corrupt_error("reverse_diffs", "a record is not a valid account")),
         Err(error) => Err(corrupt_error("reverse_diffs", &error.to_string())),
     }
 }
@@ -88,7 +88,8 @@ pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlotRecord<'_>, StorageErr
     };
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
-    let (preimage, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
+    let (preimage, value) =
+        parts.ok_or_else(|| corrupt_error("storage", "a record is not a valid storage slot"))?;
     Ok(FlatStateRecord { preimage, value, history_index: rest })
 }
 
@@ -100,13 +101,14 @@ pub(crate) fn encode_trimmed_u256(value: U256, out: &mut Vec<u8>) {
 
 /// Decodes a slot's value of a reverse diff, as written by [`encode_trimmed_u256`].
 pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
-    decode_trimmed_u256(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
+    decode_trimmed_u256(bytes)
+        .ok_or_else(|| corrupt_error("reverse_diffs", "a record is not a valid storage value"))
 }
 
 /// Decodes a big-endian `u64` from exactly eight bytes.
 pub(crate) fn decode_u64(location: &str, bytes: &[u8]) -> Result<u64, StorageError> {
     let bytes =
-        bytes.try_into().map_err(|_| corrupt_error(location, "not a number of eight bytes"))?;
+        bytes.try_into().map_err(|_| corrupt_error(location, "a value is not an 8-byte number"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 

@@ -76,7 +76,7 @@ pub(crate) fn verify_legacy_snapshot(
         let (length, rest) = rest.split_first_chunk()?;
         rest.get(..u32::from_be_bytes(*length) as usize)
     });
-    let header = header.ok_or_else(|| damaged_backup_error(path, "it ends too early"))?;
+    let header = header.ok_or_else(|| damaged_backup_error(path, "it is truncated"))?;
     let meta = ChainMeta::decode(header, "its header")
         .map_err(|error| attribute_to_backup_file(path, error))?;
     let mut hasher = Keccak256::new();
@@ -115,7 +115,7 @@ pub(crate) fn load_legacy_snapshot(
         });
     }
     if meta.shards != expected.1 {
-        let problem = format!("{} state shards, expected {}", meta.shards, expected.1);
+        let problem = format!("it has {} state shards, expected {}", meta.shards, expected.1);
         return Err(input.corruption_error(&problem));
     }
     input.load_tables(chain, LEADING_CHAIN_TABLES)?;
@@ -193,7 +193,7 @@ impl<'a> LegacySnapshotReader<'a> {
 
     fn convert_io_error(&self, error: io::Error) -> StorageError {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => self.corruption_error("it ends too early"),
+            io::ErrorKind::UnexpectedEof => self.corruption_error("it is truncated"),
             _ => StorageError::io(self.path, error),
         }
     }
@@ -204,7 +204,7 @@ impl<'a> LegacySnapshotReader<'a> {
         let read = self.file.by_ref().take(length as u64).read_to_end(&mut bytes);
         read.map_err(|error| self.convert_io_error(error))?;
         if bytes.len() != length {
-            return Err(self.corruption_error("it ends too early"));
+            return Err(self.corruption_error("it is truncated"));
         }
         self.hasher.update(&bytes);
         Ok(bytes)
@@ -216,14 +216,14 @@ impl<'a> LegacySnapshotReader<'a> {
         self.hasher.update(bytes);
         let length = u32::from_be_bytes(bytes);
         if length > limit {
-            return Err(self.corruption_error("a length is out of bounds"));
+            return Err(self.corruption_error("a length field exceeds its limit"));
         }
         Ok(length as usize)
     }
 
     fn read_header(&mut self) -> Result<ChainMeta, StorageError> {
         if self.read_bytes(SNAPSHOT_MAGIC.len())? != SNAPSHOT_MAGIC {
-            return Err(self.corruption_error("not a snapshot"));
+            return Err(self.corruption_error("it is not a snapshot file"));
         }
         let length = self.read_length(HEADER_BYTES_MAX)?;
         let bytes = self.read_bytes(length)?;
@@ -310,7 +310,7 @@ impl<'a> LegacySnapshotReader<'a> {
         }
         match self.file.read(&mut [0]) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(self.corruption_error("something follows its end")),
+            Ok(_) => Err(self.corruption_error("it has unexpected trailing data")),
             Err(error) => Err(self.convert_io_error(error)),
         }
     }

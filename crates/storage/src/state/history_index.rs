@@ -48,7 +48,10 @@ impl HistoryIndex {
                 break;
             }
             let len = read_list_len(&mut bytes)?;
-            *self.list_lens.get_mut(list).ok_or_else(|| corrupt_index_error("too many lists"))? =
+            *self
+                .list_lens
+                .get_mut(list)
+                .ok_or_else(|| corrupt_index_error("it has too many lists of block numbers"))? =
                 len;
             for _ in 0..len {
                 let block = read_block_number(&mut bytes, from)?;
@@ -106,7 +109,9 @@ impl HistoryIndex {
             || self.list_lens[..full_count].iter().any(|len| *len != 1)
             || !is_last(full_count + 1)
         {
-            return Err(corrupt_index_error("does not end with the change that is unwound"));
+            return Err(corrupt_index_error(
+                "its latest change is not the one that is being rolled back",
+            ));
         }
         let mut lists = Vec::new();
         for list in 0..full_count {
@@ -185,7 +190,7 @@ pub(crate) fn descend_history_index(
     let levels_below = pointer.levels_below - 1;
     let lists = usize::from(read_byte(&mut spilled_lists)?);
     if levels_below >= lists {
-        return Err(corrupt_index_error("carries no list where one begins"));
+        return Err(corrupt_index_error("a list of block numbers is missing"));
     }
     for list in 0..=levels_below {
         let mut narrowed = ReverseDiffPointer { block: pointer.block, levels_below };
@@ -235,7 +240,7 @@ fn write_list(list: &[u64], mut from: Option<u64>, out: &mut Vec<u8>) {
 fn read_list_len(bytes: &mut &[u8]) -> Result<usize, StorageError> {
     match usize::from(read_byte(bytes)?) {
         len @ 1..=LIST_LEN_MAX => Ok(len),
-        _ => Err(corrupt_index_error("a list has a wrong length")),
+        _ => Err(corrupt_index_error("a list of block numbers has an invalid length")),
     }
 }
 
@@ -254,17 +259,18 @@ fn read_block_number(bytes: &mut &[u8], from: Option<u64>) -> Result<u64, Storag
         }
     }
     let block = from.map_or(Some(difference), |from| from.checked_sub(difference));
-    block.ok_or_else(|| corrupt_index_error("a block number is below zero"))
+    block.ok_or_else(|| corrupt_index_error("a block number is negative"))
 }
 
 fn read_byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {
-    let (first, rest) = bytes.split_first().ok_or_else(|| corrupt_index_error("ends too early"))?;
+    let (first, rest) =
+        bytes.split_first().ok_or_else(|| corrupt_index_error("it is truncated"))?;
     *bytes = rest;
     Ok(*first)
 }
 
 fn corrupt_index_error(problem: &str) -> StorageError {
-    StorageError::corrupt("a key's history index", problem)
+    StorageError::corrupt("the history index of an account or storage slot", problem)
 }
 
 #[cfg(test)]

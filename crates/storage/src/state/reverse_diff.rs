@@ -151,7 +151,7 @@ fn encode_chunk_key(number: u64, key: &HashedStateKey, out: &mut [u8; 8 + 64]) -
 
 /// Returns the block number at the start of a key of the reverse diffs or of the removed keys.
 pub(crate) fn block_number_of_key(key: &[u8]) -> Result<u64, StorageError> {
-    decode_u64("a key of the history", key.get(..8).unwrap_or(key))
+    decode_u64("a key in the state history", key.get(..8).unwrap_or(key))
 }
 
 /// Looks up keys in the reverse diffs. It keeps its position in each block's diff, so lookups in
@@ -181,7 +181,7 @@ impl<'tx> ReverseDiffCursor<'tx> {
         let missing = || {
             let (account, slot) = key;
             let slot = slot.map(|slot| format!(" slot {slot}")).unwrap_or_default();
-            corrupt_diff_error(number, &format!("has nothing of {account}{slot}"))
+            corrupt_diff_error(number, &format!("it has no entry for {account}{slot}"))
         };
         let mut seek_key = [0; 8 + 64];
         let len = encode_chunk_key(number, key, &mut seek_key);
@@ -256,8 +256,9 @@ impl<'a> ReverseDiffChunkReader<'a> {
                 continue;
             }
             let account = self.account.filter(|_| kind == KIND_ACCOUNT || kind == KIND_SLOT);
-            let account = account
-                .ok_or_else(|| corrupt_diff_error(self.block_number, "a record is of no kind"))?;
+            let account = account.ok_or_else(|| {
+                corrupt_diff_error(self.block_number, "a record has an invalid type")
+            })?;
             let (length, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
             let length = usize::from(u16::from_be_bytes(*length));
             let (record, rest) = rest.split_at_checked(length).ok_or_else(too_short)?;
@@ -275,7 +276,7 @@ fn chunk_checksum(number: u64, records: &[u8]) -> [u8; CRC_BYTES] {
 }
 
 fn corrupt_diff_error(number: u64, problem: &str) -> StorageError {
-    StorageError::corrupt(format!("reverse diff of block {number}"), problem)
+    StorageError::corrupt(format!("the state history of block {number}"), problem)
 }
 
 #[cfg(test)]

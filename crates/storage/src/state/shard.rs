@@ -178,11 +178,14 @@ impl StateShard {
     pub(crate) fn unwind(&self, number: u64, hash: B256) -> Result<(), StorageError> {
         let location = || format!("state shard {}", self.index);
         let Some(marker) = self.marker()? else {
-            return Err(StorageError::corrupt(location(), "has no marker"));
+            return Err(StorageError::corrupt(
+                location(),
+                "it has no record of which block it is at",
+            ));
         };
         if number < marker.oldest_block {
             let problem = format!(
-                "cannot go back to block {number}, the history begins at {}",
+                "it cannot be rolled back to block {number}, because its history begins at block {}",
                 marker.oldest_block
             );
             return Err(StorageError::corrupt(location(), problem));
@@ -287,7 +290,12 @@ impl StateShard {
                 next = storage.next()?;
             }
         }
-        let unknown = || StorageError::corrupt("reverse_diffs", "speaks of an unknown key");
+        let unknown = || {
+            StorageError::corrupt(
+                "reverse_diffs",
+                "it refers to an unknown account or storage slot",
+            )
+        };
         let mut address_of = |hashed: &B256| {
             let bytes = accounts.get(hashed.as_slice())?.ok_or_else(unknown)?;
             decode_account(&bytes).map(|flat| flat.preimage)
@@ -320,7 +328,10 @@ impl StateShard {
         let (shard_block, oldest) = tx.memoize(|tx| {
             let bytes = tx.get(SHARD_META, MARKER_KEY)?;
             let bytes = bytes.ok_or_else(|| {
-                StorageError::corrupt(format!("state shard {}", self.index), "has no marker")
+                StorageError::corrupt(
+                    format!("state shard {}", self.index),
+                    "it has no record of which block it is at",
+                )
             })?;
             let marker = self.decode_marker(&bytes)?;
             Ok((marker.number, marker.oldest_block))
@@ -346,9 +357,9 @@ impl StateShard {
     }
 
     fn decode_marker(&self, bytes: &[u8]) -> Result<StateShardCheckpoint, StorageError> {
-        let location = || format!("state shard {} marker", self.index);
+        let location = || format!("the block marker of state shard {}", self.index);
         if bytes.len() != MARKER_BYTES {
-            return Err(StorageError::corrupt(location(), "wrong length"));
+            return Err(StorageError::corrupt(location(), "it has the wrong length"));
         }
         let read_u64 = |offset: usize| {
             u64::from_be_bytes(
@@ -365,7 +376,7 @@ impl StateShard {
         }
         if bytes[4..6] != [self.index as u8, self.shard_count as u8] {
             let problem = format!(
-                "is of shard {} of {}, expected {} of {}",
+                "it belongs to shard {} of {}, expected {} of {}",
                 bytes[4], bytes[5], self.index, self.shard_count
             );
             return Err(StorageError::corrupt(location(), problem));
@@ -397,5 +408,5 @@ pub(crate) fn hash_address(address: &Address) -> B256 {
 }
 
 fn parse_hashed_key(key: &[u8], table: &str) -> Result<B256, StorageError> {
-    B256::try_from(key).map_err(|_| StorageError::corrupt(table, "key has a wrong length"))
+    B256::try_from(key).map_err(|_| StorageError::corrupt(table, "a key has the wrong length"))
 }

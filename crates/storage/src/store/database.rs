@@ -169,7 +169,7 @@ impl GenerationDatabase {
         }
         if meta.shards != genesis.options.shards {
             let problem =
-                format!("{} state shards, expected {}", meta.shards, genesis.options.shards);
+                format!("it has {} state shards, expected {}", meta.shards, genesis.options.shards);
             return Err(StorageError::corrupt(location(), problem));
         }
         let count = usize::from(meta.shards);
@@ -475,8 +475,9 @@ fn unwind_shard_to_head(
 ) -> Result<u64, StorageError> {
     let location = || format!("state shard {index}");
     let (number, hash) = head;
-    let marker =
-        shard.marker()?.ok_or_else(|| StorageError::corrupt(location(), "has no marker"))?;
+    let marker = shard.marker()?.ok_or_else(|| {
+        StorageError::corrupt(location(), "it has no record of which block it is at")
+    })?;
     if marker.number < number {
         return Err(StorageError::ShardBehindChain {
             path: shard.env().path().join(MDBX_DATA_FILE),
@@ -494,7 +495,7 @@ fn unwind_shard_to_head(
         );
         shard.unwind(number, hash)?;
     } else if marker.hash != hash {
-        let problem = format!("is at block {number} {}, expected {hash}", marker.hash);
+        let problem = format!("it is at block {number} with hash {}, expected {hash}", marker.hash);
         return Err(StorageError::corrupt(location(), problem));
     }
     Ok(marker.oldest_block)

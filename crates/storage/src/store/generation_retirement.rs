@@ -169,7 +169,11 @@ impl Store {
             let read = disk_space::require_free_space(target.root(), LEADER_FREE_DISK_BYTES_MIN)
                 .and_then(|()| log.read(next..u64::MAX, LOG_COPY_BATCH_BYTES_MAX));
             let records = read.unwrap_or_else(|error| {
-                tracing::warn!(%error, "the retired generation lacks the log from entry {next} on");
+                tracing::warn!(
+                    %error,
+                    "the copy of the replaced database lacks the Raft log from entry {next} on; a \
+                     backup of it may miss the latest transactions"
+                );
                 Vec::new()
             });
             let Some(last) = records.last() else { return Ok(()) };

@@ -351,7 +351,10 @@ impl MaintenanceStore {
                 )?;
                 let stored_hash = self.chain.block_hash(meta.head.0)?;
                 if stored_hash.is_some_and(|stored_hash| stored_hash != meta.head.1) {
-                    let problem = format!("its block {} is not the chain's", meta.head.0);
+                    let problem = format!(
+                        "its block {} differs from the chain's block with that number",
+                        meta.head.0
+                    );
                     let place = format!("snapshot {}", file.display());
                     return Err(StorageError::corrupt(place, problem));
                 }
@@ -427,7 +430,7 @@ impl MaintenanceStore {
             let built = shard.env().path().to_owned();
             // Both must be closed before they are moved.
             drop(shard);
-            self.shards[index] = Err("is being replaced".to_owned());
+            self.shards[index] = Err("it is being replaced".to_owned());
             let destination = self.generation.shard_folder(index);
             // Remove the data file first and move it last, so that an interruption leaves no
             // partial file under its name.

@@ -77,7 +77,8 @@ pub(super) fn ensure_chain_not_outdated(
             StateShard::open(&folder, index, count, options).and_then(|shard| shard.marker());
         if let Some(marker) = marker.ok().flatten().filter(|marker| marker.number > meta.head.0) {
             let problem = format!(
-                "it is an older copy: it ends at block {}, the state is at block {}, and the log lacks the entries in between",
+                "it is an older copy: it ends at block {}, but the state is at block {}, and the \
+                 Raft log lacks the entries in between",
                 meta.head.0, marker.number
             );
             let place = current.chain_file().display().to_string();

@@ -45,7 +45,7 @@ pub enum StateTransferError {
     #[error("{0}")]
     Unavailable(String),
     /// The source's chain does not contain this block of the copy, so the copy cannot be resumed.
-    #[error("the source's chain has another block {0}")]
+    #[error("the source node has another block {0} than this node, so their chains have diverged")]
     Diverged(u64),
 }
 
@@ -102,7 +102,9 @@ pub trait StateTransferSource {
 
     /// Fetches the number and hash of a block, and fails if the source does not have it.
     fn fetch_block_id(&mut self, number: u64) -> Result<BlockNumberAndHash, StateTransferError> {
-        let missing = || StateTransferError::Unavailable(format!("block {number} is not there"));
+        let missing = || {
+            StateTransferError::Unavailable(format!("the source node does not have block {number}"))
+        };
         Ok((number, self.fetch_block_hash(number)?.ok_or_else(missing)?))
     }
 
@@ -144,7 +146,9 @@ pub(crate) fn for_each_base_value_range(
             return Err(unexpected_part_error().into());
         };
         if source.fetch_summary()?.genesis != genesis {
-            return Err(StateTransferError::Unavailable("the source's fork was reset".to_owned()));
+            return Err(StateTransferError::Unavailable(
+                "the forked chain was reset on the source node".to_owned(),
+            ));
         }
         next = request.next_request(&part);
         if !range.values.is_empty() {
@@ -155,5 +159,5 @@ pub(crate) fn for_each_base_value_range(
 }
 
 pub(crate) fn unexpected_part_error() -> StorageError {
-    StorageError::corrupt("the copy", "a part is missing or out of order")
+    StorageError::corrupt("the transferred data", "a part is missing or out of order")
 }

@@ -297,7 +297,7 @@ fn member_with_an_older_log_position_cannot_overwrite_a_backup() {
     for head in [3, 5] {
         let (_dir, stale) = store_of(&chain_of(u64::MAX, head), options(30));
         let error = save(&mut stale.state_transfer_donor(), &folder).unwrap_err();
-        assert!(error.contains("it has applied the Raft log only up to entry"), "{error}");
+        assert!(error.contains("has applied the Raft log only up to entry"), "{error}");
         assert!(contents(&folder) == before);
     }
     save(&mut store.state_transfer_donor(), &folder).unwrap();

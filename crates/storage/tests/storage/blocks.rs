@@ -236,7 +236,10 @@ fn data_directory_is_locked_by_one_process() {
     let refused = Store::open_with_options(dir.path(), options(8)).unwrap_err();
     assert_eq!(
         refused.to_string(),
-        format!("data directory {} is in use by another process", dir.path().display())
+        format!(
+            "data directory {} is in use by another process: stop that process, or use another --datadir",
+            dir.path().display()
+        )
     );
     let refused = init_datadir(dir.path(), &chain.genesis, &IDENTITY);
     assert!(matches!(refused, Err(StorageError::DataDirLocked { .. })));
@@ -310,10 +313,7 @@ fn genesis_file_mismatching_the_stored_chain_is_rejected() {
     std::fs::write(&path, other).unwrap();
     let refused = Store::open_with_options(dir.path(), options(8));
     assert!(
-        refused
-            .unwrap_err()
-            .to_string()
-            .contains("genesis.json is corrupt: it gives the genesis hash")
+        refused.unwrap_err().to_string().contains("genesis.json is corrupt: its genesis hash is")
     );
 }
 

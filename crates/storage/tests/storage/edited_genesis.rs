@@ -80,7 +80,7 @@ fn edited_genesis_accounts_are_rejected_unless_an_older_release_accepted_them() 
     chain.init(dir.path());
     edit(dir.path(), "alloc", json!({}));
     let error = Store::open_with_options(dir.path(), options(8)).unwrap_err().to_string();
-    assert!(error.contains("alloc: other accounts"), "{error}");
+    assert!(error.contains("alloc: different accounts"), "{error}");
     fs::write(dir.path().join("identity"), json!(IDENTITY).to_string()).unwrap();
     for _ in 0..2 {
         chain.check_store(&Store::open_with_options(dir.path(), options(8)).unwrap(), 0);
@@ -130,7 +130,7 @@ fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
             .unwrap();
         let error = Store::open_with_options(dir.path(), options(8)).err().map(|it| it.to_string());
         assert_eq!(
-            error.map(|it| it.contains("alloc: other accounts")),
+            error.map(|it| it.contains("alloc: different accounts")),
             is_refused.then_some(true),
             "{seconds}"
         );

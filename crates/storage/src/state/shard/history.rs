@@ -179,8 +179,11 @@ fn history_index_before(
 }
 
 pub(super) fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
-    let place = format!("reverse diff of block {number}");
-    StorageError::corrupt(place, format!("speaks of {hashed}, of which there is no record"))
+    let place = format!("the state history of block {number}");
+    StorageError::corrupt(
+        place,
+        format!("it refers to key {hashed}, which is missing from the state"),
+    )
 }
 
 /// Prunes the history of the blocks up to `to`, and the tombstones that only this history needed.

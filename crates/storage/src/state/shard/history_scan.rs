@@ -29,7 +29,7 @@ use signet_libmdbx::Ro;
 /// about 100 bytes each.
 const JOIN_BATCH_KEY_COUNT: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
-const OUTSIDE_HISTORY_PROBLEM: &str = "the block lies outside of the history";
+const OUTSIDE_HISTORY_PROBLEM: &str = "the block is outside the retained state history";
 
 /// Checks that every reverse diff is intact, that the history index of each of its keys leads to
 /// it, and that the history holds the last change of every flat record.
@@ -138,7 +138,7 @@ impl HistoryIntegrityScan<'_, '_> {
     /// them ends at this chunk.
     fn read_chunk(&mut self, block: u64, key: &[u8], chunk: &[u8]) -> Result<(), StorageError> {
         let corrupt =
-            |problem| StorageError::corrupt(format!("reverse diff of block {block}"), problem);
+            |problem| StorageError::corrupt(format!("the state history of block {block}"), problem);
         let mut records = ReverseDiffChunkReader::new_verified(block, chunk)?;
         while let Some(record) = records.next()? {
             if self.previous >= Some((block, record.key)) {
@@ -174,12 +174,14 @@ impl HistoryIntegrityScan<'_, '_> {
         key: &ChangedStateKey,
         flat: FlatStateLookupResult<'_>,
     ) -> Result<Option<&'static str>, StorageError> {
-        let Some(flat) = flat? else { return Ok(Some("speaks of a key that has no record")) };
+        let Some(flat) = flat? else {
+            return Ok(Some("it refers to a key that is missing from the state"));
+        };
         let history_index = history_index_of(key.flat_key(), &flat)?;
         self.history.set_block(key.block - 1);
         let found = self.history.next_change(&key.key(), history_index)?;
         if found.is_none_or(|(block, _)| block != key.block) {
-            return Ok(Some("the history index of the key does not lead here"));
+            return Ok(Some("the key's history index does not point to this block"));
         }
         self.last_change_count +=
             u64::from(first_change_after(history_index, key.block)?.is_none());
@@ -229,7 +231,7 @@ impl HistoryIntegrityScan<'_, '_> {
         self.history_index.decode_from(history_index).map_err(|error| error.to_string())?;
         match self.history_index.last_change().filter(|newest| *newest > self.oldest_block) {
             Some(newest) if newest > self.head => {
-                Err(format!("changed at block {newest}, which is to come"))
+                Err(format!("its last change is at block {newest}, which is after the head"))
             }
             newest => Ok(newest),
         }
@@ -242,6 +244,6 @@ fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Storage
     match key.len() {
         32 => decode_account(value).map(|flat| flat.history_index),
         64 => decode_slot(value).map(|flat| flat.history_index),
-        _ => Err(StorageError::corrupt("a key", "has a wrong length")),
+        _ => Err(StorageError::corrupt("a state key", "it has the wrong length")),
     }
 }

@@ -135,15 +135,15 @@ impl StateShard {
             None
         };
         let Ok(hashed) = B256::try_from(&key[..]) else {
-            return report_damage("the key has a wrong length".to_owned());
+            return report_damage("the key has the wrong length".to_owned());
         };
         match decode_account(value) {
             Ok(flat) if *preimage_hash != hashed => report_damage(format!(
-                "the key is not the hash of the address {} beside it",
+                "the key is not the hash of the address {} that is stored with it",
                 flat.preimage
             )),
             Ok(flat) if flat.value.is_none() && flat.history_index.is_empty() => {
-                report_damage("there is neither an account nor a history of one".to_owned())
+                report_damage("the record has neither an account nor a history".to_owned())
             }
             Ok(flat) => Some((hashed, flat.value)),
             Err(error) => report_damage(error.to_string()),
@@ -161,16 +161,16 @@ impl StateShard {
             None
         };
         if key.len() != 64 {
-            return report_damage("the key has a wrong length".to_owned());
+            return report_damage("the key has the wrong length".to_owned());
         }
         let hashed = B256::from_slice(&key[32..]);
         match decode_slot(value) {
             Ok(flat) if *preimage_hash != hashed => report_damage(format!(
-                "the key is not the hash of the slot {:#x} beside it",
+                "the key is not the hash of the slot {:#x} that is stored with it",
                 flat.preimage
             )),
             Ok(flat) if flat.value.is_zero() && flat.history_index.is_empty() => {
-                report_damage("there is neither a value nor a history of one".to_owned())
+                report_damage("the record has neither a storage value nor a history".to_owned())
             }
             Ok(flat) => Some((B256::from_slice(&key[..32]), hashed, flat.value)),
             Err(error) => report_damage(error.to_string()),
@@ -217,7 +217,10 @@ impl StateShard {
         match self.env.begin_read().and_then(|tx| tx.table_size(table)) {
             Ok(size) if size.entries == seen as u64 => {}
             Ok(size) => {
-                let problem = format!("{seen} records were found, {} are told of", size.entries);
+                let problem = format!(
+                    "{seen} records were found, but the table's metadata counts {}",
+                    size.entries
+                );
                 damage.push(DataCorruptionReport::in_table(self.index, table.name, problem));
             }
             Err(error) => {
@@ -274,10 +277,12 @@ impl StateShard {
                 (Some((got, _)), Some((expected, _))) => got.cmp(expected),
             };
             let problem = match order {
-                Ordering::Less => Some("there is a record that should not be there"),
+                Ordering::Less => Some("the table has an unexpected record"),
                 Ordering::Greater => Some("a record is missing"),
                 Ordering::Equal if got == expected => None,
-                Ordering::Equal => Some("the value is not the one that the chain gives"),
+                Ordering::Equal => {
+                    Some("the stored value differs from the one computed from the chain")
+                }
             };
             let damaged_key = if order == Ordering::Greater { &expected } else { &got };
             let damaged_key = damaged_key.as_ref().map_or(&[][..], |(key, _)| key);

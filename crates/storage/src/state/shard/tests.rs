@@ -201,13 +201,13 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
             *key.last_mut()? ^= 1;
             Some((key, chunk))
         }),
-        (REVERSE_DIFFS, "has nothing of", |_, _| None),
-        (STORAGE, "has no record", |_, _| None),
-        (STORAGE, "does not lead here", |key, mut value| {
+        (REVERSE_DIFFS, "has no entry for", |_, _| None),
+        (STORAGE, "a key that is missing", |_, _| None),
+        (STORAGE, "does not point to this block", |key, mut value| {
             value.truncate(value.len() - decode_slot(&value).ok()?.history_index.len());
             Some((key, value))
         }),
-        (STORAGE, "is to come", |key, mut value| {
+        (STORAGE, "is after the head", |key, mut value| {
             value.truncate(value.len() - decode_slot(&value).ok()?.history_index.len());
             value.extend([1, HEAD as u8 + 1]);
             Some((key, value))
@@ -216,7 +216,7 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
     for (table, problem, corrupt) in corruptions {
         // A lost chunk is noticed through the keys whose last change it held, so it is taken from
         // the last block.
-        let is_lost = problem == "has nothing of";
+        let is_lost = problem == "has no entry for";
         let (key, value) = {
             let tx = shard.env.begin_read().unwrap();
             let mut cursor = tx.cursor(table).unwrap();

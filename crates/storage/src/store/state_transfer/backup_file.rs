@@ -171,14 +171,14 @@ impl BackupFileReader {
                 reader.is_in_genesis = *version == VERSION_WITH_GENESIS;
                 return Ok(OpenedBackupFile::Parts(reader));
             }
-            (Some([_]), _) => "it has an unknown version, which a newer release may read",
+            (Some([_]), _) => "it has an unknown format version: try a newer release",
             (_, []) => "it is empty",
             (_, [0x1f, 0x8b, ..]) => "it is compressed with gzip and must be unpacked first",
             (_, [0x28, 0xb5, 0x2f, 0xfd, ..]) => {
                 "it is compressed with zstd and must be unpacked first"
             }
             (_, [0xff, 0xfe, ..]) => "a shell has converted it to UTF-16 text",
-            _ => "it does not begin like a backup",
+            _ => "it is not a BlockRaFT backup file",
         };
         Err(damaged_backup_error(&reader.path, problem))
     }

@@ -223,9 +223,9 @@ impl StateTransferDonor {
             Some(local_hash) if local_hash == hash => {
                 Ok(database.unwind_tracker.ensure_not_unwound(unwinds, number)?)
             }
-            _ => {
-                Err(StateTransferError::Unavailable(format!("block {number} {hash} is not there")))
-            }
+            _ => Err(StateTransferError::Unavailable(format!(
+                "the source node does not have block {number} with hash {hash}"
+            ))),
         };
         check()?;
         let result = read()?;
@@ -262,7 +262,10 @@ impl StateTransferDonor {
                 // The state root does not cover codes.
                 let hash = keccak256(&code);
                 if hash[..] != key[..] {
-                    return Err(StorageError::corrupt("codes", "a code does not match its hash"));
+                    return Err(StorageError::corrupt(
+                        "codes",
+                        "a contract's code does not match its hash",
+                    ));
                 }
                 if bytes >= self.part_bytes {
                     return Ok(StateKeyCursor::Code(hash));
@@ -305,7 +308,7 @@ impl StateTransferDonor {
     ) -> Result<EncodedBlockRange, StateTransferError> {
         if from > last {
             return Err(StateTransferError::Unavailable(format!(
-                "block {from} is after block {last}"
+                "the first requested block {from} is after the last one, {last}"
             )));
         }
         let mut records = self.store.block_records(from..last + 1, self.part_bytes / 2)?;

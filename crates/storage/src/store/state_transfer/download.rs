@@ -626,5 +626,5 @@ pub(crate) fn decode_diffs_above_base(
 }
 
 fn invalid_part_error(error: impl Display) -> StorageError {
-    StorageError::corrupt("a part of the copy", error.to_string())
+    StorageError::corrupt("a part of the transferred data", error.to_string())
 }

@@ -193,8 +193,9 @@ impl BackupManifest {
         let saved = index(&self.read_position(folder)?);
         if got < saved {
             return Err(StateTransferError::Unavailable(format!(
-                "the node does not continue this backup: it has applied the Raft log only up to entry {got}, but the \
-                 backup already includes entry {saved}. Try another member, or save into a new folder"
+                "the node's chain does not continue this backup: the node has applied the Raft log \
+                 only up to entry {got}, but the backup already includes entry {saved}. Try \
+                 another member, or save into a new folder"
             )));
         }
         Ok(())
@@ -213,8 +214,9 @@ impl BackupManifest {
         let head = self.blocks.last().map_or(genesis, |file| file.last.0);
         let refused = || {
             StateTransferError::Unavailable(format!(
-                "the node's chain does not continue block {head} of this backup: it is behind, has dropped that block, or has \
-                 gone back. Try another member, or save into a new folder"
+                "the node's chain does not continue block {head} of this backup: the node is \
+                 behind, no longer stores that block, or was rolled back. Try another member, or \
+                 save into a new folder"
             ))
         };
         if summary.head < head || summary.first_block > head + 1 {

@@ -380,5 +380,5 @@ fn decode_state_range(range: &EncodedStateRange) -> Result<StateDiff, StorageErr
 }
 
 fn invalid_position_error(error: impl Display) -> StorageError {
-    StorageError::corrupt("the position", error.to_string())
+    StorageError::corrupt("the backup's Raft log position", error.to_string())
 }
