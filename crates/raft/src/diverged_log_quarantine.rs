@@ -102,7 +102,11 @@ impl SharedMemberQuarantine {
 /// The error for a request that is refused because this member is quarantined (a leader has
 /// contradicted its committed entries).
 pub(crate) fn quarantine_error() -> PeerHandlerError {
-    PeerHandlerError("its committed entries contradict a leader's log".to_owned())
+    PeerHandlerError(
+        "this member refuses Raft requests, because its committed log entries conflict with a \
+         leader's log"
+            .to_owned(),
+    )
 }
 
 struct LockedRaftLogView<'a> {

@@ -35,7 +35,10 @@ pub enum ProposeError {
         leader: Option<NodeId>,
     },
     /// Leadership was lost after the proposal was accepted: it may or may not be committed.
-    #[error("leadership was lost, the outcome of the proposal is unknown")]
+    #[error(
+        "leadership was lost, so the outcome of the proposal is unknown: check whether it took \
+         effect before retrying"
+    )]
     OutcomeUnknown,
     /// The node has stopped.
     #[error("raft has stopped")]
@@ -52,7 +55,9 @@ pub enum ReadBarrierError {
         leader: Option<NodeId>,
     },
     /// No majority responded in time.
-    #[error("this node could not confirm its leadership with a quorum")]
+    #[error(
+        "this node could not confirm with a majority of the members that it is still the leader: try again"
+    )]
     NoQuorum,
     /// The node has stopped.
     #[error("raft has stopped")]
@@ -96,7 +101,7 @@ pub enum MembershipChangeError {
     },
     /// Another membership change is in progress, or the leader has committed no entry in its term
     /// yet.
-    #[error("another membership change is in progress")]
+    #[error("another membership change is in progress: try again when it has finished")]
     InProgress,
     /// The node is not a member of the cluster.
     #[error("node {} is not a member", node_number_from_raft_id(*.0))]

@@ -123,7 +123,7 @@ impl StateMachineAdapter {
         for (entry, placeholder) in batch.iter().zip(queued.drain(..batch.len())) {
             if entry.log_id != placeholder.log_id {
                 return Err(io::Error::other(format!(
-                    "the log has entry {} in place of committed entry {}",
+                    "the Raft log has entry {} where committed entry {} was expected",
                     entry.log_id, placeholder.log_id
                 )));
             }

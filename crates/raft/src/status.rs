@@ -78,12 +78,13 @@ pub enum RaftRole {
 pub enum StalledRaftWorker {
     /// A write to the log has not completed for several seconds.
     #[error(
-        "this member's disk hangs or is full: a write to the raft log has not finished for seconds"
+        "this member's disk hangs or is full: a write to the raft log has been pending for several seconds"
     )]
     LogWriter,
     /// The state machine has been applying the same entries for several seconds.
     #[error(
-        "this member has applied no entry for seconds: the disk of its state hangs, or the machine is overloaded"
+        "this member has applied no Raft log entry for several seconds: its database disk hangs, \
+         or the machine is overloaded"
     )]
     StateMachine,
 }

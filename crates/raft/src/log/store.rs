@@ -168,9 +168,11 @@ fn log_stopped_error() -> io::Error {
 
 /// Creates an empty cache from the stored bounds, vote, purge mark and commit mark.
 pub(crate) fn load_log_cache(device: &dyn RaftLogDevice) -> Result<RaftLogCache, StorageError> {
-    let purged: Option<LogId> = decode_log_metadata("purge mark", device.last_purged_id())?;
+    let purged: Option<LogId> =
+        decode_log_metadata("the Raft log's compaction marker", device.last_purged_id())?;
     let vote: Option<Vote> = decode_log_metadata("vote", device.read_vote())?;
-    let committed: Option<LogId> = decode_log_metadata("commit mark", device.read_committed())?;
+    let committed: Option<LogId> =
+        decode_log_metadata("the Raft log's commit marker", device.read_committed())?;
     let bounds = device.bounds()?;
     let last = match bounds.last {
         Some(last) => Some(read_log_id(device, last)?),

@@ -170,7 +170,10 @@ impl RaftPeerClient {
         )
         .await?;
         outcome.into_result(prev, last).ok_or_else(|| {
-            let error = io::Error::other("the member reported a conflict before the first entry");
+            let error = io::Error::other(
+                "the member reported a Raft log conflict before the first log entry, which is \
+                 invalid",
+            );
             RPCError::Network(NetworkError::new(&error))
         })
     }

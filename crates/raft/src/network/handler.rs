@@ -109,7 +109,8 @@ async fn handle_append_request(
 
     let entry_bytes = request.entries.iter().map(estimate_entry_bytes).sum();
     let Some(position) = backlog.try_admit(entry_bytes) else {
-        return Err(PeerHandlerError("earlier entries are still waiting for the disk".to_owned()));
+        let reason = "this member accepts no more log entries until earlier ones are on its disk";
+        return Err(PeerHandlerError(reason.to_owned()));
     };
     let leader = request.vote.leader_id().voted_for;
     let response = raft.append_entries(request).await.map(WireAppendResponse::new);

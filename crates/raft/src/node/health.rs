@@ -201,8 +201,8 @@ impl fmt::Display for LeaderHealthFault {
         match self {
             Self::Stall(stall) => stall.fmt(f),
             Self::Unreachable => f.write_str(
-                "this member reaches the others, but they cannot dial it: check its firewall, and its address in \
-                 `blockraft member list`",
+                "this member can reach the others, but they cannot connect to it: check its \
+                 firewall, and its address in `blockraft member list`",
             ),
         }
     }

@@ -196,7 +196,9 @@ impl StateTransferHandle {
     ) -> Result<(SnapshotOfferResponse, bool), PeerHandlerError> {
         let term = offer.vote.leader_id.term;
         if term < raft.metrics().borrow_watched().current_term {
-            return Err(PeerHandlerError(format!("term {term} has ended")));
+            return Err(PeerHandlerError(format!(
+                "the snapshot offer is outdated, because Raft term {term} has ended"
+            )));
         }
         let offered = offer.meta.last_log_id.map(|id| id.index);
         let reaches = |applied: &AppliedLogPosition| applied.position.map(|at| at.index) >= offered;

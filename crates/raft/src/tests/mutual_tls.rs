@@ -150,18 +150,25 @@ async fn invalid_certificates_are_rejected_with_a_reason() {
         TransportSecurity::with_certificates(authority.options(&file)).unwrap()
     };
     for (security, reason) in [
-        (foreign.security_for(2), "the peer's certificate is not of this cluster's authority"),
+        (
+            foreign.security_for(2),
+            "the peer's certificate was not issued by this cluster's certificate authority",
+        ),
         (security_with("node-2", false), "by the peer's clock it has expired or is not valid yet"),
         (
             security_with("node-3", true),
-            "the peer says that this node's certificate is another member's",
+            "the peer reports that this node's certificate was issued for another member: check \
+             --raft-tls-cert and --node-id",
         ),
     ] {
         let message = error_text(request_between(authority.security_for(1), security).await);
         assert!(message.ends_with(reason), "{reason}: {message}");
     }
     for (security, reason) in [
-        (foreign.security_for(1), "the peer's certificate is not of this cluster's authority"),
+        (
+            foreign.security_for(1),
+            "the peer's certificate was not issued by this cluster's certificate authority",
+        ),
         (
             security_with("node-1", false),
             "the peer's certificate has expired on Jan  1 00:00:00 2001 +00:00",
@@ -206,18 +213,18 @@ async fn renewed_certificate_that_peers_would_reject_is_not_loaded() {
         (&|| reissue(|p| p.not_before = date_time_ymd(2200, 1, 1)), "is not valid before Jan  1"),
         (
             &|| reissue(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]),
-            "lacks a usage",
+            "lacks an extended key usage",
         ),
         (
             &|| reissue(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]),
-            "lacks a usage",
+            "lacks an extended key usage",
         ),
         (&|| authority.issue_certificate("node-2", "node-3", true), "was not issued for `node-2`"),
         (&|| fs::write(&cert, "no certificate").unwrap(), "no certificate found in the file"),
         (&|| copy_files(&foreign, &authority, &["node-2.pem"]), "does not match this certificate"),
         (
             &|| copy_files(&foreign, &authority, &["node-2.key"]),
-            "is not of this cluster's authority",
+            "was not issued by this cluster's certificate authority",
         ),
         (&|| copy_files(&foreign, &authority, &["ca.pem"]), "both belong to another authority"),
     ];

@@ -95,7 +95,7 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
     };
     match error {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is not of this cluster's authority".to_owned()
+            "was not issued by this cluster's certificate authority".to_owned()
         }
         CertificateError::Expired => "has expired".to_owned(),
         CertificateError::ExpiredContext { not_after, .. } => {
@@ -106,7 +106,7 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
             format!("is not valid before {}, or this machine's clock is behind", date(not_before))
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "lacks a usage: it needs both serverAuth and clientAuth".to_owned()
+            "lacks an extended key usage: it needs both serverAuth and clientAuth".to_owned()
         }
         error => format!("is not valid: {error}"),
     }
@@ -124,14 +124,14 @@ pub(super) fn describe_tls_error(error: &io::Error) -> Option<String> {
             refusal("by the peer's clock it has expired or is not valid yet")
         }
         Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError) => {
-            refusal("it is not of the authority in the peer's --raft-tls-ca")
+            refusal("it was not issued by the authority in the peer's --raft-tls-ca")
         }
         Error::AlertReceived(AlertDescription::UnsupportedCertificate) => {
-            refusal("it needs both usages, serverAuth and clientAuth")
+            refusal("it needs both extended key usages, serverAuth and clientAuth")
         }
         Error::AlertReceived(
             AlertDescription::BadCertificate | AlertDescription::CertificateUnknown,
-        ) => refusal("the peer's log says why"),
+        ) => refusal("see the peer's log for the reason"),
         error => error.to_string(),
     })
 }

@@ -32,7 +32,8 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 const LINK_QUEUE_LEN_MAX: usize = 1024;
 
 /// The reason why an address that the [`PeerDialPolicy`] forbids is unreachable.
-const FORBIDDEN_ADDRESS_REASON: &str = "the cluster was moved or copied, and does not dial its former addresses: add that node to --members";
+const FORBIDDEN_ADDRESS_REASON: &str = "the cluster was moved or copied, so this node does not \
+     connect to its former addresses: add that node to --members";
 
 /// Sends requests to other members and serves theirs, over framed TCP; cheap to clone.
 #[derive(Clone)]
@@ -283,7 +284,7 @@ impl PeerTransport {
         if !matches!(plane, PeerTrafficClass::Data | PeerTrafficClass::Execution)
             && peers.excluded.contains(&peer)
         {
-            let reason = "its program is too old for this cluster".to_owned();
+            let reason = "its release is too old for this cluster: upgrade it".to_owned();
             return Err(PeerTransportError::Unreachable { peer, reason });
         }
         let addresses = peers.dial_addresses(peer);

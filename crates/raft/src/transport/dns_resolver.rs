@@ -154,7 +154,9 @@ impl DnsCacheEntry {
     fn finish_lookup(&mut self, result: io::Result<Vec<SocketAddr>>) {
         self.is_lookup_pending = false;
         match result {
-            Ok(resolved) if resolved.is_empty() => self.error = Some("no address".to_owned()),
+            Ok(resolved) if resolved.is_empty() => {
+                self.error = Some("the name resolves to no address".to_owned())
+            }
             Ok(resolved) => {
                 self.resolved = resolved;
                 self.error = None;

@@ -35,7 +35,7 @@ pub enum PeerTransportError {
         after: Duration,
     },
     /// The connection broke before the response; the request may have been executed.
-    #[error("the connection to node {} broke before it answered", node_number_from_raft_id(*peer))]
+    #[error("the connection to node {} was lost before it answered", node_number_from_raft_id(*peer))]
     Disconnected {
         /// The Raft id of the peer.
         peer: NodeId,
@@ -49,7 +49,7 @@ pub enum PeerTransportError {
         message: String,
     },
     /// The payload exceeds the frame limit. Nothing was sent.
-    #[error("request of {got} bytes, at most {max} fit into a frame")]
+    #[error("the request to another member has {got} bytes, but the limit is {max}")]
     PayloadTooLarge {
         /// The payload size, in bytes.
         got: usize,
@@ -57,6 +57,6 @@ pub enum PeerTransportError {
         max: usize,
     },
     /// The node is stopping.
-    #[error("the transport has stopped")]
+    #[error("the connections to other members are closed, because this node is stopping")]
     Stopped,
 }

@@ -29,9 +29,11 @@ pub enum HandshakeRejection {
     },
     /// The peer belongs to another cluster, or has another genesis.
     #[error(
-        "the peer is of another cluster (id {got}, here {expected}): members need the same genesis file and the same \
-         --cluster-name, from their first start on; a node that began with another needs an empty data directory (back up its current one first). If the file has \
-         gained transitions, a new member needs the original: genesis.json in another member's data directory"
+        "the peer belongs to another cluster (its cluster id is {got}, this node's is {expected}): \
+         all members must be initialised with the same genesis file and the same --cluster-name. A \
+         node that was initialised differently needs an empty data directory (back up its current \
+         one first). If `config.transitions` were added to the genesis file later, give a new \
+         member the original: genesis.json in another member's data directory"
     )]
     ClusterMismatch {
         /// The peer's cluster id.
@@ -52,7 +54,10 @@ pub enum HandshakeRejection {
     #[error("the peer has this node's own id {}: give each member a unique --node-id", node_number_from_raft_id(*.0))]
     SameNodeId(NodeId),
     /// The peer requested a traffic class (plane) that this release does not know.
-    #[error("the peer requested an unknown connection type (plane {got})")]
+    #[error(
+        "the peer requested an unknown connection type ({got}): check that the members run \
+         compatible releases"
+    )]
     UnknownPlane {
         /// The traffic class byte that was received.
         got: u8,
@@ -82,10 +87,13 @@ fn describe_unexpected_node(got: NodeId, expected: NodeId) -> String {
     let expected = node_number_from_raft_id(expected);
     if got == expected {
         return format!(
-            "node {got} has a new Raft log, and no longer has the identity that this node tried to reach"
+            "node {got} has a new Raft log and therefore a new Raft id, but this node tried to \
+             reach its old one"
         );
     }
-    format!("node {got} listens at the address of node {expected}")
+    format!(
+        "node {got} listens at the address of node {expected}: check the members' addresses and node ids"
+    )
 }
 
 fn describe_invalid_magic(bytes: &[u8; 8]) -> String {
@@ -98,14 +106,15 @@ fn describe_invalid_magic(bytes: &[u8; 8]) -> String {
         _ if [&b"HTTP/"[..], b"GET ", b"POST ", b"HEAD "].iter().any(|http| bytes.starts_with(http)) => {
             "not a blockraft peer: it speaks HTTP, so a Raft address and an RPC address may be mixed up".to_owned()
         }
-        _ => format!("not a blockraft peer: it opened with \"{}\"", bytes.escape_ascii()),
+        _ => format!("not a blockraft peer: the connection began with \"{}\"", bytes.escape_ascii()),
     }
 }
 
 fn describe_verdict_code(code: u8) -> String {
     match code {
         8 => "the peer asks for a certificate: start this node with --raft-tls-cert, --raft-tls-key and --raft-tls-ca".to_owned(),
-        9 => "the peer says that this node's certificate is another member's".to_owned(),
+        9 => "the peer reports that this node's certificate was issued for another member: check \
+              --raft-tls-cert and --node-id".to_owned(),
         code => format!("the peer refused the connection with code {code}"),
     }
 }

@@ -300,7 +300,10 @@ fn response_frame(request_id: u64, result: Result<Bytes, PeerHandlerError>) -> P
             (FrameResponseStatus::Success, payload)
         }
         Ok(payload) => {
-            let text = format!("the answer of {} bytes does not fit into a frame", payload.len());
+            let text = format!(
+                "the response has {} bytes, which exceeds the size limit for messages between members",
+                payload.len()
+            );
             (FrameResponseStatus::Refused, Bytes::from(text))
         }
         Err(PeerHandlerError(message)) => (FrameResponseStatus::Refused, Bytes::from(message)),
