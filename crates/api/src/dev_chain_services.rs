@@ -83,7 +83,10 @@ pub enum DevelopmentError {
     #[error("outcome unknown: the leader did not answer in time")]
     OutcomeUnknown,
     /// The command succeeded, but this node has not applied it yet.
-    #[error("this node has not applied the command in time")]
+    #[error(
+        "the command was committed, but this node has not finished applying it in time: check the \
+         chain before repeating it"
+    )]
     NotAppliedInTime,
     /// The state of a forked chain cannot be prepared for the command, which was not proposed.
     #[error(transparent)]

@@ -19,7 +19,9 @@ impl From<Quantity> for u64 {
 impl<'de> Deserialize<'de> for Quantity {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let number = deserializer.deserialize_any(QuantityVisitor);
-        number.map(Self).map_err(|_| D::Error::custom("not a 64-bit quantity"))
+        number.map(Self).map_err(|_| {
+            D::Error::custom("expected a hexadecimal or decimal number that fits in 64 bits")
+        })
     }
 }
 

@@ -135,7 +135,9 @@ pub trait RpcBackend: Send + Sync {
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The block lies too far back for the trie to be unwound to it.
-    #[error("proofs of block {requested} are not available, the oldest is {oldest}")]
+    #[error(
+        "proofs for block {requested} are not available: request block {oldest} or a later one"
+    )]
     BlockTooOld {
         /// The number of the requested block.
         requested: u64,

@@ -146,7 +146,7 @@ impl ClusterStatus {
         }
         if let Some(SyncBlockRange { highest_block, .. }) = self.syncing {
             reasons.push(format!(
-                "blocks may be missing here: the last one heard of is {highest_block}"
+                "this node may be behind: the highest block that it knows of is {highest_block}"
             ));
         }
         reasons

@@ -68,7 +68,9 @@ pub enum TxSubmitError {
     )]
     NonceTaken,
     /// The node serves an imported, read-only chain.
-    #[error("this chain was imported and is served for reading alone: transactions are not taken")]
+    #[error(
+        "this node serves an imported chain in read-only mode and does not accept transactions"
+    )]
     ReadOnly,
     /// A forked chain cannot fetch the sender's account from its upstream node. Nothing was
     /// written.
@@ -78,17 +80,26 @@ pub enum TxSubmitError {
     #[error("{}", .0.message)]
     RefusedByUpstream(Box<UpstreamRpcError>),
     /// No upstream node of the chain that this cluster follows has responded.
-    #[error("no upstream answers: the transaction may or may not have been taken")]
+    #[error(
+        "the followed chain's node did not respond: the transaction may or may not have been \
+         accepted; send the same signed transaction again"
+    )]
     UpstreamUnreachable,
     /// A client without the access key for test methods has sent a transaction in another account's
     /// name.
-    #[error("a transaction without a signature needs this node's test key")]
+    #[error(
+        "sending a transaction without a signature needs this node's test key: append it to the \
+         URL, or send `Authorization: Bearer KEY`"
+    )]
     TestKeyRequired,
     /// The node's queue of submissions is full.
-    #[error("too many transactions wait for admission")]
+    #[error("too many transactions wait for admission to the pool: try again later")]
     QueueFull,
     /// The leader could not read the sender's account. Nothing was written.
-    #[error("the leader could not read the state to check the transaction; its log has the cause")]
+    #[error(
+        "the leader could not read the state to check the transaction: try again, and see the \
+         leader's log if this persists"
+    )]
     StateReadFailed,
     /// The node is shutting down.
     #[error("the node is shutting down")]

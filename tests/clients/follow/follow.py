@@ -39,7 +39,9 @@ from harness import (
 )
 
 ALICE, BOB = SIGNERS[:2]
-NO_UPSTREAM = "no upstream answers: the transaction may or may not have been taken"
+NO_UPSTREAM = (
+    "the followed chain's node did not respond: the transaction may or may not have been accepted; send the same signed transaction again"
+)
 
 
 def assert_same_chain(node, upstream, first=1):
@@ -392,7 +394,7 @@ def test_a_lone_member_without_its_flag_waits_for_a_take_over(test):
     test.run("snapshot", "save", test.folder / "backup", "--datadir", node.datadir)
     assert node.block() == head
     output = test.run("take-over", "--datadir", node.datadir, "--at", head["hash"])
-    assert "Warning: no upstream answers" in output and "no way back" in output
+    assert "Warning: none of the followed nodes responds" in output and "no way back" in output
     node.receipt(node.send(sign(ALICE, 0)))
 
 
