@@ -407,8 +407,10 @@ fn invalid_status(known: &InvalidPayload) -> PayloadStatus {
 /// the terminal one.
 fn not_terminal_block_status(header: &Header) -> PayloadStatus {
     let number = header.number;
-    let reason =
-        format!("block {number} is not the one that reached the terminal total difficulty");
+    let reason = format!(
+        "block {number} is not the terminal proof-of-work block (the first to reach the terminal \
+         total difficulty)"
+    );
     invalid_status(&InvalidPayload { latest_valid_hash: B256::ZERO, reason })
 }
 
@@ -427,11 +429,15 @@ fn to_submitted_payload(
 }
 
 fn head_moving_error() -> EngineApiError {
-    EngineApiError::Unavailable("the head moved again and again".to_owned())
+    EngineApiError::Unavailable(
+        "the head kept changing while the request was processed: try again".to_owned(),
+    )
 }
 
 fn replication_task_error(error: &JoinError) -> EngineApiError {
-    EngineApiError::Internal(format!("a payload did not reach the other members: {error}"))
+    EngineApiError::Internal(format!(
+        "a payload could not be replicated to the other members: {error}"
+    ))
 }
 
 fn internal_engine_error(error: NodeError) -> EngineApiError {

@@ -108,7 +108,8 @@ pub enum NodeError {
     /// A majority has continued with different blocks, for example after a member's disk was
     /// restored from an older image.
     #[error(
-        "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
+        "this node's chain is not the cluster's: from block {from} on, it differs from the chain \
+         of the leader, node {leader}"
     )]
     MinorityChain {
         /// The leader's node number.
@@ -151,7 +152,8 @@ pub enum NodeError {
     /// The locally computed state root differs from the header's, so this node must not serve or
     /// lead.
     #[error(
-        "state root of block {number} is {got} here, the header says {expected}: this node's state is wrong, it stops"
+        "this node computed the state root {got} for block {number}, but the header has \
+         {expected}: its state is wrong, so it is stopping"
     )]
     StateRootMismatch {
         /// Block height.
@@ -162,7 +164,7 @@ pub enum NodeError {
         expected: B256,
     },
     /// An earlier failure left the trie partly updated.
-    #[error("the state trie is not usable after an earlier failure: this node must start again")]
+    #[error("the state trie is not usable after an earlier failure: restart this node")]
     TriePoisoned,
     /// The running node detected that its state has diverged.
     #[error("{0}")]
@@ -208,10 +210,10 @@ pub enum NodeError {
     #[error("{0} already contains a chain: specify a new directory")]
     DirectoryHasChain(PathBuf),
     /// A damaged shard cannot be rebuilt from the available data.
-    #[error("cannot rebuild: {0}")]
+    #[error("cannot rebuild the damaged state: {0}")]
     NoRebuildSource(String),
     /// A log record cannot be decoded.
-    #[error("log entry {index} cannot be read: {source}")]
+    #[error("Raft log entry {index} cannot be read: {source}")]
     UndecodableLogEntry {
         /// The entry's log index.
         index: u64,
@@ -239,7 +241,7 @@ pub enum NodeError {
     #[error("cannot set up metrics: {0}")]
     MetricsSetup(String),
     /// An essential thread or task ended unexpectedly.
-    #[error("the {0} ended unexpectedly")]
+    #[error("the {0} ended unexpectedly: see the node's log for the cause")]
     TaskEnded(&'static str),
     /// No leader was elected within this number of seconds after startup.
     #[error(
@@ -275,7 +277,7 @@ impl NodeError {
     /// Instructions for rejoining the cluster, for the operator of a node that does not abandon its
     /// chain automatically.
     pub const REJOIN_HINT: &str =
-        "stop it, save and then remove its data directory, and it joins when it starts again";
+        "stop it, save and then remove its data directory, and start it again to join the cluster";
 
     /// Returns whether a write has failed for lack of disk space.
     pub(crate) fn is_disk_full(&self) -> bool {

@@ -604,19 +604,20 @@ pub(crate) enum SettingsWriteError {
          `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
     )]
     FreeGasUndecided,
-    #[error("the chain or its settings have changed meanwhile")]
+    #[error("the chain or its settings changed while the request was processed")]
     Superseded,
     #[error("the leader has changed, and the outcome is unknown")]
     OutcomeUnknown,
     #[error(
-        "node {number} does not answer, and may run a release without {missing}: start or remove it first"
+        "node {number} does not answer, and may run a release that does not support {missing}: \
+         start or remove it first"
     )]
     Unresponsive { number: u64, missing: String },
     #[error("{}", old_release_reason(*.number, .missing))]
     OldRelease { number: u64, missing: String },
     #[error("{}", unsupported_release::unsupported_release_message(*.0))]
     UnsupportedRelease(NodeId),
-    #[error("they need a newer release of this program")]
+    #[error("the settings need a newer release of blockraft")]
     UnknownSettings(#[source] serde_json::Error),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
@@ -624,7 +625,7 @@ pub(crate) enum SettingsWriteError {
 
 /// Returns the refusal of an entry that a member's release cannot apply.
 fn old_release_reason(number: u64, missing: &str) -> String {
-    format!("node {number} runs a release without {missing}: install a newer one there first")
+    format!("node {number} runs a release without {missing}: upgrade it first")
 }
 
 #[cfg(test)]

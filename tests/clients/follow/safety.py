@@ -45,7 +45,7 @@ def test_transactions_go_only_to_the_chain_that_is_shown(test):
 
     proxies[2].target = other
     until("the second fault", lambda: node.log.read_text().count("is invalid here") > 1)
-    assert "was not passed on" in node.error("eth_sendRawTransaction", sign(ALICE, 2))["message"]
+    assert "was not forwarded" in node.error("eth_sendRawTransaction", sign(ALICE, 2))["message"]
     assert [it.call("eth_getTransactionCount", ALICE.address, "pending") for it in (stuck, other)] == ["0x0", "0x0"]
 
 
@@ -60,12 +60,12 @@ def test_a_take_over_needs_every_url_and_the_forwarder(test):
     forwarder.hook = lambda call: {"result": later} if call["params"][:1] == ["latest"] else None
     assert f"the head of {forwarder.host} is block" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
     forwarder.hook, second.refusal = lambda _call: None, lambda: 403
-    assert f"the head of {second.host} was not checked" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
+    assert f"block of {second.host} could not be fetched" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
     second.refusal = first.refusal
     second.hook = forwarder.hook = without("txpool_")
-    assert f"the pool of {forwarder.host} was not" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
+    assert f"pool of {forwarder.host} could not" in test.run("take-over", "--datadir", node.datadir, succeeds=False)
     forwarder.hook = first.hook
-    assert f"the pool of {second.host} was not" in test.run("take-over", "--datadir", node.datadir)
+    assert f"pool of {second.host} could not" in test.run("take-over", "--datadir", node.datadir)
 
 
 def test_a_take_over_copies_the_pool_of_besu(test):
@@ -107,7 +107,7 @@ def test_the_operator_repeats_the_settings_that_an_upstream_does_not_serve(test)
     for member in (node, upstream):
         test.run(*change, member.datadir)
     assert node.receipt(node.send(sign(ALICE, 0, to=None, data=LARGE_CONTRACT, gas=16_000_000)))["status"] == "0x1"
-    assert "no upstream serves its settings" in test.run("take-over", "--at", node.block()["hash"], "--datadir", node.datadir)
+    assert "nodes reports its settings" in test.run("take-over", "--at", node.block()["hash"], "--datadir", node.datadir)
 
 
 def test_the_leader_is_killed_at_each_step_of_a_take_over(test):

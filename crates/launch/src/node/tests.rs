@@ -75,6 +75,9 @@ async fn member_shuts_down_when_a_task_panics() {
         panic!("a test asked for it")
     });
     let failed = node.wait_for_failure().await;
-    assert_eq!(failed.to_string(), "the block building task ended unexpectedly");
+    assert_eq!(
+        failed.to_string(),
+        "the block building task ended unexpectedly: see the node's log for the cause"
+    );
     node.shutdown().await;
 }

@@ -31,16 +31,24 @@ type TxIndicesByMember = Vec<(NodeId, Vec<usize>)>;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BlockReplayError {
     #[error(
-        "the upload has {expected} bytes, not {got}: a cluster replays for one client at a time"
+        "the block upload is out of sequence (expected offset {expected}, got {got}): a cluster \
+         replays for one client at a time, so try again when it is idle"
     )]
     UnexpectedOffset { got: usize, expected: usize },
-    #[error("the block and its state have more than {REPLAY_BLOCK_BYTES_MAX} bytes")]
+    #[error(
+        "the block and its pre-state exceed the replay limit of {REPLAY_BLOCK_BYTES_MAX} bytes"
+    )]
     TooLarge,
-    #[error("no upload has the hash {0}: a cluster replays for one client at a time")]
+    #[error(
+        "no uploaded block has the hash {0}: a cluster replays for one client at a time, so try \
+         again when it is idle"
+    )]
     UnknownUpload(B256),
-    #[error("the upload is no block: {0}")]
+    #[error("the uploaded data is not a valid block: {0}")]
     Decode(#[source] Box<dyn Error + Send + Sync>),
-    #[error("another client's block came in between")]
+    #[error(
+        "another client uploaded a block during this replay: try again when the cluster is idle"
+    )]
     UploadReplaced,
     #[error(transparent)]
     Execution(#[from] ExecutionError),

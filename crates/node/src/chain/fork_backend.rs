@@ -63,27 +63,31 @@ impl ReplicatedChain {
         let origin = ForkOriginBlock::from_genesis(&restart.genesis);
         let is_staged = staged.as_ref().map(|base| base.origin().hash)
             == origin.as_ref().map(|origin| origin.hash);
-        let (base, hand_over) =
-            match (self.fork_backend().filter(ForkBackend::is_persistent), origin) {
-                (Some(old), Some(origin)) => {
-                    let known =
-                        staged.filter(|_| is_staged).map(|staged| staged.in_memory_values());
-                    let stored = self.store.fork_base_values();
-                    let (base, unlogged) = old.persistent_at_origin(
-                        origin,
-                        known.unwrap_or_default(),
-                        Box::new(move |key| stored.get(key)),
-                    );
-                    (Some(base), Some((old, unlogged)))
-                }
-                (Some(_), None) => {
-                    return refuse(
-                        "a persistent fork cannot be reset to a chain that is not a fork",
-                    );
-                }
-                (None, _) if is_staged => (staged, None),
-                (None, _) => return refuse("another reset came in between"),
-            };
+        let (base, hand_over) = match (
+            self.fork_backend().filter(ForkBackend::is_persistent),
+            origin,
+        ) {
+            (Some(old), Some(origin)) => {
+                let known = staged.filter(|_| is_staged).map(|staged| staged.in_memory_values());
+                let stored = self.store.fork_base_values();
+                let (base, unlogged) = old.persistent_at_origin(
+                    origin,
+                    known.unwrap_or_default(),
+                    Box::new(move |key| stored.get(key)),
+                );
+                (Some(base), Some((old, unlogged)))
+            }
+            (Some(_), None) => {
+                return refuse(
+                    "a fork with a data directory cannot be reset to a chain that is not a fork: \
+                     start the node with a new --datadir instead",
+                );
+            }
+            (None, _) if is_staged => (staged, None),
+            (None, _) => {
+                return refuse("another reset of the fork ran at the same time: try again");
+            }
+        };
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let LogEntryStepEffects { storage_changes, chain_event, entry_result } =

@@ -54,7 +54,7 @@ impl StateDivergenceReporter {
         }
         let saved = self.store.write_evidence_file(&name, &text);
         let location = saved.map(|path| path.map_or_else(String::new, |p| p.display().to_string()));
-        let evidence = location.unwrap_or_else(|error| format!("not kept: {error}"));
+        let evidence = location.unwrap_or_else(|error| format!("not saved: {error}"));
         tracing::error!(
             %error, head = head.number, evidence,
             "THIS NODE'S STATE IS WRONG: it does not match the committed chain, so the node stops serving; keep the \

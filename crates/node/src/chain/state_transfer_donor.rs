@@ -76,7 +76,10 @@ impl StateTransferDonorService {
     /// Responds to a member's state transfer request. Blocks the calling thread.
     pub(crate) fn serve(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
         if self.is_suspended.load(Ordering::Relaxed) {
-            return Err(PeerHandlerError("this member waits for the state itself".to_owned()));
+            return Err(PeerHandlerError(
+                "this member cannot supply the state, because it is still waiting to download it"
+                    .to_owned(),
+            ));
         }
         let TransferChunkRequest { request, offset } = wire_messages::from_postcard(request)?;
         let peer = node_number_from_raft_id(peer);
@@ -89,7 +92,8 @@ impl StateTransferDonorService {
                 .into()
         } else {
             let partly_sent = self.with_session(|session| session.partly_sent_parts.remove(&peer));
-            partly_sent.ok_or_else(|| PeerHandlerError("no part is begun".to_owned()))?
+            let reason = "cannot continue the state transfer: this member has no data in progress";
+            partly_sent.ok_or_else(|| PeerHandlerError(reason.to_owned()))?
         };
         let (response, has_more) = encode_transfer_chunk(&part, offset);
         if has_more {

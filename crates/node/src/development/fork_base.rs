@@ -241,8 +241,12 @@ pub(crate) async fn respond_to_relayed_calls(
         .fork_backend()
         .map(|base| base.upstream())
         .filter(|upstream| upstream.urls().next().is_some());
-    let upstream =
-        upstream.ok_or_else(|| PeerHandlerError("this member has no upstream".to_owned()))?;
+    let upstream = upstream.ok_or_else(|| {
+        PeerHandlerError(
+            "this member cannot fetch the forked chain's state, because it has no --fork-url"
+                .to_owned(),
+        )
+    })?;
     let calls: Vec<UpstreamCall> = wire_messages::from_json(request)?;
     Ok(wire_messages::to_json(&upstream.call_all(&calls, UpstreamRetryPolicy::Full).await))
 }

@@ -36,7 +36,7 @@ impl EngineApiTask {
     ) -> Result<ForkchoiceUpdated, EngineApiError> {
         let head = state.head_block_hash;
         if head.is_zero() {
-            let reason = "no block has the hash zero".to_owned();
+            let reason = "the head block hash must not be zero".to_owned();
             let status = PayloadStatusEnum::Invalid { validation_error: reason };
             return Ok(ForkchoiceUpdated::from_status(status));
         }
@@ -64,12 +64,14 @@ impl EngineApiTask {
                 ForkchoicePlan::BelowFinalized => return Ok(updated),
                 ForkchoicePlan::ReorgTooDeep { depth } => {
                     let problem = format!(
-                        "{depth} blocks would be taken back, at most {ENGINE_REORG_BLOCK_COUNT_MAX} are"
+                        "the reorganisation would remove {depth} blocks, but the limit is \
+                         {ENGINE_REORG_BLOCK_COUNT_MAX}"
                     );
                     return Err(EngineApiError::TooDeepReorg(problem));
                 }
                 ForkchoicePlan::InconsistentFinality { tag, hash } => {
-                    let problem = format!("{tag} block {hash} is not on the head's branch");
+                    let problem =
+                        format!("{tag} block {hash} is not an ancestor of the head block");
                     return Err(EngineApiError::InvalidForkchoice(problem));
                 }
                 ForkchoicePlan::MoveHead(branch) => branch,
@@ -77,7 +79,10 @@ impl EngineApiTask {
             let to = branch.committed_ancestor.0;
             let oldest = self.chain.store.oldest_state_block();
             if to < oldest {
-                let problem = format!("block {to} is below the history, which begins at {oldest}");
+                let problem = format!(
+                    "cannot roll back to block {to}: the retained state history begins at block \
+                     {oldest} (see --history)"
+                );
                 return Err(EngineApiError::TooDeepReorg(problem));
             }
             let parent = match branch_tip_header(&self.chain, &branch) {
@@ -300,7 +305,7 @@ impl EngineApiTask {
 
 fn invalid_timestamp_error(request: &PayloadBuildAttributes, parent: &Header) -> EngineApiError {
     EngineApiError::InvalidAttributes(format!(
-        "timestamp {} is not above the head's {}",
+        "the payload timestamp {} must be greater than the head block's timestamp {}",
         request.timestamp, parent.timestamp
     ))
 }

@@ -65,7 +65,8 @@ impl EngineEntryProposer {
         let oldest = timeout_at(deadline, query).await.map_err(|_| self.unavailable_error())?;
         if to < oldest {
             return Err(EngineApiError::TooDeepReorg(format!(
-                "block {to} is below the history of a majority of the voters, which begins at {oldest}"
+                "cannot roll back to block {to}: on a majority of the voting members, the retained \
+                 state history begins at block {oldest} (see --history)"
             )));
         }
         Ok(())
@@ -103,7 +104,7 @@ impl EngineEntryProposer {
         // later ones.
         if entry.len() > PAYLOAD_ENTRY_BYTES_MAX && !self.is_single_member() {
             return Err(EngineApiError::RequestTooLarge(format!(
-                "the payload takes {} bytes in the log, at most {PAYLOAD_ENTRY_BYTES_MAX} fit",
+                "the payload needs {} bytes in the Raft log, but the limit is {PAYLOAD_ENTRY_BYTES_MAX}",
                 entry.len()
             )));
         }
@@ -165,7 +166,8 @@ impl EngineEntryProposer {
         let leader = leader.map_or_else(|| "no leader".to_owned(), |id| format!("leader {id}"));
         let term = status.term;
         EngineApiError::Unavailable(format!(
-            "the cluster did not commit in time ({leader}, term {term})"
+            "the cluster did not commit the request in time ({leader}, term {term}): check that a \
+             majority of the members are running"
         ))
     }
 }

@@ -90,7 +90,7 @@ type DecodedPayload = (Block<TxEnvelope>, Option<BlockAccessList>);
 
 fn decode_submitted_payload(payload: &SubmittedPayload) -> Result<DecodedPayload, EngineApiError> {
     let corrupt = |error: alloy_rlp::Error| {
-        let problem = format!("payload {} in the log: {error}", payload.hash);
+        let problem = format!("cannot decode payload {} from the Raft log: {error}", payload.hash);
         EngineApiError::Internal(problem)
     };
     let block = Block::decode(&mut payload.block_rlp.as_ref()).map_err(corrupt)?;

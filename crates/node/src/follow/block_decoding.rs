@@ -27,7 +27,7 @@ pub(super) fn decode_rlp_block(raw: &[u8]) -> Result<Block<TxEnvelope>, BlockDec
             hash: parts.first().map(alloy_primitives::keccak256).unwrap_or_default(),
             reason: types
                 .find_map(unsupported_tx_type_reason)
-                .unwrap_or_else(|| format!("it does not decode: {error}")),
+                .unwrap_or_else(|| format!("it cannot be decoded: {error}")),
         }
     })
 }

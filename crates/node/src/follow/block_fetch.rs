@@ -159,7 +159,7 @@ impl UpstreamSource {
             None => Ok(FetchedUpstreamBlock { hash, block, access_list: None, transactions: None }),
             Some(claimed) => {
                 self.bad_blocks.insert(block);
-                let rule = format!("its header has the hash {hash}");
+                let rule = format!("its header hashes to {hash} instead");
                 Err(BlockFetchStopReason::Invalid(BlockNumHash { number, hash: claimed }, rule))
             }
         }

@@ -307,7 +307,8 @@ fn describe_source_fault(host: &str, fault: &UpstreamEndpointFault) -> String {
         UpstreamEndpointFault::Diverged { block, is_final: false } => (
             block,
             format!(
-                "its branch forks off too deep: a reorganisation may replace {ENGINE_REORG_BLOCK_COUNT_MAX} blocks, within --history"
+                "its branch forks off too deep: a reorganisation can replace at most \
+                 {ENGINE_REORG_BLOCK_COUNT_MAX} blocks, and no more than --history retains"
             ),
         ),
     };

@@ -37,14 +37,15 @@ pub(super) enum UpstreamImportError {
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
     #[error(
-        "{0}. If the upstream has dropped old blocks, begin with a directory from `import`, `init --state-dump` or a backup"
+        "{0}. If the followed node has pruned its old blocks, start from a data directory created \
+         with `blockraft import`, `blockraft init --state-dump` or a backup"
     )]
     BlockUnavailable(UpstreamError),
-    #[error("the upstream's settings were not adopted: {0}")]
+    #[error("cannot apply the followed chain's settings: {0}")]
     SettingsNotAdopted(#[source] SettingsWriteError),
-    #[error("the head was not moved: {0}")]
+    #[error("cannot advance the head to the followed chain's block: {0}")]
     HeadNotMoved(String),
-    #[error("the upstream's branch forks off too deep: {0}")]
+    #[error("the followed chain's new branch forks off too deep to reorganise to it: {0}")]
     ReorgTooDeep(String),
 }
 
@@ -153,7 +154,7 @@ impl<'a> UpstreamBlockImporter<'a> {
                 _ => error.into(),
             }),
             None => Err(UpstreamImportError::HeadNotMoved(
-                "the upstream served no new block".to_owned(),
+                "the followed node returned no new block".to_owned(),
             )),
         }
     }
@@ -288,7 +289,7 @@ impl<'a> UpstreamBlockImporter<'a> {
         );
         if !self.service.is_leader() {
             return Err(UpstreamImportError::HeadNotMoved(
-                "this member no longer leads".to_owned(),
+                "this member is no longer the leader".to_owned(),
             ));
         }
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
@@ -373,8 +374,9 @@ async fn with_likely_cause(source: &UpstreamSource, rule: String) -> String {
         if source.upstream.request::<Value>(method, json!([])).await.is_ok_and(|it| it.is_object())
         {
             return format!(
-                "{rule}. The upstream is a development chain, and changes by test methods cannot be followed. With anvil, \
-                 another cause is a contract that has stored zero: anvil keeps such slots in its storage roots"
+                "{rule}. The followed node is a development chain, and state changes made by test \
+                 methods (such as anvil_setBalance) cannot be followed. With anvil, another cause \
+                 is a contract that has stored zero: anvil keeps such slots in its storage roots"
             );
         }
     }

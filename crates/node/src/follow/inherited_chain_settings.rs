@@ -56,7 +56,9 @@ pub fn settings_lost_by_chain_take_over(store: &Store) -> Vec<String> {
     let settings = store.settings();
     let head = store.head();
     let mut dropped = vec![
-        "the old nodes' allowlists, if they had any; this cluster's own apply (`blockraft settings show`)".to_owned(),
+        "the old nodes' allowlists, if they had any; this cluster's own allowlists apply (see \
+         `blockraft settings show`)"
+            .to_owned(),
     ];
     if let Some(signers) =
         settings.spec().poa_schedule().filter(|signers| signers.rules_for_header(&head).is_some())
@@ -72,7 +74,9 @@ pub fn settings_lost_by_chain_take_over(store: &Store) -> Vec<String> {
             dropped.push(format!("the block reward of {} wei", rules.reward));
         }
         if signers.has_transition_after(&head) {
-            dropped.push("the transitions of the genesis file that have not begun".to_owned());
+            dropped.push(
+                "the genesis file's `config.transitions` that have not taken effect yet".to_owned(),
+            );
         }
     }
     dropped

@@ -184,7 +184,8 @@ impl FollowService {
             }
         }
         if !is_repeat {
-            let message = "no upstream has this node's chain: the transaction was not passed on";
+            let message = "the transaction was not forwarded, because none of the followed nodes \
+                           is on this node's chain: check --follow";
             for index in undecided {
                 outcomes[index] = local_refusal(SERVER_ERROR_CODE, message.to_owned());
             }

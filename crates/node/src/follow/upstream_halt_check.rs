@@ -101,11 +101,14 @@ impl FollowService {
         match required {
             Some(required) if required <= standstill => Ok(()),
             Some(required) => checks.require_expected_hash(format!(
-                "the old chain has long pauses, so only {} s without a block would show that it has stopped",
+                "the old chain has long pauses between blocks, so confirming that it has stopped \
+                 would take {} s without a block",
                 required.as_secs()
             )),
             None => checks.require_expected_hash(
-                "the old chain makes no regular empty blocks, so its head does not show that it has stopped".to_owned(),
+                "the old chain does not produce empty blocks regularly, so an unchanged head does \
+                 not prove that it has stopped"
+                    .to_owned(),
             ),
         }
     }
@@ -120,7 +123,8 @@ impl FollowService {
             join_all(sources.iter().map(|it| it.fetch_header(BlockNumberOrTag::Latest))).await;
         if heads.iter().all(Result::is_err) {
             return checks.require_expected_hash(
-                "no upstream answers, so it may have later blocks".to_owned(),
+                "none of the followed nodes responds, so the old chain may have later blocks"
+                    .to_owned(),
             );
         }
         let local_head = checks.local_head;
@@ -135,7 +139,7 @@ impl FollowService {
                             != BlockRelationToLocalChain::OffChain =>
                 {
                     inconclusive.push(format!(
-                        "{host} is behind, so it does not show that the old chain has stopped"
+                        "{host} is behind this cluster, so it cannot confirm that the old chain has stopped"
                     ));
                 }
                 Ok(BlockNumHash { number, hash }) => {
@@ -146,7 +150,9 @@ impl FollowService {
                         local_head,
                     });
                 }
-                Err(_) => inconclusive.push(format!("the head of {host} was not checked")),
+                Err(_) => {
+                    inconclusive.push(format!("the latest block of {host} could not be fetched"))
+                }
             }
         }
         inconclusive.into_iter().try_for_each(|reason| checks.require_expected_hash(reason))

@@ -395,7 +395,7 @@ async fn next_announced_head(
 fn describe_upstream_error(error: &UpstreamError) -> String {
     match error {
         UpstreamError::OtherBlock { host, number, got, expected } => {
-            format!("{host} has another block {number}: {got}, not {expected}")
+            format!("{host} has another block {number}: its hash is {got}, expected {expected}")
         }
         error => error.to_string(),
     }

@@ -128,13 +128,16 @@ impl FollowService {
                 && let Ok(json) = source.upstream.request("blockraft_settings", json!([])).await
             {
                 if let Err(reason) = self.adopt_upstream_settings(json).await {
-                    checks.warn(format!("the upstream's last settings were not adopted: {reason}"));
+                    checks.warn(format!(
+                        "the followed chain's latest settings could not be applied: {reason}"
+                    ));
                 }
                 return;
             }
         }
         checks.warn(
-            "no upstream serves its settings: check this cluster's with `blockraft settings show`"
+            "none of the followed nodes reports its settings: check this cluster's with `blockraft \
+             settings show`"
                 .to_owned(),
         );
     }
@@ -147,15 +150,15 @@ impl FollowService {
         let sources: Vec<_> = self.sources.all().collect();
         let contents = join_all(sources.iter().map(|source| read_upstream_pool(source))).await;
         if contents.iter().all(Option::is_none) {
-            let reason =
-                "no upstream serves txpool_content, so its pending transactions are not copied";
+            let reason = "none of the followed nodes supports txpool_content, so their pending \
+                          transactions are not copied";
             checks.require_expected_hash(reason.to_owned())?;
             return Ok(Vec::new());
         }
         let mut pooled = Vec::new();
         let forwarder = self.sources.forwarder.as_ref();
         for (source, content) in sources.into_iter().zip(contents) {
-            let unread = format!("the pool of {} was not copied", source.host());
+            let unread = format!("the transaction pool of {} could not be copied", source.host());
             match content {
                 Some(transactions) => pooled.extend(transactions),
                 None if forwarder.is_some_and(|it| !Arc::ptr_eq(it, source)) => checks.warn(unread),

@@ -130,7 +130,9 @@ impl ClusterStatusTask {
             && status.follow.is_none()
             && !BlockProposer::is_cluster_block(&self.chain.store.head())
         {
-            status.fault.get_or_insert_with(|| "following has not begun yet".to_owned());
+            status.fault.get_or_insert_with(|| {
+                "this node has not started to follow the other chain yet".to_owned()
+            });
         }
         if self.chain.store.is_backfill_pending() {
             // It would not find old transactions that the other members find.
@@ -172,7 +174,9 @@ impl ClusterStatusTask {
         metrics::counter!("blockraft_follow_forwarded_total").increment(0);
         if follow.fault.is_none() && Duration::from_millis(follow.lag_ms) > self.follow_lag_max {
             let seconds = self.follow_lag_max.as_secs_f64();
-            follow.fault = Some(format!("{follow}, which is more than {seconds} s (--follow-lag)"));
+            follow.fault = Some(format!(
+                "{follow}, and lags by more than the {seconds} s that --follow-lag allows"
+            ));
         }
         Some(follow)
     }
@@ -183,8 +187,8 @@ impl ClusterStatusTask {
 fn bootstrap_warning(status: &ClusterStatus) -> Option<String> {
     status.members.iter().any(|member| member.id != status.node_id).then(|| {
         format!(
-            "node {} is alone in its --members, so it could found a second chain after losing its disk: restart it with \
-             --bootstrap false",
+            "node {} lists only itself in --members, so it could create a second chain after \
+             losing its disk: restart it with --bootstrap false",
             status.node_id
         )
     })
@@ -200,7 +204,9 @@ fn missing_vote_fault(raft: &RaftStatus) -> Option<String> {
             voter.id != raft.id
                 && node_number_from_raft_id(voter.id) == node_number_from_raft_id(raft.id)
         })
-        .then(|| "this member has a new log, and does not vote again yet".to_owned())
+        .then(|| {
+            "this member's Raft log was reset, so it cannot vote until it has caught up".to_owned()
+        })
 }
 
 /// Records how far this member is behind its leader, and, if it leads, the others behind it. A

@@ -46,7 +46,8 @@ pub(crate) async fn wait_until_chain_can_retire(
 /// Returns the fault message of a member that must set its database aside and cannot.
 pub(crate) fn retirement_blocked_message(cause: &str, obstacle: &str) -> String {
     format!(
-        "{cause}. This member cannot set its chain aside: {obstacle}. It rejoins once there is room: `blockraft db retired` \
-         lists, saves and removes retired generations"
+        "{cause}. This member must replace its database, but cannot keep a copy of the old one: \
+         {obstacle}. It rejoins once there is room: `blockraft db retired` lists, saves and \
+         removes these copies"
     )
 }

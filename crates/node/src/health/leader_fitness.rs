@@ -51,12 +51,15 @@ impl fmt::Display for UnfitToLeadReason {
             Self::ClockSkew { ahead_ms } => {
                 let side = if *ahead_ms > 0 { "ahead of" } else { "behind" };
                 let seconds = ahead_ms.unsigned_abs() / 1000;
-                write!(f, "its clock is {seconds} s {side} the other members'")
+                write!(
+                    f,
+                    "its clock is {seconds} s {side} the other members' clocks: synchronise it"
+                )
             }
             Self::LowDiskSpace { free_bytes } => {
-                write!(f, "its disk has {} MiB left: make room", free_bytes >> 20)
+                write!(f, "its disk has only {} MiB left: free some space", free_bytes >> 20)
             }
-            Self::DiskFull => f.write_str("its disk is full: make room"),
+            Self::DiskFull => f.write_str("its disk is full: free some space"),
             Self::BlockSourceMismatch(reason) => f.write_str(reason),
             Self::Fault(reason) => f.write_str(reason),
         }
@@ -272,7 +275,8 @@ impl LeaderFitness {
         let store = &self.chain.store;
         let raft = self.monitor.raft.borrow().clone();
         let others = self.monitor.lock_table().voter_upstream_flags(&raft);
-        let missing = "other members follow another chain, and this one has no --follow";
+        let missing = "other members follow another chain, but this one has no --follow: restart \
+                       it with that flag";
         let reason = match (store.settings().stored_form().source, self.monitor.has_upstream) {
             (ReplicatedBlockSource::Following, false) => {
                 others.contains(&(true, true)).then_some(missing)
@@ -285,7 +289,8 @@ impl LeaderFitness {
             (ReplicatedBlockSource::Unrecorded, true)
                 if BlockProposer::is_cluster_block(&store.head()) =>
             {
-                let unexpected_follow = "it has --follow, and other members build their own chain: give it to all or to none";
+                let unexpected_follow = "it has --follow, but other members build their own chain: \
+                     give --follow to all members or to none";
                 others.iter().any(|(has_upstream, _)| !has_upstream).then_some(unexpected_follow)
             }
             _ => None,
@@ -337,15 +342,15 @@ mod tests {
         for (impediment, text) in [
             (
                 UnfitToLeadReason::ClockSkew { ahead_ms: 2_592_000_400 },
-                "its clock is 2592000 s ahead of the other members'",
+                "its clock is 2592000 s ahead of the other members' clocks: synchronise it",
             ),
             (
                 UnfitToLeadReason::ClockSkew { ahead_ms: -3_600_000 },
-                "its clock is 3600 s behind the other members'",
+                "its clock is 3600 s behind the other members' clocks: synchronise it",
             ),
             (
                 UnfitToLeadReason::LowDiskSpace { free_bytes: 12 << 20 },
-                "its disk has 12 MiB left: make room",
+                "its disk has only 12 MiB left: free some space",
             ),
         ] {
             assert_eq!(impediment.to_string(), text);

@@ -305,7 +305,10 @@ impl PeerMonitor {
             let fault = ReleaseCapabilities::local()
                 .missing_features(&table.required_features.1)
                 .map(|missing| {
-                    format!("the chain needs a program with {missing}: install a newer release")
+                    format!(
+                        "this release does not support {missing}, which the chain needs: install a \
+                         newer release"
+                    )
                 });
             self.faults.set(ReadinessFault::MissingFeatures, fault);
         }
@@ -332,15 +335,17 @@ fn chain_comparison_faults(
     comparison: &ChainDivergenceDetector,
     raft: &RaftStatus,
 ) -> [(ReadinessFault, Option<String>); 3] {
-    let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
-                      has decided: start the members that are down";
+    let quarantine = "this node's Raft log conflicts with a leader's, so it neither acknowledges \
+                      entries nor votes until a majority confirms one of the logs: start the \
+                      members that are down";
     let differs = |found: Option<(NodeId, u64)>, consequence: &str| {
         let (node, number) = found.map(|(id, number)| (node_number_from_raft_id(id), number))?;
         Some(format!(
-            "this node's chain is not node {node}'s, at block {number} or before, and {consequence}"
+            "this node's chain differs from node {node}'s at or before block {number}, and {consequence}"
         ))
     };
-    let unconfirmed = "no majority confirms it: start the members that are down";
+    let unconfirmed =
+        "no majority has confirmed this node's chain: start the members that are down";
     [
         (ReadinessFault::Quarantined, raft.is_quarantined.then(|| quarantine.to_owned())),
         (
@@ -352,7 +357,7 @@ fn chain_comparison_faults(
         ),
         (
             ReadinessFault::LeaderChainDiffers,
-            differs(comparison.diverged_leader(&raft.membership_view()), "that node leads"),
+            differs(comparison.diverged_leader(&raft.membership_view()), "that node is the leader"),
         ),
     ]
 }

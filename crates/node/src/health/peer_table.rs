@@ -98,8 +98,8 @@ impl PeerTable {
             PeerVersionCompatibility::Unsupported => Some(unsupported_release::unsupported_release_message(id)),
             PeerVersionCompatibility::Supported(features) => features.missing_features(&self.required_features.1).map(|missing| {
                 format!(
-                    "node {} runs a program without {missing}, which this chain needs: it gets no vote and no entries until a \
-                     newer release is installed there",
+                    "node {} runs a release without {missing}, which this chain needs: it cannot \
+                     vote or receive blocks until a newer release is installed there",
                     node_number_from_raft_id(id)
                 )
             }),

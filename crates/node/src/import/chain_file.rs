@@ -174,18 +174,42 @@ mod tests {
     #[test]
     fn malformed_chain_file_is_rejected_with_the_offset() {
         let rows: [(&[u8], usize, &str); 8] = [
-            (&[0xc2, 1], 0, "the file ends within the record that begins at byte 0"),
-            (&[0xc0, 0xf9, 1], 1, "the file ends within the record that begins at byte 1"),
-            (&[0xc0, 0x80], 1, "byte 1: this is not the RLP of a block"),
-            (&[0xc0, 0xf8, 0], 1, "byte 1: this is not the RLP of a block"),
+            (
+                &[0xc2, 1],
+                0,
+                "the file is truncated: it ends within the record that begins at byte 0",
+            ),
+            (
+                &[0xc0, 0xf9, 1],
+                1,
+                "the file is truncated: it ends within the record that begins at byte 1",
+            ),
+            (
+                &[0xc0, 0x80],
+                1,
+                "the data at byte 1 is not an RLP-encoded block: expected concatenated RLP blocks \
+                 or an era1 file",
+            ),
+            (
+                &[0xc0, 0xf8, 0],
+                1,
+                "the data at byte 1 is not an RLP-encoded block: expected concatenated RLP blocks \
+                 or an era1 file",
+            ),
             (
                 &[0xff, 1, 0, 0, 0, 0, 0, 0, 0],
                 0,
-                "byte 0: a record of 72057594037927936 bytes, at most 134217728 are possible",
+                "the record at byte 0 has 72057594037927936 bytes, but the limit is 134217728: the \
+                 file may be damaged",
             ),
             (&[0x1f, 0x8b, 8], 0, "the file is compressed with gzip: unpack it first"),
             (&[0x28, 0xb5, 0x2f, 0xfd], 0, "the file is compressed with zstd: unpack it first"),
-            (b"{}", 0, "byte 0: this is not the RLP of a block"),
+            (
+                b"{}",
+                0,
+                "the data at byte 0 is not an RLP-encoded block: expected concatenated RLP blocks \
+                 or an era1 file",
+            ),
         ];
         for (bytes, count, expected) in rows {
             let (blocks, error) = read_all_blocks(bytes);

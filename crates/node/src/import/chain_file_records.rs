@@ -19,22 +19,27 @@ pub struct ChainFileBlock {
 #[derive(Debug, thiserror::Error)]
 pub enum ChainFileError {
     /// An I/O error.
-    #[error("cannot read: {0}")]
+    #[error("cannot read the chain file: {0}")]
     Io(#[from] io::Error),
     /// The file ends within a block.
-    #[error("the file ends within the record that begins at byte {offset}")]
+    #[error("the file is truncated: it ends within the record that begins at byte {offset}")]
     Truncated {
         /// The file offset at which the incomplete block or record starts.
         offset: u64,
     },
     /// The file is not a chain file, or has garbage between blocks.
-    #[error("byte {offset}: this is not the RLP of a block")]
+    #[error(
+        "the data at byte {offset} is not an RLP-encoded block: expected concatenated RLP blocks \
+         or an era1 file"
+    )]
     NotABlock {
         /// The offset in the file.
         offset: u64,
     },
     /// A record exceeds the maximum block size.
-    #[error("byte {offset}: a record of {got} bytes, at most {limit} are possible")]
+    #[error(
+        "the record at byte {offset} has {got} bytes, but the limit is {limit}: the file may be damaged"
+    )]
     RecordTooLong {
         /// The offset in the file.
         offset: u64,
@@ -56,7 +61,7 @@ pub enum ChainFileError {
     )]
     MalformedSettings(serde_json::Error),
     /// The era1 file is malformed.
-    #[error("byte {offset}: era1: {problem}")]
+    #[error("invalid era1 file at byte {offset}: {problem}")]
     MalformedEra1 {
         /// The offset in the file.
         offset: u64,

@@ -62,7 +62,7 @@ impl Era1Reader {
                     *self = Self { has_version: true, ..Self::default() };
                 }
                 _ if !self.has_version => {
-                    return Err(problem("a version record is expected first"));
+                    return Err(problem("the file does not begin with a version record"));
                 }
                 HEADER_RECORD if !self.has_accumulator => {
                     return self.read_block(reader, &record).map(Some);
@@ -78,7 +78,7 @@ impl Era1Reader {
                 | TOTAL_DIFFICULTY_RECORD
                 | ACCUMULATOR_RECORD
                 | BLOCK_INDEX_RECORD => {
-                    return Err(problem("a record out of its order"));
+                    return Err(problem("a record is out of order"));
                 }
                 _ => {}
             }
@@ -91,7 +91,7 @@ impl Era1Reader {
         header: &E2StoreRecord,
     ) -> Result<ChainFileBlock, ChainFileError> {
         if self.accumulator_leaves.len() == ERA1_BLOCK_COUNT_MAX {
-            return Err(format_error(header.offset, "more than 8192 blocks"));
+            return Err(format_error(header.offset, "the file has more than 8192 blocks"));
         }
         let body = expect_record(reader, BODY_RECORD)?;
         let receipts = expect_record(reader, RECEIPTS_RECORD)?;
@@ -99,11 +99,9 @@ impl Era1Reader {
         let header_rlp = decompress_record(header)?;
         // Receipts are recomputed by execution, so only their integrity is checked here.
         decompress_record(&receipts)?;
-        let total: [u8; 32] = difficulty
-            .data
-            .as_slice()
-            .try_into()
-            .map_err(|_| format_error(difficulty.offset, "a total difficulty is 32 bytes"))?;
+        let total: [u8; 32] = difficulty.data.as_slice().try_into().map_err(|_| {
+            format_error(difficulty.offset, "the total difficulty is not 32 bytes long")
+        })?;
         let leaf = Sha256::new().chain_update(keccak256(&header_rlp)).chain_update(total);
         self.accumulator_leaves.push(B256::from_slice(&leaf.finalize()));
         self.block_offsets.push(header.offset);
@@ -118,7 +116,8 @@ impl Era1Reader {
         let expected = ssz_list_root(&self.accumulator_leaves, ERA1_BLOCK_COUNT_MAX.ilog2());
         if record.data != expected.as_slice() {
             let got = alloy_primitives::hex::encode_prefixed(&record.data);
-            let problem = format!("the accumulator is {got}, of these blocks it is {expected}");
+            let problem =
+                format!("the stored accumulator is {got}, but the blocks hash to {expected}");
             return Err(format_error(record.offset, problem));
         }
         self.has_accumulator = true;
@@ -138,7 +137,7 @@ impl Era1Reader {
             && words.last() == Some(&(self.block_offsets.len() as i64))
             && relative_offsets.eq(words[1..=self.block_offsets.len()].iter().copied());
         if !is_aligned || !matches_blocks {
-            return Err(format_error(record.offset, "the block index does not fit the blocks"));
+            return Err(format_error(record.offset, "the block index does not match the blocks"));
         }
         self.has_index = true;
         Ok(())
@@ -176,7 +175,7 @@ fn expect_record(
     let offset = reader.offset;
     let record = read_record(reader)?.ok_or(ChainFileError::Truncated { offset })?;
     if record.kind != kind {
-        let problem = format!("record of type {:#x}, expected {kind:#x}", record.kind);
+        let problem = format!("the record has type {:#x}, expected {kind:#x}", record.kind);
         return Err(format_error(offset, problem));
     }
     Ok(record)
@@ -188,7 +187,9 @@ fn decompress_record(record: &E2StoreRecord) -> Result<Vec<u8>, ChainFileError> 
     snap::read::FrameDecoder::new(record.data.as_slice())
         .take(IMPORT_BLOCK_BYTES_MAX as u64 + 1)
         .read_to_end(&mut content)
-        .map_err(|error| format_error(record.offset, format!("snappy: {error}")))?;
+        .map_err(|error| {
+            format_error(record.offset, format!("snappy decompression failed: {error}"))
+        })?;
     check_record_length(record.offset, content.len() as u64)?;
     Ok(content)
 }
@@ -201,7 +202,7 @@ fn assemble_block_rlp(
 ) -> Result<Vec<u8>, ChainFileError> {
     let list = alloy_rlp::Header::decode(&mut body).ok();
     if list.is_none_or(|list| !list.list || list.payload_length != body.len()) {
-        return Err(format_error(offset, "a body is not one RLP list"));
+        return Err(format_error(offset, "a block body is not a single RLP list"));
     }
     let payload_length = header.len() + body.len();
     let mut block = Vec::with_capacity(payload_length + 9);

@@ -13,22 +13,22 @@ use std::fmt;
 #[derive(Debug, thiserror::Error)]
 pub enum BlockImportError {
     /// The bytes are not the RLP of a block.
-    #[error("block does not decode: {0}")]
+    #[error("cannot decode the block: {0}")]
     Decode(#[from] alloy_rlp::Error),
     /// The block decodes, but its encoding is not canonical.
     #[error("block is not encoded canonically")]
     NonCanonicalEncoding,
     /// The bytes are not an EIP-2718 transaction.
-    #[error("transaction does not decode: {0}")]
+    #[error("cannot decode a transaction: {0}")]
     TransactionDecode(#[from] alloy_eips::eip2718::Eip2718Error),
     /// The parent block is unknown.
-    #[error("parent {parent} is unknown")]
+    #[error("parent {parent} is unknown: import the earlier blocks first")]
     UnknownParent {
         /// The header's parent hash.
         parent: B256,
     },
     /// The block is the genesis block of another chain.
-    #[error("this is block 0 of another chain, expected {expected}")]
+    #[error("this is the genesis block of another chain: expected the hash {expected}")]
     GenesisMismatch {
         /// The hash of the local genesis block.
         expected: B256,
@@ -40,7 +40,7 @@ pub enum BlockImportError {
     #[error(transparent)]
     Execution(#[from] ExecutionError),
     /// The state root after the block differs from the header's.
-    #[error("state root {got}, expected {expected}")]
+    #[error("state root mismatch: the header has {got}, expected {expected}")]
     StateRootMismatch {
         /// The state root in the header.
         got: B256,
@@ -48,7 +48,7 @@ pub enum BlockImportError {
         expected: B256,
     },
     /// The total difficulty in the file differs from the computed one.
-    #[error("total difficulty {got}, expected {expected}")]
+    #[error("total difficulty mismatch: the file has {got}, expected {expected}")]
     TotalDifficultyMismatch {
         /// The total difficulty in the file.
         got: U256,
@@ -57,7 +57,8 @@ pub enum BlockImportError {
     },
     /// The branch forks off further back than the chain can be unwound.
     #[error(
-        "the branch begins at block {ancestor}, the chain is at {head}: it can go back to {oldest}"
+        "the imported branch forks off at block {ancestor}, but the chain (at block {head}) can be \
+         rolled back only to block {oldest}: import into a new directory with a longer --history"
     )]
     ReorgTooDeep {
         /// The number of the canonical block that the branch builds on.

@@ -271,7 +271,7 @@ pub(crate) fn verify_partition(
             repair_trie_table(chain, prefix);
             return Ok(None);
         }
-        Ok(_) => format!("its hash is not the one of block {}", block.number),
+        Ok(_) => format!("its hash does not match the state root of block {}", block.number),
         Err(NodeError::State(error @ StateReadError::Corrupt { .. })) => error.to_string(),
         Err(NodeError::Trie(error @ TrieError::LeafOutOfOrder { .. })) => error.to_string(),
         Err(error) => return Err(error),

@@ -162,8 +162,10 @@ impl ClusterBootstrapTask {
     fn report_wait_reason(&self, reason: &str) {
         let has_log = self.raft.status().borrow().last_log_index.is_some();
         let is_reported = !has_log && self.introducer.unsupported_peer_message().is_none();
-        self.faults
-            .set(ReadinessFault::NoRaftLog, is_reported.then(|| format!("no log yet: {reason}")));
+        self.faults.set(
+            ReadinessFault::NoRaftLog,
+            is_reported.then(|| format!("this node has not joined a cluster yet: {reason}")),
+        );
     }
 
     async fn bootstrap_or_join(&self) {

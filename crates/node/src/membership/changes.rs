@@ -139,7 +139,7 @@ async fn execute_as_leader(
 ) -> MembershipCommandResponse {
     if matches!(command, MembershipCommand::Add { .. }) && !wait_for_relocation(peers).await {
         return MembershipCommandResponse::Refused(
-            "the cluster has moved and has not recorded its new addresses yet: try again"
+            "the cluster's addresses have changed, and the new ones are not recorded yet: try again"
                 .to_owned(),
         );
     }
@@ -166,7 +166,8 @@ async fn execute_as_leader(
         }
         Ok(Err(response)) => response,
         Err(_) => MembershipCommandResponse::Refused(format!(
-            "not committed within {} s, but the change may still take effect: check `blockraft member list` before retrying",
+            "the membership change was not committed within {} s, but may still take effect: check \
+             `blockraft member list` before retrying",
             CHANGE_COMMIT_TIMEOUT.as_secs()
         )),
     }
@@ -325,20 +326,21 @@ enum MembershipCommandRefusal {
     AlreadyMember(u64),
     #[error("node {0} is already a voter")]
     AlreadyVoter(u64),
-    #[error("node {0} does not answer")]
+    #[error("node {0} does not answer: check that it is running and reachable")]
     Unresponsive(u64),
     #[error("node {0} is the only voter: add another voter first")]
     LastVoter(u64),
     #[error("node {0} is already the leader")]
     AlreadyLeader(u64),
-    #[error("node {0} is not a voter")]
+    #[error("node {0} is not a voter: promote it first with `blockraft member promote`")]
     NotVoter(u64),
     #[error("the address {address} is already used by node {owner}")]
     AddressInUse { address: String, owner: u64 },
     #[error("node {id} is still {lag} log entries behind the leader: retry when it has caught up")]
     Lagging { id: u64, lag: u64 },
     #[error(
-        "only {answering} of the {voter_count} remaining voters are reachable, so the cluster would lose its quorum"
+        "only {answering} of the {voter_count} remaining voters are reachable, so the cluster \
+         would lose its quorum: start the others first"
     )]
     NoQuorum { voter_count: usize, answering: usize },
 }
@@ -507,11 +509,18 @@ mod tests {
             (MembershipCommand::Remove { id: 5 }, "node 5 is not a member"),
             (
                 MembershipCommand::Remove { id: 2 },
-                "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum",
+                "only 1 of the 2 remaining voters are reachable, so the cluster would lose its \
+                 quorum: start the others first",
             ),
             (MembershipCommand::MoveLeader { to: Some(1) }, "node 1 is already the leader"),
-            (MembershipCommand::MoveLeader { to: Some(3) }, "node 3 does not answer"),
-            (MembershipCommand::MoveLeader { to: Some(4) }, "node 4 is not a voter"),
+            (
+                MembershipCommand::MoveLeader { to: Some(3) },
+                "node 3 does not answer: check that it is running and reachable",
+            ),
+            (
+                MembershipCommand::MoveLeader { to: Some(4) },
+                "node 4 is not a voter: promote it first with `blockraft member promote`",
+            ),
         ] {
             assert_eq!(
                 validate_command(&command, &leader_status()).unwrap_err().to_string(),

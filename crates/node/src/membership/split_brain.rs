@@ -47,8 +47,8 @@ impl SplitBrainDetector {
     /// are addresses to query. Call it before the tasks that serve clients start.
     pub(crate) fn block_clients_until_checked(&mut self) {
         if !self.addresses.is_empty() && self.introducer.local_introduction().is_single_member() {
-            let text =
-                "this node is the only member, and first asks the other addresses that it knows";
+            let text = "this node is its cluster's only member, and is checking that no other \
+                        known address belongs to an existing cluster before it serves clients";
             self.faults.set(ReadinessFault::SplitBrainCheckPending, Some(text.to_owned()));
         }
         self.publish_usage();
@@ -103,7 +103,8 @@ impl SplitBrainDetector {
 
     async fn abandon_chain_for(mut self, rival: u64) -> NodeError {
         let diagnosis = format!(
-            "this node was restored or lost its log, and has a chain apart from its cluster, which node {rival} belongs to"
+            "this node was restored or lost its Raft log, and its chain is separate from that of \
+             its cluster, to which node {rival} belongs"
         );
         // From now on this chain takes no transaction.
         self.faults.set(ReadinessFault::SplitBrain, Some(diagnosis.clone()));

@@ -64,12 +64,13 @@ pub fn locate_state_damage(
             report.damage.extend(found.filter(|damage| !known.contains(&damage_location(damage))));
         }
         Err(error) => {
-            let problem = format!("the state root is wrong; the place cannot be told: {error}");
+            let problem =
+                format!("the state root is wrong, and the damage could not be located: {error}");
             report.damage.push(DataCorruptionReport::in_chain(problem));
         }
     }
     if report.damage.is_empty() {
-        let problem = "the state root is wrong, and so is what the log gives";
+        let problem = "the state root is wrong, even after rebuilding the state from the Raft log";
         report.damage.push(DataCorruptionReport::in_chain(problem));
     }
     maintenance.discard_rebuilt_shards()?;
@@ -246,7 +247,8 @@ pub(super) fn roll_forward_from_log(
         return Ok(());
     }
     let problem = format!(
-        "blocks {} to {head} are no longer in the log: name a newer backup (--from) or a running member (--peer)",
+        "blocks {} to {head} are no longer in the Raft log: specify a newer backup with --from, or \
+         a running member with --peer",
         reached + 1
     );
     Err(NodeError::NoRebuildSource(problem))

@@ -243,9 +243,9 @@ fn repair_without_a_source_fails_and_changes_nothing() {
     let mut maintenance = closed.open();
     let mut report = scrub_state(&maintenance, |_| {}).unwrap();
     locate_state_damage(&mut maintenance, &mut report).unwrap();
-    assert!(report.damage.iter().any(|d| d.problem.contains("the place cannot be told")));
+    assert!(report.damage.iter().any(|d| d.problem.contains("could not be located")));
     let error = repair_state(&mut maintenance, &report, None, |_| {}).unwrap_err().to_string();
-    assert!(error.contains("no longer in the log"), "{error}");
+    assert!(error.contains("no longer in the Raft log"), "{error}");
     let error =
         repair_state(&mut maintenance, &report, Some(&snapshot), |_| {}).unwrap_err().to_string();
     assert!(error.contains(".snapshot is corrupt"), "{error}");

@@ -28,7 +28,7 @@ pub(crate) enum PeerRequestError {
     #[error(transparent)]
     NoResponse(PeerTransportError),
     /// The response does not decode.
-    #[error("malformed response of node {}: {source}", node_number_from_raft_id(*peer))]
+    #[error("malformed response from node {}: {source}", node_number_from_raft_id(*peer))]
     Malformed { peer: NodeId, source: MalformedMessageError },
 }
 

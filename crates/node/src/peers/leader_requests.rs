@@ -40,7 +40,7 @@ pub(crate) enum LeaderRequestError {
     #[error(transparent)]
     Peer(PeerRequestError),
     /// This member did not apply the committed entries in time.
-    #[error("this node has not applied all that is committed")]
+    #[error("this node did not catch up with the leader in time: try again, or use another member")]
     ApplyTimeout,
 }
 

@@ -67,9 +67,9 @@ impl PeerDeadlineMessage {
         ));
         match PeerMessageKind::try_from(payload.try_get_u8().map_err(MalformedMessageError::new)?)?
         {
-            PeerMessageKind::Deadline => {
-                Err(MalformedMessageError::new("a request has two deadlines"))
-            }
+            PeerMessageKind::Deadline => Err(MalformedMessageError::new(
+                "a request from another member has more than one deadline",
+            )),
             kind => Ok(Self::Request { deadline, kind, payload }),
         }
     }

@@ -232,7 +232,8 @@ impl PeerServices {
     }
 
     async fn serve_forwarded_call(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
-        let not_served = || handler_error("no call for another member");
+        let not_served =
+            || handler_error("this member cannot serve the RPC call that another member forwarded");
         let request = std::str::from_utf8(request).map_err(MalformedMessageError::new)?;
         let calls = self.forwarded_call_handler.get().ok_or_else(not_served)?;
         calls(request).await.map(Bytes::from).ok_or_else(not_served)

@@ -85,14 +85,16 @@ impl BlockProducerKind {
         match self {
             Self::LocalCluster => None,
             Self::ConsensusClient if changes_execution => Some(
-                "a consensus client's payloads have Ethereum's rules: only `--fork`, `--hardfork` and `--blobs` change them",
+                "a chain driven by a consensus client must keep Ethereum's rules: change them only \
+                 with `--fork`, `--hardfork` or `--blobs`",
             ),
             Self::ConsensusClient => sets_attributes.then_some(
                 "the consensus client chooses this chain's block times and fee recipient: configure them there",
             ),
             Self::FollowedCluster => (sets_building || sets_rules).then_some(ADOPTED),
             Self::FollowedClusterWithoutSettings if *install_contracts && from_block.is_none() && !is_halted => Some(
-                "contracts must be installed in the same block as on the followed chain: name it with `--from-block`",
+                "contracts must be installed in the same block as on the followed chain: specify \
+                 that block with `--from-block`",
             ),
             Self::FollowedClusterWithoutSettings => hardfork.is_some().then_some(FOREIGN),
             Self::PoaSigners => is_upgrade.then_some(FOREIGN),

@@ -69,7 +69,7 @@ impl MinorityChainShutdownTask {
                 self.faults.set(ReadinessFault::RetirementBlocked, None);
                 continue;
             };
-            let cause = "a majority has another chain";
+            let cause = "a majority of the members has a different chain";
             if !is_cluster_built_chain(store)
                 || diverged_chain_removal::can_retire_chain(store, &self.faults, cause).await
             {
@@ -106,6 +106,6 @@ fn save_transactions_as_evidence(
         Some(path) => {
             format!("{count} transactions that the cluster may lack are in {}", path.display())
         }
-        None => "not saved: the evidence folder is full".to_owned(),
+        None => "not saved: the `evidence` directory is full".to_owned(),
     })
 }

@@ -286,7 +286,7 @@ impl StateTransferTask {
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
-        const NAME: &str = "transfer of the state";
+        const NAME: &str = "state transfer task";
         let task = self.clone();
         let guard = self.spawner.panic_guard(NAME);
         let handle = self.spawner.tasks.spawn_blocking(move || {
@@ -343,7 +343,10 @@ impl StateTransferTask {
             && let Some(cause) = state.retirement_cause(self.store())?
             && let Err(error) = self.store().ensure_below_retired_limit()
         {
-            let cause = format!("the database must be retired, because {}", cause.reason());
+            let cause = format!(
+                "the database must be replaced and the old one kept, because {}",
+                cause.reason()
+            );
             let text = retirement_blocked_message(&cause, &error.to_string());
             if !session.awaits_operator.swap(true, Ordering::Relaxed) {
                 tracing::error!("{text}");
@@ -414,7 +417,7 @@ impl StateTransferTask {
                 session.attempts.lock().record_wrong_root(donor);
                 self.store().discard_download()?;
                 let problem = format!(
-                    "block {number} of node {} has a wrong state root",
+                    "the state downloaded from node {} does not match the state root of block {number}",
                     node_number_from_raft_id(donor)
                 );
                 return Err(StateTransferError::Unavailable(problem).into());
@@ -464,7 +467,7 @@ impl StateTransferTask {
         }
         let summaries: Vec<DonorChainSummary> =
             ranked.iter().map(|(_, summary)| *summary).collect();
-        let no_donor = || unavailable("no member serves the state");
+        let no_donor = || unavailable("no member can supply the state");
         let base = choose_base_block(&summaries, self.store().state_retention_blocks())
             .ok_or_else(no_donor)?;
         let local = self.store().genesis();
@@ -538,9 +541,11 @@ impl StateTransferTask {
     /// being skipped.
     fn gap_fault(&self) -> Option<String> {
         let reason = if self.has_unconfirmed_genesis() {
-            "the cluster's log may have begun on another genesis: this member pulls the state"
+            "the cluster may have a different genesis than this member, so this member is \
+             downloading the state"
         } else {
-            "the chain was unwound below this member's history: it pulls the state"
+            "the chain was rolled back further than this member's retained history, so this member \
+             is downloading the state"
         };
         self.application.skipped_entries.skipped_range().map(|_| reason.to_owned())
     }
@@ -557,7 +562,8 @@ impl StateTransferTask {
     }
 
     fn report_full_disk(&self, percent: u8, error: &NodeError) {
-        let fault = format!("this member's disk has no room for the state that it pulls: {error}");
+        let fault =
+            format!("this member's disk has no room for the state that it is downloading: {error}");
         self.faults.set(ReadinessFault::StateTransferPending, Some(fault));
         self.publish_status(Some(RaftStateTransferStatus::WaitsForSpace { percent }));
     }
@@ -613,7 +619,7 @@ impl StateTransferSource for PositionCheckedStateSource<'_> {
             let position = position.applied.position.filter(|at| self.task.can_resume_from(*at));
             if position.is_none() {
                 self.session.attempts.lock().record_refusal(self.donor);
-                return refuse("the donor is behind the leader's log");
+                return refuse("the member that supplies the state is too far behind the leader");
             }
             self.session.position.send_replace(position);
         }

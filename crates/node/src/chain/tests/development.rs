@@ -277,8 +277,9 @@ fn revert_beyond_the_leaders_history_is_rejected_regardless_of_follower_pruning(
     {
         let command = Command::WithHistory { blocks: 20, oldest: 9, command: Box::new(command) };
         let reason = format!(
-            "block {to} is too far back: the history begins at block 270. For a new chain, start \
-             with a new --datadir; with --block-time 0, idle time uses up no history"
+            "block {to} is too far back: the retained history begins at block 270. For a new \
+             chain, start with a new --datadir; with --block-time 0, no empty blocks push older \
+             ones out of the history"
         );
         assert_eq!(cluster.apply_command(command), DevelopmentCommandOutcome::Refused(reason));
     }
