@@ -42,7 +42,7 @@ try {
   const partition = keccak256(wallet.address).slice(0, 4);
   await shows("#details", new RegExp(`Gatewaynode ${status.leader}Sender recovered bynode \\d.*log entry.*Partition${partition}, shard \\d`));
   await shows("#details", /Executed bynode \d.*State root0x.* in log entry [\d,]+, checked by \d of 3/);
-  await shows("#details", /Its path.*took the request.*held by a majority/);
+  await shows("#details", /Its path.*received the request.*stored by a majority/);
 
   console.log("page: text of users");
   // The contract reverts with whatever it is called with.
@@ -93,7 +93,7 @@ try {
   assert.equal(await top("#map"), mapTop);
   await shows("#elections li[data-term]", new RegExp(`took over from node ${status.leader}.*no blocks for [\\d.]+ (ms|s)`));
   await shows(`#owners [data-node="${status.leader}"]`, /none/);
-  await shows("#partitions-rule", /each group of transactions runs at the owner/);
+  await shows("#partitions-rule", /conflicting transactions run together/);
   await page.waitForFunction(() => new Set([...document.querySelectorAll("#cells i")].map((cell) => getComputedStyle(cell).backgroundColor)).size === 2);
   await shows("#link", /seen by node \d/);
   const told = await page.textContent("#elections li[data-term]");

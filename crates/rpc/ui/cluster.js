@@ -6,14 +6,14 @@ import { brief, colour, fill, h, number, partitionName, plural, put, s, span } f
 const LAG_NEAR = 64;
 
 const STAGES = [
-  ["gateway", "Accept", "From the request until a majority holds the transaction"],
-  ["pool", "Wait", "In the pool, for the next block"],
+  ["gateway", "Accept", "From the request until a majority of the members have stored the transaction"],
+  ["pool", "Wait", "Waiting in the pool for the next block"],
   ["cut", "Pick", "Taking transactions from the pool"],
-  ["execute", "Execute", "Running the block"],
-  ["root", "State root", "Hashing what the block changed"],
-  ["propose", "Propose", "Writing the block's log entry"],
-  ["replicate", "Replicate", "Until a majority holds the block"],
-  ["apply", "Apply", "Until readers see it. Blocks are already durable in the Raft log, and are persisted to the database in batches"],
+  ["execute", "Execute", "Executing the block's transactions"],
+  ["root", "State root", "Computing the state root from the block's changes"],
+  ["propose", "Propose", "Writing the block to the leader's Raft log"],
+  ["replicate", "Replicate", "Until a majority of the members have stored the block"],
+  ["apply", "Apply", "Until clients can read the block. Blocks are already durable in the Raft log, and are persisted to the database in batches"],
 ];
 
 /**
@@ -26,7 +26,7 @@ function transferOf(members, id) {
   const transfer = members.flatMap((member) => member.node?.transfers ?? []).find((known) => known.id === id);
   if (!transfer) return null;
   if (transfer.needsUpgrade) return "needs an upgrade";
-  return `pulls state, ${transfer.percent}%${transfer.secondsLeft === null ? "" : `, ${number(transfer.secondsLeft)} s left`}`;
+  return `downloading the state, ${transfer.percent}%${transfer.secondsLeft === null ? "" : `, ${number(transfer.secondsLeft)} s left`}`;
 }
 
 const names = (ids) => {
@@ -210,8 +210,8 @@ export class Partitions {
     if (key === this.#drawn) return;
     this.#drawn = key;
     const owners = map?.owners ?? [];
-    const placement = map?.isBinding ? "each group of transactions runs at the owner of one of its accounts" : "other nodes execute only if that is faster";
-    put(rule, map ? `${placement}; bright: changed by the latest block` : "waiting for the leader's map");
+    const placement = map?.isBinding ? "conflicting transactions run together, on the node that owns one of their accounts" : "other nodes execute only if that is faster";
+    put(rule, map ? `${placement}; bright: changed by the latest block` : "waiting for the leader to assign the partitions");
     this.#cells.forEach((cell, partition) => {
       cell.style.setProperty("--c", colour(owners[partition]));
       cell.title = `Partition 0x${partitionName(partition)}${map ? `: node ${owners[partition]}` : ""}`;

@@ -188,7 +188,7 @@ export class Feed {
       headers: { "content-type": "application/json", ...(key && { authorization: `Bearer ${key}` }) },
       body: JSON.stringify({ jsonrpc: "2.0", id: ++this.#id, method, params }),
     }).catch(() => {
-      throw new Error(`${url} does not respond.${key ? " The key is sent to no other address: open this page at a running member." : ""}`);
+      throw new Error(`${url} does not respond.${key ? " The test key is sent only to this address, so open this page on a running member." : ""}`);
     });
     const answer = await response.json();
     if (answer.error) throw Object.assign(new Error(answer.error.message), answer.error);

@@ -106,13 +106,13 @@ export class Lookup {
         ["State root", h("span", { class: "mono" }, block.stateRoot)],
         ["Gas", `${number(int(block.gasUsed))} of ${number(int(block.gasLimit))}`],
         block.baseFeePerGas && ["Base fee", gasPrice(block.baseFeePerGas)],
-        ["Fees to", account(block.miner)],
+        ["Fee recipient", account(block.miner)],
         seen?.builderId && ["Built by", link("node", seen.builderId, `node ${seen.builderId}`)],
         ["Next", at < (this.history.blocks.at(-1)?.number ?? 0) ? link("block", at + 1, `block ${number(at + 1)}`) : "not yet"],
       ]),
-      seen?.build && [h("h2", {}, "How it was made"), waterfall([
+      seen?.build && [h("h2", {}, "How it was built"), waterfall([
         ["picked", seen.build.cutUs], ["executed", seen.build.executeUs], ["state root", seen.build.rootUs],
-        ["proposed", seen.build.proposeUs], ["held by a majority", seen.build.replicateUs],
+        ["proposed", seen.build.proposeUs], ["stored by a majority", seen.build.replicateUs],
       ], seen.builderId), parts(seen)],
       h("h2", {}, block.transactions.length ? plural(block.transactions.length, "transaction") : "No transactions"), table, more,
     ]];
@@ -170,7 +170,7 @@ export class Lookup {
         !delegate && names.contracts[address] && ["Name", h("bdi", { class: "name" }, names.contracts[address])],
         ["Balance", ether(BigInt(balance))],
         ["Nonce", number(int(nonce))],
-        delegate ? ["Runs the code of", account(delegate, names)] : code.length > 2 && ["Code", plural(code.length / 2 - 1, "byte")],
+        delegate ? ["Delegates to", account(delegate, names)] : code.length > 2 && ["Code", plural(code.length / 2 - 1, "byte")],
         creator && creator.creator !== ZERO && ["Created by", account(creator.creator), " in ", link("tx", creator.hash, short(creator.hash))],
       ]),
       h("h2", {}, found?.txs.length ? "Latest transactions" : "No transactions found"),
@@ -189,16 +189,16 @@ export class Lookup {
       facts([
         ["Role", !node ? h("span", { class: "failed" }, "unreachable") : node.role],
         ["JSON-RPC", h("span", { class: "mono" }, member.rpcAddr)],
-        ["Other members", h("span", { class: "mono" }, member.rpcAddr === member.raftAddr ? "" : member.raftAddr)],
+        ["Raft address", h("span", { class: "mono" }, member.rpcAddr === member.raftAddr ? "" : member.raftAddr)],
         node && ["Version", node.clientVersion],
         node && ["Last block", link("block", node.blockNumber, number(node.blockNumber))],
         node && ["Log", `applied ${number(node.appliedIndex)}, committed ${number(node.committedIndex)}, last ${number(node.lastLogIndex)}`],
         member.roundTripUs && ["Round trip", span(member.roundTripUs)],
         node && ["Pool", `${number(node.poolPending)} ready, ${number(node.poolQueued)} wait for an earlier nonce`],
-        node && ["For others", `${plural(node.helped.transactions, "transaction")} run, ${plural(node.helped.senders, "sender")} recovered`],
+        node && ["Work for other members", `${plural(node.helped.transactions, "transaction")} run, ${plural(node.helped.senders, "sender")} recovered`],
         node?.fault && ["Fault", h("span", { class: "failed" }, node.fault)],
       ]),
-      node?.stages.length > 0 && [h("h2", {}, "Stages here, median"), waterfall(node.stages.map((one) => [one.stage, one.p50Us]), member.id)],
+      node?.stages.length > 0 && [h("h2", {}, "Median time of each stage on this node"), waterfall(node.stages.map((one) => [one.stage, one.p50Us]), member.id)],
     ]];
   }
 }
@@ -247,7 +247,7 @@ function path(timelines, memberCount) {
     groupSize > 1 && ["Group", `${number(groupSize)} transactions`, anchor !== undefined && ` at partition 0x${partitionName(anchor)}`],
     groupSize === 1 && anchor !== undefined && anchor !== partition && ["Anchored at", `partition 0x${partitionName(anchor)}`],
     executor && ["Executed by", member(executor), reason && ` (${executor === known("builderId") ? "leader: " : ""}${localReason(reason)})`],
-    ran > 1 && ["Outcomes kept", `${number(kept)} of ${number(ran)} from followers in this block (${Math.floor(100 * kept / ran)} %)`],
+    ran > 1 && ["Results reused", `${number(kept)} of ${number(ran)} from followers in this block (${Math.floor(100 * kept / ran)} %)`],
     known("stateRoot") && ["State root", h("span", { class: "mono" }, short(known("stateRoot"))), ` in log entry ${number(known("blockLogIndex"))}, ${checked}`],
   ]);
 }
@@ -272,8 +272,8 @@ function waterfall(steps, nodeId) {
 }
 
 const STEPS = [
-  ["received", "request taken"], ["admitted", "accepted"], ["begun", "waited for a block"], ["inBlock", "picked"], ["executed", "executed"],
-  ["rooted", "state root"], ["proposed", "proposed"], ["committed", "held by a majority"], ["applied", "visible"],
+  ["received", "request received"], ["admitted", "accepted"], ["begun", "waited for a block"], ["inBlock", "picked"], ["executed", "executed"],
+  ["rooted", "state root"], ["proposed", "proposed"], ["committed", "stored by a majority"], ["applied", "visible"],
 ];
 
 /** What each member saw, by its own clock. */
@@ -282,7 +282,7 @@ function way(timelines) {
   return (told.length ? told : timelines.slice(0, 1)).map(({ stages, nodeId, builderId }) => {
     const seen = STEPS.filter(([key]) => stages[key] !== null && stages[key] !== undefined);
     const steps = seen.slice(1).map(([key, name], index) => [name, stages[key] - stages[seen[index][0]]]);
-    const part = [stages.received !== null && "took the request", nodeId === builderId && "built the block"].filter(Boolean).join(" and ");
+    const part = [stages.received !== null && "received the request", nodeId === builderId && "built the block"].filter(Boolean).join(" and ");
     return [h("p", {}, h("i", { class: "dot", style: { "--c": colour(nodeId) } }), `Node ${nodeId} ${part || "followed"}`), waterfall(steps, nodeId)];
   });
 }

@@ -95,7 +95,7 @@ function drawBlocks(time, last, head) {
   drawn = key;
   const end = past.blocks.lastIndexOf(last) + 1;
   const rows = past.blocks.slice(Math.max(0, end - BLOCKS_SHOWN), end).reverse().map((block) => blockRow(block, time));
-  const note = head > 0 ? "No recent blocks." : "No blocks yet: the first transaction makes one.";
+  const note = head > 0 ? "No recent blocks." : "No blocks yet. Send a transaction to mine the first one.";
   fill($("blocks"), rows.length ? rows : h("tr", {}, h("td", { colspan: 6, class: "quiet" }, note)));
 }
 
@@ -105,10 +105,10 @@ function drawElections(time) {
   const key = JSON.stringify(seen);
   if (key === told) return;
   told = key;
-  const gap = (one) => (one.blockGapMs === null ? "no block since" : ["no blocks for ", h("strong", {}, span(one.blockGapMs * 1000))]);
+  const gap = (one) => (one.blockGapMs === null ? "no block since then" : ["no blocks for ", h("strong", {}, span(one.blockGapMs * 1000))]);
   const item = (one) => h("li", { "data-term": one.term }, `Node ${one.to} took over from node ${one.from}`,
-    h("div", {}, `${clock(one.at)}, term ${one.term}: silence of ${span(one.silenceMs * 1000)}, `, gap(one)));
-  fill($("elections"), seen.length ? seen.map(item) : h("li", { class: "none" }, "None seen. Stop the leader and watch."));
+    h("div", {}, `${clock(one.at)}, term ${one.term}: no leader heard for ${span(one.silenceMs * 1000)}, `, gap(one)));
+  fill($("elections"), seen.length ? seen.map(item) : h("li", { class: "none" }, "None so far. Stop the leader to see an election."));
 }
 
 const slider = $("moment");
@@ -166,7 +166,7 @@ $("theme").addEventListener("click", changeTheme);
 $("search").addEventListener("submit", (event) => {
   event.preventDefault();
   const target = meaning($("query").value);
-  $("query").setCustomValidity(target ? "" : "A block number, or a hash or an address that begins with 0x");
+  $("query").setCustomValidity(target ? "" : "Enter a block number, or a hash or address that begins with 0x");
   if (!target) return $("query").reportValidity();
   $("query").value = "";
   location.hash = target;

@@ -84,7 +84,7 @@ export class WalletBar {
 
   async #fund() {
     const address = this.#field("address").value.trim();
-    if (!/^0x[0-9a-fA-F]{40}$/.test(address)) throw new Error("An address is 0x followed by 40 hexadecimal digits.");
+    if (!/^0x[0-9a-fA-F]{40}$/.test(address)) throw new Error("Enter an address: 0x followed by 40 hexadecimal digits.");
     const key = this.#field("key").value.trim();
     // A header cannot hold other characters, and no key has them.
     const access = /^[\x20-\x7e]*$/.test(key) ? await this.#access(key) : null;
