@@ -239,7 +239,7 @@ impl From<UpstreamError> for RpcError {
             Some(remote) => {
                 Self::from(ErrorObject::owned(remote.code, &*remote.message, remote.data.as_ref()))
             }
-            None => Self::server(format!("the forked chain is needed: {error}")),
+            None => Self::server(format!("cannot fetch data from the forked chain: {error}")),
         }
     }
 }

@@ -78,7 +78,9 @@ pub enum RpcServerError {
         source: io::Error,
     },
     /// A configured CORS origin is not a valid header value.
-    #[error("invalid CORS origin {origin:?}")]
+    #[error(
+        "invalid CORS origin {origin:?}: expected an origin such as https://example.org, or `*`"
+    )]
     CorsOrigin {
         /// The invalid origin.
         origin: String,

@@ -106,7 +106,8 @@ impl RpcApi {
             pool.transactions().find_map(|tx| Some((tx.tx_hash(), held.get(&tx.signer())?)));
         waiting.map_or(Ok(mined), |(hash, reason)| {
             Err(RpcError::server(format!(
-                "mined without transaction {hash}, which waits: {reason}"
+                "the block was mined without transaction {hash}, which is waiting for state from \
+                 the forked chain: {reason}"
             )))
         })
     }

@@ -182,7 +182,12 @@ impl RpcApi {
 
     /// Returns the backend of the test methods, or an error on a chain that has none.
     pub(crate) fn development_backend(&self) -> RpcResult<&dyn DevelopmentBackend> {
-        let missing = || RpcError::internal("this chain is not for development");
+        let missing = || {
+            RpcError::internal(
+                "this is not a development chain, so test methods (such as anvil_* and evm_*) are \
+                 not available",
+            )
+        };
         self.dev_chain_backend.as_deref().ok_or_else(missing)
     }
 

@@ -215,7 +215,8 @@ impl<'a> BatchResponseWriter<'a> {
                 && !connection.try_grow_request_reservation(&mut self.reservation, bytes)
             {
                 let text = format!(
-                    "response too large: all clients share {RPC_BUFFERED_BYTES_MAX} bytes; try again"
+                    "response too large: the {RPC_BUFFERED_BYTES_MAX} bytes of memory that all \
+                     clients share are in use; try again"
                 );
                 return Err(RpcError::new(RESPONSE_TOO_LARGE_CODE, text));
             }

@@ -119,10 +119,12 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         let Some(number) = number.filter(|number| Some(*number) <= last_upstream_block) else {
             return match route {
                 ForkRpcRouting::Proof => Err(RpcError::server(format!(
-                    "a fork has no proofs above block {fork_block}, at which it begins"
+                    "proofs are not available after block {fork_block}, at which this chain was \
+                     forked: request that block or an earlier one"
                 ))),
                 ForkRpcRouting::StateEnumeration => Err(RpcError::server(
-                    "a fork cannot list the state of the chain that it continues",
+                    "a forked chain cannot list accounts or storage, because it fetches the \
+                     original chain's state only on demand",
                 )),
                 _ => Ok(None),
             };
@@ -227,7 +229,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
                 Ok(Some(base.call_cached(UpstreamCall::new(&call.method, params), |_| true).await?))
             }
             [first, _] if first < fork_block => Err(RpcError::invalid_params(format!(
-                "the range cannot span block {fork_block}, at which this fork begins"
+                "the range cannot span block {fork_block}, at which this chain was forked: request \
+                 the blocks up to it and after it separately"
             ))),
             _ => Ok(None),
         }

@@ -52,7 +52,7 @@ impl MethodRoute {
                 Err(RpcError::new(UNAUTHORIZED_CODE, "Unauthorized"))
             }
             RpcMethodCredential::TestKey if is_unauthenticated() => Err(RpcError::server(format!(
-                "{} needs this node's test key: at the end of the URL, or as `Authorization: Bearer KEY`",
+                "{} needs this node's test key: append it to the URL, or send `Authorization: Bearer KEY`",
                 request.method
             ))),
             RpcMethodCredential::Public

@@ -148,7 +148,7 @@ pub(super) fn register_test_methods(module: &mut MethodRegistry) {
         TEST_COMMAND,
         |_, _: (IgnoredParam, IgnoredParam)| -> RpcResult<()> {
             Err(RpcError::invalid_params(
-                "signatures cannot be impersonated: use anvil_impersonateAccount",
+                "signature impersonation is not supported: use anvil_impersonateAccount",
             ))
         },
     );

@@ -79,7 +79,7 @@ fn build_test_block(
         let header = next_block_header(&spec, &parent.header, &attributes);
         execute_block(&spec, &parent.view, &header, &candidates, &[], withdrawals)
             .map_err(RpcError::server)?;
-        return Err(RpcError::server("not all transactions fit into one block"));
+        return Err(RpcError::server("the transactions do not all fit into one block: send fewer"));
     }
     built.header.state_root =
         api.backend

@@ -318,7 +318,10 @@ fn register_time_methods(module: &mut MethodRegistry) {
         let before = api.chain_time_seconds()?;
         let last = api.store.head().timestamp;
         if time < last && !api.chain_spec().rules().allows_past_timestamps {
-            let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
+            let text = format!(
+                "time {time} is before the latest block's timestamp {last}: choose a later time, \
+                 or use `blockraft anvil`, which can move time backwards"
+            );
             return Err(RpcError::invalid_params(text));
         }
         api.set_dev_control(DevelopmentControlChange::Time(time)).await?;
@@ -591,7 +594,9 @@ async fn reorg(
     let depth = options.depth;
     let pairs = options.transactions.or(transactions).unwrap_or_default();
     if let Some((_, block)) = pairs.iter().find(|(_, block)| *block >= depth) {
-        let text = format!("block {block} is not among the {depth} new ones, counted from 0");
+        let text = format!(
+            "block index {block} is out of range: the reorg creates {depth} new blocks, numbered from 0"
+        );
         return Err(RpcError::invalid_params(text));
     }
     let head = api.store.head().hash();
@@ -655,9 +660,12 @@ impl RpcParam for HardhatMiningInterval {
             // Hardhat chooses a time between the two.
             let FreeFormParam(range) = FreeFormParam::<Vec<Value>>::decode(index, json)?;
             let longest = range.iter().filter_map(Value::as_u64).max();
-            return longest
-                .map(Self)
-                .ok_or_else(|| RpcError::invalid_argument(index, "not a range of numbers"));
+            return longest.map(Self).ok_or_else(|| {
+                RpcError::invalid_argument(
+                    index,
+                    "expected a number, or a range as an array of numbers",
+                )
+            });
         }
         let Quantity(interval) = RpcParam::decode(index, json)?;
         Ok(Self(if interval < INTERVAL_SECONDS_MAX { interval * 1000 } else { interval }))
@@ -665,7 +673,7 @@ impl RpcParam for HardhatMiningInterval {
 }
 
 fn unexpected_outcome_error(outcome: &Outcome) -> RpcError {
-    RpcError::internal(format!("unexpected outcome: {outcome:?}"))
+    RpcError::internal(format!("the test method had an unexpected outcome: {outcome:?}"))
 }
 
 impl From<DevelopmentError> for RpcError {

@@ -10,7 +10,7 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use std::fmt;
 
 /// The error message for JSON that has too many values for its size.
-pub(crate) const TOO_MANY_ITEMS_MESSAGE: &str = "too many items";
+pub(crate) const TOO_MANY_ITEMS_MESSAGE: &str = "too many items in the JSON value: send fewer";
 
 /// A limit on the length of the JSON lists at one path in an RPC method's parameters.
 #[derive(Debug)]

@@ -144,7 +144,8 @@ fn subscription_task(
             SubscriptionEndReason::ClientClosed => return,
             SubscriptionEndReason::ClientTooSlow => TOO_SLOW_MESSAGE,
             SubscriptionEndReason::MissedEvents => {
-                "this node got many blocks at once: subscribe again, and read what is missing"
+                "this node imported too many blocks at once to send their notifications: subscribe \
+                 again, and fetch what is missing"
             }
         };
         subscriber.close_with_error(reason).await;

@@ -136,7 +136,8 @@ where
     let (tracer, (limit, _)) = inspectors;
     if limit.steps_left == 0 {
         let text = format!(
-            "more than {RPC_TRACE_STEP_COUNT_MAX} steps: choose a tracer that does not keep them all"
+            "the trace has more than {RPC_TRACE_STEP_COUNT_MAX} steps: use a tracer that does not \
+             record every step, such as callTracer"
         );
         return Err(RpcError::server(text));
     }

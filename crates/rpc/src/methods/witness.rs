@@ -29,9 +29,11 @@ fn execution_witness(
     refuse_pending_block(id)?;
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let parent = block.number().checked_sub(1);
-    let parent = parent.ok_or_else(|| RpcError::server("genesis has no witness"))?;
+    let parent =
+        parent.ok_or_else(|| RpcError::server("the genesis block has no execution witness"))?;
     if api.store.development_state().account_edits_at_block(parent).is_some() {
-        let text = "the block has no witness: test methods changed accounts after its parent";
+        let text = "the block has no witness, because test methods (such as anvil_setBalance) \
+                    changed the state between it and its parent";
         return Err(RpcError::server(text));
     }
     Ok(api.backend.execution_witness(&block, &|| cancel.should_stop())?)

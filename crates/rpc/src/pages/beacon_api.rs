@@ -77,7 +77,8 @@ fn blobs_of_block(
         let hashes = tx.blob_versioned_hashes().unwrap_or_default();
         if hashes.iter().any(is_wanted) {
             let retained = blobs.blobs_by_tx_hash(tx.tx_hash()).ok_or_else(|| {
-                let text = format!("The blobs of transaction {} are not kept", tx.tx_hash());
+                let text =
+                    format!("The blobs of transaction {} are no longer stored", tx.tx_hash());
                 BeaconApiError(StatusCode::NOT_FOUND, text)
             })?;
             found.extend(

@@ -142,7 +142,7 @@ impl WebUi {
     /// blocks, and later events only the new ones.
     fn open_event_stream(&self, closing: CancellationToken) -> HttpResponse {
         let Ok(permit) = self.event_stream_permits.clone().try_acquire_owned() else {
-            let text = "too many watch this node\n";
+            let text = "too many live pages are open on this node: close one, or try again later\n";
             let mut full = new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
             full.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
             return full;

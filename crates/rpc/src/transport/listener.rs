@@ -344,13 +344,13 @@ async fn handle_rpc_request(
         return Box::pin(handle_beacon_request(port, blobs.clone(), request, connection)).await;
     }
     if request.method() != Method::POST {
-        let text = "JSON-RPC is asked by POST\n";
+        let text = "JSON-RPC requests must use POST\n";
         let mut response = new_http_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, OPTIONS, POST"));
         return response;
     }
     if !has_json_content_type(&request) {
-        let text = "the content type of JSON-RPC is application/json\n";
+        let text = "JSON-RPC requests must have the content type application/json\n";
         return new_http_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
     }
     let is_retry = request.headers().contains_key(RETRY_HEADER);
@@ -473,7 +473,10 @@ pub(super) fn body_error_response(reason: &BodyReadError, bytes_max: usize) -> H
             http_error_response(StatusCode::PAYLOAD_TOO_LARGE, RpcError::request_too_big(bytes_max))
         }
         BodyReadError::TimedOut => {
-            let error = RpcError::new(UNAVAILABLE_CODE, "the request did not arrive in time");
+            let error = RpcError::new(
+                UNAVAILABLE_CODE,
+                "timed out reading the request body: send the request again",
+            );
             http_error_response(StatusCode::REQUEST_TIMEOUT, error)
         }
         BodyReadError::MemoryBudgetExhausted => memory_exhausted_response(),
@@ -482,14 +485,14 @@ pub(super) fn body_error_response(reason: &BodyReadError, bytes_max: usize) -> H
 }
 
 fn memory_exhausted_response() -> HttpResponse {
-    let text = "too much waits for slow clients: try again";
+    let text = "request refused: the memory limit for slow clients is reached; try again";
     http_error_response(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE_CODE, text))
 }
 
 /// Returns the error for a request that has run, and whose response exceeds the free memory.
 pub(super) fn response_dropped_error(request: &[u8]) -> HttpResponse {
-    let cause = "the request has run, but its response was dropped because slow clients hold too \
-                 much memory";
+    let cause = "the request ran, but its response was dropped because the memory limit for slow \
+                 clients is reached";
     if RequestEffect::of_request(request).is_repeatable() {
         let error =
             RpcError::new(UNAVAILABLE_CODE, format!("{cause}; send the same request again"));

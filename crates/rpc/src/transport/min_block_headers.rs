@@ -31,7 +31,7 @@ impl ReadFreshnessRequirement {
             None => None,
             Some(text) => Some(
                 parse_block_number(&text)
-                    .ok_or_else(|| format!("{MIN_BLOCK_HEADER}: `{text}` is no block number"))?,
+                    .ok_or_else(|| format!("{MIN_BLOCK_HEADER}: `{text}` is not a block number"))?,
             ),
         };
         let linearizable = match headers.get(CONSISTENCY_HEADER).map(text).as_deref() {
@@ -82,5 +82,8 @@ fn parse_block_number(text: &str) -> Option<u64> {
 
 /// Returns the error for a request that demands a newer state than this member has.
 fn stale_state_error(reason: impl Display) -> RpcError {
-    RpcError::new(UNAVAILABLE_CODE, format!("the state is not new enough: {reason}"))
+    RpcError::new(
+        UNAVAILABLE_CODE,
+        format!("this node's state is not as recent as the request requires: {reason}"),
+    )
 }

@@ -85,7 +85,7 @@ pub(crate) fn upgrade_to_websocket(
             response.map(|()| HttpResponseBody::default())
         }
         Err(error) => {
-            let text = format!("cannot become a WebSocket: {error}\n");
+            let text = format!("cannot upgrade the connection to a WebSocket: {error}\n");
             new_http_response(StatusCode::BAD_REQUEST, "text/plain", text)
         }
     }

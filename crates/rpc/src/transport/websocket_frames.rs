@@ -33,9 +33,9 @@ pub(crate) enum WebSocketReadError {
     Protocol(&'static str),
     #[error("a WebSocket text message is not valid UTF-8")]
     InvalidUtf8,
-    #[error("a message of more than {0} bytes")]
+    #[error("the message exceeds the limit of {0} bytes")]
     TooLarge(usize),
-    #[error("the port's memory is in use: try again")]
+    #[error("the node's memory limit for RPC clients is reached: try again")]
     MemoryBudgetExhausted,
 }
 
@@ -317,7 +317,7 @@ mod tests {
         ];
         assert_eq!(
             read_messages(&long.concat(), 9).await,
-            ["1009 a message of more than 20 bytes"]
+            ["1009 the message exceeds the limit of 20 bytes"]
         );
     }
 }

@@ -85,7 +85,8 @@ async fn stalled_request_body_times_out() {
     let node = start_node_with_config(|config| config.timeouts.request_body = SHORT_TIMEOUT).await;
     let request = format!("{POST_REQUEST_HEAD}Content-Length: 9\r\n\r\n{{");
     let response = timeout(TEST_TIMEOUT, node.client.send_raw(&request)).await.expect("refused");
-    let error = json!({"code": -32002, "message": "the request did not arrive in time"});
+    let message = "timed out reading the request body: send the request again";
+    let error = json!({"code": -32002, "message": message});
     assert_eq!((response.status, &response.json()["error"]), (408, &error));
 }
 
@@ -191,7 +192,10 @@ async fn a_message_that_is_too_long_closes_its_websocket_with_the_reason() {
     let error = json!({"code": -32007, "message": "request is too big: more than 5242880 bytes"});
     assert_eq!(receive_message(&mut socket).await["error"], error);
     // The socket closes with code 1009, although a call is still running.
-    assert_eq!(receive_payload(&mut socket).await, b"\x03\xf1a message of more than 5242880 bytes");
+    assert_eq!(
+        receive_payload(&mut socket).await,
+        b"\x03\xf1the message exceeds the limit of 5242880 bytes"
+    );
 }
 
 /// Bytecode that emits as many empty logs as its gas allows:

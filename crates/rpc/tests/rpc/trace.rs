@@ -71,7 +71,8 @@ async fn untraceable_requests_return_an_explanatory_error() {
     node.append_block(&[transfer(1, 1)]);
     let client = node.client;
     let unknown = format!("0x{}", "99".repeat(32));
-    let too_long_message = "the trace is longer than an answer: ask for fewer steps with `limit`, or choose a tracer that does not keep them all";
+    let too_long_message = "the trace exceeds the response size limit: request fewer steps with \
+         `limit`, or use a tracer that does not record every step, such as callTracer";
     let rows = [
         ("debug_traceTransaction", json!([unknown]), -32000, "transaction not found"),
         ("debug_traceBlockByNumber", json!(["0x0"]), -32000, "genesis is not traceable"),
@@ -82,7 +83,10 @@ async fn untraceable_requests_return_an_explanatory_error() {
         assert_eq!(client.error_code_and_message(method, params).await, (code, text.to_owned()));
     }
     for (tracer, text) in [
-        ("{ step: function() {} }", "this node runs no tracers in JavaScript"),
+        (
+            "{ step: function() {} }",
+            "this node does not support JavaScript tracers: use a built-in tracer",
+        ),
         ("calltracer", "unknown tracer: calltracer"),
     ] {
         let params = json!([{"to": endless}, "latest", {"tracer": tracer}]);
@@ -201,7 +205,9 @@ async fn traces_in_one_response_share_its_size_limit() {
     let single_trace = client.call("debug_traceTransaction", json!([txs[4].tx_hash()])).await;
     assert!(single_trace["structLogs"].as_array().unwrap().len() > 40_000);
     let too_long_message =
-        "more than 200000 steps: choose a tracer that does not keep them all".to_owned();
+        "the trace has more than 200000 steps: use a tracer that does not record every step, such \
+         as callTracer"
+            .to_owned();
     let refusal = client
         .error_code_and_message("trace_replayBlockTransactions", json!(["latest", ["vmTrace"]]));
     assert_eq!(refusal.await, (-32000, too_long_message));

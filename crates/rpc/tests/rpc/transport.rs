@@ -232,8 +232,10 @@ async fn health_probes_report_failure_reasons_and_skip_the_host_check() {
         status.syncing = Some(SyncBlockRange { starting_block: 5, highest_block: 249 });
     });
     let ready = probe("/readyz").await;
-    let reasons =
-        json!(["no leader is known", "blocks may be missing here: the last one heard of is 249"]);
+    let reasons = json!([
+        "no leader is known",
+        "this node may be behind: the highest block that it knows of is 249"
+    ]);
     assert_eq!((ready.status, &ready.json()["reasons"]), (503, &reasons));
     assert_eq!(probe("/livez").await.status, 200);
 

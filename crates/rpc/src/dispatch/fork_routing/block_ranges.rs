@@ -95,7 +95,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         };
         if to > fork_block && !(filter["after"].is_null() && filter["count"].is_null()) {
             return Err(RpcError::invalid_params(format!(
-                "a page cannot span block {fork_block}, at which this fork begins"
+                "`after` and `count` cannot be used with a range that spans block {fork_block}, at \
+                 which this chain was forked: split the range there"
             )));
         }
         let upstream_part =

@@ -50,7 +50,9 @@ const BUNDLE_TX_LIMIT: ParamListLimit = ParamListLimit {
     path: &[JsonPathStep::Index(0), JsonPathStep::Field("txs")],
     scope: JsonArrayLimitScope::EachList,
     error: |_| {
-        let text = format!("a bundle has at most {RPC_SIMULATED_CALL_COUNT_MAX} transactions");
+        let text = format!(
+            "too many transactions in the bundle: the limit is {RPC_SIMULATED_CALL_COUNT_MAX}"
+        );
         RpcError::invalid_params(text)
     },
 };

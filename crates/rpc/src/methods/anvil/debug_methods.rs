@@ -81,8 +81,12 @@ fn raw_transactions(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Vec<Bytes>> {
 /// hash.
 fn db_get(api: &RpcApi, (key,): (Bytes,)) -> RpcResult<Option<Bytes>> {
     let hash = key.strip_prefix(b"c").and_then(|hash| B256::try_from(hash).ok());
-    let hash =
-        hash.ok_or_else(|| RpcError::invalid_argument(0, "expected 0x63 and a code hash"))?;
+    let hash = hash.ok_or_else(|| {
+        RpcError::invalid_argument(
+            0,
+            "unsupported database key: expected the prefix 0x63 followed by a code hash",
+        )
+    })?;
     let edits =
         api.store.development_state().account_edits_at_block(api.store.head_number()).cloned();
     match edits.and_then(|edits| edits.diff_index.code(&hash).cloned()) {

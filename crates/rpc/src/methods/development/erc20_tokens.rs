@@ -99,7 +99,9 @@ impl RpcApi {
                 Ok(ExecutionResult::Success { output, .. }) if output.data().len() == 32 => {
                     Ok(U256::from_be_slice(output.data()))
                 }
-                _ => Err(RpcError::server(format!("{token} does not respond to balanceOf"))),
+                _ => Err(RpcError::server(format!(
+                    "{token} does not respond to balanceOf: check that it is an ERC-20 token"
+                ))),
             }
         };
         self.workers.run_call(read).await
@@ -120,7 +122,9 @@ impl RpcApi {
                     return Ok((location, value));
                 }
             }
-            Err(RpcError::server(format!("{token} keeps this number in no slot of its own")))
+            Err(RpcError::server(format!(
+                "cannot set the value: token {token} does not keep it in a single storage slot"
+            )))
         };
         let ((address, slot), value) = self.workers.run_call(find).await?;
         let storage = vec![(slot, value)];

@@ -67,7 +67,9 @@ async fn recipient_balance(api: &Arc<RpcApi>, address: Address) -> RpcResult<U25
             if account.has_code()
                 && !view.code(account.code_hash)?.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
             {
-                let text = format!("{address} is a contract: the faucet funds only accounts");
+                let text = format!(
+                    "{address} is a contract: the faucet funds only externally owned accounts"
+                );
                 return Err(RpcError::invalid_params(text));
             }
             Ok(account.balance)

@@ -81,7 +81,9 @@ pub(crate) async fn reset_chain(
 /// Points a fork at another upstream of the same chain.
 pub(crate) async fn set_rpc_url(api: Arc<RpcApi>, (url,): (String,)) -> RpcResult<()> {
     let base = api.fork_backend().ok_or_else(|| {
-        RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
+        RpcError::invalid_params(
+            "this chain is not a fork: call `anvil_reset` with `forking` to make it one",
+        )
     })?;
     let upstream = fork_opener(&api)?
         .upstream_client(&url)
@@ -96,7 +98,8 @@ fn format_with_causes(error: &dyn Error) -> String {
 }
 
 fn fork_opener(api: &RpcApi) -> RpcResult<Arc<dyn ForkOpener>> {
-    let text = "this node keeps its chain: only `blockraft anvil`, and a member of a fork that has a --fork-url, can fork another block";
+    let text = "this node cannot fork another block: that requires `blockraft anvil`, or a node of \
+                a forked chain that was started with --fork-url";
     api.development_backend()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
 }
 

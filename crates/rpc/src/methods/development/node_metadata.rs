@@ -43,7 +43,8 @@ pub(super) fn register(module: &mut MethodRegistry) {
         names,
         TEST_COMMAND,
         |api, (Quantity(id),): (Quantity,)| {
-            let text = "the chain id is part of the genesis: start the node with --chain-id";
+            let text = "the chain id cannot be changed, because it is part of the genesis: start a \
+                        new chain with --chain-id";
             if id == api.chain_spec().chain_id {
                 Ok(())
             } else {

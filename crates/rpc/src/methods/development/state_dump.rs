@@ -57,7 +57,8 @@ impl Write for SizeLimitedGzipWriter {
         if self.json_bytes > DEVELOPMENT_STATE_DUMP_BYTES_MAX
             || response_bytes > DEVELOPMENT_RPC_MESSAGE_BYTES_MAX as usize
         {
-            let text = "the state is too large for a response: `blockraft anvil --dump-state FILE` has no limit";
+            let text = "the state is too large for a response: use `blockraft anvil --dump-state \
+                        FILE`, which has no limit";
             return Err(io::Error::other(text));
         }
         Ok(len)
@@ -148,7 +149,9 @@ fn for_each_saved_block(
     head: &Sealed<Header>,
     mut visit: impl FnMut(&SealedBlock) -> io::Result<()>,
 ) -> io::Result<()> {
-    let unwound = || io::Error::other("blocks were unwound while the state was read");
+    let unwound = || {
+        io::Error::other("the chain was rolled back while the state was being dumped: try again")
+    };
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
     let first = if api.rules.saves_all_blocks { genesis } else { head.number };

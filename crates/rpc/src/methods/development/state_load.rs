@@ -53,7 +53,8 @@ fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
             > DEVELOPMENT_STATE_DUMP_BYTES_MAX
         {
             let text = format!(
-                "the state takes more than {DEVELOPMENT_STATE_DUMP_BYTES_MAX} bytes: `blockraft anvil --load-state FILE` has no limit"
+                "the state dump exceeds the limit of {DEVELOPMENT_STATE_DUMP_BYTES_MAX} bytes: use \
+                 `blockraft anvil --load-state FILE`, which has no limit"
             );
             return Err(RpcError::invalid_argument(0, text));
         }
@@ -70,14 +71,18 @@ pub(super) async fn apply_saved_state(
     let local_fork = api.fork_backend().map(SavedForkOrigin::from);
     if let Some(saved) = state.index.fork.filter(|saved| Some(*saved) != local_fork) {
         let local_fork =
-            local_fork.map_or_else(|| "no fork".to_owned(), |local_fork| local_fork.to_string());
+            local_fork.map_or_else(|| "not a fork".to_owned(), |local_fork| local_fork.to_string());
         return Err(RpcError::server(format!(
-            "the state is that of {saved}, and this chain is {local_fork}"
+            "cannot load the state dump: it was saved from {saved}, but this chain is {local_fork}"
         )));
     }
     if let Some(base) = api.fork_backend().filter(|_| state.index.fork.is_some()) {
-        let malformed =
-            |key| RpcError::invalid_argument(0, format!("base value {key} is malformed"));
+        let malformed = |key| {
+            RpcError::invalid_argument(
+                0,
+                format!("the state dump has a malformed value of the forked chain: {key}"),
+            )
+        };
         base.restore_saved_values(take(&mut state.index.base_values)).map_err(malformed)?;
     }
     let saved = state.index.head.as_ref().map(|head| {
@@ -174,7 +179,7 @@ impl SavedBlockLoader {
                 if !api.chain_spec().rules().allows_past_timestamps
                     && !once(api.store.head().timestamp).chain(times).is_sorted()
                 {
-                    self.skip_remaining_blocks("a block is older than its parent");
+                    self.skip_remaining_blocks("a block's timestamp is earlier than its parent's");
                     break;
                 }
                 is_clock_moved |=

@@ -20,7 +20,9 @@ pub(super) fn get_blobs_v1(
     check_blob_count(hashes)?;
     let hardfork = EngineHardfork::active_at(&api.chain_spec(), api.store.head().timestamp);
     if hardfork >= EngineHardfork::Osaka {
-        let detail = format!("getBlobsV1 is not for blocks of {hardfork}");
+        let detail = format!(
+            "getBlobsV1 is not supported under {hardfork}: use a later version of the method"
+        );
         return Err(EngineApiError::UnsupportedHardfork(detail).into());
     }
     let mut found = vec![None; hashes.len()];
@@ -92,7 +94,7 @@ fn check_blob_count(hashes: &[B256]) -> Result<(), EngineApiError> {
         let count = hashes.len();
         let max = ENGINE_BLOBS_COUNT_MAX;
         return Err(EngineApiError::RequestTooLarge(format!(
-            "{count} blobs, at most {max} at once"
+            "{count} blobs were requested, but at most {max} are allowed"
         )));
     }
     Ok(())

@@ -27,8 +27,11 @@ impl EngineTaskHandle {
             self.0.send(call(responder)).await.map_err(|_| shutdown_error())?;
             start_receiver.await.map_err(|_| shutdown_error())
         };
-        let timeout_error =
-            || EngineApiError::Unavailable("earlier calls are not done yet".to_owned());
+        let timeout_error = || {
+            EngineApiError::Unavailable(
+                "timed out waiting for earlier Engine API calls to finish: try again".to_owned(),
+            )
+        };
         timeout_at(deadline, started).await.unwrap_or_else(|_| Err(timeout_error()))?;
         Ok(result_receiver.await.map_err(|_| shutdown_error())??)
     }

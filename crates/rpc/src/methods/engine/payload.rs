@@ -80,16 +80,16 @@ pub(super) enum InvalidPayloadError {
     #[error("invalid block access list: {0}")]
     UndecodableAccessList(alloy_rlp::Error),
     /// The access list that accompanies a block's RLP does not match the header's hash.
-    #[error("the block access list does not have the hash in the header")]
+    #[error("the block access list does not match the hash in the header")]
     AccessListHashMismatch,
     /// The body in a block's RLP does not match the roots in its header.
-    #[error("transactions, withdrawals or ommers do not have the root in the header")]
+    #[error("the transactions, withdrawals or ommers do not match their root in the header")]
     BodyRootMismatch,
     /// The base fee is too large for a header.
-    #[error("base fee {0} does not fit 64 bits")]
+    #[error("base fee {0} does not fit in 64 bits")]
     BaseFeeTooLarge(U256),
     /// The payload's hash is not that of its header.
-    #[error("block hash mismatch: the payload says {got}, its header has {expected}")]
+    #[error("block hash mismatch: the payload has {got}, but its header hashes to {expected}")]
     BlockHashMismatch {
         /// The hash given in the payload.
         got: B256,
@@ -97,7 +97,7 @@ pub(super) enum InvalidPayloadError {
         expected: B256,
     },
     /// The expected versioned hashes differ from those of the transactions.
-    #[error("expected blob versioned hashes do not match the transactions' own")]
+    #[error("the expected blob versioned hashes do not match those of the payload's transactions")]
     VersionedHashesMismatch,
 }
 
@@ -180,7 +180,7 @@ pub(super) fn decode_access_list(
 fn decode_transactions(raw: &[Bytes]) -> Result<Vec<TxEnvelope>, InvalidPayloadError> {
     let decode = |(index, raw): (usize, &Bytes)| {
         if raw.is_empty() {
-            let problem = "no bytes".to_owned();
+            let problem = "it is empty".to_owned();
             return Err(InvalidPayloadError::UndecodableTransaction { index, problem });
         }
         TxEnvelope::decode_2718_exact(raw).map_err(|error| {

@@ -56,7 +56,9 @@ fn body_by_number<T>(
 
 fn check_body_count(count: u64) -> Result<(), EngineApiError> {
     if count > ENGINE_BODIES_COUNT_MAX {
-        let detail = format!("{count} bodies, at most {ENGINE_BODIES_COUNT_MAX} at once");
+        let detail = format!(
+            "{count} payload bodies were requested, but at most {ENGINE_BODIES_COUNT_MAX} are allowed"
+        );
         return Err(EngineApiError::RequestTooLarge(detail));
     }
     Ok(())

@@ -128,7 +128,9 @@ pub(super) fn check_get_payload(
 }
 
 fn unsupported_hardfork_error(method: &str, hardfork: EngineHardfork) -> EngineApiError {
-    EngineApiError::UnsupportedHardfork(format!("{method} is not for blocks of {hardfork}"))
+    EngineApiError::UnsupportedHardfork(format!(
+        "{method} is not supported under {hardfork}: use the method version for that hard fork"
+    ))
 }
 
 #[cfg(test)]

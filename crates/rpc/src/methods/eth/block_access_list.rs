@@ -67,8 +67,9 @@ pub(crate) fn get_block_access_list(
     (id,): (BlockId,),
 ) -> RpcResult<Option<Vec<BalAccountJson>>> {
     let Some(bytes) = block_access_list_rlp(api, id)? else { return Ok(None) };
-    let list = BlockAccessList::decode(&mut bytes.as_ref())
-        .map_err(|error| RpcError::server(format!("stored block access list: {error}")))?;
+    let list = BlockAccessList::decode(&mut bytes.as_ref()).map_err(|error| {
+        RpcError::server(format!("cannot decode the stored block access list: {error}"))
+    })?;
     Ok(Some(list.into_iter().map(BalAccountJson::from).collect()))
 }
 
@@ -85,7 +86,8 @@ pub(crate) fn block_access_list_rlp(api: &RpcApi, id: BlockId) -> RpcResult<Opti
     let Some(header) = api.header(id)? else { return Ok(None) };
     match header.block_access_list_hash {
         None => {
-            let text = format!("block {} is of before block access lists", header.number);
+            let text =
+                format!("block {} has no block access list: it precedes Amsterdam", header.number);
             Err(RpcError::new(RESOURCE_NOT_FOUND_CODE, text))
         }
         Some(EMPTY_BLOCK_ACCESS_LIST_HASH) => Ok(Some(alloy_rlp::encode::<Vec<u8>>(vec![]).into())),

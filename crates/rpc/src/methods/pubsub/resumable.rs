@@ -29,7 +29,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 /// The error message for a subscription that ends because it has missed events.
 const MISSED_EVENTS_MESSAGE: &str =
-    "missed events are no longer available: subscribe again, and read what is missing";
+    "missed events are no longer available: subscribe again, and fetch what is missing";
 /// The interval in blocks at which a subscription without matching logs still reports its position
 /// to the forwarding proxy.
 const CHECKPOINT_BLOCK_INTERVAL: u64 = 64;
@@ -65,7 +65,9 @@ pub(crate) fn resume_subscription(
     subscription: &ResumableSubscription,
 ) -> RpcResult<()> {
     if !api.serves_namespace("eth") {
-        return Err(RpcError::server("this member serves no subscriptions"));
+        return Err(RpcError::server(
+            "this member does not serve subscriptions, because its --http.api does not include `eth`",
+        ));
     }
     let kind = SubscriptionKind::parse(api, &Params::new(Some(&subscription.params)))?;
     message.subscribe_with_id(subscription.id, |subscriber| {

@@ -194,8 +194,9 @@ fn modified_accounts(
             .map_err(RpcError::server)?;
         modified.extend(executed.diff.accounts.iter().map(|account| account.address));
         if modified.len() > RPC_TRACE_FILTER_COUNT_MAX {
-            let text =
-                format!("more than {RPC_TRACE_FILTER_COUNT_MAX} accounts: ask for fewer blocks");
+            let text = format!(
+                "more than {RPC_TRACE_FILTER_COUNT_MAX} accounts were modified: request fewer blocks"
+            );
             return Err(RpcError::invalid_params(text));
         }
     }

@@ -289,7 +289,9 @@ fn trace_with_native_tracer(
             let tracer = StructLogger::new(options.config, budget.struct_log_bytes_left);
             let (tracer, executed) = run_with_tracer(simulation, &tx, tracer, None)?;
             if tracer.exceeds_size_limit() {
-                let text = "the trace is longer than an answer: ask for fewer steps with `limit`, or choose a tracer that does not keep them all";
+                let text = "the trace exceeds the response size limit: request fewer steps with \
+                            `limit`, or use a tracer that does not record every step, such as \
+                            callTracer";
                 return Err(RpcError::server(text));
             }
             let (trace, length) = tracer

@@ -159,7 +159,9 @@ impl JsTracerRunner {
             none => {
                 let program = self.host_program.as_ref();
                 let program = program.ok_or_else(|| {
-                    RpcError::invalid_params("this node runs no tracers in JavaScript")
+                    RpcError::invalid_params(
+                        "this node does not support JavaScript tracers: use a built-in tracer",
+                    )
                 })?;
                 let permit = self.workers.acquire_script_host_permit(&timeouts.cancel)?;
                 simulation.check_not_cancelled()?;
@@ -194,8 +196,9 @@ struct JsTracerHostProcess {
 
 impl JsTracerHostProcess {
     fn start(program: &Path, time_max: Duration, permit: OwnedSemaphorePermit) -> RpcResult<Self> {
-        let start_error =
-            |error: std::io::Error| RpcError::server(format!("cannot run a tracer: {error}"));
+        let start_error = |error: std::io::Error| {
+            RpcError::server(format!("cannot start the process for JavaScript tracers: {error}"))
+        };
         let (output, host_output) = UnixStream::pair().map_err(start_error)?;
         output.set_read_timeout(Some(CANCEL_CHECK_INTERVAL)).map_err(start_error)?;
         let mut process = Command::new(program)
@@ -309,7 +312,7 @@ impl Drop for JsTracerHostProcess {
 
 fn memory_error_text() -> String {
     format!(
-        "the tracer needed more than {} MiB, or too deep a stack",
+        "the tracer needed more than {} MiB of memory, or overflowed its stack",
         JS_TRACER_MEMORY_BYTES_MAX >> 20
     )
 }

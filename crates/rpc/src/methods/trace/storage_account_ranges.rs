@@ -165,7 +165,10 @@ fn account_range(
         if !no_storage {
             let slots = api.store.slots_at(&address, &B256::ZERO, number, slots_left + 1)?;
             slots_left = slots_left.checked_sub(slots.len()).ok_or_else(|| {
-                let text = format!("more than {RPC_STATE_RANGE_COUNT_MAX} slots: ask for fewer accounts, or for none");
+                let text = format!(
+                    "the result has more than {RPC_STATE_RANGE_COUNT_MAX} storage slots: request \
+                     fewer accounts, or leave out their storage"
+                );
                 RpcError::invalid_params(text)
             })?;
             let slot = |slot: SlotWithPreimage| {

@@ -436,7 +436,8 @@ impl WebSocketBridge {
         request.attempts.finish(&self.members.stamp_issuer, member);
         self.send_to_client(body).await;
         if self.subscriptions.params_bytes > RPC_CONNECTION_BUFFER_BYTES_MAX {
-            let reason = "the parameters of the subscriptions are too large";
+            let reason = "the parameters of this connection's subscriptions are too large: use \
+                          fewer or smaller filters";
             let close = CloseFrame::new(CLOSE_POLICY_VIOLATION, reason);
             return Err(MemberSocketEndReason::Close(close));
         }
@@ -499,11 +500,14 @@ impl WebSocketBridge {
                 }
                 Err(MemberHandshakeError::Unavailable) => failed = member,
                 Err(MemberHandshakeError::Refused(status)) => {
-                    let reason = format!("the next member refused the handshake: {status}");
+                    let reason = format!(
+                        "failover failed, because the next member refused the WebSocket handshake: {status}"
+                    );
                     return Err(CloseFrame::new(CLOSE_POLICY_VIOLATION, &reason));
                 }
                 Err(MemberHandshakeError::NotResumable) => {
-                    let reason = "the next member runs a release that cannot continue this socket";
+                    let reason = "failover failed, because the next member's release cannot resume \
+                                  this WebSocket: connect again";
                     return Err(CloseFrame::new(CLOSE_SERVICE_RESTART, reason));
                 }
             }

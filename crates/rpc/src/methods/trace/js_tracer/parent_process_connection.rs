@@ -31,7 +31,7 @@ impl fmt::Debug for JsTracerNodeConnection {
 
 /// The error of the JavaScript tracer process whose node has stopped responding.
 #[derive(Debug, thiserror::Error)]
-#[error("the node is gone")]
+#[error("the JavaScript tracer lost its connection to the node")]
 pub(super) struct NodeDisconnectedError;
 
 impl DBErrorMarker for NodeDisconnectedError {}
