@@ -69,7 +69,7 @@ use std::{
 #[derive(Debug, Parser)]
 #[command(name = "blockraft", version = crate::version::VERSION, propagate_version = true)]
 pub(crate) struct Cli {
-    /// How results are printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "text", global = true)]
     pub(crate) output: OutputFormat,
     #[command(subcommand)]
@@ -79,17 +79,17 @@ pub(crate) struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CliCommand {
-    /// Run one node for development: instant blocks, funded accounts.
+    /// Run a single development node with funded accounts that mines each transaction at once.
     Dev(Box<DevNodeArgs>),
     /// Run one node for tests, with anvil's flags and defaults.
     Anvil(Box<AnvilArgs>),
-    /// Run a cluster of real processes on this machine.
+    /// Run a development cluster on this machine, with one process for each node.
     Devnet(Box<DevnetArgs>),
-    /// Send a project's compiled contracts to a running development chain, which then shows their
-    /// calls, events and errors by name.
+    /// Upload a project's compiled contracts to a running development chain, so that it can decode
+    /// their calls, events and errors.
     Artifacts(ArtifactUploadArgs),
-    /// Serve one address for the members of a development cluster, as `devnet` does. Production
-    /// clusters use a load balancer.
+    /// Run an RPC proxy that fails over between the nodes of a development cluster, as `devnet`
+    /// does. In production, use a load balancer instead.
     Forward(RpcForwarderArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),
@@ -97,54 +97,58 @@ pub(crate) enum CliCommand {
     Genesis(Box<NewGenesisArgs>),
     /// Prepare a data directory from a genesis file.
     Init(InitDatadirArgs),
-    /// Import a chain file into a data directory; every block is checked and executed.
+    /// Import blocks from a file into a data directory, validating and executing each one.
     Import(ImportChainArgs),
-    /// Write a data directory's chain as a chain file.
+    /// Export the blocks of a data directory to an RLP file.
     Export(ExportChainArgs),
-    /// Run the public suites' blockchain tests.
+    /// Run blockchain test fixtures from ethereum/tests or execution-spec-tests.
     Blocktest(ConformanceTestArgs),
-    /// Run the public suites' state tests.
+    /// Run state test fixtures from ethereum/tests or execution-spec-tests.
     Statetest(ConformanceTestArgs),
-    /// Execute mainnet blocks on their pre-states, serially and with the block engine.
+    /// Re-execute blocks of mainnet or another chain, both serially and in parallel, and compare
+    /// the results and the speed.
     Replay(BlockReplayArgs),
-    /// Check and repair the state on disk while no node runs: sizes, damage, repair.
+    /// Inspect, check, repair or compact the database of a stopped node.
     #[command(subcommand)]
     Db(DbCommand),
-    /// Show members, leader, term, heights and lag.
+    /// Show the cluster's members, its leader and Raft term, the block height and each member's
+    /// lag.
     Status(ClusterStatusArgs),
-    /// Watch the cluster at work: members, stages, blocks, changes of the leader.
+    /// Show a live dashboard of the members, block processing times, recent blocks and leader
+    /// changes.
     Top(TopDashboardArgs),
-    /// Show the path of a transaction: gateway, partition, executing member and log entries.
+    /// Show how a transaction was processed: which nodes received and executed it, and when.
     Tx(transactions::TxLookupArgs),
     /// Send transfers, token transfers and swaps to a running development chain at a steady rate.
     Load(transactions::LoadGeneratorArgs),
     /// Show or change the members of a running cluster.
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Make certificates for the connections between a cluster's members.
+    /// Create TLS certificates for the connections between a cluster's members.
     #[command(subcommand)]
     Cluster(CertificateCommand),
     /// Show or change the settings that all members of a running cluster share: gas limit, block
     /// times, fees, forks.
     #[command(subcommand)]
     Settings(SettingsCommand),
-    /// Stop following another chain, or continue an imported one: the cluster builds the blocks
-    /// above the head.
+    /// Make the cluster produce the next blocks of a chain that it has so far followed or imported.
     TakeOver(ChainTakeOverArgs),
-    /// Save a backup of a running chain, verify one, or begin a cluster from one.
+    /// Back up a running chain, verify a backup, or restore one as a new cluster.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Continue with the last members of a cluster that has lost its majority for good.
+    /// Recover a cluster from a surviving member after a majority of its members is permanently
+    /// lost.
     Recover(ClusterRecoveryArgs),
     /// Check that the node in this container is ready; the exit code is 1 if it is not.
     Health(HealthCheckArgs),
-    /// Check that a rolling restart, with these members remaining, keeps a majority of the voters.
+    /// Check that a majority of the voting members will stay available during a rolling upgrade.
     CheckUpgrade(CheckUpgradeArgs),
     /// Print completions for a shell: `source <(blockraft completions bash)`.
     Completions(ShellCompletionsArgs),
-    /// Print the manual page, or write a page of every command: `blockraft man | man -l -`.
+    /// Print the manual page (`blockraft man | man -l -`), or write one page per command to a
+    /// directory.
     Man(ManPageArgs),
-    /// Run tracers in JavaScript for a node, which starts this itself.
+    /// Run JavaScript tracers in a child process. The node starts this command itself.
     #[command(hide = true)]
     HostScripts,
 }
@@ -240,20 +244,22 @@ fn parse_block_time(text: &str) -> Result<BlockTimeMs, String> {
 /// `blockraft init`
 #[derive(Debug, Args)]
 pub(crate) struct InitDatadirArgs {
-    /// Genesis file (geth's format; `config.blockraft` holds the cluster's options).
+    /// Genesis file in geth's format, with the cluster's options in `config.blockraft`.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: PathBuf,
-    /// The state after a block, with which the chain begins in the place of the genesis file's
-    /// accounts: geth's `dump`, or the lines of reth's `init-state`. `-` is standard input.
+    /// Start the chain from this state dump instead of the genesis file's accounts. Accepts the
+    /// output of `geth dump` or the JSONL input of `reth init-state`; `-` reads standard input.
     #[arg(long, value_name = "FILE", requires = "header")]
     pub(crate) state_dump: Option<PathBuf>,
-    /// That block's header: RLP, its hexadecimal, or a result of `eth_getBlockByNumber`.
+    /// File with the header of the block at which the state was dumped: binary RLP, hex-encoded
+    /// RLP, or the JSON result of `eth_getBlockByNumber`.
     #[arg(long, value_name = "FILE", requires = "state_dump")]
     pub(crate) header: Option<PathBuf>,
     /// Data directory to prepare.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// The number of this machine in its cluster: 1 or more. It keeps it when it loses its disk.
+    /// Id of this node, unique in its cluster and at least 1. Keep the same id if the node's disk
+    /// is replaced.
     #[arg(long, env = "BLOCKRAFT_NODE_ID", default_value_t = 1)]
     pub(crate) node_id: NodeId,
     /// Name of the cluster. Nodes of clusters with other names are refused, even if the genesis is
@@ -272,17 +278,17 @@ pub(crate) const DEFAULT_CLUSTER_NAME: &str = "blockraft";
 #[derive(Clone, Debug, Default, Args, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct AuthRpcArgs {
-    /// Address for the Engine API; 127.0.0.1 when absent. All blocks then come from a consensus
-    /// client.
+    /// Enable the Engine API on this IP address, so that a consensus client drives block
+    /// production. Defaults to 127.0.0.1 if another `--authrpc` option is given.
     #[arg(long = "authrpc.addr", id = "authrpc.addr", env = "BLOCKRAFT_AUTHRPC_ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) addr: Option<IpAddr>,
-    /// Port for the Engine API; 8551 when absent. A devnet's further nodes use the following ports.
+    /// Port of the Engine API. Defaults to 8551; in a devnet, each further node uses the next port.
     #[arg(long = "authrpc.port", id = "authrpc.port", env = "BLOCKRAFT_AUTHRPC_PORT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) port: Option<u16>,
-    /// File with the JWT secret that node and consensus client share, 64 hex digits; `jwtsecret` in
-    /// the data directory when absent. It is created if it does not exist.
+    /// File with the JWT secret (64 hex digits) shared with the consensus client; created if it
+    /// does not exist. Defaults to `jwtsecret` in the data directory.
     #[arg(
         long = "authrpc.jwtsecret",
         id = "authrpc.jwtsecret",
@@ -290,8 +296,8 @@ pub(crate) struct AuthRpcArgs {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) jwtsecret: Option<PathBuf>,
-    /// Host names that requests to the Engine API may name, comma separated, with the same rules as
-    /// `--http.vhosts`.
+    /// Host names that the Engine API accepts in the HTTP Host header, comma separated. The rules
+    /// are those of `--http.vhosts`.
     #[arg(
         long = "authrpc.vhosts",
         id = "authrpc.vhosts",

@@ -20,16 +20,17 @@ const BESU_ALLOWLIST_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelis
 /// Whole lists.
 #[derive(Debug, Args)]
 pub(crate) struct AllowlistArgs {
-    /// The only accounts that may send transactions, comma separated; or `any`, or `none`.
+    /// Allow only these accounts to send transactions: comma-separated addresses, `any` or `none`.
     #[arg(long, value_name = "ADDRESSES", value_parser = parse_allowlist_flag)]
     senders: Option<AllowlistFlagValue>,
-    /// A file with the senders: an address a line, or Besu's `permissions_config.toml`.
+    /// Read the allowed senders from a file: one address per line, or Besu's
+    /// `permissions_config.toml`.
     #[arg(long, value_name = "FILE", conflicts_with = "senders")]
     senders_file: Option<PathBuf>,
-    /// The only accounts that may deploy contracts, comma separated; or `any`, or `none`.
+    /// Allow only these accounts to deploy contracts: comma-separated addresses, `any` or `none`.
     #[arg(long, value_name = "ADDRESSES", value_parser = parse_allowlist_flag)]
     deployers: Option<AllowlistFlagValue>,
-    /// A file with the deployers, in a format of --senders-file.
+    /// Read the allowed deployers from a file, in the same formats as `--senders-file`.
     #[arg(long, value_name = "FILE", conflicts_with = "deployers")]
     deployers_file: Option<PathBuf>,
 }
@@ -39,19 +40,19 @@ pub(crate) struct AllowlistArgs {
 pub(crate) struct AllowlistChangeArgs {
     #[command(flatten)]
     lists: AllowlistArgs,
-    /// Add accounts to the list of senders.
+    /// Add accounts to the allowlist of transaction senders.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
     #[arg(conflicts_with_all = ["senders", "senders_file"])]
     allow_sender: Vec<Address>,
-    /// Remove accounts from the list of senders, and their transactions from the pool.
+    /// Remove accounts from the allowlist of senders, and drop their pending transactions.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
     #[arg(conflicts_with_all = ["senders", "senders_file"])]
     deny_sender: Vec<Address>,
-    /// Add accounts to the list of deployers.
+    /// Add accounts to the allowlist of contract deployers.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
     #[arg(conflicts_with_all = ["deployers", "deployers_file"])]
     allow_deployer: Vec<Address>,
-    /// Remove accounts from the list of deployers, and their deployments from the pool.
+    /// Remove accounts from the allowlist of deployers, and drop their pending deployments.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
     #[arg(conflicts_with_all = ["deployers", "deployers_file"])]
     deny_deployer: Vec<Address>,

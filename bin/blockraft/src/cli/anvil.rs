@@ -16,128 +16,132 @@ pub(crate) struct AnvilArgs {
     /// RPC port (HTTP and WebSocket).
     #[arg(short, long, default_value_t = 8545)]
     pub(crate) port: u16,
-    /// Addresses to listen at, comma separated.
+    /// IP addresses to listen on, comma separated.
     #[arg(long, env = "ANVIL_IP_ADDR", default_value = "127.0.0.1", value_delimiter = ',')]
     pub(crate) host: Vec<IpAddr>,
-    /// Serve a Unix socket, too.
+    /// Also serve JSON-RPC over IPC, on a Unix socket at this path.
     #[arg(long, visible_alias = "ipcpath", value_name = "PATH", num_args = 0..=1, default_missing_value = "/tmp/anvil.ipc")]
     pub(crate) ipc: Option<PathBuf>,
-    /// Accounts to derive, fund and sign for.
+    /// Number of development accounts to generate, fund and unlock.
     #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=100_000))]
     pub(crate) accounts: u32,
-    /// Ether of each account.
+    /// Initial balance of each development account, in ether.
     #[arg(long, default_value = "10000", value_parser = parse_ether_as_wei)]
     pub(crate) balance: U256,
-    /// Give ether to further accounts.
+    /// Fund additional accounts, with the amounts in ether.
     #[arg(long, value_name = "ADDRESS:AMOUNT", value_delimiter = ' ', num_args = 1.., value_parser = parse_funding)]
     pub(crate) fund_accounts: Vec<(Address, U256)>,
     /// BIP-39 phrase that the accounts are derived from.
     #[arg(short, long, default_value = DEV_MNEMONIC)]
     pub(crate) mnemonic: String,
-    /// Derive the accounts from a new phrase of this many words.
+    /// Derive the accounts from a random mnemonic with this many words.
     #[arg(long, conflicts_with = "mnemonic", num_args = 0..=1, default_missing_value = "12")]
     pub(crate) mnemonic_random: Option<usize>,
-    /// Derive the accounts from the phrase that this number gives.
+    /// Derive the accounts from a mnemonic generated from this seed. For tests only: the keys are
+    /// predictable.
     #[arg(long = "mnemonic-seed-unsafe", conflicts_with_all = ["mnemonic", "mnemonic_random"])]
     pub(crate) mnemonic_seed: Option<u64>,
-    /// Where the accounts are derived, before the number of each.
+    /// BIP-32 derivation path of the accounts; each account's index is appended to it.
     #[arg(long, default_value = DEV_DERIVATION_PATH)]
     pub(crate) derivation_path: String,
-    /// Seconds between blocks; without it each transaction gets a block at once.
+    /// Seconds between blocks. By default, each transaction is mined at once.
     #[arg(short, long, alias = "blockTime", value_parser = parse_block_time)]
     pub(crate) block_time: Option<BlockTimeMs>,
-    /// Make blocks only when `evm_mine` asks for one.
+    /// Mine blocks only on request, such as with `evm_mine`.
     #[arg(long, visible_alias = "no-mine", conflicts_with = "block_time")]
     pub(crate) no_mining: bool,
-    /// Give each transaction a block at once, and make empty blocks by `--block-time`.
+    /// Mine each transaction at once, and also mine a block at every `--block-time` interval.
     #[arg(long, requires = "block_time")]
     pub(crate) mixed_mining: bool,
-    /// Blocks between `latest` and `safe`, and between `safe` and `finalized`.
+    /// Number of blocks by which `safe` trails `latest`, and `finalized` trails `safe`.
     #[arg(long, default_value_t = AnvilOptions::default().slots_in_an_epoch)]
     pub(crate) slots_in_an_epoch: u64,
     /// Chain id, or the name of a known chain.
     #[arg(long, alias = "chain", value_parser = parse_chain_id)]
     pub(crate) chain_id: Option<u64>,
-    /// Newest fork of the chain; `latest` is the newest of mainnet.
+    /// Hard fork whose rules the chain uses; `latest` is the newest one that is active on mainnet.
     #[arg(long, value_parser = parse_hardfork_arg, default_value = "latest")]
     pub(crate) hardfork: HardforkArg,
-    /// Gas of a block.
+    /// Block gas limit.
     #[arg(long, alias = "block-gas-limit")]
     pub(crate) gas_limit: Option<u64>,
-    /// Give blocks more gas than any transaction needs.
+    /// Raise the block gas limit so high that it restricts no transaction.
     #[arg(long, alias = "disable-gas-limit", conflicts_with = "gas_limit")]
     pub(crate) disable_block_gas_limit: bool,
-    /// Bytes of code that a new contract may have (EIP-170).
+    /// Maximum code size of a new contract, in bytes (EIP-170).
     #[arg(long, value_name = "BYTES")]
     pub(crate) code_size_limit: Option<u32>,
-    /// Let contracts have any size.
+    /// Disable the contract code size limit (EIP-170).
     #[arg(long, conflicts_with = "code_size_limit")]
     pub(crate) disable_code_size_limit: bool,
-    /// Suggested price before London, wei a gas.
+    /// Gas price that the node suggests before the London hard fork, in wei.
     #[arg(long, default_value_t = AnvilOptions::default().gas_price)]
     pub(crate) gas_price: u64,
-    /// Suggest the base fee as the price, without a tip.
+    /// Suggest a gas price equal to the base fee, without a priority fee.
     #[arg(long, visible_alias = "no-priority-fee")]
     pub(crate) disable_min_priority_fee: bool,
-    /// Base fee of the first block, wei.
+    /// Base fee per gas of the first block, in wei.
     #[arg(long, visible_alias = "base-fee", value_name = "FEE")]
     pub(crate) block_base_fee_per_gas: Option<u64>,
-    /// Time of block 0, from which the clock continues, seconds since 1970; now when absent.
+    /// Timestamp of the genesis block, in Unix seconds; the chain's clock runs on from it. Defaults
+    /// to the current time.
     #[arg(long)]
     pub(crate) timestamp: Option<u64>,
-    /// Number of the first block.
+    /// Block number of the genesis block.
     #[arg(long)]
     pub(crate) number: Option<u64>,
-    /// Genesis file to begin with.
+    /// Initialise the chain from this genesis file.
     #[arg(long, value_name = "PATH")]
     pub(crate) init: Option<PathBuf>,
-    /// Which transactions go first into a block.
+    /// Order in which pending transactions are included in blocks.
     #[arg(long, value_enum, ignore_case = true, default_value = "fees")]
     pub(crate) order: TransactionOrder,
-    /// Begin with a saved state, and save it at the end.
+    /// Load the chain's state from this file at startup, and save it there on exit.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["load_state", "dump_state"])]
     pub(crate) state: Option<PathBuf>,
-    /// Begin with a saved state.
+    /// Load the chain's state from this file at startup.
     #[arg(long, value_name = "PATH")]
     pub(crate) load_state: Option<PathBuf>,
-    /// Save the state at the end.
+    /// Save the chain's state to this file on exit.
     #[arg(long, value_name = "PATH")]
     pub(crate) dump_state: Option<PathBuf>,
-    /// Seconds between two saves of the state while the node runs.
+    /// Seconds between periodic saves to the file of `--state` or `--dump-state`.
     #[arg(short = 's', long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) state_interval: u64,
-    /// Write accounts and chain as JSON.
+    /// Write the accounts, their keys and the chain's configuration to this file as JSON.
     #[arg(long, value_name = "FILE")]
     pub(crate) config_out: Option<PathBuf>,
-    /// Send transactions of any account, without its key.
+    /// Let `eth_sendTransaction` send from any account, without its private key.
     #[arg(long, visible_alias = "auto-unlock")]
     pub(crate) auto_impersonate: bool,
-    /// Apply the limit on the gas of one transaction (EIP-7825).
+    /// Enforce the per-transaction gas limit (EIP-7825).
     #[arg(long, visible_alias = "tx-gas-limit")]
     pub(crate) enable_tx_gas_limit: bool,
-    /// Begin without the contract that deploys by CREATE2.
+    /// Do not predeploy the default CREATE2 deployer contract.
     #[arg(long, visible_alias = "no-create2")]
     pub(crate) disable_default_create2_deployer: bool,
-    /// Print nothing of `console.log`.
+    /// Do not print the `console.log` output of contracts.
     #[arg(long, visible_alias = "no-console-log")]
     pub(crate) disable_console_log: bool,
     /// Print the calls, events and results of each transaction as a tree.
     #[arg(long, visible_alias = "enable-trace-printing")]
     pub(crate) print_traces: bool,
     /// Directories of compiled contracts, comma separated, such as Foundry's `out` or Hardhat's
-    /// `artifacts`. Calls, events and errors are then shown by name. New builds are noticed.
+    /// `artifacts`. They are used to decode calls, events and errors, and are reloaded after each
+    /// build.
     #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
     pub(crate) artifacts: Vec<PathBuf>,
     /// Print nothing.
     #[arg(short = 'q', long, visible_alias = "quiet")]
     pub(crate) silent: bool,
-    /// Pages that may call (CORS).
+    /// Browser origins that may send cross-origin requests (CORS).
     #[arg(long, default_value = "*")]
     pub(crate) allow_origin: String,
-    /// Let no pages from elsewhere call.
+    /// Refuse cross-origin requests from browsers.
     #[arg(long)]
     pub(crate) no_cors: bool,
-    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
+    /// differences are reported. Defaults to `sample`.
     #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
     pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// The chain that this one continues.
@@ -214,11 +218,11 @@ enum AnvilFlagSupport {
 }
 
 const IGNORED_HISTORY_FLAG: AnvilFlagSupport =
-    AnvilFlagSupport::Ignored("the chain is on disk, with all of its history");
+    AnvilFlagSupport::Ignored("this node always keeps the chain and its full history on disk");
 const IGNORED_OUTPUT_FLAG: AnvilFlagSupport =
     AnvilFlagSupport::Ignored("log output is always plain text");
 const UNSUPPORTED_NETWORK_FLAG: AnvilFlagSupport =
-    AnvilFlagSupport::Unsupported("the chain follows Ethereum's rules");
+    AnvilFlagSupport::Unsupported("this node implements only Ethereum's rules");
 
 const fn compat_flag(
     names: &'static str,
@@ -260,7 +264,9 @@ const ANVIL_COMPAT_FLAGS: &[AnvilCompatFlag] = &[
     compat_flag(
         "disable-pool-balance-checks",
         FlagArity::None,
-        AnvilFlagSupport::Unsupported("senders always pay for their transactions"),
+        AnvilFlagSupport::Unsupported(
+            "senders must always have enough ether for their transactions",
+        ),
     ),
     compat_flag("celo", FlagArity::None, UNSUPPORTED_NETWORK_FLAG),
     compat_flag(
@@ -310,7 +316,10 @@ impl AnvilCompatFlags {
                     notes.push(format!("--{} has no effect: {reason}", flag.name()));
                 }
                 AnvilFlagSupport::Unsupported(reason) => {
-                    anyhow::bail!("--{} is not supported: {reason}", flag.name())
+                    anyhow::bail!(
+                        "--{} is not supported, because {reason}: remove the flag",
+                        flag.name()
+                    )
                 }
             }
         }
@@ -360,12 +369,14 @@ mod tests {
         let common_flags =
             ["-vvv", "-p", "0", "-a", "3", "--silent", "--steps-tracing", "--hardfork", "Cancun"];
         assert_eq!(check(&common_flags), Ok(Vec::new()));
-        let note = "--prune-history has no effect: the chain is on disk, with all of its history";
+        let note = "--prune-history has no effect: this node always keeps the chain and its full \
+                    history on disk";
         assert_eq!(check(&["--prune-history", "--no-mining"]), Ok(vec![note.to_owned()]));
         for flag in ["--threads", "--jobs", "-j"] {
             assert!(check(&[flag, "2"]).unwrap()[0].starts_with("--threads "), "{flag}");
         }
-        let refusal = "--celo is not supported: the chain follows Ethereum's rules";
+        let refusal = "--celo is not supported, because this node implements only Ethereum's \
+                       rules: remove the flag";
         assert_eq!(check(&["--celo"]), Err(refusal.to_owned()));
         assert!(check(&["--hardfork", "bedrock"]).unwrap_err().contains("latest, frontier"));
         let other_names = [

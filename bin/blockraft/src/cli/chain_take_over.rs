@@ -7,12 +7,12 @@ use std::path::PathBuf;
 /// `blockraft take-over`
 #[derive(Debug, Args)]
 pub(crate) struct ChainTakeOverArgs {
-    /// Data directory of a running member that follows a chain, or of a stopped node with an
-    /// imported chain.
+    /// Data directory of a running member that follows another chain, or of a stopped node that has
+    /// imported one.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// Hash of the old chain's last block. It is required where the upstream cannot show that the
-    /// old chain has stopped.
+    /// Hash of the old chain's last block. Required if the command cannot confirm with the old
+    /// chain's node that block production has stopped.
     #[arg(long, value_name = "HASH")]
     pub(crate) at: Option<B256>,
 }

@@ -14,17 +14,17 @@ use std::{net::SocketAddr, path::PathBuf};
 /// `blockraft status`
 #[derive(Debug, Args)]
 pub(crate) struct ClusterStatusArgs {
-    /// RPC address of any node. If the default refuses, the cluster address at port 8544 is tried,
-    /// except with `--ready`.
+    /// RPC URL of any node. If nothing listens at the default URL, a devnet's proxy on port 8544 is
+    /// tried, except with `--ready`.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
-    /// authorities; on loopback, any.
+    /// PEM file with the CA certificate that verifies the node's HTTPS certificate. By default, the
+    /// system's CAs are used, and any certificate is accepted from a loopback address.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
-    /// Exit with code 5 unless the node is ready (`GET /readyz`): for health checks without a
-    /// shell.
+    /// Exit with code 5 unless the node is ready (`GET /readyz`). Useful for health checks in
+    /// containers that have no shell.
     #[arg(long)]
     pub(crate) ready: bool,
 }
@@ -32,23 +32,23 @@ pub(crate) struct ClusterStatusArgs {
 /// `blockraft cluster`
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {
-    /// Make the authority that signs the certificates of a cluster's members.
+    /// Create the certificate authority (CA) that signs the certificates of a cluster's members.
     Ca(CertificateAuthorityArgs),
-    /// Make certificates for members, or renew them: a member that runs takes up its new files by
-    /// itself.
+    /// Issue or renew certificates for members. A running member reloads its certificate when the
+    /// files change.
     Cert(MemberCertificateArgs),
 }
 
 /// `blockraft cluster ca`
 #[derive(Debug, Args)]
 pub(crate) struct CertificateAuthorityArgs {
-    /// Folder for the authority's files.
+    /// Directory to write the CA's certificate and private key to.
     #[arg(long)]
     pub(crate) dir: PathBuf,
-    /// Name of the cluster, which its certificates show.
+    /// Name of the cluster, which is included in its certificates.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME", default_value = DEFAULT_CLUSTER_NAME)]
     pub(crate) cluster_name: String,
-    /// Days until it ends.
+    /// Number of days for which the CA certificate is valid.
     #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub(crate) days: u32,
 }
@@ -56,17 +56,18 @@ pub(crate) struct CertificateAuthorityArgs {
 /// `blockraft cluster cert`
 #[derive(Debug, Args)]
 pub(crate) struct MemberCertificateArgs {
-    /// Folder with the authority's files; the members' are written beside them.
+    /// Directory with the CA's certificate and key. The members' certificates and keys are written
+    /// there too.
     #[arg(long)]
     pub(crate) dir: PathBuf,
     /// Node ids of the members, comma separated.
     #[arg(long, env = "BLOCKRAFT_NODE_ID", value_delimiter = ',', required = true)]
     pub(crate) node_id: Vec<NodeId>,
-    /// Create only missing files, including the authority: for containers, which run this at every
-    /// start.
+    /// Create only the files that do not exist yet, including the CA's, so that a container can run
+    /// this command at every start.
     #[arg(long)]
     pub(crate) missing: bool,
-    /// Days until they end.
+    /// Number of days for which the certificates are valid.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub(crate) days: u32,
 }
@@ -74,18 +75,18 @@ pub(crate) struct MemberCertificateArgs {
 /// Certificates for connections between members; without them these are not encrypted.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct RaftTlsArgs {
-    /// Certificate of the cluster's authority, PEM. `blockraft cluster ca` makes one.
+    /// PEM file with the cluster's CA certificate. Create one with `blockraft cluster ca`.
     #[arg(long, env = "BLOCKRAFT_RAFT_TLS_CA", value_name = "FILE")]
     raft_tls_ca: Option<PathBuf>,
-    /// This member's certificate, PEM: connections to other members are encrypted.
-    /// `blockraft cluster cert` makes one.
+    /// PEM file with this member's certificate, which enables TLS for connections to other members.
+    /// Create one with `blockraft cluster cert`.
     #[arg(long, env = "BLOCKRAFT_RAFT_TLS_CERT", value_name = "FILE")]
     raft_tls_cert: Option<PathBuf>,
-    /// The private key of that certificate, PEM.
+    /// PEM file with the private key for `--raft-tls-cert`.
     #[arg(long, env = "BLOCKRAFT_RAFT_TLS_KEY", value_name = "FILE")]
     raft_tls_key: Option<PathBuf>,
-    /// Also talk to members without certificates, unencrypted: while a running cluster changes over
-    /// to certificates.
+    /// Also allow unencrypted connections with members that have no certificate. Use this only
+    /// while switching a running cluster to TLS.
     #[arg(
         long,
         env = "BLOCKRAFT_RAFT_TLS_OPTIONAL",
@@ -128,7 +129,7 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Add a node. It receives the chain and has no vote yet.
+    /// Add a node as a non-voting member, which starts to replicate the chain.
     Add {
         /// The new member, `id=raft-host:port/rpc-host:port`.
         #[arg(value_parser = parse_new_member)]
@@ -136,7 +137,7 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Give a vote to members that have caught up.
+    /// Promote non-voting members to voters once they have caught up with the leader.
     Promote {
         /// The node ids of the members to promote.
         #[arg(value_name = "ID", required = true, value_delimiter = ',')]
@@ -144,7 +145,7 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Remove a member, whether it runs or not.
+    /// Remove a member from the cluster, whether or not it is running.
     Remove {
         /// The node id of the member to remove.
         id: NodeId,
@@ -153,7 +154,7 @@ pub(crate) enum MemberCommand {
     },
     /// Transfer leadership to another member.
     MoveLeader {
-        /// Its id; when absent, the member with the longest log.
+        /// Node id of the new leader. Defaults to the member whose Raft log is the most up to date.
         id: Option<NodeId>,
         #[command(flatten)]
         node: RunningNodeArgs,
@@ -181,8 +182,8 @@ fn parse_new_member(text: &str) -> Result<ClusterMemberArg, String> {
 /// The node that carries out an operator's command.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RunningNodeArgs {
-    /// Data directory of any running member on this machine, or of a devnet. The default is the
-    /// packaged service's.
+    /// Data directory of any running member on this machine, or of a devnet. The default is the one
+    /// that the Debian package's service uses.
     #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = super::SYSTEM_SERVICE_DATADIR)]
     #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
     pub(crate) datadir: PathBuf,
@@ -191,45 +192,45 @@ pub(crate) struct RunningNodeArgs {
 /// `blockraft snapshot`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Write a running node's chain, state, history and pool to a file, or update a folder
-    /// incrementally.
+    /// Back up a running node's blocks, state, state history and transaction pool to a file, or
+    /// incrementally to a directory.
     Save {
-        /// A file, which must not exist; a folder for incremental backups; or `-` for standard
+        /// Destination: a new file, a directory for incremental backups, or `-` for standard
         /// output.
         file: PathBuf,
-        /// Make the folder if it is not there.
+        /// Save an incremental backup, and create its directory if it does not exist.
         #[arg(long)]
         incremental: bool,
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Check that a backup can be restored: its checksums, its blocks and its state root. Nothing
-    /// is written.
+    /// Check that a backup can be restored, by verifying its checksums, blocks and state root.
+    /// Nothing is written.
     Verify {
-        /// A file or folder that `snapshot save` wrote, or `-` for standard input.
+        /// Backup file or directory written by `snapshot save`, or `-` for standard input.
         file: PathBuf,
         /// A genesis file that the backup must match.
         #[arg(long)]
         genesis: Option<PathBuf>,
     },
-    /// Make a data directory from such a file or folder. Its node is the only member of a new
-    /// cluster, which others can join.
+    /// Create a data directory from a backup. The restored node is the only member of a new
+    /// cluster, which other nodes can then join.
     Restore(SnapshotRestoreArgs),
 }
 
 /// `blockraft snapshot restore`
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotRestoreArgs {
-    /// A file or folder that `snapshot save` wrote, or `-` for standard input.
+    /// Backup file or directory written by `snapshot save`, or `-` for standard input.
     pub(crate) file: PathBuf,
     /// A genesis file that the backup must match. Needed only for a backup that contains no
     /// genesis.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
-    /// Data directory to make.
+    /// Data directory to create.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// The node, `id=raft-host:port/rpc-host:port`.
+    /// Id and addresses of the restored node, as `id=raft-host:port/rpc-host:port`.
     #[arg(long, value_parser = parse_member)]
     pub(crate) member: ClusterMemberArg,
     /// Name of the cluster; use a new one if a node of the old cluster may still run.
@@ -240,18 +241,19 @@ pub(crate) struct SnapshotRestoreArgs {
 /// `blockraft recover`
 #[derive(Debug, Args)]
 pub(crate) struct ClusterRecoveryArgs {
-    /// Data directory of a member that is stopped.
+    /// Data directory of a stopped member.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// Make it the only member of a new cluster with the same chain; without this flag nothing is
-    /// changed.
+    /// Make this node the only member of a new cluster that continues the same chain. Without this
+    /// flag or `--accept-log-loss`, the command only reports the node's state.
     #[arg(long, requires = "cluster_name")]
     pub(crate) force_new_cluster: bool,
-    /// Let the only voter continue from its database after its Raft log has lost entries; those
-    /// entries are given up.
+    /// Let the cluster's only voting member continue from its database after its Raft log has lost
+    /// entries. The transactions in those entries are lost.
     #[arg(long, conflicts_with = "force_new_cluster")]
     pub(crate) accept_log_loss: bool,
-    /// Name of the new cluster. It must be new, so that old members that come back are refused.
+    /// Name of the new cluster. It must differ from the old name, so that returning members of the
+    /// old cluster are refused.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME")]
     pub(crate) cluster_name: Option<String>,
 }

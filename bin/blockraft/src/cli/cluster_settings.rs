@@ -11,58 +11,58 @@ use clap::{Args, Subcommand};
 /// `blockraft settings`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
-    /// Show the settings of the next block, later changes, and members that cannot run them.
+    /// Show the settings for the next block, scheduled changes, and any members whose release does
+    /// not support them.
     Show {
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Change settings on all members. Others stay as they are.
+    /// Change settings for the whole cluster. Settings that are not given keep their values.
     Set(Box<SettingsChangeArgs>),
 }
 
 /// `blockraft settings set`
 #[derive(Debug, Args)]
 pub(crate) struct SettingsChangeArgs {
-    /// First block that the values hold for; the next one when absent.
+    /// First block to which the new values apply. Defaults to the next block.
     #[arg(long, value_name = "BLOCK")]
     from_block: Option<u64>,
-    /// Gas limit that blocks move to, by 1/1024 a block.
+    /// Target block gas limit. The limit moves towards it by up to 1/1024 per block.
     #[arg(long, value_name = "GAS")]
     gas_limit: Option<u64>,
-    /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
+    /// Seconds between blocks, fractions allowed; 0 mines a block as soon as a transaction arrives.
     #[arg(long, value_name = "SECONDS", value_parser = parse_block_time)]
     block_time: Option<BlockTimeMs>,
-    /// Seconds between blocks while there are no transactions; 0 makes no difference between the
-    /// two.
+    /// Seconds between empty blocks while there are no transactions; 0 uses the normal block time.
     #[arg(long, value_name = "SECONDS", value_parser = parse_block_time)]
     empty_block_time: Option<BlockTimeMs>,
-    /// Wei a gas that a transaction must offer beyond the base fee.
+    /// Minimum priority fee per gas that a transaction must offer, in wei.
     #[arg(long, value_name = "WEI")]
     min_priority_fee: Option<u64>,
-    /// Receives priority fees.
+    /// Address that receives the priority fees.
     #[arg(long, value_name = "ADDRESS")]
     fee_recipient: Option<Address>,
-    /// Bytes of code that a new contract may have; init code may be twice as long.
+    /// Maximum code size of a new contract, in bytes. The limit for init code is twice as high.
     #[arg(long, value_name = "BYTES")]
     code_size_limit: Option<u64>,
-    /// Install the system contracts that the chain lacks, those of Amsterdam included, in the first
-    /// block of this change.
+    /// Install any missing system contracts, including those of the Amsterdam hard fork, in the
+    /// first block to which this change applies.
     #[arg(long)]
     install_contracts: bool,
-    /// When a fork begins: `osaka=1767225600` (seconds since 1970), `berlin=5000` (a block), or
-    /// `osaka=never`.
+    /// Schedule or cancel a hard fork: `osaka=1767225600` (Unix timestamp), `berlin=5000` (block
+    /// number), or `osaka=never`.
     #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_hardfork_activation)]
     forks: Vec<(String, Option<u64>)>,
-    /// Activate this fork and all missing earlier ones with the next block, and install their
+    /// Activate this hard fork and all missing earlier ones in the next block, and install their
     /// system contracts.
     #[arg(long, value_name = "NAME", value_parser = parse_hardfork_upgrade, conflicts_with_all = ["from_block", "forks"])]
     hardfork: Option<HardforkUpgrade>,
-    /// Keep the base fee at zero for ever; only while the chain has none. `--free-gas=false`
-    /// accepts London's base fee.
+    /// Keep the base fee at zero permanently; possible only while the chain has no base fee yet.
+    /// `--free-gas=false` accepts the base fee that the London hard fork introduces.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     free_gas: Option<bool>,
-    /// Blobs of a block from a fork on, as in a genesis file's `blobSchedule`: target, maximum and
-    /// fee update fraction, as in `bpo1=10/15/8346193`.
+    /// Set a hard fork's blob parameters, as in a genesis file's `blobSchedule`: target and maximum
+    /// blobs per block, and base fee update fraction. Example: `bpo1=10/15/8346193`.
     #[arg(long = "blobs", value_name = "FORK=TARGET/MAX/FRACTION", value_parser = parse_blob_limits)]
     blobs: Vec<(String, BlobLimits)>,
     #[command(flatten)]

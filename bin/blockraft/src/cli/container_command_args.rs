@@ -6,8 +6,8 @@ use clap::Args;
 /// `blockraft health`
 #[derive(Debug, Args)]
 pub(crate) struct HealthCheckArgs {
-    /// RPC address of the node. When absent, it follows from the flags, variables and configuration
-    /// file of the running node.
+    /// RPC URL of the node. By default, it is derived from the running node's flags, environment
+    /// variables and configuration file.
     #[arg(long, env = "BLOCKRAFT_RPC")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: Option<String>,
@@ -16,7 +16,8 @@ pub(crate) struct HealthCheckArgs {
 /// `blockraft check-upgrade`
 #[derive(Debug, Args)]
 pub(crate) struct CheckUpgradeArgs {
-    /// The members that will run after the upgrade: `1=http://node1:8545`.
+    /// Node id and RPC URL of each member that will run after the upgrade, such as
+    /// `1=http://node1:8545`.
     #[arg(value_name = "ID=URL", required = true, value_parser = parse_member_url)]
     pub(crate) members: Vec<(NodeId, String)>,
 }

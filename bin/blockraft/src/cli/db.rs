@@ -8,18 +8,20 @@ use std::path::PathBuf;
 /// `blockraft db`. Exit codes: 0 clean, 1 damage found, 2 could not look.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DbCommand {
-    /// Sizes of every table of every environment.
+    /// Show the number of records and the size of every database table.
     Stats(DbArgs),
-    /// Check quickly that all files open and are at one block.
+    /// Quickly check that all database files can be opened and are at the same block.
     Check(DbArgs),
-    /// Hash every subtree again from the flat state and compare it with the header's root; read all
-    /// blocks and their index.
+    /// Check the whole database for corruption: recompute the state root and compare it with the
+    /// block header's, and read all blocks and their index.
     Scrub(DbArgs),
-    /// Scrub, then rebuild damaged shards and blocks from a backup or from another member.
+    /// Check the whole database as `scrub` does, then rebuild damaged state and blocks from local
+    /// data, a backup or another member.
     Repair(DbRepairArgs),
-    /// Move all blocks into segments and give free space back to the disk.
+    /// Move all blocks into compressed files, and release unused disk space.
     Compact(DbArgs),
-    /// List, save or remove the chains that this member has set aside. The node may be running.
+    /// List, back up or delete retired databases: old copies of the chain that this member kept
+    /// when it replaced its data. The node may be running.
     Retired(RetiredGenerationsArgs),
 }
 
@@ -36,18 +38,18 @@ pub(crate) struct RetiredGenerationsArgs {
 /// The subcommands of `blockraft db retired`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetiredGenerationsCommand {
-    /// List retired generations and backups. This is the default.
+    /// List the retired databases and backups. This is the default.
     List,
-    /// Write a backup of one entry, for `blockraft snapshot restore`.
+    /// Save a retired database as a backup file for `blockraft snapshot restore`.
     Save {
-        /// Name in the list, such as `chain-1`.
+        /// Name of the retired database, as `list` shows it, such as `chain-1`.
         name: String,
         /// Backup file to create.
         file: PathBuf,
     },
-    /// Delete one entry permanently.
+    /// Permanently delete a retired database or backup.
     Remove {
-        /// Name in the list, such as `chain-1`.
+        /// Name of the retired database, as `list` shows it, such as `chain-1`.
         name: String,
     },
 }
@@ -58,7 +60,7 @@ pub(crate) struct DbArgs {
     /// Data directory.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// Threads; one for each core when absent.
+    /// Number of threads. Defaults to one per core.
     #[arg(long)]
     pub(crate) threads: Option<usize>,
 }
@@ -68,10 +70,11 @@ pub(crate) struct DbArgs {
 pub(crate) struct DbRepairArgs {
     #[command(flatten)]
     pub(crate) db: DbArgs,
-    /// Backup to rebuild from, a file or a folder; the genesis and the stored blocks when absent.
+    /// Backup file or directory to rebuild from. By default, the state is rebuilt from the genesis
+    /// and the stored blocks.
     #[arg(long, conflicts_with = "peer")]
     pub(crate) from: Option<PathBuf>,
-    /// Running member to pull the state from, `id=raft-host:port`.
+    /// Running member to download the state from, as `id=raft-host:port`.
     #[arg(long, value_parser = parse_peer)]
     pub(crate) peer: Option<RepairSourcePeer>,
     #[command(flatten)]

@@ -14,44 +14,49 @@ use std::{net::IpAddr, path::PathBuf};
 /// The chain that `dev` and `devnet` start when their data directory is new.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct DevChainArgs {
-    /// Genesis file; the built-in one for development when absent.
+    /// Genesis file. Defaults to the built-in development genesis.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
-    /// Newest fork of the chain, from block 0 on; the genesis file's when absent.
+    /// Hard fork to activate at genesis, with all earlier ones. Defaults to the genesis file's
+    /// schedule.
     #[arg(long, env = "BLOCKRAFT_HARDFORK", value_parser = hardfork_parser(), ignore_case = true)]
     pub(crate) hardfork: Option<Hardfork>,
-    /// Chain id; the genesis file's when absent.
+    /// Chain id. Defaults to the one in the genesis file.
     #[arg(long, env = "BLOCKRAFT_CHAIN_ID")]
     pub(crate) chain_id: Option<u64>,
-    /// Ether of each account; 10000 when absent. A genesis file has its own.
+    /// Initial balance of each development account, in ether. Defaults to 10000; cannot be combined
+    /// with `--genesis`.
     #[arg(long, env = "BLOCKRAFT_BALANCE", conflicts_with = "genesis", value_parser = parse_ether_as_wei)]
     pub(crate) balance: Option<U256>,
-    /// Funded accounts to derive and print; when absent, the directory's, or 20.
+    /// Number of funded accounts to generate and print. Defaults to 20, or to the accounts of an
+    /// existing data directory.
     #[arg(short, long, env = "BLOCKRAFT_ACCOUNTS", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) accounts: Option<u32>,
-    /// BIP-39 phrase that the accounts are derived from; a new chain funds no others. When absent,
-    /// the directory's accounts, or those of the public test phrase.
+    /// BIP-39 mnemonic that the funded accounts are derived from; a new chain funds no other
+    /// accounts. Defaults to the public test mnemonic, or to the accounts of an existing data
+    /// directory.
     #[arg(short, long, env = "BLOCKRAFT_MNEMONIC")]
     pub(crate) mnemonic: Option<String>,
-    /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
+    /// Seconds between blocks, fractions allowed; 0 mines a block as soon as a transaction arrives.
     #[arg(short, long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_block_time)]
     pub(crate) block_time: Option<BlockTimeMs>,
-    /// Gas of a block; the genesis file's when absent.
+    /// Block gas limit. Defaults to the one in the genesis file.
     #[arg(long, env = "BLOCKRAFT_GAS_LIMIT", value_parser = clap::value_parser!(u64).range(21_000..))]
     pub(crate) gas_limit: Option<u64>,
-    /// Time of block 0 of a new chain with the built-in genesis: seconds since 1970, or `now`. When
-    /// absent, `now` with `--client-name`, and otherwise 0.
+    /// Timestamp of the built-in genesis block of a new chain: Unix seconds, or `now`. Defaults to
+    /// `now` if `--client-name` is given, and otherwise to 0.
     #[arg(long, env = "BLOCKRAFT_TIMESTAMP", value_name = "SECONDS|now")]
     #[arg(value_parser = parse_genesis_time)]
     pub(crate) timestamp: Option<GenesisTime>,
-    /// Data directory, kept across restarts; when absent, a temporary one is made and printed.
+    /// Data directory, which keeps the chain across restarts. By default, a temporary directory is
+    /// created and its path is printed.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: Option<PathBuf>,
-    /// Blocks below the head whose state can be read back, or `full` for all, which is the default.
+    /// Number of recent blocks whose state can be queried, or `full` for all. Defaults to `full`.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
     pub(crate) history: Option<BlockRetention>,
-    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the
-    /// default. It also bounds `--history`.
+    /// Number of recent blocks to keep with their receipts and logs, or `full` for all. Defaults to
+    /// `full`; `--history` cannot exceed it.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
     pub(crate) blocks: Option<BlockRetention>,
 }
@@ -71,7 +76,7 @@ fn parse_genesis_time(text: &str) -> Result<GenesisTime, String> {
     }
     match text.parse() {
         Ok(seconds @ ..=TIMESTAMP_SECONDS_MAX) => Ok(GenesisTime::Seconds(seconds)),
-        Ok(_) => Err("this looks like milliseconds: give seconds since 1970".to_owned()),
+        Ok(_) => Err("the timestamp looks like milliseconds: give seconds since 1970".to_owned()),
         Err(_) => Err("expected seconds since 1970, or `now`".to_owned()),
     }
 }
@@ -79,24 +84,26 @@ fn parse_genesis_time(text: &str) -> Result<GenesisTime, String> {
 /// `blockraft dev`
 #[derive(Debug, Args)]
 pub(crate) struct DevNodeArgs {
-    /// Address for the RPC port; 0.0.0.0 lets other machines and containers use the chain and its
-    /// keys.
+    /// IP address that the RPC server listens on. With 0.0.0.0, other machines and containers can
+    /// use the chain and its unlocked accounts.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
     /// RPC port (HTTP and WebSocket).
     #[arg(short, long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
     pub(crate) port: u16,
-    /// Further host names that requests may name, comma separated, as for `node`. When absent, all
-    /// names are allowed unless `--host` is a loopback address.
+    /// Additional host names to accept in the HTTP Host header, comma separated, as for `blockraft
+    /// node`. By default, all names are accepted unless `--host` is a loopback address.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
     pub(crate) http_vhosts: Option<Vec<String>>,
-    /// Print no lines for transactions and blocks.
+    /// Do not print transactions and blocks as they are mined.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
-    /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
+    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
+    /// Hardhat's network helpers.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
-    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
+    /// differences are reported. Defaults to `sample`.
     #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
     pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// The Engine API.
@@ -118,46 +125,51 @@ pub(crate) struct DevNodeArgs {
 pub(crate) struct DevnetArgs {
     #[command(subcommand)]
     pub(crate) command: Option<DevnetCommand>,
-    /// Nodes to run; when absent, as many as the directory has, or 3.
+    /// Number of nodes to run. Defaults to 3, or to the number in an existing data directory.
     #[arg(long, env = "BLOCKRAFT_NODES", value_parser = clap::value_parser!(u16).range(1..=i64::from(DEVNET_NODE_COUNT_MAX)))]
     pub(crate) nodes: Option<u16>,
-    /// Address for the RPC ports; 0.0.0.0 lets other machines and containers use the chain.
+    /// IP address that the RPC servers listen on. With 0.0.0.0, other machines and containers can
+    /// use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
-    /// Port of the cluster address, which survives the failure of any node. When absent, 8544 if it
-    /// is free and `--port` is not given; otherwise a free port, which the directory remembers.
+    /// Port of the cluster address: an RPC proxy that keeps working when any node fails. Defaults
+    /// to 8544 if that is free and `--port` is not given; otherwise a free port is chosen and
+    /// reused at later starts.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_PORT")]
     pub(crate) cluster_port: Option<u16>,
-    /// RPC port of node 1; further nodes use the following ports. 8545 when absent; 0 selects free
+    /// RPC port of node 1; each further node uses the next port. Defaults to 8545; 0 selects free
     /// ports.
     #[arg(short, long, env = "BLOCKRAFT_PORT")]
     pub(crate) port: Option<u16>,
-    /// Port of the first node for other nodes; the RPC port + 100 when absent.
+    /// Port on which node 1 accepts Raft connections from other nodes. Defaults to its RPC port +
+    /// 100.
     #[arg(long, env = "BLOCKRAFT_RAFT_PORT")]
     pub(crate) raft_port: Option<u16>,
-    /// Whether the leader dispatches transactions to other nodes. When absent, `always` with a
-    /// block time, which sends each group of conflicting transactions to the owner of one of its
-    /// accounts, and `auto` with `--block-time 0`.
+    /// When the leader lets other nodes execute some of a block's transactions. Defaults to
+    /// `always`, or to `auto` with `--block-time 0`.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributedExecutionModeArg>,
-    /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
+    /// Generate this many transactions per second, as `blockraft load` does, from separate
+    /// accounts.
     #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = tps_parser())]
     pub(crate) load: Option<u32>,
-    /// Start a member again when it crashes or is killed, after a delay that grows from 1 to 30
-    /// seconds. One that was stopped cleanly or removed stays down.
+    /// Restart a node that crashes or is killed, after a delay that grows from 1 to 30 seconds. A
+    /// node that was stopped cleanly or removed from the cluster is not restarted.
     #[arg(long, env = "BLOCKRAFT_RESTART_MEMBERS", value_parser = BoolishValueParser::new())]
     pub(crate) restart_members: bool,
-    /// Print neither `console.log` nor revert reasons on a terminal.
+    /// Do not print `console.log` output and revert reasons to the terminal.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
-    /// Further host names that requests may name, comma separated, as for `node`. When absent, all
-    /// names are allowed unless `--host` is a loopback address.
+    /// Additional host names to accept in the HTTP Host header, comma separated, as for `blockraft
+    /// node`. By default, all names are accepted unless `--host` is a loopback address.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
     pub(crate) http_vhosts: Option<Vec<String>>,
-    /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
+    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
+    /// Hardhat's network helpers.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
-    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
+    /// differences are reported. Defaults to `sample`.
     #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
     pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// The Engine API.
@@ -167,7 +179,7 @@ pub(crate) struct DevnetArgs {
     pub(crate) chain: DevChainArgs,
     #[command(flatten)]
     pub(crate) team: TeamArgs,
-    /// Stop when standard input ends, so that a parent process leaves no children behind.
+    /// Exit when standard input is closed, so that this process does not outlive its parent.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
     #[command(flatten)]
@@ -191,14 +203,15 @@ impl DevnetArgs {
 /// The subcommands of `blockraft devnet`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DevnetCommand {
-    /// Run a stopped node of a running devnet again, with all of its settings and keys.
+    /// Start a stopped node of a running devnet again, with the same settings and keys.
     Restart(DevnetRestartArgs),
 }
 
 /// `blockraft devnet restart`
 #[derive(Debug, Args)]
 pub(crate) struct DevnetRestartArgs {
-    /// The id of the node. Its directory may have been emptied.
+    /// Id of the node to start. If its data directory was emptied, it downloads the chain from the
+    /// other nodes.
     pub(crate) id: NodeId,
     /// The devnet's data directory.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
@@ -211,13 +224,13 @@ pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 8544;
 /// `blockraft forward`
 #[derive(Debug, Args)]
 pub(crate) struct RpcForwarderArgs {
-    /// RPC addresses of all members, which must serve plain HTTP.
+    /// RPC addresses of all the cluster's nodes. They must serve plain HTTP, without TLS.
     #[arg(value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
     pub(crate) members: Vec<String>,
     /// Address to listen on; 0.0.0.0 lets other machines and containers use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
-    /// Port of the cluster address (HTTP, WebSocket and the live page).
+    /// Port on which the proxy serves HTTP, WebSocket and the live page (a web dashboard).
     #[arg(short = 'p', long, visible_alias = "port", env = "BLOCKRAFT_CLUSTER_PORT", default_value_t = CLUSTER_PORT_DEFAULT)]
     pub(crate) cluster_port: u16,
 }

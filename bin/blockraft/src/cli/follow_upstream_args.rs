@@ -14,21 +14,21 @@ const ENV_VALUE_SEPARATOR: char = '\n';
 /// The upstream of a following node.
 #[derive(Clone, Default, Args)]
 pub(crate) struct FollowArgs {
-    /// Take all blocks from this node of another chain, over HTTP or WebSocket, and pass
-    /// transactions on to it. May be repeated.
+    /// Replicate another chain: import all blocks from its node at this HTTP or WebSocket URL, and
+    /// forward transactions to it. May be repeated.
     #[arg(long, value_name = "URL", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     follow: Vec<String>,
-    /// A header for every request to the URLs of `--follow`; may be repeated.
+    /// HTTP header to send with every request to the `--follow` URLs. May be repeated.
     #[arg(long, value_name = "NAME: VALUE", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW_HEADER", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     follow_header: Vec<String>,
-    /// Seconds by which the head may be behind the upstream's before `/readyz` fails; 30 when
-    /// absent.
+    /// Number of seconds that this node may lag behind the followed chain before `/readyz` fails.
+    /// Defaults to 30.
     #[arg(long, value_name = "SECONDS", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW_LAG", value_parser = parse_lag)]
     pub(crate) follow_lag: Option<Duration>,
-    /// Pass transactions on to this URL instead of those of `--follow`.
+    /// Forward transactions to this URL instead of the `--follow` URLs.
     #[arg(long = "rpc.forwarder", value_name = "URL", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_RPC_FORWARDER", hide_env_values = true)]
     rpc_forwarder: Option<String>,

@@ -15,22 +15,23 @@ const ENV_VALUE_SEPARATOR: char = '\n';
 /// The other chain's endpoints, and how they are asked.
 #[derive(Clone, Default, Args)]
 pub(crate) struct UpstreamArgs {
-    /// The chain that a fork continues: its URL, its IPC path, or a name of `rpc_endpoints` in
-    /// foundry.toml. May be repeated; the first may end in `@BLOCK`.
+    /// Fork the chain at this endpoint: a URL, an IPC path, or an alias from `rpc_endpoints` in
+    /// foundry.toml. May be repeated; append `@BLOCK` to the first one to choose the fork block.
     #[arg(short, long, visible_alias = "rpc-url", value_name = "URL", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     pub(crate) fork_url: Vec<String>,
-    /// A header for every request to the other chain; may be repeated.
+    /// HTTP header to send with every request to `--fork-url`. May be repeated.
     #[arg(long, value_name = "NAME: VALUE", requires = "fork_url", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_HEADER", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
     fork_header: Vec<String>,
     #[command(flatten)]
     retry: UpstreamRetryArgs,
-    /// Name the forked block by number in reads of state, not by hash.
+    /// Identify the fork block by number instead of by hash when fetching state from `--fork-url`.
     #[arg(long, requires = "fork_url", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_STATE_BY_NUMBER", value_parser = BoolishValueParser::new())]
     fork_state_by_number: bool,
-    /// Make no request: a value that the fork does not have yet is an error.
+    /// Send no requests to `--fork-url`. Reading state that has not been fetched before is an
+    /// error.
     #[arg(long, requires = "fork_url", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_OFFLINE", value_parser = BoolishValueParser::new())]
     fork_offline: bool,
@@ -39,18 +40,18 @@ pub(crate) struct UpstreamArgs {
 /// The time limit, retries and rate of requests to another chain.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct UpstreamRetryArgs {
-    /// Milliseconds for one request to the other chain; 45,000 when absent.
+    /// Timeout of each request to the remote RPC endpoint, in milliseconds. Defaults to 45000.
     #[arg(long, env = "BLOCKRAFT_FORK_TIMEOUT", value_name = "MS", value_parser = value_parser!(u64).range(1..), help_heading = "Fork")]
     timeout: Option<u64>,
-    /// Further attempts of such a request that failed or was throttled without any progress; 5 when
-    /// absent.
+    /// Number of retries of a request to the remote RPC endpoint that fails, or is rate-limited
+    /// without making progress. Defaults to 5.
     #[arg(long, env = "BLOCKRAFT_FORK_RETRIES", help_heading = "Fork")]
     retries: Option<u32>,
-    /// Milliseconds before the second attempt, 1,000 when absent; later pauses grow.
+    /// Delay before the first retry, in milliseconds; later delays are longer. Defaults to 1000.
     #[arg(long, env = "BLOCKRAFT_FORK_RETRY_BACKOFF", value_name = "MS", help_heading = "Fork")]
     fork_retry_backoff: Option<u64>,
-    /// The provider's budget, which limits the request rate once it has throttled a request; 330
-    /// when absent.
+    /// Compute units per second that the RPC provider allows. Requests are slowed to this rate once
+    /// the provider has rate-limited one. Defaults to 330.
     #[arg(
         long,
         visible_alias = "cups",
@@ -59,7 +60,7 @@ pub(crate) struct UpstreamRetryArgs {
         help_heading = "Fork"
     )]
     compute_units_per_second: Option<u32>,
-    /// Do not limit the request rate.
+    /// Do not limit the rate of requests to the remote RPC endpoint.
     #[arg(long, visible_alias = "no-rpc-rate-limit", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_NO_RATE_LIMIT", value_parser = BoolishValueParser::new())]
     no_rate_limit: bool,
@@ -71,7 +72,7 @@ pub(crate) struct UpstreamRetryArgs {
 pub(crate) struct ForkArgs {
     #[command(flatten)]
     pub(crate) upstream: UpstreamArgs,
-    /// The block to fork from; the head when absent. A negative number counts back from the head.
+    /// Block to fork from. Defaults to the latest block; a negative number counts back from it.
     #[arg(
         long,
         env = "BLOCKRAFT_FORK_BLOCK_NUMBER",
@@ -83,14 +84,15 @@ pub(crate) struct ForkArgs {
     /// Fork from the state just after this transaction. Only for `blockraft anvil`.
     #[arg(long, value_name = "HASH", requires = "fork_url", conflicts_with = "fork_block_number")]
     pub(crate) fork_transaction_hash: Option<B256>,
-    /// The other chain's id, so that it is not asked for.
+    /// Chain id of the forked chain, so that it is not fetched from `--fork-url`.
     #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = super::anvil::parse_chain_id)]
     pub(crate) fork_chain_id: Option<u64>,
-    /// Neither read nor write the cache of the other chain's values, which only `blockraft anvil`
-    /// uses.
+    /// Disable the disk cache of state fetched from `--fork-url`. Only `blockraft anvil` uses this
+    /// cache.
     #[arg(long, conflicts_with = "fork_offline")]
     pub(crate) no_storage_caching: bool,
-    /// Folder of that cache; `blockraft/forks` in the user's cache folder when absent.
+    /// Directory that caches state fetched from `--fork-url`. Defaults to `blockraft/forks` in the
+    /// user's cache directory.
     #[arg(long, env = "BLOCKRAFT_FORK_CACHE", value_name = "FOLDER")]
     pub(crate) fork_cache: Option<PathBuf>,
 }
@@ -98,12 +100,13 @@ pub(crate) struct ForkArgs {
 /// The secrets that test methods and the `perm_` methods need.
 #[derive(Clone, Default, Args)]
 pub(crate) struct TestKeyArg {
-    /// Test methods and those that sign need this key: at the end of the URL, or as
-    /// `Authorization: Bearer KEY`. Other clients read and send signed transactions.
+    /// Require this key for test methods (such as `anvil_*` and `evm_*`) and for signing with the
+    /// node's accounts. Clients append it to the URL or send `Authorization: Bearer KEY`; without
+    /// it, they can only read and send signed transactions.
     #[arg(long, env = "BLOCKRAFT_TEST_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) test_key: Option<String>,
-    /// Serve the `perm_` methods, which change the allowlist of senders, to clients with this key:
-    /// at the end of the URL, or as `Authorization: Bearer KEY`.
+    /// Enable the `perm_*` RPC methods, which change the allowlist of senders, for clients that
+    /// have this key. Clients append it to the URL or send `Authorization: Bearer KEY`.
     #[arg(long, env = "BLOCKRAFT_ADMIN_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) admin_key: Option<String>,
 }
@@ -114,7 +117,8 @@ impl TestKeyArg {
     /// no key, because Docker Compose passes unset variables as empty ones.
     pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestMethodApiKey>> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
-            let warning = "BLOCKRAFT_TEST_KEY is empty: the test methods of a development chain are open to every client";
+            let warning = "BLOCKRAFT_TEST_KEY is empty, so every client can call the test methods \
+                           (such as anvil_*) of a development chain: set it to restrict them";
             if tracing::enabled!(tracing::Level::WARN) {
                 tracing::warn!("{warning}")
             } else {
@@ -293,7 +297,7 @@ pub(crate) fn ensure_no_url_points_to_self(
 ) -> anyhow::Result<()> {
     match urls.iter().find(|url| url.is_local_server_at(local_addr)) {
         Some(url) => anyhow::bail!(
-            "{url} is this node's own address: name the other chain, or another --port"
+            "{url} is this node's own address: give the URL of the chain to fork, or choose another --port"
         ),
         None => Ok(()),
     }

@@ -12,31 +12,33 @@ use std::path::PathBuf;
 /// `blockraft genesis`
 #[derive(Debug, Args)]
 pub(crate) struct NewGenesisArgs {
-    /// Chain id. Choose one that no other chain has: a signed transaction is valid on every chain
-    /// with its id.
+    /// Chain id. Choose a unique one: a signed transaction can be replayed on any chain with the
+    /// same id.
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) chain_id: u64,
-    /// An account and its ether; may be repeated.
+    /// Fund an account with this amount of ether at genesis. May be repeated.
     #[arg(long = "fund", value_name = "ADDRESS=ETHER", value_delimiter = ',', value_parser = parse_funds)]
     pub(crate) funds: Vec<(Address, U256)>,
-    /// Newest fork, from block 0 on; when absent, Osaka or that of the forked block.
+    /// Hard fork to activate at genesis, with all earlier ones. Defaults to Osaka, or with
+    /// `--fork-url` to the hard fork of the forked block.
     #[arg(long, value_parser = hardfork_parser(), ignore_case = true)]
     pub(crate) hardfork: Option<Hardfork>,
-    /// No base fee, for ever: transactions may have a gas price of 0.
+    /// Keep the base fee at zero permanently, so that transactions may have a gas price of 0.
     #[arg(long)]
     pub(crate) free_gas: bool,
-    /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
+    /// Seconds between blocks, fractions allowed; 0 mines a block as soon as a transaction arrives.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_block_time)]
     pub(crate) block_time: BlockTimeMs,
-    /// Gas of a block; when absent, 100,000,000 or that of the forked block.
+    /// Block gas limit. Defaults to 100000000, or with `--fork-url` to the limit of the forked
+    /// block.
     #[arg(long, value_parser = value_parser!(u64).range(21_000..=i64::MAX as u64))]
     pub(crate) gas_limit: Option<u64>,
-    /// Bytes of code that a contract may have; the fork's limit when absent.
+    /// Maximum code size of a contract, in bytes. Defaults to the limit of the active hard fork.
     #[arg(long, value_name = "BYTES", value_parser = value_parser!(u32).range(1024..))]
     pub(crate) code_size_limit: Option<u32>,
     #[command(flatten)]
     pub(crate) allowlists: AllowlistArgs,
-    /// File to write, which must not exist; standard output when absent.
+    /// File to write, which must not exist yet. Defaults to standard output.
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
     #[command(flatten)]

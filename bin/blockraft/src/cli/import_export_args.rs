@@ -13,27 +13,29 @@ use std::{fmt, path::PathBuf};
 /// `blockraft import`
 #[derive(Debug, Args)]
 pub(crate) struct ImportChainArgs {
-    /// Genesis file of the chain: prepares the data directory if it is new.
+    /// Genesis file, used to initialise the data directory if it is new.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: PathBuf,
-    /// Concatenated block RLP, or era1; `-` is standard input.
+    /// File to import: concatenated RLP-encoded blocks, or an era1 archive. `-` reads standard
+    /// input.
     #[arg(long, env = "BLOCKRAFT_CHAIN")]
     pub(crate) chain: PathBuf,
     /// Data directory.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// Number of simulated executors for each block. The result is the same for any number.
+    /// Split the execution of each block among this many simulated cluster members. The result is
+    /// the same for any number.
     #[arg(long, env = "BLOCKRAFT_EXECUTORS", default_value_t = 1, value_parser = parse_executor_count)]
     pub(crate) executors: usize,
-    /// Threads, at most one for each core; that many when absent.
+    /// Number of threads. The default and maximum is the number of cores.
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = parse_thread_count)]
     pub(crate) threads: Option<usize>,
-    /// Blocks whose state can be read back, and that a better branch can replace: `full` or a
-    /// number.
+    /// Number of recent blocks whose state is kept, or `full` for all. This also limits the depth
+    /// of a reorganisation during the import.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
     pub(crate) history: Option<BlockRetention>,
-    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's,
-    /// when absent.
+    /// Memory limit of the state trie, in MiB. Defaults to a quarter of the machine's or
+    /// container's memory.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
 }
@@ -41,13 +43,13 @@ pub(crate) struct ImportChainArgs {
 /// `blockraft export`
 #[derive(Debug, Args)]
 pub(crate) struct ExportChainArgs {
-    /// Data directory; no node may be running on it.
+    /// Data directory of a stopped node.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,
-    /// First block.
+    /// First block to export.
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
-    /// Last block; the chain's last one when absent.
+    /// Last block to export. Defaults to the latest block.
     #[arg(long)]
     pub(crate) to: Option<u64>,
     /// File to write; `-` is standard output.
@@ -58,14 +60,14 @@ pub(crate) struct ExportChainArgs {
 /// `blockraft blocktest` and `blockraft statetest`
 #[derive(Debug, Args)]
 pub(crate) struct ConformanceTestArgs {
-    /// Files of tests, and folders of such files.
+    /// JSON test fixture files, or directories that contain them.
     #[arg(required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// Number of simulated executors for each block or transaction. The result is the same for any
-    /// number.
+    /// Split the execution of each test among this many simulated cluster members. The result is
+    /// the same for any number.
     #[arg(long, default_value_t = 1, value_parser = parse_executor_count)]
     pub(crate) executors: usize,
-    /// Number of tests run at the same time; one for each core when absent.
+    /// Number of tests to run in parallel. Defaults to one per core.
     #[arg(long)]
     pub(crate) threads: Option<usize>,
 }
@@ -79,68 +81,71 @@ fn parse_executor_count(text: &str) -> Result<usize, String> {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("blocks").required(true).args(["dirs", "generate", "rpc_url"]))]
 pub(crate) struct BlockReplayArgs {
-    /// Packs: folders with `block.json` and `pre_state.json`, folders of such, and tar archives of
-    /// them.
+    /// Saved blocks to replay: directories with `block.json` and `pre_state.json`, their parent
+    /// directories, or tar archives of them.
     pub(crate) dirs: Vec<PathBuf>,
-    /// Generate this many blocks with mainnet's mix: transfers, tokens, swaps, and contracts that
-    /// many of them share.
+    /// Generate and replay this many blocks with a mainnet-like mix of ether transfers, token
+    /// transfers, swaps and calls to shared contracts.
     #[arg(long, value_name = "BLOCKS", conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) generate: Option<u32>,
-    /// Hard fork of the generated blocks; Osaka when absent.
+    /// Hard fork of the generated blocks. Defaults to Osaka.
     #[arg(long, value_parser = hardfork_parser(), ignore_case = true, requires = "generate")]
     #[arg(conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
     pub(crate) hardfork: Option<Hardfork>,
-    /// Fetch the blocks, and what they read, from this node: a URL, an IPC path or a name of
-    /// foundry.toml. May be repeated.
+    /// Fetch the blocks and the state that they read from this endpoint: a URL, an IPC path, or an
+    /// alias from foundry.toml. May be repeated.
     #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
     #[arg(short, visible_alias = "rpc")]
     pub(crate) rpc_url: Vec<String>,
-    /// A header for every request to that node; may be repeated.
+    /// HTTP header to send with every request to `--rpc-url`. May be repeated.
     #[arg(long, alias = "fork-header", value_name = "NAME: VALUE", requires = "rpc_url")]
     pub(crate) rpc_header: Vec<String>,
     /// First block to fetch: a number, or `latest`.
     #[arg(long, requires = "rpc_url", value_parser = parse_block_selector)]
     pub(crate) from: Option<ForkBlockSelector>,
-    /// Last block to fetch; the first when absent.
+    /// Last block to fetch. Defaults to the `--from` block.
     #[arg(long, requires = "rpc_url", value_parser = parse_block_selector)]
     pub(crate) to: Option<ForkBlockSelector>,
-    /// Folder that keeps the fetched or generated blocks. Fetched ones go to `replay-pack` when
-    /// absent, and are not fetched again.
+    /// Directory in which to save the fetched or generated blocks; blocks that are already there
+    /// are not fetched again. Defaults to `replay-pack` for fetched blocks.
     #[arg(long, value_name = "FOLDER", conflicts_with = "dirs")]
     pub(crate) pack: Option<PathBuf>,
-    /// How the reads of a block are found; the first of these that the node has when absent.
+    /// How to find the state that each block reads. Defaults to the first of these methods that the
+    /// endpoint supports.
     #[arg(long, value_enum, ignore_case = true, requires = "rpc_url")]
     pub(crate) source: Option<ReplayPreStateSource>,
-    /// Genesis file with the chain's rules; when absent, those of the pack, of the node, or of
-    /// mainnet.
+    /// Genesis file with the chain's hard fork schedule. Defaults to the schedule saved with the
+    /// blocks, then the endpoint's, then mainnet's.
     #[arg(long, value_name = "FILE")]
     pub(crate) genesis: Option<PathBuf>,
-    /// When a fork begins that was scheduled after this release: `amsterdam=1800000000`.
+    /// Activation time of a hard fork that was scheduled after this release, such as
+    /// `amsterdam=1800000000`.
     #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_hardfork_activation)]
     pub(crate) forks: Vec<(String, Option<u64>)>,
-    /// Executors that run each block's shares; with one, the leader runs blocks alone.
+    /// Split the execution of each block among this many simulated cluster members; with 1, the
+    /// leader executes everything.
     #[arg(long, default_value_t = 1, value_parser = parse_executor_count)]
     pub(crate) executors: usize,
-    /// Run the blocks on the members of this development chain, beside its own. The URL ends in its
-    /// test key, if it has one.
+    /// Execute the blocks on the running development cluster at this URL, without changing its
+    /// chain. Append its `--test-key` to the URL if it has one.
     #[arg(long, value_name = "URL", conflicts_with_all = ["executors", "threads"])]
     pub(crate) cluster: Option<String>,
-    /// Run the blocks on a devnet of this many nodes, which ends with this command.
+    /// Execute the blocks on a temporary devnet with this many nodes.
     #[arg(long, conflicts_with_all = ["cluster", "executors", "threads"], value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) nodes: Option<u16>,
-    /// Also write the report to this file, as a page with plots.
+    /// Also write the report to this file, as an HTML page with charts.
     #[arg(long, value_name = "FILE")]
     pub(crate) page: Option<PathBuf>,
-    /// Threads of the leader's engine, at most one for each core; that many when absent.
+    /// Number of threads for parallel execution. The default and maximum is the number of cores.
     #[arg(long, value_parser = parse_executor_count)]
     pub(crate) threads: Option<usize>,
-    /// Number of measured rounds; each runs every block both ways.
+    /// Number of timed rounds. Each executes every block both serially and in parallel.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) repeats: u32,
     #[command(flatten)]
     pub(crate) retry: UpstreamRetryArgs,
-    /// Name blocks by number in reads of state, not by hash.
+    /// Identify blocks by number instead of by hash when fetching state from `--rpc-url`.
     #[arg(long, requires = "rpc_url", help_heading = "Fork")]
     pub(crate) fork_state_by_number: bool,
 }
@@ -156,13 +161,13 @@ fn parse_block_selector(text: &str) -> Result<ForkBlockSelector, String> {
 /// How the reads of a block are found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ReplayPreStateSource {
-    /// `debug_executionWitness`, which also lets the state root be checked.
+    /// Call `debug_executionWitness`, which also allows checking the state root.
     Witness,
-    /// `prestateTracer` over the block.
+    /// Trace the block with `prestateTracer`.
     Prestate,
-    /// The block's access list (EIP-7928).
+    /// Use the block's access list (EIP-7928).
     AccessList,
-    /// Trial runs and plain reads; any archive node will do.
+    /// Execute the block locally and fetch each value that it reads. Works with any archive node.
     Reads,
 }
 

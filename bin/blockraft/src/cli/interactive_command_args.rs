@@ -7,13 +7,13 @@ use std::path::PathBuf;
 /// `blockraft top`
 #[derive(Debug, Args)]
 pub(crate) struct TopDashboardArgs {
-    /// RPC address of any node. If it stops answering, another member is asked. If the default
-    /// refuses, the cluster address at port 8544 is tried.
+    /// RPC URL of any node; if it stops responding, another member is used. If nothing listens at
+    /// the default URL, a devnet's proxy on port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
-    /// authorities; on loopback, any.
+    /// PEM file with the CA certificate that verifies the node's HTTPS certificate. By default, the
+    /// system's CAs are used, and any certificate is accepted from a loopback address.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }
@@ -21,7 +21,7 @@ pub(crate) struct TopDashboardArgs {
 /// `blockraft completions`
 #[derive(Debug, Args)]
 pub(crate) struct ShellCompletionsArgs {
-    /// The shell.
+    /// Shell to generate completions for.
     #[arg(value_enum)]
     pub(crate) shell: Shell,
 }
@@ -29,6 +29,6 @@ pub(crate) struct ShellCompletionsArgs {
 /// `blockraft man`
 #[derive(Debug, Args)]
 pub(crate) struct ManPageArgs {
-    /// Folder for a page of every command; when absent, the main page is printed.
+    /// Directory to write one manual page per command to. By default, the main page is printed.
     pub(crate) folder: Option<PathBuf>,
 }

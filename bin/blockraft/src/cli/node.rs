@@ -23,37 +23,37 @@ use std::{
 /// `blockraft node`: flag before environment before file.
 #[derive(Debug, Default, Args)]
 pub(crate) struct NodeArgs {
-    /// TOML file with any of these flags: `rpc-addr = "127.0.0.1:8545"`. docs/reference/config.md
-    /// has a whole one.
+    /// TOML file that sets any of these options by name, such as `rpc-addr = "127.0.0.1:8545"`. See
+    /// docs/reference/config.md for a complete example.
     #[arg(long, env = "BLOCKRAFT_CONFIG")]
     pub(crate) config: Option<PathBuf>,
     /// Data directory.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: Option<PathBuf>,
-    /// Genesis file: prepares the data directory if it is new.
+    /// Genesis file, used to initialise the data directory if it is new.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: Option<PathBuf>,
-    /// The number of this machine in its cluster.
+    /// Id of this node, unique in its cluster.
     #[arg(long, env = "BLOCKRAFT_NODE_ID")]
     pub(crate) node_id: Option<NodeId>,
     /// Name of the cluster; nodes of other clusters are refused.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME")]
     pub(crate) cluster_name: Option<String>,
-    /// Address for other nodes, host:port.
+    /// Address to listen on for Raft connections from other nodes, as host:port.
     #[arg(long, env = "BLOCKRAFT_RAFT_ADDR", value_parser = ports::parse_listen_address)]
     pub(crate) raft_addr: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) raft_tls: RaftTlsArgs,
-    /// Address for clients (HTTP and WebSocket), host:port.
+    /// Address to listen on for JSON-RPC (HTTP and WebSocket), as host:port.
     #[arg(long, env = "BLOCKRAFT_RPC_ADDR", value_parser = ports::parse_listen_address)]
     pub(crate) rpc_addr: Option<SocketAddr>,
-    /// IP address for clients when `--rpc-addr` is absent, with port 8545; 127.0.0.1 when absent.
-    /// The container image sets 0.0.0.0.
+    /// IP address to listen on for JSON-RPC, on port 8545, if `--rpc-addr` is not given. Defaults
+    /// to 127.0.0.1; the container image sets 0.0.0.0.
     #[arg(long, env = "BLOCKRAFT_HOST")]
     pub(crate) host: Option<IpAddr>,
-    /// Serve a development chain as a member of `devnet` does: test methods, the well-known
-    /// accounts unlocked, any browser origin, presigned deployments and no fee cap. It applies to a
-    /// new data directory; an existing chain keeps its rules.
+    /// Run a development chain, as `devnet` does: enable test methods (such as `anvil_*`), unlock
+    /// the well-known accounts, accept any browser origin and presigned deployment transactions,
+    /// and disable the fee cap. Applies only to a new data directory.
     #[arg(
         long,
         env = "BLOCKRAFT_DEVELOPMENT",
@@ -62,32 +62,34 @@ pub(crate) struct NodeArgs {
         value_parser = BoolishValueParser::new()
     )]
     pub(crate) development: Option<bool>,
-    /// The members that found the cluster together, the same list on each:
-    /// `id=raft-host:port/rpc-host:port`, comma separated. It founds a cluster and nothing else:
-    /// where there is one, its own log names the members.
+    /// Initial members of a new cluster, as comma-separated `id=raft-host:port/rpc-host:port`. Give
+    /// every initial member the same list. To change the members of an existing cluster, use
+    /// `blockraft member`.
     #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',', value_parser = parse_member)]
     pub(crate) members: Option<Vec<ClusterMemberArg>>,
-    /// Further nodes that may already belong to the cluster, in the format of `members`. A founder
-    /// asks them first: it joins their cluster if they have one, and waits while one of them does
-    /// not respond.
+    /// Other nodes that may already belong to the cluster, in the format of `--members`. Before
+    /// creating a new cluster, this node waits for all of them to respond, and joins their cluster
+    /// if they have one.
     #[arg(long, env = "BLOCKRAFT_PEERS", value_delimiter = ',', value_parser = parse_member)]
     pub(crate) peers: Option<Vec<ClusterMemberArg>>,
-    /// Found the cluster of `members` if none of them has a log; `false` waits until a cluster
-    /// takes this node in.
+    /// Create a new cluster from `--members` if none of them belongs to one yet. With `false`, wait
+    /// to be added to an existing cluster.
     #[arg(long, env = "BLOCKRAFT_BOOTSTRAP", value_parser = BoolishValueParser::new())]
     pub(crate) bootstrap: Option<bool>,
-    /// Seconds between blocks, unless they are set for the cluster (`blockraft settings`); the
-    /// chain's when absent.
+    /// Seconds between blocks. Defaults to the genesis file's value; a value set with `blockraft
+    /// settings` overrides both.
     #[arg(long, env = "BLOCKRAFT_BLOCK_TIME", value_parser = parse_block_time)]
     pub(crate) block_time: Option<BlockTimeMs>,
-    /// Receives priority fees of the blocks that this node builds, unless a recipient is set for
-    /// the cluster; the chain's when absent.
+    /// Address that receives the priority fees of blocks built by this node. Defaults to the
+    /// genesis file's value; a value set with `blockraft settings` overrides both.
     #[arg(long, env = "BLOCKRAFT_FEE_RECIPIENT")]
     pub(crate) fee_recipient: Option<Address>,
-    /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
+    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
+    /// Hardhat's network helpers.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
-    /// Browser origins that may call (CORS), comma separated; none by default.
+    /// Browser origins that may send cross-origin requests (CORS), comma separated. By default,
+    /// none may.
     #[arg(
         long,
         alias = "http.corsdomain",
@@ -95,30 +97,29 @@ pub(crate) struct NodeArgs {
         value_delimiter = ','
     )]
     pub(crate) http_corsdomain: Option<Vec<String>>,
-    /// Host names that requests may name, comma separated; `*.DOMAIN` allows all below a domain,
-    /// and `*` all. Addresses, names without a dot and names under `.localhost`, `.internal` or
-    /// `.local` are always allowed.
+    /// Host names to accept in the HTTP Host header, comma separated; `*.DOMAIN` accepts all
+    /// subdomains, and `*` any name. IP addresses, names without a dot and names under
+    /// `.localhost`, `.internal` or `.local` are always accepted.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
     pub(crate) http_vhosts: Option<Vec<String>>,
-    /// Namespaces of the methods that clients may call, comma separated, as `eth,net,web3`; all
-    /// when absent.
+    /// RPC namespaces to enable, comma separated, such as `eth,net,web3`. Defaults to all.
     #[arg(long = "http.api", env = "BLOCKRAFT_HTTP_API", value_delimiter = ',')]
     pub(crate) http_api: Option<Vec<String>>,
-    /// PEM file with the RPC port's certificate and its chain: clients then use HTTPS. A renewed
-    /// file is taken up without a restart.
+    /// PEM file with the certificate chain for serving RPC over HTTPS. The file is reloaded when it
+    /// changes, without a restart.
     #[arg(long = "http.tls-cert", env = "BLOCKRAFT_HTTP_TLS_CERT", value_name = "FILE")]
     pub(crate) http_tls_cert: Option<PathBuf>,
-    /// PEM file with the certificate's private key.
+    /// PEM file with the private key for `--http.tls-cert`.
     #[arg(long = "http.tls-key", env = "BLOCKRAFT_HTTP_TLS_KEY", value_name = "FILE")]
     pub(crate) http_tls_key: Option<PathBuf>,
-    /// Serve the live page of the cluster at `/` of the RPC port.
+    /// Serve the live page, a web dashboard of the cluster, at the path `/` of the RPC port.
     #[arg(long, env = "BLOCKRAFT_UI", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) ui: Option<bool>,
-    /// Maximum transaction fee in ether; 1 when absent, 0 for no limit.
+    /// Maximum fee of a transaction sent over RPC, in ether; 0 disables the limit. Defaults to 1.
     #[arg(long = "rpc.txfeecap", env = "BLOCKRAFT_RPC_TXFEECAP", value_name = "ETHER")]
     pub(crate) rpc_txfeecap: Option<String>,
-    /// Time limit of a `debug_trace*` request, whatever its `timeout`; 30 when absent, or 300 on a
-    /// development chain.
+    /// Maximum duration of a `debug_trace*` request in seconds, even if its `timeout` is longer.
+    /// Defaults to 30, or to 300 on a development chain.
     #[arg(long = "rpc.trace-timeout", env = "BLOCKRAFT_RPC_TRACE_TIMEOUT", value_name = "SECONDS")]
     pub(crate) rpc_trace_timeout: Option<NonZeroU64>,
     /// Accept legacy transactions without replay protection (EIP-155).
@@ -133,60 +134,64 @@ pub(crate) struct NodeArgs {
     /// The Engine API.
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
-    /// Seconds for which `/readyz` says 503 before the node stops, so that balancers send clients
-    /// elsewhere. When absent: two probes of what asks there regularly, and no time where nothing
-    /// does.
+    /// Seconds to keep serving at shutdown while `/readyz` returns 503, so that load balancers can
+    /// move clients away. Defaults to twice the interval at which `/readyz` is being polled, or to
+    /// 0 if nothing polls it.
     #[arg(long, env = "BLOCKRAFT_DRAIN", value_name = "SECONDS", value_parser = parse_drain_time)]
     pub(crate) drain: Option<Duration>,
     /// Milliseconds between Raft heartbeats.
     #[arg(long, env = "BLOCKRAFT_RAFT_HEARTBEAT_MS")]
     pub(crate) raft_heartbeat_ms: Option<u64>,
-    /// Shortest Raft election timeout, milliseconds; the longest is twice that.
+    /// Minimum Raft election timeout, in milliseconds. The maximum is twice this value.
     #[arg(long, env = "BLOCKRAFT_RAFT_ELECTION_MS")]
     pub(crate) raft_election_ms: Option<u64>,
-    /// Applied log entries between two cuts of the Raft log.
+    /// Compact the Raft log each time this many entries have been applied.
     #[arg(long, env = "BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES")]
     pub(crate) raft_snapshot_entries: Option<NonZeroU64>,
-    /// Log entries that a cut leaves, for members that lag a little.
+    /// Number of Raft log entries to keep after a compaction, so that a lagging member can catch up
+    /// without downloading the whole state.
     #[arg(long, env = "BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT")]
     pub(crate) raft_log_entries_kept: Option<u64>,
-    /// Blocks below the head whose state can be read back, or `full` for all; 100,000 when absent.
+    /// Number of recent blocks whose state can be queried, or `full` for all. Defaults to 100000.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
     pub(crate) history: Option<BlockRetention>,
-    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the
-    /// default. It also bounds `--history`.
+    /// Number of recent blocks to keep with their receipts and logs, or `full` for all. Defaults to
+    /// `full`; `--history` cannot exceed it.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
     pub(crate) blocks: Option<BlockRetention>,
-    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's,
-    /// when absent.
+    /// Memory limit of the state trie, in MiB. Defaults to a quarter of the machine's or
+    /// container's memory.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
     /// Has no effect: the state trie's upper levels are always on disk.
     #[arg(long, env = "BLOCKRAFT_TRIE_CHECKPOINT", value_parser = BoolishValueParser::new())]
     pub(crate) trie_checkpoint: Option<bool>,
-    /// Threads that execute blocks and compute their roots, at most one for each core; that many
-    /// when absent.
+    /// Number of threads that execute blocks and compute state roots. The default and maximum is
+    /// the number of cores.
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) threads: Option<u16>,
-    /// Whether other members execute parts of the blocks that this node builds.
+    /// When to let other members execute some transactions of the blocks that this node builds as
+    /// leader.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributedExecutionModeArg>,
     /// Has no effect: the leader always computes the state root.
     #[arg(long, env = "BLOCKRAFT_ROOT_SHARING", ignore_case = true)]
     pub(crate) root_sharing: Option<DistributedExecutionModeArg>,
-    /// The member that recovers the senders of transactions sent to this node.
+    /// Which member recovers the sender addresses from the signatures of transactions sent to this
+    /// node.
     #[arg(long, env = "BLOCKRAFT_RECOVER_AT", ignore_case = true)]
     pub(crate) recover_at: Option<SenderRecoveryPolicyArg>,
-    /// Which blocks are executed again serially, to report those that differ; `sample` when absent.
+    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
+    /// differences are reported. Defaults to `sample`.
     #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
     pub(crate) audit: Option<ExecutionAuditModeArg>,
-    /// Stop when standard input ends, so that a parent process leaves no children behind.
+    /// Exit when standard input is closed, so that this process does not outlive its parent.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
-    /// The keys of a devnet's accounts, which the node signs with for its clients.
+    /// Private keys of the devnet accounts that this node unlocks for its clients.
     #[arg(long, env = "BLOCKRAFT_DEVNET_KEYS", value_delimiter = ',', hide = true)]
     pub(crate) devnet_keys: Option<Vec<PrivateKeySigner>>,
-    /// Log lines as JSON.
+    /// Write log lines as JSON.
     #[arg(long, env = "BLOCKRAFT_LOG_JSON", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
     #[command(flatten)]
@@ -202,13 +207,13 @@ pub(crate) struct NodeArgs {
 /// When work is shared with other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DistributedExecutionModeArg {
-    /// Never: the leader does all of this work.
+    /// Never: the leader executes all transactions.
     Off,
-    /// If it is predicted to save time.
+    /// Only when it is predicted to be faster.
     #[default]
     Auto,
-    /// Every block. Conflicting transactions are grouped, and each group is executed by the owner
-    /// of one of its accounts' partitions.
+    /// For every block. Transactions that conflict are grouped, and each group runs on the member
+    /// that is responsible for one of its accounts.
     Always,
 }
 
@@ -225,13 +230,13 @@ impl From<DistributedExecutionModeArg> for ExecutionDistributionPolicy {
 /// The member that recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SenderRecoveryPolicyArg {
-    /// The member that received the transactions; a leader has the others recover them, as far as
-    /// they keep up.
+    /// The member that received the transactions. If that is the leader, it delegates to other
+    /// members as long as they keep up.
     #[default]
     Auto,
-    /// The member that received the transactions.
+    /// Always the member that received the transactions.
     Gateway,
-    /// The leader.
+    /// Always the leader.
     Leader,
 }
 
@@ -248,9 +253,9 @@ impl From<SenderRecoveryPolicyArg> for SenderRecoveryPolicy {
 /// The blocks that the execution audit checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExecutionAuditModeArg {
-    /// None.
+    /// No blocks.
     Off,
-    /// As many as 1 % of the node's CPU time allows.
+    /// As many blocks as can be checked with 1 % of the node's CPU time.
     #[default]
     Sample,
     /// Every block with transactions, at the cost of up to one core.
@@ -279,8 +284,9 @@ impl NodeArgs {
     pub(crate) fn submission_rules(&self) -> anyhow::Result<LocalTxSubmissionRules> {
         let mut rules = LocalTxSubmissionRules::default();
         if let Some(ether) = &self.rpc_txfeecap {
-            let cap =
-                parse_ether(ether).with_context(|| format!("invalid --rpc.txfeecap {ether}"))?;
+            let cap = parse_ether(ether).with_context(|| {
+                format!("invalid --rpc.txfeecap {ether}: expected a non-negative amount of ether")
+            })?;
             rules.fee_cap = (!cap.is_zero()).then_some(cap);
         }
         rules.allows_unprotected = self.rpc_allow_unprotected_txs.unwrap_or(false);

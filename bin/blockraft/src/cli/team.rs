@@ -13,12 +13,12 @@ const FAUCET_ETHER_DEFAULT: &str = "100";
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct TeamArgs {
     /// Directories of compiled contracts, comma separated, such as Foundry's `out` or Hardhat's
-    /// `artifacts`. A development chain then shows calls, events and errors by name, to every
-    /// client. New builds are noticed.
+    /// `artifacts`. A development chain uses them to decode calls, events and errors for every
+    /// client, and reloads them after each build.
     #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
     pub(crate) artifacts: Option<Vec<PathBuf>>,
-    /// Let clients of a development chain raise an account's balance to this amount without the
-    /// test key; 100 ether if no amount is given.
+    /// Enable a faucet on a development chain: any client can top up an account to this balance,
+    /// without `--test-key`. The amount defaults to 100 ether.
     #[arg(
         long,
         env = "BLOCKRAFT_FAUCET",
@@ -28,8 +28,8 @@ pub(crate) struct TeamArgs {
         value_parser = parse_faucet_balance
     )]
     pub(crate) faucet: Option<U256>,
-    /// Seconds between blocks while there are no transactions, unless they are set for the cluster
-    /// (`blockraft settings`); 0 follows the block time.
+    /// Seconds between empty blocks while there are no transactions; 0 uses the normal block time.
+    /// A value set with `blockraft settings` overrides this one.
     #[arg(long, env = "BLOCKRAFT_EMPTY_BLOCK_TIME", value_name = "SECONDS")]
     #[arg(value_parser = parse_block_time)]
     pub(crate) empty_block_time: Option<BlockTimeMs>,
@@ -66,8 +66,8 @@ pub(crate) struct ArtifactUploadArgs {
     /// Directories of compiled contracts, such as Foundry's `out` or Hardhat's `artifacts`.
     #[arg(value_name = "DIR", required = true)]
     pub(crate) directories: Vec<PathBuf>,
-    /// RPC address of the chain. It ends in the test key, if there is one. If the default refuses,
-    /// the cluster address at port 8544 is tried.
+    /// RPC URL of the chain, with its `--test-key` appended if it has one. If nothing listens at
+    /// the default URL, a devnet's proxy on port 8544 is tried.
     #[arg(
         long,
         env = "BLOCKRAFT_RPC",
@@ -76,8 +76,8 @@ pub(crate) struct ArtifactUploadArgs {
     )]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
-    /// authorities; on loopback, any.
+    /// PEM file with the CA certificate that verifies the node's HTTPS certificate. By default, the
+    /// system's CAs are used, and any certificate is accepted from a loopback address.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }

@@ -7,15 +7,16 @@ use std::path::PathBuf;
 /// `blockraft tx`
 #[derive(Debug, Args)]
 pub(crate) struct TxLookupArgs {
-    /// Hash of the transaction, or an address for the latest transaction that it sent.
+    /// Transaction hash, or an address to look up the latest transaction sent from it.
     #[arg(value_name = "HASH", value_parser = parse_lookup_target)]
     pub(crate) target: TxLookupTarget,
-    /// RPC address of any node. If the default refuses, the cluster address at port 8544 is tried.
+    /// RPC URL of any node. If nothing listens at the default URL, a devnet's proxy on port 8544 is
+    /// tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
-    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's
-    /// authorities; on loopback, any.
+    /// PEM file with the CA certificate that verifies the node's HTTPS certificate. By default, the
+    /// system's CAs are used, and any certificate is accepted from a loopback address.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }
@@ -40,12 +41,12 @@ fn parse_lookup_target(text: &str) -> Result<TxLookupTarget, &'static str> {
 /// `blockraft load`
 #[derive(Debug, Args)]
 pub(crate) struct LoadGeneratorArgs {
-    /// Transactions a second.
+    /// Transactions to send per second.
     #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = tps_parser())]
     pub(crate) tps: u32,
-    /// RPC addresses of the nodes, comma separated; they take turns. Each ends in the test key, if
-    /// there is one. If the default refuses, the cluster address at port 8544 is tried, except with
-    /// `--private-key`.
+    /// RPC URLs to send to in turn, comma separated, each with the chain's `--test-key` appended if
+    /// it has one. If nothing listens at the default URL, a devnet's proxy on port 8544 is tried,
+    /// except with `--private-key`.
     #[arg(
         long,
         env = "BLOCKRAFT_RPC",
@@ -55,15 +56,16 @@ pub(crate) struct LoadGeneratorArgs {
     )]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: Vec<String>,
-    /// Stop after the transactions of this many seconds; when absent, at Ctrl-C.
+    /// Stop after sending for this many seconds. By default, the command runs until Ctrl-C.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) seconds: Option<u32>,
-    /// Key of an account that gives a fiftieth of its ether to the senders, for good. When absent,
-    /// they are funded by `anvil_setBalance`, or else by the twentieth development account.
+    /// Private key of the account that funds the generated senders with 2 % of its balance, which
+    /// is not returned. By default, they are funded with `anvil_setBalance`, or else from the
+    /// twentieth development account.
     #[arg(long, env = "BLOCKRAFT_LOAD_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) private_key: Option<String>,
-    /// PEM file with the authority of the nodes' HTTPS certificates. When absent, the system's
-    /// authorities; on loopback, any.
+    /// PEM file with the CA certificate that verifies the nodes' HTTPS certificates. By default,
+    /// the system's CAs are used, and any certificate is accepted from a loopback address.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 }
