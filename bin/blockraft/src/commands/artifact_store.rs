@@ -118,8 +118,8 @@ impl ArtifactDirectories {
 
     fn write_upload(&self, mut artifacts: Vec<ContractArtifact>) -> anyhow::Result<usize> {
         let dir = self.upload_dir.as_ref().context(
-            "this member takes no uploads, because it shares no directory with the others: start \
-             each member with --artifacts",
+            "this member cannot accept uploaded artifacts, because it shares no directory with the \
+             other members: start each member with --artifacts",
         )?;
         let mut state = self.state.lock();
         self.reload_if_stale(&mut state);
@@ -133,14 +133,14 @@ impl ArtifactDirectories {
         let content = serde_json::to_vec(&artifacts)?;
         ensure!(
             content.len() <= ARTIFACT_UPLOAD_BYTES_MAX,
-            "an upload may have {} MiB: send fewer artifacts at once",
+            "the upload exceeds the limit of {} MiB: send fewer artifacts at once",
             ARTIFACT_UPLOAD_BYTES_MAX >> 20
         );
         let stored: u64 = state.uploaded.values().filter_map(|file| Some(file.version?.0)).sum();
         ensure!(
             stored + content.len() as u64 <= ARTIFACT_UPLOADS_TOTAL_BYTES_MAX,
-            "this chain's uploads have reached {} MiB: its operator can delete old files in the \
-             directory {UPLOAD_DIR_NAME}",
+            "this chain's uploaded artifacts have reached the limit of {} MiB: ask its operator to \
+             delete old files in the directory {UPLOAD_DIR_NAME}",
             ARTIFACT_UPLOADS_TOTAL_BYTES_MAX >> 20
         );
 
@@ -152,7 +152,7 @@ impl ArtifactDirectories {
         written
             .inspect_err(|error| tracing::warn!(%error, "failed to store uploaded artifacts"))
             .ok()
-            .context("the node cannot store the upload: its log has the cause")?;
+            .context("the node cannot store the upload: see its log for the cause")?;
         state.listed = None;
         Ok(artifacts.len())
     }

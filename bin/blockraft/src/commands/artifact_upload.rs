@@ -28,7 +28,8 @@ pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Res
     let artifacts = ArtifactDirectories::open(args.directories, None).into_built_artifacts();
     ensure!(
         !artifacts.is_empty(),
-        "no artifacts were found: build the project, and name Foundry's `out` or Hardhat's `artifacts`"
+        "no artifacts were found: build the project, and pass Foundry's `out` or Hardhat's \
+         `artifacts` directory"
     );
 
     let has_new =
@@ -86,7 +87,7 @@ async fn upload(
         let response = client.request::<usize, _>("blockraft_uploadArtifacts", (request,)).await;
         let new_count = response.map_err(|error| match error {
             ClientError::Call(refusal) if refusal.code() == METHOD_NOT_FOUND_CODE => anyhow!(
-                "{} takes no artifacts: it must be a development chain of release 0.5.0 or later",
+                "{} does not accept artifacts: it must be a development chain of release 0.5.0 or later",
                 redact_url(url)
             ),
             ClientError::Call(refusal) => anyhow!("the upload was refused: {}", refusal.message()),

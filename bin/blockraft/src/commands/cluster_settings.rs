@@ -56,8 +56,9 @@ pub(super) fn warn_of_allowlists(Allowlists { senders, deployers }: &Allowlists)
     }
     if deployers.is_some() {
         terminal_output::print_progress(
-            "warning: the list of deployers does not cover factories. `blockraft genesis` installs Multicall3 and the CREATE2 \
-             deployer, through which every sender can deploy any code: restrict --senders too, or begin the chain without \
+            "warning: the deployer allowlist does not cover factories. `blockraft genesis` \
+             installs Multicall3 and the CREATE2 deployer, through which every sender can deploy \
+             any code: restrict --senders too, or create the chain without \
              0x4e59b44847b379578588920ca78fbf26c0b4956c in `alloc`",
         );
     }

@@ -74,7 +74,9 @@ pub(crate) fn send_devnet_request<T: DeserializeOwned>(
 ) -> anyhow::Result<Option<(T, net::UnixStream)>> {
     let stream = match connect_to_devnet(root) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Err(error).context("only the user who started the devnet can reach it");
+            return Err(error).context(
+                "cannot connect to the devnet: run this command as the user who started it",
+            );
         }
         Err(_) => return Ok(None),
         Ok(stream) => stream,
@@ -87,10 +89,17 @@ pub(crate) fn send_devnet_request<T: DeserializeOwned>(
         let mut line = String::new();
         let mut reader = BufReader::new(&mut stream);
         let read = tokio::time::timeout(timeout, reader.read_line(&mut line)).await;
-        ensure!(read.context("the devnet does not respond")?? > 0, "the devnet is stopping");
+        ensure!(
+            read.context("the devnet does not respond: check the terminal in which it runs")?? > 0,
+            "the devnet is stopping"
+        );
         // The parser's own error could quote a secret.
-        let response: Result<T, String> = serde_json::from_str(&line)
-            .map_err(|_| anyhow::anyhow!("the devnet runs another release: use its binary"))?;
+        let response: Result<T, String> = serde_json::from_str(&line).map_err(|_| {
+            anyhow::anyhow!(
+                "the devnet runs a different release of blockraft: run this command with the same \
+                 binary"
+            )
+        })?;
         let stream = stream.into_std()?;
         stream.set_nonblocking(false)?;
         Ok(Some((response.map_err(anyhow::Error::msg)?, stream)))

@@ -51,7 +51,7 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
     )
     .unwrap_or_else(|error| {
         terminal_output::print_warning(&format!(
-            "the devnet will not stop this node at Ctrl-C: {error:#}"
+            "cannot attach to the devnet, so stopping it with Ctrl-C will not stop this node: {error:#}"
         ));
         None
     });
@@ -62,8 +62,8 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
     };
     if is_guarded && args.key.test_key.is_none() && has_test_methods(args)? {
         terminal_output::print_warning(&format!(
-            "this node lacks its devnet's --test-key, so it refuses test methods and signing to \
-             every client; give --test-key, or start it with: {}",
+            "this node was started without its devnet's --test-key, so it refuses test methods and \
+             signing to every client; give --test-key, or start it with: {}",
             member_restart_command(&root, id)
         ));
         // No client can know this key.
@@ -92,7 +92,7 @@ pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
         && devnet_control_socket::is_devnet_running(&root)
     {
         anyhow::bail!(
-            "{} does not exist; the running devnet creates it again with: {}",
+            "{} does not exist; have the running devnet create it again with: {}",
             config.display(),
             member_restart_command(&root, id)
         );

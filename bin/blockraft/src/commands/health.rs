@@ -42,8 +42,9 @@ pub(crate) fn run(args: HealthCheckArgs, format: OutputFormat) -> anyhow::Result
 async fn require_ready(url: &str) -> anyhow::Result<ReadinessResponse> {
     let mut node = RpcEndpoint::without_certificate_check(url)?;
     let readiness = node.probe_readiness().await;
-    let readiness =
-        readiness.with_context(|| format!("no response from {}", node.host_and_port()))?;
+    let readiness = readiness.with_context(|| {
+        format!("no response from {}: check that the node is running", node.host_and_port())
+    })?;
     let readiness = readiness.with_context(|| {
         format!("{} did not respond like a BlockRaFT node", node.host_and_port())
     })?;

@@ -86,8 +86,8 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
         && is_read_only_chain(&store)
     {
         terminal_output::print_progress(&format!(
-            "the chain is read-only. Once its signers have stopped and all blocks are here, continue it with: \
-             blockraft take-over --datadir {}",
+            "the imported chain is read-only. Once its validators have stopped and all of its \
+             blocks are imported, continue it with: blockraft take-over --datadir {}",
             terminal_output::shell_quote(&args.datadir)
         ));
     }

@@ -158,7 +158,7 @@ pub(crate) fn prepare_datadir_from_genesis_file(
             )?;
             for difference in stored.differences(&genesis) {
                 terminal_output::print_progress(&format!(
-                    "{} keeps {difference}",
+                    "{} keeps its existing genesis, which has {difference}",
                     datadir.display()
                 ));
             }
@@ -171,8 +171,10 @@ pub(crate) fn prepare_datadir_from_genesis_file(
                 datadir.display(),
                 file.display(),
             ));
-            blockraft_storage::read_stored_genesis(datadir)?
-                .context("the data directory has no genesis file")
+            blockraft_storage::read_stored_genesis(datadir)?.context(
+                "the data directory has no genesis file: restore genesis.json from another \
+                 member's data directory",
+            )
         }
         Err(error) => Err(error),
     }
@@ -441,8 +443,10 @@ pub(crate) fn member_identity(
 /// Returns the `--cluster-name` flag that a new node needs to join this data directory's cluster,
 /// or an empty string for the default name.
 pub(crate) fn cluster_name_flag(datadir: &Path) -> anyhow::Result<String> {
-    let genesis = blockraft_storage::read_stored_genesis(datadir)?
-        .context("the data directory has no genesis file")?;
+    let genesis = blockraft_storage::read_stored_genesis(datadir)?.context(
+        "the data directory has no genesis file: restore genesis.json from another member's data \
+         directory",
+    )?;
     let name = read_cluster_name(datadir);
     let is_name_correct = blockraft_storage::read_datadir_identity(datadir)?.cluster_id
         == derive_cluster_id(&genesis, &name);

@@ -89,7 +89,8 @@ impl LastRunSettings {
     pub(crate) fn accessible_accounts(&self, has_test_key: bool) -> Vec<DevAccount> {
         if self.had_test_key && !has_test_key && self.has_custom_mnemonic_keys() {
             terminal_output::print_warning(
-                "the accounts of this chain's --mnemonic stay locked without --test-key",
+                "the accounts of this chain's --mnemonic stay locked, because an earlier run \
+                 protected them with --test-key: give --test-key to unlock them",
             );
             return Vec::new();
         }

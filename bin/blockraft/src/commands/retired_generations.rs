@@ -138,7 +138,7 @@ fn save_retired_as_backup(
     };
     if let Some(error) = &log_error {
         terminal_output::print_progress(&format!(
-            "warning: the backup lacks the last entries of the log: {error}"
+            "warning: the backup lacks the last entries of the Raft log: {error}"
         ));
     }
     let position = last_entry.map_or_else(String::new, |last| {
@@ -169,8 +169,9 @@ fn explain_state_root_mismatch(error: NodeError, generation: &Path) -> anyhow::E
             StorageError::BackupStateRootMismatch { block, .. },
         )) => {
             anyhow::anyhow!(
-                "the retired generation's state does not match the root of block {block}, so a backup could not be \
-                 restored. `blockraft export --datadir {} --out FILE` saves its blocks",
+                "the retired database's state does not match the state root of block {block}, so a \
+                 backup of it could not be restored. Save its blocks with `blockraft export \
+                 --datadir {} --out FILE`",
                 shell_quote(generation)
             )
         }

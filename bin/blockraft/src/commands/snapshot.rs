@@ -213,7 +213,7 @@ fn choose_genesis(
     );
     for difference in embedded.differences(&given) {
         terminal_output::print_progress(&format!(
-            "warning: the backup has {difference} as in {}",
+            "warning: the backup's genesis has {difference} as in {}",
             file.display()
         ));
     }

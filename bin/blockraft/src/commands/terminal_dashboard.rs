@@ -98,7 +98,10 @@ impl DashboardState {
         let last_sequence = self.report.blocks.last().map_or(0, |block| block.sequence);
         let mut report = client.cluster_report(Some(Quantity(last_sequence))).await?;
         if !self.is_same_cluster(&report) {
-            ensure!(self.current_url == self.initial_url, "another cluster listens there");
+            ensure!(
+                self.current_url == self.initial_url,
+                "that address now belongs to another cluster"
+            );
             // The address that the user has named serves a new chain.
             self.blocks.clear();
             self.report = ClusterReport::default();

@@ -24,7 +24,7 @@ pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
 fn load_block_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
     let text = fs::read(file)?;
     let tests: BTreeMap<String, BlockchainTestFixture> =
-        serde_json::from_slice(&text).context("not a file of blockchain tests")?;
+        serde_json::from_slice(&text).context("not a valid blockchain test fixture")?;
     let job = |(name, test): (String, BlockchainTestFixture)| -> FixtureTestJob {
         Box::new(move || {
             FixtureTestResult::from_test_run(&name, &test.network, || {
@@ -38,7 +38,11 @@ fn load_block_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<Fixture
 fn run_block_test(test: &BlockchainTestFixture, executors: usize) -> anyhow::Result<()> {
     let genesis = ClusterGenesis::new(test_genesis(test)?)?;
     let expected = test.genesis_block_header.hash;
-    ensure!(genesis.hash() == expected, "genesis is {}, expected {expected}", genesis.hash());
+    ensure!(
+        genesis.hash() == expected,
+        "the genesis hash is {}, expected {expected}",
+        genesis.hash()
+    );
     // Validating and merging the executors' outcomes uses as many threads as there are executors.
     let workers = ImportParallelism { executors, threads: executors };
     let mut chain = InMemoryChainImporter::new(&genesis, workers).context("genesis")?;
@@ -47,7 +51,7 @@ fn run_block_test(test: &BlockchainTestFixture, executors: usize) -> anyhow::Res
     }
     let head = chain.head();
     let expected = test.lastblockhash;
-    ensure!(head.hash() == expected, "head is {}, expected {expected}", head.hash());
+    ensure!(head.hash() == expected, "the head block is {}, expected {expected}", head.hash());
     if let Some(expected) = test.post_state_hash {
         ensure!(head.state_root == expected, "state root is {}, not {expected}", head.state_root);
     }
@@ -67,10 +71,10 @@ fn check_import(
         block.expect_exception.as_ref().or(block.expect_exception_in_all_forks.as_ref());
     match (result, exception) {
         (Ok(_), Some(exception)) => {
-            bail!("block {index} is taken, expected {exception}")
+            bail!("block {index} was accepted, but the test expects {exception}")
         }
         (Ok(_), None) if block.block_header.is_none() => {
-            bail!("block {index} is taken, expected it to be invalid")
+            bail!("block {index} was accepted, but the test expects it to be invalid")
         }
         (Ok(_), None) => Ok(()),
         (Err(error), Some(exception)) if fixtures::is_expected_exception(exception, &error) => {
@@ -78,10 +82,14 @@ fn check_import(
         }
         (Err(error), Some(exception)) => {
             let label = fixtures::exception_label(&error);
-            bail!("block {index} is refused with {label} ({error}), expected {exception}")
+            bail!(
+                "block {index} was rejected with {label} ({error}), but the test expects {exception}"
+            )
         }
         (Err(_), None) if block.block_header.is_none() => Ok(()),
-        (Err(error), None) => bail!("block {index} is refused: {error}"),
+        (Err(error), None) => {
+            bail!("block {index} was rejected, but the test expects it to be valid: {error}")
+        }
     }
 }
 

@@ -74,7 +74,7 @@ pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
 fn load_state_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
     let text = fs::read(file)?;
     let tests: BTreeMap<String, StateTest> =
-        serde_json::from_slice(&text).context("not a file of state tests")?;
+        serde_json::from_slice(&text).context("not a valid state test fixture")?;
     let mut jobs = Vec::new();
     for (name, test) in tests {
         jobs.extend(test.into_jobs(&name, executors)?);
@@ -149,7 +149,7 @@ impl StateTestSetup {
         let (logs, root) = match (result, &case.expect_exception) {
             (Ok((receipt, root)), None) => (receipt.logs, root),
             (Ok(_), Some(exception)) => {
-                bail!("the transaction ran, expected {exception}")
+                bail!("the transaction was executed, but the test expects {exception}")
             }
             (Err(error), Some(exception)) if fixtures::is_expected_exception(exception, &error) => {
                 let root = trie.root();
@@ -160,14 +160,16 @@ impl StateTestSetup {
             }
             (Err(error), Some(exception)) => {
                 bail!(
-                    "refused with {} ({error}), expected {exception}",
+                    "the transaction was rejected with {} ({error}), but the test expects {exception}",
                     fixtures::exception_label(&error)
                 )
             }
-            (Err(error), None) => bail!("refused: {error}"),
+            (Err(error), None) => {
+                bail!("the transaction was rejected, but the test expects it to be valid: {error}")
+            }
         };
         let logs = keccak256(alloy_rlp::encode(&logs));
-        ensure!(logs == case.logs, "logs are {logs}, expected {}", case.logs);
+        ensure!(logs == case.logs, "the logs hash is {logs}, expected {}", case.logs);
         ensure!(root == case.hash, "state root is {root}, expected {}", case.hash);
         Ok(())
     }

@@ -112,7 +112,8 @@ impl ForkedChain {
         };
         ensure!(
             origin.is_some() || !is_offline,
-            "--fork-offline needs --fork-block-number, and a cache with that block of one chain: run once without it"
+            "--fork-offline needs --fork-block-number, and that block must be in the cache for \
+             exactly one chain: run once without --fork-offline to fill the cache"
         );
         let cached = origin.map(|origin| open_backend(origin, upstream.clone(), cache.as_ref()));
         let backend = match cached.filter(|backend| is_offline || !backend.is_origin_reorged()) {

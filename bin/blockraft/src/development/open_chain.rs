@@ -41,7 +41,8 @@ pub(super) fn open_or_create_chain(
     let has_test_key = key.test_key.is_some();
     if last_run.had_test_key && !has_test_key {
         terminal_output::print_warning(
-            "an earlier run had --test-key: without it, test methods are open to every client",
+            "this chain was last run with --test-key: without it, every client can call test \
+             methods (such as anvil_*)",
         );
     }
     let mut accounts = requested_accounts(args, &last_run, has_test_key)?;
@@ -78,7 +79,7 @@ pub(super) fn resolve_genesis_time(args: &mut DevChainArgs, is_fork: bool, defau
     if args.genesis.is_some() || is_fork {
         if args.timestamp.take().is_some() {
             terminal_output::print_warning(
-                "--timestamp is ignored: a genesis file or a forked block has its own time",
+                "--timestamp is ignored: the timestamp comes from the genesis file or the forked block",
             );
         }
     } else if defaults_to_now {

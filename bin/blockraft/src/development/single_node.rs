@@ -226,7 +226,9 @@ impl DevNodeConfig {
         let raft_addr =
             ports::find_free_loopback_address(&[self.rpc_addr.port(), engine_addr.port()])?;
         let node = LaunchedNode::start(self.to_node_config(raft_addr)?).await?;
-        node.wait_until_ready().await.context("the node did not become ready")?;
+        node.wait_until_ready()
+            .await
+            .context("the node did not become ready: see its log output for the cause")?;
         Ok((node, raft_addr))
     }
 

@@ -123,7 +123,7 @@ fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
         start_node(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
     let (redirect, _requests) =
         serve_fixed_response(format!("308 X\r\nLocation: https://localhost:{port}"));
-    for (file, expected) in [("tls.pem", "beyond the head"), ("absent.pem", "UnknownIssuer")] {
+    for (file, expected) in [("tls.pem", "does not exist yet"), ("absent.pem", "UnknownIssuer")] {
         let output =
             failed_fork_stderr(&redirect, "SSL_CERT_FILE", dir.path().join(file).as_os_str());
         assert!(output.contains(expected), "{output}");

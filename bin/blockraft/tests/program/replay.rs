@@ -223,7 +223,7 @@ fn replay_reports_unreadable_input() {
     let output = run_replay(&[], &[root.path()]);
     assert_eq!(output.status.code(), Some(1));
     let text = stdout_text(&output);
-    assert!(text.contains("block.json does not parse: EOF"), "{text}");
+    assert!(text.contains("block.json: EOF"), "{text}");
     assert!(text.ends_with("0 passed, 1 failed\n"), "{text}");
     assert_eq!(run_replay(&["--executors", "0"], &[root.path()]).status.code(), Some(2));
 }

@@ -80,7 +80,8 @@ impl LoadGeneratorSession {
             let code: Bytes = client.call("eth_getCode", (contract, "latest")).await?;
             ensure!(
                 !code.is_empty(),
-                "this chain's gas or code size limit is too low for the load generator's contracts"
+                "this chain's gas or code size limit is too low for the load generator's \
+                 contracts: raise it with `blockraft settings set`"
             );
         }
         client.send_transactions(&session.sign_all(approvals)?).await?;

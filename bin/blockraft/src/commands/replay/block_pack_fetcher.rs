@@ -89,7 +89,7 @@ pub(super) async fn resolve_and_save_chain_config(
         .then(|| chain_config::parse_chain_config(block_pack_reader::read_json_file(&file)?))
         .transpose()?;
     for (config, source) in
-        [(&saved, "the pack: choose another directory with --pack"), (&given, "--genesis")]
+        [(&saved, "the saved blocks: choose another directory with --pack"), (&given, "--genesis")]
     {
         let configured_id = config.as_ref().map_or(chain_id, |config| config.chain_id);
         ensure!(
@@ -108,7 +108,8 @@ pub(super) async fn resolve_and_save_chain_config(
             Ok(config) => chain_config::parse_chain_config(config)?,
             Err(error) if error.is_unsupported() => {
                 terminal_output::print_progress(&format!(
-                    "the rules of chain {chain_id} are not known, so {}'s are used: override them with --genesis",
+                    "the hard fork schedule of chain {chain_id} is not known, so {}'s is used: \
+                     override it with --genesis",
                     Hardfork::DEFAULT
                 ));
                 fixture_network_config(Hardfork::DEFAULT.name(), chain_id)?

@@ -54,17 +54,20 @@ impl ParsedRpcBlock {
     /// transactions root.
     pub(super) fn from_json(json: Value) -> anyhow::Result<Self> {
         let block: Block =
-            serde_json::from_value(json).with_context(|| format!("{BLOCK_FILE} does not parse"))?;
+            serde_json::from_value(json).with_context(|| format!("cannot parse {BLOCK_FILE}"))?;
         let header = block.header.inner;
         let has_full_transactions = block.transactions.is_full() || block.transactions.is_empty();
-        ensure!(has_full_transactions, "{BLOCK_FILE} has hashes in place of transactions");
+        ensure!(
+            has_full_transactions,
+            "{BLOCK_FILE} has only transaction hashes: fetch the block with full transactions"
+        );
         let transactions: Vec<Transaction> =
             block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
         let root = transactions_root(&transactions);
         let expected = header.transactions_root;
         ensure!(
             root == expected,
-            "transactionsRoot: the header has {expected}, the transactions give {root}"
+            "transactionsRoot: the header has {expected}, but the block's transactions hash to {root}"
         );
         Ok(Self {
             header,
@@ -169,7 +172,7 @@ impl RecordedBlockReader {
         };
         let codes = self.read_bytecode_files(folder)?;
         let pre_state = BlockPreState::new(
-            accounts.with_context(|| format!("{PRE_STATE_FILE} does not parse"))?,
+            accounts.with_context(|| format!("cannot parse {PRE_STATE_FILE}"))?,
             read_block_hashes(folder, header.number)?,
             !spec.is_spurious_dragon_active_at_block(header.number),
             |hash| codes.iter().find_map(|codes| codes.get(hash)).cloned(),
@@ -221,7 +224,7 @@ fn read_block_hashes(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, 
             Some("bincode") => {
                 fs::read(&path).with_context(|| path.display().to_string()).and_then(|bytes| {
                     decode_bincode_block_hashes(&bytes)
-                        .with_context(|| format!("{}: cut off", path.display()))
+                        .with_context(|| format!("{} is truncated", path.display()))
                 })
             }
             _ => continue,
@@ -323,14 +326,14 @@ pub(super) fn read_json_file<T: DeserializeOwned>(path: &Path) -> anyhow::Result
     if let Ok(JsonRpcEnvelope { result, error, .. }) = serde_json::from_str(json) {
         let error = || {
             format!(
-                "{} holds a node's response without a result: {}",
+                "{} contains a JSON-RPC response without a result, and must be fetched again: {}",
                 path.display(),
                 error.unwrap_or_default()
             )
         };
         json = result.with_context(error)?.get();
     }
-    serde_json::from_str(json).with_context(|| format!("{} does not parse", path.display()))
+    serde_json::from_str(json).with_context(|| format!("cannot parse {}", path.display()))
 }
 
 #[derive(Deserialize)]

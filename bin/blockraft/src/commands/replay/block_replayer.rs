@@ -386,7 +386,7 @@ fn check_cluster_result(
     match checks.iter().find(|(_, matches_serial, _)| !matches_serial) {
         Some((field, ..)) => Err(BlockReplayFailure::block_field_mismatch(
             field,
-            "the cluster's is not the serial loop's".to_owned(),
+            "the cluster's result differs from serial execution".to_owned(),
         )),
         None => Ok(checks
             .iter()
@@ -417,7 +417,10 @@ fn check_state_root(
     let reason = match witness.state_root_after(&serial.diff) {
         Ok(root) if root == header.state_root => return Ok(()),
         Ok(root) => {
-            format!("the header has {}, execution on the witness gives {root}", header.state_root)
+            format!(
+                "the header has {}, but executing the block on its witness gives {root}",
+                header.state_root
+            )
         }
         Err(error) => error.to_string(),
     };
@@ -465,7 +468,7 @@ fn time_revm_baseline(
     let [got, expected] = [&block.receipts, &serial.receipts]
         .map(|receipts| receipts.last().map_or(0, |last| last.cumulative_gas_used));
     if got != expected {
-        let reason = format!("the plain loop uses {got}, the serial loop {expected}");
+        let reason = format!("plain revm used {got} gas, but serial execution used {expected}");
         return Err(BlockReplayFailure::block_field_mismatch("gasUsed", reason));
     }
     Ok(seconds)
@@ -513,13 +516,13 @@ fn first_result_mismatch(
     };
     Some(BlockReplayFailure::block_field_mismatch(
         field,
-        "the engine's is not the serial loop's".to_owned(),
+        "parallel execution differs from serial execution".to_owned(),
     ))
 }
 
 fn first_receipt_mismatch(expected: &Receipt, got: &Receipt) -> Option<(&'static str, String)> {
     let describe = |got: &dyn std::fmt::Debug, expected: &dyn std::fmt::Debug| {
-        format!("the engine has {got:?}, the serial loop {expected:?}")
+        format!("parallel execution gives {got:?}, but serial execution gives {expected:?}")
     };
     if expected.status != got.status {
         return Some(("status", describe(&got.status, &expected.status)));

@@ -141,7 +141,7 @@ impl ReplayClusterClient {
             match self.request::<()>("blockraft_replayUpload", params) {
                 Err(error) if error.rpc_error().is_some_and(|error| error.code == -32601) => {
                     bail!(
-                        "{} has no test methods: specify a member of a development chain, or use --nodes",
+                        "{} is not a development chain: give --cluster the URL of one, or use --nodes",
                         self.member_client.host()
                     )
                 }

@@ -161,7 +161,7 @@ fn render_all_plots(reports: &[BlockReplayReport]) -> String {
         .collect();
     let executors: Vec<_> = executors.iter().map(String::as_str).collect();
     let systems = ["engine", "serial executor", "plain loop"];
-    let stage_names = ["load (in no speed)", "dispatch", "commit"];
+    let stage_names = ["load (not counted in the speeds)", "dispatch", "commit"];
     [
         render_bar_plot("Mgas/s", &systems, BarChartLayout::Grouped, &speeds),
         render_bar_plot(

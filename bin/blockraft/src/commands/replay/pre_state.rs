@@ -195,7 +195,8 @@ impl StateReader for BlockPreState {
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         match self.missing_bytecodes.get(&code_hash) {
             Some(address) => Err(StateReadError::Database(format!(
-                "code {code_hash} of {address} is in no bytecodes.json here or above"
+                "code {code_hash} of {address} is missing: no bytecodes.json in the block's \
+                 directory or its parents has it"
             ))),
             None => self.state.code(code_hash),
         }
@@ -203,8 +204,12 @@ impl StateReader for BlockPreState {
 
     fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
         let hash = self.state.block_hashes.get(&number).copied();
-        let missing =
-            || format!("the hash of block {number} is in no file of block hashes here or above");
+        let missing = || {
+            format!(
+                "the hash of block {number} is missing: no block hashes file in the block's \
+                 directory or its parents has it"
+            )
+        };
         hash.ok_or_else(|| StateReadError::Database(missing()))
     }
 }

@@ -151,10 +151,8 @@ impl BlockReplayFailure {
         if matches!(error, ExecutionError::State(_)) {
             failure.status = BlockReplayStatus::Incomplete;
             if state.missing_bytecode_count() > 1 {
-                let others = format!(
-                    "; {} codes of its accounts are missing",
-                    state.missing_bytecode_count()
-                );
+                let others =
+                    format!("; the code of {} accounts is missing", state.missing_bytecode_count());
                 failure.reason.push_str(&others);
             }
         }
@@ -163,7 +161,10 @@ impl BlockReplayFailure {
 
     /// Describes an error that only the revm baseline produced.
     pub(super) fn from_baseline_error(error: &ExecutionError) -> Self {
-        Self { reason: format!("the plain loop alone: {error}"), ..Self::from_engine_error(error) }
+        Self {
+            reason: format!("failed only in plain revm: {error}"),
+            ..Self::from_engine_error(error)
+        }
     }
 
     /// Describes an error that only the parallel engine produced.
@@ -182,7 +183,7 @@ impl BlockReplayFailure {
             transaction_index: transaction.map(|(index, _)| index),
             transaction_hash: transaction.map(|(_, hash)| hash),
             field,
-            reason: format!("the engine alone: {error}"),
+            reason: format!("failed only in parallel execution: {error}"),
         }
     }
 
@@ -190,7 +191,7 @@ impl BlockReplayFailure {
     pub(super) fn from_cluster_error(reason: &str) -> Self {
         Self {
             field: None,
-            ..Self::block_field_mismatch("", format!("the cluster alone: {reason}"))
+            ..Self::block_field_mismatch("", format!("failed only on the cluster: {reason}"))
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 use tempfile::TempDir;
 
 const TAR_HEADER_BYTES: u64 = 512;
-const DAMAGED_ARCHIVE_MESSAGE: &str = "the archive is damaged";
+const DAMAGED_ARCHIVE_MESSAGE: &str = "the archive is damaged: download or create it again";
 
 /// Unpacks an archive into a temporary folder. The format is detected from the first bytes, not
 /// from the file name.

@@ -23,7 +23,10 @@ pub(super) struct AnvilForkOpener {
 impl AnvilForkOpener {
     fn connect(&self, url: &str) -> anyhow::Result<Arc<UpstreamClient>> {
         let url: EndpointUrl = url.parse()?;
-        ensure!(url.ipc_path().is_none(), "a request cannot name an IPC socket: use --fork-url");
+        ensure!(
+            url.ipc_path().is_none(),
+            "`jsonRpcUrl` cannot be an IPC path: start the node with --fork-url to fork over IPC"
+        );
         let urls = vec![url];
         ensure_no_url_points_to_self(&urls, self.local_addr)?;
         let mut options = self.args.fork.upstream.to_options();
@@ -47,9 +50,9 @@ impl AnvilForkOpener {
             };
             let upstream = match current_backend.map(|base| base.upstream()).filter(matches_url) {
                 Some(upstream) => upstream,
-                None => {
-                    self.connect(&url.context("this chain is no fork yet: give `jsonRpcUrl`")?)?
-                }
+                None => self.connect(&url.context(
+                    "this chain is not a fork yet: give `jsonRpcUrl` to choose the chain to fork",
+                )?)?,
             };
             fork =
                 Some(ForkedChain::open_for_reset(&self.args.fork, upstream, block_number).await?);

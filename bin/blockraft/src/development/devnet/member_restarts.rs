@@ -43,7 +43,7 @@ impl MemberRestarts {
             }
             RestartDecision::StoppedCleanly => "it was stopped on purpose".to_owned(),
             RestartDecision::GiveUp => {
-                format!("it keeps failing, and {} has the cause", node.log_path().display())
+                format!("it keeps failing; see {} for the cause", node.log_path().display())
             }
         };
         self.backoffs.remove(&node.id);
@@ -79,7 +79,7 @@ impl MemberRestarts {
             Err("it is already running")
         } else if devnet_node_dirs(&plan.root_dir).next().is_none() {
             // Empty members would found a new chain.
-            Err("no member's directory has the chain")
+            Err("no node's data directory contains the chain any more")
         } else {
             Ok(())
         };

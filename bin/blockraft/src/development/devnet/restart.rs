@@ -41,8 +41,8 @@ pub(super) fn run(args: &DevnetRestartArgs) -> anyhow::Result<ExitCode> {
                  `blockraft devnet --datadir {root}`"
             );
             terminal_output::print_warning(&format!(
-                "no devnet is running on {root}: node {id} starts from its node.toml, without the \
-                 devnet's keys and upstreams"
+                "no devnet is running on {root}: starting node {id} from its node.toml, without \
+                 the devnet's keys and its --fork-url or --follow URLs"
             ));
             let mut command = Command::new(std::env::current_exe()?);
             // The variable names the devnet's directory here, and would override the member's.

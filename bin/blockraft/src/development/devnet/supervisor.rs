@@ -144,7 +144,8 @@ impl<'a> DevnetSupervisor<'a> {
     pub(super) fn new(plan: &'a DevnetLaunchPlan, prints_activity: bool) -> Self {
         let listener = bind_devnet_socket(&plan.root_dir).inspect_err(|error| {
             terminal_output::print_warning(&format!(
-                "cannot create {}: {error}; members that you start again will outlive this devnet",
+                "cannot create {}: {error}; nodes that you restart by hand will keep running after \
+                 this devnet stops",
                 plan.root_dir.join(DEVNET_SOCKET_NAME).display()
             ));
         });

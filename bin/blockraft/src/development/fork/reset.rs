@@ -16,8 +16,8 @@ use std::sync::Arc;
 /// The number of well-known development accounts that are checked for an EIP-7702 delegation on the
 /// upstream chain.
 const PUBLIC_TEST_ACCOUNT_COUNT: u32 = 20;
-const UPSTREAM_CHANGE_ERROR: &str =
-    "a persistent fork keeps its upstream: restart the node with another --fork-url";
+const UPSTREAM_CHANGE_ERROR: &str = "a fork with a data directory cannot switch to another RPC \
+     endpoint while it runs: restart the node with another --fork-url";
 
 /// Builds the genesis of a persistent fork that is reset to another block. It depends on no flag,
 /// so all members build equivalent ones.
@@ -33,9 +33,11 @@ impl ForkResetGenesisBuilder {
         target: Option<ForkTarget>,
         current_backend: Option<ForkBackend>,
     ) -> anyhow::Result<(String, ForkBackend)> {
-        let (ForkTarget { url, block_number }, current_backend) = target
-            .zip(current_backend)
-            .context("a persistent fork cannot be reset to a chain that is not a fork")?;
+        let (ForkTarget { url, block_number }, current_backend) =
+            target.zip(current_backend).context(
+                "a fork with a data directory cannot be reset to a chain that is not a fork: start \
+                 the node with a new --datadir instead",
+            )?;
         let upstream = current_backend.upstream();
         let expected = current_backend.origin().chain_id;
         let is_current_url =
@@ -47,7 +49,10 @@ impl ForkResetGenesisBuilder {
             open(block_number.map_or(ForkBlockSelector::BelowHead(0), ForkBlockSelector::Number))
                 .await?;
         let got = fork.backend.origin().chain_id;
-        ensure!(got == expected, "the upstream now has chain id {got}, not {expected}");
+        ensure!(
+            got == expected,
+            "the forked endpoint now has chain id {got}, not {expected}: check --fork-url"
+        );
         let template = self.reconstruct_template(
             &open(ForkBlockSelector::Number(self.genesis.header.number)).await?,
         )?;
@@ -66,7 +71,7 @@ impl ForkResetGenesisBuilder {
             account.nonce = None;
             account.code.take_if(|code| code.starts_with(&EIP7702_DELEGATION_DESIGNATOR));
         }
-        let forked = self.genesis.options.fork.clone().context("this chain is no fork")?;
+        let forked = self.genesis.options.fork.clone().context("this chain is not a fork")?;
         let forked = ForkedBlock {
             first_number: forked.first_number.or(Some(self.genesis.header.number)),
             first_hashes: Some(genesis_identity_hashes(&self.genesis)),

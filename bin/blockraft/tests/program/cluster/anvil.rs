@@ -195,7 +195,7 @@ async fn witness_includes_blockhash_headers_and_is_unavailable_after_state_edits
     assert_eq!(witness["headers"], json!(headers));
     assert!(witness["codes"].as_array().unwrap().contains(&json!(code)));
     let error = node.try_call("debug_executionWitness", json!(["0x1"])).await.unwrap_err();
-    assert!(error.to_string().contains("test methods changed accounts"), "{error}");
+    assert!(error.to_string().contains("has no witness, because test methods"), "{error}");
     node.stop();
 }
 
@@ -246,7 +246,7 @@ async fn dev_node_rejects_a_rollback_below_retained_history() {
     let datadir = ["--datadir", dir.path().to_str().unwrap()];
     let refuses = async |node: &AnvilNode, method: &str, params: Value| {
         let error = node.try_call(method, params).await.unwrap_err().to_string();
-        assert!(error.contains("the history begins at block 90"), "{method}: {error}");
+        assert!(error.contains("history begins at block 90"), "{method}: {error}");
     };
     let node = AnvilNode::start_command("dev", &[&datadir[..], &["--history", "10"]].concat());
     let snapshot = node.call("evm_snapshot", json!([])).await;

@@ -329,7 +329,7 @@ async fn shared_rpc_endpoint_enforces_the_same_access_checks_as_a_member() {
         (
             raw_post_request("", "x-blockraft-min-block: 1000000\r\n", "eth_chainId", 0),
             503,
-            "not new enough",
+            "not as recent as the request requires",
         ),
         ("GET / HTTP/1.0\r\naccept: text/html\r\n\r\n".to_owned(), 200, "<html"),
     ] {

@@ -264,7 +264,7 @@ async fn reorg_deeper_than_the_history_retained_by_a_majority_is_rejected() {
     let refusal = rpc_call(&driven.engine_client(id), "engine_forkchoiceUpdatedV3", params)
         .await
         .unwrap_err();
-    assert!(format!("{refusal:?}").contains("below the history of a majority"), "{refusal:?}");
+    assert!(format!("{refusal:?}").contains("on a majority of the voting members"), "{refusal:?}");
     driven.set_head(id, &blocks[10], &[1, 2, 3]).await;
 }
 

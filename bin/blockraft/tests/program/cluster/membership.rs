@@ -98,8 +98,8 @@ async fn new_node_joins_syncs_becomes_a_voter_and_replaces_the_leader() {
         members.find(|member| member["id"] == lost && member["answers"] == false).cloned()
     })
     .await;
-    let reason =
-        "only 1 of the 2 remaining voters are reachable, so the cluster would lose its quorum";
+    let reason = "only 1 of the 2 remaining voters are reachable, so the cluster would lose its \
+                  quorum: start the others first";
     assert_eq!(
         run_member_command(&datadir, &["remove", &remaining.to_string()]),
         Err(reason.to_owned())

@@ -164,7 +164,7 @@ async fn diverged_member_does_not_vote_even_after_a_restart_until_it_can_resync(
     kill_and_wait(net.node(2)).await;
     kill_and_wait(net.node(1)).await;
     net.node(1).restart();
-    wait_for_fault(net.node(1), "neither acknowledges nor votes").await;
+    wait_for_fault(net.node(1), "neither acknowledges entries nor votes").await;
 
     net.node(2).restart();
     net.node(3).restart();

@@ -117,7 +117,7 @@ async fn member_that_cannot_unwind_fetches_state_at_runtime_and_at_startup() {
         assert!(found.unwrap().is_null());
         assert_eq!(assert_same_chain(&[leader.clone(), client]).await, 3);
         let log = fs::read_to_string(node.datadir.join("node.log")).unwrap();
-        assert!(log.contains("unwound below this member's history"), "{log}");
+        assert!(log.contains("further than this member's retained history, so"), "{log}");
     }
 }
 

@@ -184,7 +184,7 @@ async fn devnet_has_no_fee_cap_and_reverts_within_retained_history() {
     }
     let refused =
         rpc_call(&clients[0], "evm_revert", vec![snapshot]).await.unwrap_err().to_string();
-    assert!(refused.contains("the history begins at block 81"), "{refused}");
+    assert!(refused.contains("history begins at block 81"), "{refused}");
     expect_result(&clients[1], "anvil_rollback", json!([10])).await;
     for (client, height) in clients.iter().zip(82..) {
         expect_result(client, "evm_mine", json!([])).await;

@@ -116,7 +116,7 @@ fn fork_serves_upstream_blocks_only_up_to_the_fork_block() {
     assert!(
         fork.try_call("eth_getProof", json!([store, [], "latest"]))
             .unwrap_err()
-            .contains("no proofs")
+            .contains("proofs are not available")
     );
     assert_eq!(
         fork.call(
@@ -195,7 +195,7 @@ fn reset_changes_the_fork_target_or_disables_forking() {
     assert_eq!(node.call("anvil_metadata", json!([]))["forkedNetwork"]["forkBlockNumber"], 3);
 
     let beyond = node.try_call("anvil_reset", json!([{ "forking": { "blockNumber": 9 } }]));
-    assert!(beyond.unwrap_err().contains("beyond the head") && node.head_number() == 3);
+    assert!(beyond.unwrap_err().contains("does not exist yet") && node.head_number() == 3);
     let other = ProxiedUpstream::start("anvil --chain-id 78");
     assert!(
         node.try_call("anvil_setRpcUrl", json!([other.url])).unwrap_err().contains("chain id 78")

@@ -30,11 +30,11 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     assert_eq!(state(&fork), (3, 2, 0), "viem's plain reset");
 
     fork.write_slot(&store, 2, 9);
-    assert!(reset(&fork, json!({ "blockNumber": 9 })).unwrap_err().contains("beyond the head"));
+    assert!(reset(&fork, json!({ "blockNumber": 9 })).unwrap_err().contains("does not exist yet"));
     assert!(
         reset(&fork, json!({ "jsonRpcUrl": "http://127.0.0.1:1" }))
             .unwrap_err()
-            .contains("keeps its upstream")
+            .contains("cannot switch to another RPC endpoint")
     );
     assert_eq!(state(&fork), (4, 2, 9));
     let genesis = upstream.folder.path().join("data/genesis.json");

@@ -94,9 +94,7 @@ fn unauthenticated_clients_share_an_upstream_request_budget() {
     };
     read(&unauthenticated, 10).unwrap();
     let over_budget_count = 2 * FORK_UNAUTHENTICATED_CALL_BURST_MAX;
-    assert!(
-        read(&unauthenticated, over_budget_count).unwrap_err().contains("used up their requests")
-    );
+    assert!(read(&unauthenticated, over_budget_count).unwrap_err().contains("used up their quota"));
     read(&unauthenticated, 10).unwrap();
     read(
         &NodeClient { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port },

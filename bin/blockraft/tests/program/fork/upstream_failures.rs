@@ -103,7 +103,7 @@ fn failed_fork_startup_reports_the_cause() {
             format!("-f http://127.0.0.1:{closed_port}/{PROVIDER_KEY}"),
             "no connection to http://127.0.0.1",
         ),
-        (format!("-f {url}@5"), "block 5 lies beyond the head"),
+        (format!("-f {url}@5"), "block 5 does not exist yet"),
         (format!("-f {url} -f {}", other.url), "has chain id 324, not 31337"),
         (format!("-f {}", other.url), "zkSync"),
         (format!("-f {url} --fork-transaction-hash 0x{:064x}", 1), "does not have transaction"),

@@ -114,12 +114,12 @@ fn era1_files_are_imported_and_checked_against_their_own_commitments() {
         bytes
     };
     let rows = [
-        ("accumulator", wrong_accumulator, 54, "era1: the accumulator is 0x"),
+        ("accumulator", wrong_accumulator, 54, "the stored accumulator is 0x"),
         ("total", wrong_total, 0, "block 1 (0x"),
-        ("flip", flipped, 0, "era1: snappy: "),
-        ("index", wrong_index, 54, "era1: the block index does not fit the blocks"),
-        ("cut", file[..accumulator].to_vec(), 54, "the file ends within the record"),
-        ("half", file[..accumulator / 2].to_vec(), 0, "the file ends within the record"),
+        ("flip", flipped, 0, "snappy decompression failed: "),
+        ("index", wrong_index, 54, "the block index does not match the blocks"),
+        ("cut", file[..accumulator].to_vec(), 54, "the file is truncated"),
+        ("half", file[..accumulator / 2].to_vec(), 0, "the file is truncated"),
     ];
     for (name, bytes, imported_count_min, problem) in rows {
         let (output, _) = import(name, &bytes);

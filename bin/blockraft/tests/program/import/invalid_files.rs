@@ -25,11 +25,11 @@ fn import_reports_an_invalid_block_and_keeps_preceding_blocks() {
     let garbage = [blocks[..29].concat(), b"garbage".to_vec()].concat();
     let skipped = [blocks[..29].concat(), blocks[30..].concat()].concat();
     let rows = [
-        (flip(state_root_offset), "block 30 (0x", "state root 0x"),
+        (flip(state_root_offset), "block 30 (0x", "state root mismatch: the header has 0x"),
         // This error is detected while block 29 is still being hashed.
         (flip(state_root_offset + 2 * 33), "block 30 (0x", "receipts root"),
-        (truncated, "after block 29: ", "the file ends within the record that begins at byte "),
-        (garbage, "after block 29: ", "this is not the RLP of a block"),
+        (truncated, "after block 29: ", "it ends within the record that begins at byte "),
+        (garbage, "after block 29: ", "is not an RLP-encoded block"),
         (skipped, "block 31 (0x", "parent 0x"),
     ];
     for (index, (bytes, location, rule)) in rows.into_iter().enumerate() {
@@ -58,10 +58,10 @@ fn invalid_chain_file_imports_no_blocks_and_reports_the_cause() {
     let Some(chain) = all_hardforks_chain(dir.path()) else { return };
     let file = dir.path().join("file");
     let rows: [(&[u8], &str); 4] = [
-        (b"{\"blocks\": []}", "byte 0: this is not the RLP of a block"),
+        (b"{\"blocks\": []}", "the data at byte 0 is not an RLP-encoded block"),
         (&[0x1f, 0x8b, 8, 0], "the file is compressed with gzip: unpack it first"),
         (&[0x28, 0xb5, 0x2f, 0xfd], "the file is compressed with zstd: unpack it first"),
-        (&[0xc1, 0xc0], "block does not decode"),
+        (&[0xc1, 0xc0], "cannot decode the block"),
     ];
     for (bytes, problem) in rows {
         fs::write(&file, bytes).unwrap();
@@ -108,7 +108,7 @@ fn import_into_the_directory_of_a_different_chain_is_rejected() {
         .unwrap();
     let output = chain.import(&file, &datadir, &[]);
     assert!(
-        stderr_text(&output).contains("this is block 0 of another chain"),
+        stderr_text(&output).contains("this is the genesis block of another chain"),
         "{}",
         stderr_text(&output)
     );

@@ -39,7 +39,7 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         let refused = server.call_raw("eth_sendRawTransaction", json!([raw]));
         assert_eq!(refused["error"]["code"], -32000, "{refused}");
         let text = refused["error"]["message"].as_str().unwrap();
-        assert!(text.contains("served for reading alone"), "{text}");
+        assert!(text.contains("in read-only mode"), "{text}");
         // A block omits the fields of later hardforks. Receipts before Byzantium have a state root
         // instead of a status.
         let old = server.call("eth_getBlockByNumber", json!(["0x4", true]));

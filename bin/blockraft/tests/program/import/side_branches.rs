@@ -79,7 +79,7 @@ fn import_rejects_a_branch_older_than_retained_history() {
     import_blocks(&chain, &split_rlp_items(&chain.read_rlp())[..50].concat(), &datadir, &history);
     assert!(chain.import(&chain.rlp_path(), &datadir, &history).status.success());
     let (line, stderr) = import_blocks(&chain, &sibling_block(&chain, 40), &datadir, &history);
-    let reason = "begins at block 39, the chain is at 54: it can go back to 49";
+    let reason = "at block 39, but the chain (at block 54) can be rolled back only to block 49";
     assert!(stderr.contains("block 40 (0x") && stderr.contains(reason), "{stderr}");
     assert!(line.starts_with(&format!("imported 0 blocks head {} ", chain.head_hash)), "{line}");
     let (line, stderr) = import_blocks(&chain, &sibling_block(&chain, 51), &datadir, &history);

@@ -42,7 +42,9 @@ fn blocks_of_every_hardfork_execute_statelessly_from_their_witnesses() {
         let root = state.state_root_after(&executed.unwrap().diff).unwrap();
         assert_eq!(root, block.header.state_root, "block {number}");
     }
-    for (number, text) in [("0x0", "genesis has no witness"), ("0x1000", "block not found")] {
+    for (number, text) in
+        [("0x0", "the genesis block has no execution witness"), ("0x1000", "block not found")]
+    {
         let response = server.call_raw("debug_executionWitness", json!([number]));
         assert_eq!(response["error"]["message"], text);
     }

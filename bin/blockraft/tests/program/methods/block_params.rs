@@ -349,12 +349,14 @@ fn pending_names_the_next_block_on_a_fork() {
         let chain = CounterChain::start(upstream);
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
         let fork = RunningNode::start(chain.home.path(), &command_line);
-        let is_documented =
-            |method: &DeclaredRpcMethod, got: &RpcOutcome| match method.declaration.fork_route {
-                ForkRpcRouting::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
-                ForkRpcRouting::StateEnumeration => fails_with(got, &["a fork cannot list"]),
-                _ => false,
-            };
+        let is_documented = |method: &DeclaredRpcMethod, got: &RpcOutcome| match method
+            .declaration
+            .fork_route
+        {
+            ForkRpcRouting::Proof => fails_with(got, &["proofs are not available after block 3"]),
+            ForkRpcRouting::StateEnumeration => fails_with(got, &["a forked chain cannot list"]),
+            _ => false,
+        };
         // The head is first the forked block, and then a block above it.
         for head in [3, 4] {
             assert_eq!(fork.head_number(), head);
@@ -405,7 +407,7 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
                 "eth_simulateV1" => is_equal_except_sealed_fields(got, expected),
                 "testing_buildBlockV1" => got.is_ok(),
                 _ if method.declaration.fork_route == ForkRpcRouting::StateEnumeration => {
-                    fails_with(got, &["a fork cannot list"])
+                    fails_with(got, &["a forked chain cannot list"])
                 }
                 _ => agrees(method, got, expected),
             }
@@ -420,8 +422,12 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
         chain.increment_counter(&fork);
         failures.extend(chain.compare_block_ids(&fork, &fork, 4, |method, got, expected| {
             match method.declaration.fork_route {
-                ForkRpcRouting::Proof => fails_with(got, &["a fork has no proofs above block 3"]),
-                ForkRpcRouting::StateEnumeration => fails_with(got, &["a fork cannot list"]),
+                ForkRpcRouting::Proof => {
+                    fails_with(got, &["proofs are not available after block 3"])
+                }
+                ForkRpcRouting::StateEnumeration => {
+                    fails_with(got, &["a forked chain cannot list"])
+                }
                 _ => is_same_result(method, got, expected),
             }
         }));

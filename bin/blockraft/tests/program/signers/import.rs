@@ -65,9 +65,12 @@ fn an_invalid_block_stops_the_import_with_its_cause() {
             "the signature in the extra data is invalid",
         ),
         (|header| header.state_root = B256::ZERO, "state root"),
-        (|header| header.extra_data = Bytes::new(), "does not have the layout of Clique"),
-        (|header| header.difficulty = U256::from(3), "difficulty 3 is not possible under Clique"),
-        (|header| header.timestamp -= 1, "is not above the parent's"),
+        (
+            |header| header.extra_data = Bytes::new(),
+            "does not have the layout that Clique requires",
+        ),
+        (|header| header.difficulty = U256::from(3), "difficulty 3 is not valid under Clique"),
+        (|header| header.timestamp -= 1, "is not greater than the parent's"),
         (|header| header.timestamp *= 1_000_000_000, "is in nanoseconds"),
     ];
     let damaged = rows.map(|(damage, cause)| {
@@ -99,10 +102,7 @@ fn external_blocks_are_rejected_once_the_cluster_has_taken_over_block_production
         assert_eq!(json!([report["number"], report["hash"]]), json!([2, chain.head_hash()]));
     }
     let error = chain.extend(Clique, 1).import(&datadir).unwrap_err();
-    assert!(
-        error.contains("block 3 (") && error.contains("cannot follow the take-over"),
-        "{error}"
-    );
+    assert!(error.contains("block 3 (") && error.contains("has taken over the chain"), "{error}");
 }
 
 #[test]

@@ -132,5 +132,5 @@ fn empty_access_key_fails_as_a_flag_and_warns_as_an_env_variable() {
     node.env("BLOCKRAFT_TEST_KEY", "").env("TMPDIR", folder.path());
     let mut node = NodeProcess::spawn(&mut node);
     node.wait_for_rpc(port).call("evm_mine", json!([]));
-    node.wait_until(|node| node.stderr().find("open to every client")).unwrap();
+    node.wait_until(|node| node.stderr().find("every client can call")).unwrap();
 }
