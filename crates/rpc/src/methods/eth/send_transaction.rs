@@ -52,16 +52,18 @@ impl RpcApi {
     /// single round trip to the gateway, which costs a tenth as much as separate calls.
     pub(crate) async fn submit_transactions(
         self: &Arc<Self>,
-        raw: Vec<Bytes>,
+        raw_transactions: Vec<Bytes>,
     ) -> Vec<TxSubmitResult> {
-        let retried = is_retried_request().then(|| raw.clone());
-        let mut verdicts = self.admit_transactions(raw, false).await;
+        let retried = if is_retried_request() { raw_transactions.clone() } else { Vec::new() };
+        let mut verdicts = self.admit_transactions(raw_transactions, false).await;
+
         // The proxy's earlier attempt may have reached the log, or may still do so.
-        for (verdict, raw) in verdicts.iter_mut().zip(retried.iter().flatten()) {
+        for (verdict, raw) in verdicts.iter_mut().zip(&retried) {
             if verdict.as_ref().is_err_and(TxSubmitError::is_temporary_refusal) {
                 *verdict = Err(TxSubmitError::OutcomeUnknown { hash: raw_transaction_hash(raw) });
             }
         }
+
         self.wait_for_inclusion(verdicts).await
     }
 
@@ -72,12 +74,12 @@ impl RpcApi {
         self: &Arc<Self>,
         verdicts: Vec<TxSubmitResult>,
     ) -> Vec<TxSubmitResult> {
-        if let Some(development) =
-            self.dev_chain_backend.as_ref().filter(|_| self.makes_instant_blocks())
+        if let Some(dev_chain_backend) = &self.dev_chain_backend
+            && self.makes_instant_blocks()
         {
             let admitted = verdicts.iter().filter_map(|verdict| verdict.as_ref().ok().copied());
-            let wait =
-                self.wait_while_pending(admitted.collect(), development.watch_applied_entries());
+            let wait = self
+                .wait_while_pending(admitted.collect(), dev_chain_backend.watch_applied_entries());
             // After the timeout, the remaining transactions stay in the pool.
             let _ = tokio::time::timeout(Duration::from_millis(RPC_SEND_SYNC_TIMEOUT_MS_MAX), wait)
                 .await;
@@ -97,13 +99,15 @@ impl RpcApi {
                 let pool = self.pool.read();
                 admitted
                     .retain(|hash| pooled_tx_status(&pool, hash, fees) == Some(TxStatus::Pending));
-                if let Some(held) = self.fork_backend().map(|base| base.deferred_sender_reasons()) {
+                if let Some(fork_backend) = self.fork_backend() {
+                    let deferred_senders = fork_backend.deferred_sender_reasons();
                     admitted.retain(|hash| {
                         pool.get_by_hash(hash)
-                            .is_some_and(|(_, tx)| !held.contains_key(&tx.signer()))
+                            .is_some_and(|(_, tx)| !deferred_senders.contains_key(&tx.signer()))
                     });
                 }
             }
+
             if admitted.is_empty()
                 || !self.makes_instant_blocks()
                 || progress.changed().await.is_err()
@@ -116,14 +120,16 @@ impl RpcApi {
     /// Returns whether a transaction is pooled or included, or why it will get no receipt.
     pub(crate) fn tx_status(&self, hash: &B256) -> RpcResult<TxStatus> {
         // The pool is read first: a transaction leaves it only once its block is visible.
-        let (pooled, departure) = {
+        let (pooled_status, removal_reason) = {
             let fees = self.next_base_fees();
             let pool = self.pool.read();
             (pooled_tx_status(&pool, hash, fees), pool.removal_reason(hash))
         };
         Ok(match self.store.transaction_location(hash)? {
             Some(location) => TxStatus::Included { block_number: U64::from(location.block) },
-            None => pooled.or_else(|| departure.map(Into::into)).unwrap_or(TxStatus::Unknown),
+            None => pooled_status
+                .or_else(|| removal_reason.map(Into::into))
+                .unwrap_or(TxStatus::Unknown),
         })
     }
 
@@ -150,24 +156,27 @@ impl RpcApi {
         {
             return refuse_all(|| TxSubmitError::TestKeyRequired);
         }
-        if let Some(base) = self.fork_backend()
+
+        if let Some(fork_backend) = self.fork_backend()
             && let Err(error) =
-                Box::pin(self.prefetch_upstream_state(&base, &raw_transactions)).await
+                Box::pin(self.prefetch_upstream_state(&fork_backend, &raw_transactions)).await
         {
             return raw_transactions
                 .iter()
                 .map(|_| Err(TxSubmitError::ForkReadFailed(error.to_string())))
                 .collect();
         }
-        let (result_sender, verdicts) = oneshot::channel();
+
         let Ok(_permits) = self.submission_permits.try_acquire_many(count as u32) else {
             return refuse_all(|| TxSubmitError::QueueFull);
         };
-        if let Some(follower) = self.backend.follow_backend()
-            && let Some(verdicts) = follower.forward_transactions(&raw_transactions).await
+        if let Some(follow_backend) = self.backend.follow_backend()
+            && let Some(verdicts) = follow_backend.forward_transactions(&raw_transactions).await
         {
             return verdicts;
         }
+
+        let (result_sender, result_receiver) = oneshot::channel();
         match self.tx_submissions.try_send(TxSubmission {
             raw_transactions: raw_transactions.clone(),
             deadline: RequestDeadline::current(),
@@ -178,10 +187,13 @@ impl RpcApi {
             Err(TrySendError::Full(_)) => return refuse_all(|| TxSubmitError::QueueFull),
             Err(TrySendError::Closed(_)) => return refuse_all(|| TxSubmitError::ShuttingDown),
         }
+
         // A gateway that has stopped may have sent the transactions to the leader.
         let unknown =
             |raw: &Bytes| TxSubmitError::OutcomeUnknown { hash: raw_transaction_hash(raw) };
-        verdicts.await.unwrap_or_else(|_| raw_transactions.iter().map(unknown).map(Err).collect())
+        result_receiver
+            .await
+            .unwrap_or_else(|_| raw_transactions.iter().map(unknown).map(Err).collect())
     }
 }
 
@@ -200,7 +212,8 @@ async fn send_raw_transaction_sync(
 ) -> RpcResult<TransactionReceipt> {
     let timeout_ms = receipt_timeout_ms(timeout);
     let raw_hash = raw_transaction_hash(&raw);
-    let mut heads = api.head_changes.subscribe();
+    let mut head_changes = api.head_changes.subscribe();
+
     let hash = match api.submit_transaction(raw).await {
         Ok(hash) => hash,
         Err(error @ TxSubmitError::NoLeader { .. }) => {
@@ -210,14 +223,16 @@ async fn send_raw_transaction_sync(
         }
         Err(error) => return Err(error.into()),
     };
+
     // An instant block is announced before the verdict arrives, which saves a read of the store on
     // another thread.
-    while let Ok(HeadChange::BlockAdded(block)) = heads.try_recv() {
+    while let Ok(HeadChange::BlockAdded(block)) = head_changes.try_recv() {
         if let Some(receipt) = receipt_in_block(&api, &block, hash) {
             return Ok(receipt);
         }
     }
-    drop(heads);
+    drop(head_changes);
+
     wait_for_receipt_with_timeout(&api, hash, timeout_ms).await
 }
 
@@ -235,19 +250,21 @@ pub(crate) async fn wait_for_receipt_with_timeout(
     timeout_ms: u64,
 ) -> RpcResult<TransactionReceipt> {
     // Subscribe before the first read, so that the block cannot be missed.
-    let heads = api.head_relay.subscribe(|_| true);
+    let head_events = api.head_relay.subscribe(|_| true);
     if let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
     }
+
     let fees = api.next_base_fees();
     let status = pooled_tx_status(&api.pool.read(), &hash, fees);
     if status == Some(TxStatus::Queued { reason: TxQueuedReason::NonceGap }) {
         let text = "the transaction was added to the pool but waits for an earlier nonce";
         return Err(RpcError::new(SEND_SYNC_NOT_READY_CODE, text).with_data(&hash));
     }
+
     match tokio::time::timeout(
         Duration::from_millis(timeout_ms),
-        wait_for_receipt(api, heads, hash),
+        wait_for_receipt(api, head_events, hash),
     )
     .await
     {
@@ -264,18 +281,18 @@ pub(crate) async fn wait_for_receipt_with_timeout(
 /// Waits for the block that includes the transaction.
 async fn wait_for_receipt(
     api: &Arc<RpcApi>,
-    mut heads: mpsc::Receiver<Arc<HeadEvent>>,
+    mut head_events: mpsc::Receiver<Arc<HeadEvent>>,
     hash: B256,
 ) -> RpcResult<TransactionReceipt> {
     loop {
-        let event = heads.recv().await;
+        let event = head_events.recv().await;
         let receipt = match event.as_ref().map(|event| &event.change) {
             Some(HeadChange::BlockAdded(block)) => receipt_in_block(api, block, hash),
             Some(HeadChange::BlocksUnwound(_)) => None,
             Some(HeadChange::StateTransferred { .. }) => read_receipt(api, hash).await?,
             // The queue has overflowed, so blocks were missed.
             None => {
-                heads = api.head_relay.subscribe(|_| true);
+                head_events = api.head_relay.subscribe(|_| true);
                 read_receipt(api, hash).await?
             }
         };
