@@ -92,7 +92,8 @@ impl<C> BlockProducer<C> {
     ) -> Self {
         let head = parent_ref_of(&chain.head());
         let leader = LeaderStateMachine::new(0, head).with_start_delay();
-        let timing = builds_blocks.then(BlockTiming::default);
+        let timing = if builds_blocks { Some(BlockTiming::default()) } else { None };
+
         Self {
             leader: if builds_blocks { leader } else { leader.without_block_production() },
             member_number,
@@ -126,8 +127,8 @@ impl<C> BlockProducer<C> {
     /// Sets how this member shares the execution of blocks. The owners of partitions take
     /// transactions from their own pools, so with [`ExecutionDistributionPolicy::Always`] every
     /// batch is admitted before its block is built.
-    pub fn with_distributed_execution(self, distribution: ExecutionDistributionPolicy) -> Self {
-        Self { allows_instant_blocks: distribution != ExecutionDistributionPolicy::Always, ..self }
+    pub fn with_distributed_execution(self, policy: ExecutionDistributionPolicy) -> Self {
+        Self { allows_instant_blocks: policy != ExecutionDistributionPolicy::Always, ..self }
     }
 
     /// Returns the term in which this member leads and has applied all entries committed in earlier
@@ -230,7 +231,8 @@ impl<C> BlockProducer<C> {
         term: Option<u64>,
         leader: Option<NodeId>,
     ) {
-        if std::mem::replace(&mut self.term, term) != term {
+        if self.term != term {
+            self.term = term;
             self.retain_proposed(|_, _| false);
         }
         match term {
@@ -266,10 +268,12 @@ impl<C> BlockProducer<C> {
         last_log_index: u64,
     ) {
         self.request_eviction_if_needed(cx);
+
         let submission_id = self.next_submission_id;
         let transactions = batch.passed_transactions.clone();
         self.next_submission_id += 1;
         self.pending_submissions.insert(submission_id, (client, batch));
+
         if self.qualifies_for_instant_block(cx, &transactions, last_log_index) {
             self.leader.on_submitted_to_idle_pool(submission_id, transactions, cx.now);
         } else {
@@ -285,6 +289,7 @@ impl<C> BlockProducer<C> {
         proposal: Option<BlockProposal>,
     ) {
         self.report_development_commands(cx);
+
         let Some(mut proposal) = proposal else {
             self.leader.on_build_failed(build_id, cx.now);
             return self.advance_leader(cx);
@@ -296,6 +301,7 @@ impl<C> BlockProducer<C> {
             self.leader.on_build_failed(build_id, cx.now);
             return self.advance_leader(cx);
         }
+
         let head = parent_ref_of(&proposal.block.header);
         let is_empty = proposal.is_empty;
         self.built_block = Some((build_id, proposal));
@@ -328,6 +334,7 @@ impl<C> BlockProducer<C> {
             Err(failure) => failure,
             Ok(_) => ProposalFailure::NotProposed { leader: None },
         };
+
         self.report_development_commands(cx);
         self.leader.on_block_proposal_failed(build_id, failure, cx.now);
         self.advance_leader(cx);
@@ -341,6 +348,7 @@ impl<C> BlockProducer<C> {
         } else {
             self.report_chain_changes(cx)
         }
+
         let next_id = cx.chain.applied_position().next_admission;
         if let Some(below) = self.expiry_tracker.advance(cx.now.monotonic, next_id)
             && self.leading_term().is_some()
@@ -361,10 +369,10 @@ impl<C> BlockProducer<C> {
         let elapsed = self.started_at_unix_ms / 1000..=chain_time.min(now_ms / 1000);
         let hardforks = chain.settings().hardfork_activations().into_iter();
         let hardforks = hardforks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
-        let is_automatic = |_: &u64| {
-            !NextBlockOptions::read(chain, &self.local_options).block_timing().mines_on_demand
-        };
-        hardforks.map(|(_, at)| at).max().filter(is_automatic)
+        let timestamp = hardforks.map(|(_, at)| at).max()?;
+
+        let timing = NextBlockOptions::read(chain, &self.local_options).block_timing();
+        if timing.mines_on_demand { None } else { Some(timestamp) }
     }
 
     /// Reports a newly applied test RPC command to the leader's state machine, before the result of
@@ -388,34 +396,39 @@ impl<C> BlockProducer<C> {
         let mut timing = NextBlockOptions::read(cx.chain, &self.local_options).block_timing();
         let needs_hardfork_block = self.hardfork_timestamp > Some(tip.header.timestamp);
         let head = parent_ref_of(&tip.header);
-        let mut requested = tip.blocks_to_mine.max(needs_hardfork_block.into());
+        let mut requested_block_count = tip.blocks_to_mine.max(needs_hardfork_block.into());
         if cx.chain.settings().expects_upstream_blocks(self.has_upstream) {
             timing.mines_on_demand = true;
-            requested = 0;
+            requested_block_count = 0;
         }
+
         if self.reported_chain.timing.is_some_and(|seen| seen != timing) {
             self.reported_chain.timing = Some(timing);
             self.leader.set_block_timing(timing, cx.now);
             self.advance_leader(cx);
         }
+
         if self.reported_chain.last_command_index != tip.last_command_log_index {
             let last_command_index = tip.last_command_log_index;
             self.reported_chain = LastReportedChainState {
                 head,
                 last_command_index,
-                requested_block_count: requested,
+                requested_block_count,
                 ..self.reported_chain
             };
             self.retain_proposed(|_, _| false);
-            self.leader.on_development_command(head, requested, cx.now);
+            self.leader.on_development_command(head, requested_block_count, cx.now);
             return self.advance_leader(cx);
         }
-        if std::mem::replace(&mut self.reported_chain.requested_block_count, requested) != requested
-        {
-            self.leader.set_blocks_to_mine(requested);
+
+        if self.reported_chain.requested_block_count != requested_block_count {
+            self.reported_chain.requested_block_count = requested_block_count;
+            self.leader.set_blocks_to_mine(requested_block_count);
             self.advance_leader(cx);
         }
-        if std::mem::replace(&mut self.reported_chain.head, head) != head {
+
+        if self.reported_chain.head != head {
+            self.reported_chain.head = head;
             self.retain_proposed(|_, block| block.header.number > head.number);
             self.leader.on_block_applied(head);
             self.advance_leader(cx);
@@ -430,10 +443,11 @@ impl<C> BlockProducer<C> {
             None => next_base_fee(chain, &chain.head()),
         };
         let reachable_fee = base_fee.unwrap_or(0).min(MIN_PROTOCOL_BASE_FEE);
-        let taken: usize =
+        let proposed_tx_count: usize =
             self.proposed_blocks.iter().map(|(_, block)| block.transactions.len()).sum();
         let pool = chain.pool();
-        pool.executable_and_queued_counts().0 > taken && pool.has_executable(reachable_fee.into())
+        pool.executable_and_queued_counts().0 > proposed_tx_count
+            && pool.has_executable(reachable_fee.into())
     }
 
     fn request_eviction_if_needed<V: ChainView>(
@@ -472,25 +486,22 @@ impl<C> BlockProducer<C> {
                     self.propose_instant_block(cx, proposal_id, batch, build_id);
                 }
                 LeaderCommand::DiscardBlock { build_id } => {
-                    cx.actions.extend(self.discard_block(build_id))
+                    if let Some(action) = self.discard_block(build_id) {
+                        cx.actions.push(action);
+                    }
                 }
                 LeaderCommand::Respond { submission_id, verdicts } => {
-                    cx.actions.extend(self.pending_submissions.remove(&submission_id).map(
-                        |(client, batch)| {
-                            BlockProducerAction::Respond(
-                                client,
-                                PrecheckAndPoolVerdicts { batch, pool_verdicts: verdicts },
-                            )
-                        },
-                    ));
+                    if let Some((client, batch)) = self.pending_submissions.remove(&submission_id) {
+                        let verdicts = PrecheckAndPoolVerdicts { batch, pool_verdicts: verdicts };
+                        cx.actions.push(BlockProducerAction::Respond(client, verdicts));
+                    }
                 }
                 LeaderCommand::Refuse { submission_ids, refusal } => {
-                    let refused = submission_ids
-                        .iter()
-                        .filter_map(|submission_id| self.pending_submissions.remove(submission_id));
-                    cx.actions.extend(
-                        refused.map(|(client, _)| BlockProducerAction::Refuse(client, refusal)),
-                    );
+                    for submission_id in &submission_ids {
+                        if let Some((client, _)) = self.pending_submissions.remove(submission_id) {
+                            cx.actions.push(BlockProducerAction::Refuse(client, refusal));
+                        }
+                    }
                 }
                 LeaderCommand::SetTimer { at } => {
                     cx.actions.push(BlockProducerAction::SetTimer(at))
@@ -532,14 +543,20 @@ impl<C> BlockProducer<C> {
             Some(build_id.term),
             "no block is built before the barrier"
         );
+
         // A block that a client requested has no time limit, because it must include every
         // transaction that fits.
-        let timed = self.reported_chain.timing.filter(|timing| {
-            !timing.mines_on_demand && self.reported_chain.requested_block_count == 0
-        });
-        let run_ms = timed.map(|timing| {
-            timing.block_time_ms.clamp(BLOCK_BUILD_BUDGET_MS_MIN, BLOCK_BUILD_BUDGET_MS_MAX)
-        });
+        let execution_time_max = if let Some(timing) = self.reported_chain.timing
+            && !timing.mines_on_demand
+            && self.reported_chain.requested_block_count == 0
+        {
+            let budget_ms =
+                timing.block_time_ms.clamp(BLOCK_BUILD_BUDGET_MS_MIN, BLOCK_BUILD_BUDGET_MS_MAX);
+            Some(Duration::from_millis(budget_ms))
+        } else {
+            None
+        };
+
         BlockBuildRequest {
             parent_hash: parent.hash,
             timestamp,
@@ -549,7 +566,7 @@ impl<C> BlockProducer<C> {
             unapplied_blocks: self.proposed_blocks.iter().map(|(_, block)| block.clone()).collect(),
             in_flight_nonces: self.in_flight_nonces.clone(),
             last_dev_command_index: self.reported_chain.last_command_index,
-            execution_time_max: run_ms.map(Duration::from_millis),
+            execution_time_max,
             instant_mining_batch: None,
         }
     }
@@ -564,8 +581,9 @@ impl<C> BlockProducer<C> {
             self.proposed_blocks.iter().all(|(_, other)| other.header.parent_hash != parent),
             "a second block is proposed on a parent only after the log has refused the first"
         );
+
         self.proposed_blocks.push((build_id, block));
-        self.retain_proposed(|_, _| true);
+        self.recompute_in_flight_nonces();
         (bytes, block_entry)
     }
 
@@ -574,9 +592,9 @@ impl<C> BlockProducer<C> {
         cx: &mut BlockProducerStepContext<'_, V, C>,
         build_id: BlockBuildId,
     ) {
-        let (bytes, content) = self.mark_proposed(build_id);
+        let (bytes, block_entry) = self.mark_proposed(build_id);
         let id = Some(ProposedEntryId::Block(build_id));
-        let entry = LogEntry::Block(content);
+        let entry = LogEntry::Block(block_entry);
         cx.actions.push(BlockProducerAction::ProposeEntry { id, bytes, entry });
     }
 
@@ -594,6 +612,10 @@ impl<C> BlockProducer<C> {
     /// Removes proposed blocks, and recomputes the nonces of the remaining ones.
     fn retain_proposed(&mut self, is_retained: impl Fn(BlockBuildId, &UnappliedBlock) -> bool) {
         self.proposed_blocks.retain(|(build_id, block)| is_retained(*build_id, block));
+        self.recompute_in_flight_nonces();
+    }
+
+    fn recompute_in_flight_nonces(&mut self) {
         let mut in_flight = InFlightNonces::new();
         for (_, block) in &self.proposed_blocks {
             in_flight.add_included(&block.transactions);
