@@ -108,8 +108,9 @@ pub fn build_block_parallel(
     let runner_options =
         SerialRunnerOptions::with_fast_paths(candidate_transactions.len(), &options);
     validate_block_attributes(spec, parent, attributes)?;
+
     let header = next_block_header(spec, parent, attributes);
-    let block = BlockExecutionInput {
+    let execution_input = BlockExecutionInput {
         spec,
         header: &header,
         transactions: candidate_transactions,
@@ -124,12 +125,15 @@ pub fn build_block_parallel(
         candidate_transactions.len(),
         deadline.clone(),
     );
-    let committer_output = match run_with_committer(&block, state, Some(selection), options) {
-        // Building serially tries again with fewer candidates.
-        Err(ExecutionError::AccessListTooLarge { .. }) => None,
-        result => result?,
-    };
-    match committer_output {
+
+    let parallel_output =
+        match run_with_committer(&execution_input, state, Some(selection), options) {
+            // Building serially tries again with fewer candidates.
+            Err(ExecutionError::AccessListTooLarge { .. }) => None,
+            result => result?,
+        };
+
+    match parallel_output {
         Some(ParallelExecutionOutput { output, selection, stats, .. }) => {
             let selection = selection.expect("it was passed in above");
             let block = assemble_block(spec, header, &attributes.withdrawals, selection, output);
@@ -178,6 +182,7 @@ fn run_with_committer(
     {
         return Ok(None);
     }
+
     let ExecutionOptions {
         threads,
         remote_tx_outcomes,
@@ -186,21 +191,25 @@ fn run_with_committer(
         code_cache,
         ..
     } = options;
-    let parent =
+    let parent_state =
         ParentBlockState { state, block: ParentBlock::from_child_header(header), code_cache };
     // A transaction writes two accounts on average, and the system calls a few.
     let account_count = 2 * transactions.len() + SYSTEM_CALL_ACCOUNT_COUNT;
-    let mut state = CommittedBlockState::new(
+    let mut committed_state = CommittedBlockState::new(
         state,
-        parent.block,
-        parent.code_cache.clone(),
+        parent_state.block,
+        parent_state.code_cache.clone(),
         env.block_env.beneficiary,
         account_count,
     );
-    let has_bal = env.cfg_env.spec >= SpecId::AMSTERDAM;
-    let mut access_list =
-        has_bal.then(|| BlockAccessListBuilder::with_capacity(transactions.len()));
-    run_pre_execution_calls(input, &env, &state, &mut access_list)?;
+
+    let mut access_list = if env.cfg_env.spec >= SpecId::AMSTERDAM {
+        Some(BlockAccessListBuilder::with_capacity(transactions.len()))
+    } else {
+        None
+    };
+    run_pre_execution_calls(input, &env, &committed_state, &mut access_list)?;
+
     let mut committer = TxOutcomeCommitter::new(
         transactions,
         &env,
@@ -209,7 +218,7 @@ fn run_with_committer(
         remote_tx_outcomes,
         access_list,
     );
-    committer.written_locations = options.record_writes.then(Vec::new);
+    committer.written_locations = if options.record_writes { Some(Vec::new()) } else { None };
     committer.planned_threads = &options.thread_by_tx;
     committer.add_outcomes(
         pre_executed_tx_outcomes
@@ -217,10 +226,13 @@ fn run_with_committer(
             .map(|(index, outcome)| (index, Some(outcome)))
             .collect(),
     );
-    let is_executed = run_transactions_in_parallel(&parent, &mut committer, &mut state, threads)?;
-    if !is_executed || state.requires_serial_execution() {
+
+    let is_executed =
+        run_transactions_in_parallel(&parent_state, &mut committer, &mut committed_state, threads)?;
+    if !is_executed || committed_state.requires_serial_execution() {
         return Ok(None);
     }
+
     let written_locations = committer.written_locations.take().unwrap_or_default();
     let TxOutcomeCommitter { executed_again, retried_by_workers, .. } = committer;
     let TxOutcomeCommitter { mut progress, access_list, valid_remote_indices, .. } = committer;
@@ -233,7 +245,8 @@ fn run_with_committer(
     if let Some(error) = progress.error {
         return Err(error);
     }
-    let output = finalize_block(input, &env, state, &mut progress, access_list, threads)?;
+
+    let output = finalize_block(input, &env, committed_state, &mut progress, access_list, threads)?;
     Ok(output.map(|(output, receipt_roots)| ParallelExecutionOutput {
         output,
         receipt_roots,
