@@ -62,10 +62,11 @@ impl StateTrie {
     /// # Errors
     /// Fails if an evicted node cannot be reloaded, after which the trie must be discarded.
     pub fn try_update(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
-        let keys = keccak256_batch(&diff.accounts, |change, out| {
-            out.extend_from_slice(change.address.as_slice());
+        let keys = keccak256_batch(&diff.accounts, |account_diff, out| {
+            out.extend_from_slice(account_diff.address.as_slice());
         });
         self.touched_key_count += diff.key_count() as u64;
+
         let context = StateTrieUpdateContext {
             source: self.source.as_deref(),
             account: None,
@@ -173,6 +174,7 @@ fn apply_account_diff(
         }
         return Ok(());
     }
+
     let insert = |side_table: &mut AccountSideTable| {
         let AccountChange::Set(account) = &diff.change else { return None };
         let mut leaf = AccountLeaf::new(*key);
@@ -182,6 +184,7 @@ fn apply_account_diff(
         leaf.record_change(side_table, context.clock);
         Some(leaf)
     };
+
     subtrie.upsert(key, context, insert, |leaf, side_table| {
         let mut changed = false;
         if let AccountChange::Set(account) = &diff.change
@@ -209,10 +212,11 @@ fn write_storage(
     let wiped = diff.storage_wiped && leaf.wipe_storage(side_table);
     // Writing zeros to an account without storage changes nothing.
     if diff.storage.is_empty()
-        || !leaf.has_storage(side_table) && diff.storage.iter().all(|s| s.value.is_zero())
+        || !leaf.has_storage(side_table) && diff.storage.iter().all(|slot| slot.value.is_zero())
     {
         return Ok(wiped);
     }
+
     let context = context.for_storage(leaf.key);
     leaf.storage_mut(side_table).update(&diff.storage, &context)?;
     Ok(true)
@@ -222,7 +226,7 @@ fn write_storage(
 pub(crate) fn refresh_storage_roots(subtries: &mut [&mut Subtrie<AccountLeaf>]) {
     // Move the storage tries out of the side tables, so that they can be distributed over threads.
     let mut taken = Vec::new();
-    for (number, subtrie) in subtries.iter_mut().enumerate() {
+    for (subtrie_index, subtrie) in subtries.iter_mut().enumerate() {
         let side_table = &mut subtrie.side_table;
         let mut dirty = std::mem::take(&mut side_table.dirty_indices);
         for index in dirty.drain(..) {
@@ -230,7 +234,7 @@ pub(crate) fn refresh_storage_roots(subtries: &mut [&mut Subtrie<AccountLeaf>]) 
             if std::mem::take(&mut extra.storage_dirty) {
                 extra.storage_root = EMPTY_ROOT_HASH;
                 if let Some(storage) = extra.storage.take() {
-                    taken.push((number, index, storage));
+                    taken.push((subtrie_index, index, storage));
                 }
             }
         }
@@ -239,11 +243,16 @@ pub(crate) fn refresh_storage_roots(subtries: &mut [&mut Subtrie<AccountLeaf>]) 
     if taken.is_empty() {
         return;
     }
-    let mut storages: Vec<&mut StorageTrie> = taken.iter_mut().map(|t| t.2.as_mut()).collect();
-    let roots = storage_trie::compute_storage_roots(&mut storages);
-    for ((number, index, storage), root) in taken.into_iter().zip(roots) {
-        let extra =
-            subtries[number].side_table.get_mut(index).expect("only extras that exist are marked");
+
+    let mut storage_tries: Vec<&mut StorageTrie> =
+        taken.iter_mut().map(|(_, _, storage)| storage.as_mut()).collect();
+    let roots = storage_trie::compute_storage_roots(&mut storage_tries);
+
+    for ((subtrie_index, index, storage), root) in taken.into_iter().zip(roots) {
+        let extra = subtries[subtrie_index]
+            .side_table
+            .get_mut(index)
+            .expect("only extras that exist are marked");
         extra.storage_root = root;
         if !storage.is_empty() {
             extra.storage = Some(storage);
