@@ -52,15 +52,16 @@ impl RaftNode {
     /// Submits an entry to Raft and returns once it is queued, so that many can be in flight.
     /// Entries of one caller that awaits each call are logged in the order of the calls.
     pub async fn submit_proposal(&self, entry: Bytes) -> Result<PendingProposal, ProposeError> {
-        let (responder, completed) =
+        let (responder, completion_receiver) =
             ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
         self.raft
             .client_write_ff(EntryData(entry), Some(responder))
             .await
             .map_err(|_| ProposeError::Fatal)?;
+
         let outcome = async move {
-            let outcome = match completed.await {
-                Ok(Ok(written)) => Ok(written.data),
+            let outcome = match completion_receiver.await {
+                Ok(Ok(response)) => Ok(response.data),
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
                     Err(ProposeError::NotLeader { leader: forward.leader_id })
                 }
@@ -93,6 +94,7 @@ impl RaftNode {
         let _token = self.read_barriers.token();
         // A follower may wait for the barrier's index.
         self.commit_announcer.announce(|_| true);
+
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.index()),
             Err(OpenraftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
