@@ -72,6 +72,7 @@ impl WorkUnitExecutorHandle {
                 refusal,
             })
         };
+
         let (response_sender, response_receiver) = oneshot::channel();
         match self.queue_sender.try_send(QueuedWorkUnit { unit, response_sender }) {
             Ok(()) => response_receiver.await.unwrap_or_else(|_| refuse(WorkUnitRefusal::Failed)),
@@ -99,15 +100,18 @@ impl WorkUnitExecutor {
     /// block-building threads, which are idle on a follower.
     pub(crate) async fn run(self, mut queue: WorkUnitQueue) {
         let permits = Arc::new(Semaphore::new(self.builder.thread_count()));
-        let stop = self.spawner.shutdown.clone();
+        let shutdown = self.spawner.shutdown.clone();
         loop {
             let next = async {
                 // The semaphore is never closed.
                 let permit = permits.clone().acquire_owned().await.ok()?;
                 Some((permit, queue.0.recv().await?))
             };
-            let Some(Some((permit, queued))) = stop.run_until_cancelled(next).await else { return };
+            let Some(Some((permit, queued))) = shutdown.run_until_cancelled(next).await else {
+                return;
+            };
             metrics::gauge!("blockraft_queue_length", "queue" => "units").set(queue.0.len() as f64);
+
             let executor = self.clone();
             self.spawner.tasks.spawn(async move {
                 let response = executor.handle_work_unit(queued.unit).await;
@@ -120,26 +124,33 @@ impl WorkUnitExecutor {
 
     async fn handle_work_unit(mut self, unit: WorkUnit) -> PeerResponse {
         let unit_id = unit.id;
-        let executor = self.node_id;
+        let executor_id = self.node_id;
         let result = match self.wait_for_parent(&unit).await {
             Ok(()) => {
                 let builder = self.builder.clone();
-                let raft = self.raft_status.clone();
-                let work = move || execute_work_unit(&builder, &unit, executor, &raft);
+                let raft_status = self.raft_status.clone();
+                let work = move || execute_work_unit(&builder, &unit, executor_id, &raft_status);
                 let running = self.spawner.tasks.spawn_blocking(work);
                 // A panic has been reported; the sender does the work itself.
                 running.await.unwrap_or(Err(WorkUnitRefusal::Failed))
             }
             Err(refusal) => Err(refusal),
         };
-        result.unwrap_or_else(|refusal| {
-            tracing::debug!(
-                %refusal, height = unit_id.fence.height,
-                "rejected an execution request from the leader"
-            );
-            metrics::counter!("blockraft_execution_units_not_run_total", "reason" => refusal.name())
-                .increment(1);
-            PeerResponse::WorkUnitRefused(RefusedWorkUnit { echo: unit_id, executor, refusal })
+
+        let refusal = match result {
+            Ok(response) => return response,
+            Err(refusal) => refusal,
+        };
+        tracing::debug!(
+            %refusal, height = unit_id.fence.height,
+            "rejected an execution request from the leader"
+        );
+        metrics::counter!("blockraft_execution_units_not_run_total", "reason" => refusal.name())
+            .increment(1);
+        PeerResponse::WorkUnitRefused(RefusedWorkUnit {
+            echo: unit_id,
+            executor: executor_id,
+            refusal,
         })
     }
 
@@ -155,6 +166,7 @@ impl WorkUnitExecutor {
                 WorkUnitAcceptance::Refuse(refusal) => return Err(refusal),
                 WorkUnitAcceptance::Wait => {}
             }
+
             match timeout_at(deadline, self.applied_index.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return Err(sync_state.refusal_for_lagging()),
@@ -167,18 +179,19 @@ impl WorkUnitExecutor {
 fn execute_work_unit(
     builder: &BlockBuilder,
     unit: &WorkUnit,
-    executor: NodeId,
-    raft: &watch::Receiver<RaftStatus>,
+    executor_id: NodeId,
+    raft_status: &watch::Receiver<RaftStatus>,
 ) -> Result<PeerResponse, WorkUnitRefusal> {
     let stopwatch = Stopwatch::start();
-    let encoded_outcomes = builder.run_work_unit(unit, raft)?.into();
+    let encoded_outcomes = builder.run_work_unit(unit, raft_status)?.into();
     let unit_result = WorkUnitResult {
         unit_id: unit.id,
-        executor,
+        executor: executor_id,
         execution_time_us: stopwatch.elapsed_ns() / 1000,
         encoded_outcomes,
     };
     stopwatch.record_stage("unit");
+
     // A probe's outcomes are discarded, so it is not work for another member.
     let is_probe = unit.id.job.is_measurement_only();
     let count = if is_probe { 0 } else { unit.task.transaction_count() };
@@ -186,5 +199,6 @@ fn execute_work_unit(
     metrics::counter!("blockraft_execution_units_run_total").increment((!is_probe).into());
     metrics::counter!("blockraft_execution_unit_txs_total").increment(count as u64);
     WorkForPeersTotals::add(&builder.chain.shared_work.executed_transactions, count);
+
     Ok(PeerResponse::WorkUnitExecuted(unit_result))
 }

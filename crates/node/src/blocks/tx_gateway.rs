@@ -175,7 +175,8 @@ impl TransactionGateway {
         let blob_permits = Semaphore::new(1);
         let mut decoding = FuturesOrdered::new();
         let mut in_flight = FuturesUnordered::<BoxFuture<'_, ()>>::new();
-        let mut waiting = None;
+        let mut waiting_submission = None;
+
         loop {
             tokio::select! {
                 biased;
@@ -188,19 +189,21 @@ impl TransactionGateway {
                         in_flight.push(self.revalidate_deferred(deferred).boxed());
                     }
                 }
-                first = submissions.recv(), if waiting.is_none() => {
+                first = submissions.recv(), if waiting_submission.is_none() => {
                     let Some(first) = first else { return };
-                    waiting = Some(first);
+                    waiting_submission = Some(first);
                     // Yield so that requests from other connections can join the batch.
                     tokio::task::yield_now().await;
                 }
                 // Submissions that arrive while all cores are busy recovering senders are merged:
                 // one batch is faster than many.
-                permit = self.sender_recovery.acquire_core_permit(), if waiting.is_some() && decoding.len() < DECODING_BATCH_COUNT_MAX => {
-                    let Some(first) = waiting.take() else { continue };
+                permit = self.sender_recovery.acquire_core_permit(), if waiting_submission.is_some()
+                    && decoding.len() < DECODING_BATCH_COUNT_MAX => {
+                    let Some(first) = waiting_submission.take() else { continue };
                     let mut batch = drain_queued_submissions(first, &mut submissions);
                     metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
                         .set(submissions.len() as f64);
+
                     for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
                         in_flight.push(self.admit_blob_submission(with_blobs, &blob_permits).boxed());
                     }
@@ -220,19 +223,21 @@ impl TransactionGateway {
         permit: CpuCorePermit,
     ) -> (DecodedTransactionBatch, Option<DeferredTransactionBatch>) {
         let rules = self.stateless_admission_rules();
-        let received = self.chain.timelines.now();
-        let raw = batch
+        let received_at = self.chain.timelines.now();
+        let raw_transactions = batch
             .iter()
             .flat_map(|submission| submission.raw_transactions.iter().cloned())
             .collect();
         let (results, recovered_by) =
-            self.sender_recovery.decode_and_recover(raw, rules.clone(), permit).await;
-        let (decoded, transactions) = refuse_invalid_transactions(batch, results);
-        self.chain.timelines.record_arrival(&decoded.transactions, received, recovered_by);
-        (
-            decoded,
-            (!transactions.is_empty()).then_some(DeferredTransactionBatch { rules, transactions }),
-        )
+            self.sender_recovery.decode_and_recover(raw_transactions, rules.clone(), permit).await;
+
+        let (decoded, deferred) = refuse_invalid_transactions(batch, results);
+        self.chain.timelines.record_arrival(&decoded.transactions, received_at, recovered_by);
+
+        if deferred.is_empty() {
+            return (decoded, None);
+        }
+        (decoded, Some(DeferredTransactionBatch { rules, transactions: deferred }))
     }
 
     /// Admits a submission that carries blobs. Such submissions keep their order among themselves,
@@ -262,8 +267,8 @@ impl TransactionGateway {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
         let rules = self.stateless_admission_rules();
-        let mut decoded = DecodedTransactionBatch::default();
-        let (raw, refused): (Vec<_>, Vec<_>) = deferred
+
+        let (raw_transactions, refused): (Vec<_>, Vec<_>) = deferred
             .transactions
             .into_iter()
             .map(|(raw, error, responder)| (raw, (error, responder)))
@@ -271,8 +276,11 @@ impl TransactionGateway {
         let mut results: Vec<_> = Vec::new();
         if rules != deferred.rules {
             let permit = self.sender_recovery.acquire_core_permit().await;
-            (results, _) = self.sender_recovery.decode_and_recover(raw, rules, permit).await;
+            (results, _) =
+                self.sender_recovery.decode_and_recover(raw_transactions, rules, permit).await;
         }
+
+        let mut decoded = DecodedTransactionBatch::default();
         let mut results = results.into_iter();
         for (error, responder) in refused {
             match results.next().unwrap_or(Err(error)) {
@@ -284,6 +292,7 @@ impl TransactionGateway {
                 Err(_) => responder.send(Err(self.no_leader_error())),
             }
         }
+
         self.await_all_verdicts(self.split_and_submit(decoded).await).await;
     }
 
@@ -336,10 +345,12 @@ impl TransactionGateway {
         if !known.contains(&true) {
             return;
         }
+
         let all = std::mem::take(decoded);
-        for ((tx, responder), known) in all.transactions.into_iter().zip(all.responders).zip(known)
+        for ((tx, responder), is_known) in
+            all.transactions.into_iter().zip(all.responders).zip(known)
         {
-            if known && !responder.needs_unused_nonce {
+            if is_known && !responder.needs_unused_nonce {
                 responder.send(Ok(*tx.tx_hash()));
             } else {
                 decoded.transactions.push(tx);
@@ -353,9 +364,11 @@ impl TransactionGateway {
     async fn submit_to_leader(&self, part: &DecodedTransactionBatch) -> TxAdmissionResultsFuture {
         let transactions = &part.transactions;
         let conditions = part.admission_conditions();
-        let leader = self.raft_status.borrow().leader.filter(|_| !self.is_removed_from_cluster());
+        let leader =
+            if self.is_removed_from_cluster() { None } else { self.raft_status.borrow().leader };
         let not_proposed =
             || futures::future::ready(Err(TxBatchRefusal::NotLeader { leader })).boxed();
+
         match leader {
             None => not_proposed(),
             Some(id) if id == self.node_id => {
@@ -389,7 +402,8 @@ impl TransactionGateway {
     ) {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let mut pending = first_attempt;
-        let mut forwarding = TxForwardingRetryState::new(part.needs_unused_nonce());
+        let mut retry_state = TxForwardingRetryState::new(part.needs_unused_nonce());
+
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
             let attempt_deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
@@ -397,14 +411,14 @@ impl TransactionGateway {
             let response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
             let is_late = Instant::now() >= deadline || self.is_removed_from_cluster();
             if let Some(results) =
-                forwarding.on_response(&*self.chain, &part.transactions, response, is_late)
+                retry_state.on_response(&*self.chain, &part.transactions, response, is_late)
             {
                 return self.respond(part, results, deadline).await;
             }
 
             tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
             let expired = part.take_expired();
-            let results = forwarding.give_up(&*self.chain, &expired.transactions);
+            let results = retry_state.give_up(&*self.chain, &expired.transactions);
             self.respond(expired, results, deadline).await;
             if part.transactions.is_empty() {
                 return;
@@ -442,6 +456,7 @@ impl TransactionGateway {
                 }
             }));
         }
+
         let is_applied = self.wait_until_applied(&accepted, deadline).await;
         for (tx, responder) in accepted.iter().zip(responders) {
             let hash = *tx.tx_hash();
@@ -458,6 +473,7 @@ impl TransactionGateway {
     async fn wait_until_applied(&self, mut accepted: &[Transaction], deadline: Instant) -> bool {
         let mut applied_index = self.peers.applied_index.clone();
         let barrier_at = deadline.min(Instant::now() + LOCAL_APPLY_TIMEOUT);
+
         loop {
             applied_index.mark_unchanged();
             // The last transaction is usually in the latest entry, so the others are looked up only
@@ -470,6 +486,7 @@ impl TransactionGateway {
                 accepted = &before[..missing.map_or(0, |at| at + 1)];
             }
             let Some(missing) = accepted.last() else { return true };
+
             // A transaction that has left the pool may have left before this submission, and one
             // that was admitted and removed within a snapshot leaves no trace. A read barrier at
             // the leader settles both cases.
@@ -531,18 +548,17 @@ fn refuse_invalid_transactions(
         );
         raw_transactions.into_iter().zip(responders)
     });
+
     let mut decoded = DecodedTransactionBatch::default();
     let mut deferred = Vec::new();
-    for ((raw_transactions, result_sender), result) in all.zip(results) {
+    for ((raw, responder), result) in all.zip(results) {
         match result {
             Ok(tx) => {
                 decoded.transactions.push(tx);
-                decoded.responders.push(result_sender);
+                decoded.responders.push(responder);
             }
-            Err(error) if error.may_become_valid() => {
-                deferred.push((raw_transactions, error, result_sender))
-            }
-            Err(error) => result_sender.send(Err(error.into())),
+            Err(error) if error.may_become_valid() => deferred.push((raw, error, responder)),
+            Err(error) => responder.send(Err(error.into())),
         }
     }
     (decoded, deferred)
@@ -565,6 +581,7 @@ fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTran
             parts.push(DecodedTransactionBatch::default());
             bytes = 0;
         }
+
         bytes += length;
         let part = parts.last_mut().expect("one was pushed if there was none");
         part.transactions.push(tx);

@@ -25,8 +25,8 @@ pub(super) type AppliedEntryStepOutput = (Option<ChainEvent>, Option<AppliedEntr
 impl ReplicatedChain {
     /// Applies a log entry without application data: a new leader's blank entry, or a membership
     /// change.
-    pub(crate) fn apply_blank_entry(&self, applied: AppliedLogPosition) {
-        self.store.apply(StateMachineUpdate::applied_position_only(applied));
+    pub(crate) fn apply_blank_entry(&self, position: AppliedLogPosition) {
+        self.store.apply(StateMachineUpdate::applied_position_only(position));
         self.record_chain_point();
     }
 
@@ -42,10 +42,13 @@ impl ReplicatedChain {
         let result = self.run_transition(position, bytes);
         stopwatch.record_stage("apply");
         self.record_pool_metrics();
+
         match &result {
             Ok(result) => {
                 self.record_chain_point();
-                result.rejection().into_iter().for_each(|it| self.log_rejection(index, it))
+                if let Some(rejection) = result.rejection() {
+                    self.log_rejection(index, rejection);
+                }
             }
             Err(error) => {
                 self.divergence.report_if_wrong_state(error, Some(FailedLogEntry { index, bytes }))
@@ -61,7 +64,11 @@ impl ReplicatedChain {
     ) -> Result<AppliedEntryResult, NodeError> {
         let cached_entry = self.proposed_entries.take(bytes);
         let is_local_proposal = cached_entry.is_some();
-        let mut transition = match cached_entry.map_or_else(|| LogEntry::decode(bytes), Ok) {
+        let decoded = match cached_entry {
+            Some(entry) => Ok(entry),
+            None => LogEntry::decode(bytes),
+        };
+        let mut steps = match decoded {
             Ok(entry) => {
                 self.read_ahead.prefetch_for_entry(&entry);
                 // The timeline of a block includes the admission of its transactions, so that is
@@ -78,12 +85,14 @@ impl ReplicatedChain {
             }
             Err(error) => PendingLogEntrySteps::for_undecodable_entry(position, error)?,
         };
+
         // Clients see a reorganization as one change, so its notifications wait for its last step.
-        let head_change = transition.is_reorg().then(|| self.store.begin_head_change());
+        let head_change =
+            if steps.is_reorg() { Some(self.store.begin_head_change()) } else { None };
         let mut events = Vec::new();
         let mut unwound_to = None;
         let result = loop {
-            let step = transition.next_step(self)?;
+            let step = steps.next_step(self)?;
             let appends = matches!(
                 step,
                 LogEntryApplyStep::AppendBlock(_) | LogEntryApplyStep::RestoreBlock(_)
@@ -95,12 +104,16 @@ impl ReplicatedChain {
                 let head = self.store.head_arc();
                 unwound_to = Some(BlockNumHash::new(head.number, head.hash()));
             }
-            events.extend(event);
-            if head_change.is_none() {
-                events
-                    .drain(..)
-                    .for_each(|event| self.publish_event(event, position.index, is_local_proposal));
+
+            if let Some(event) = event {
+                events.push(event);
             }
+            if head_change.is_none() {
+                for event in events.drain(..) {
+                    self.publish_event(event, position.index, is_local_proposal);
+                }
+            }
+
             if appends {
                 self.trie.maintain_after_block()?;
             }
@@ -108,10 +121,12 @@ impl ReplicatedChain {
                 break result;
             }
         };
-        if let Some(finality) = transition.finality_hashes() {
+
+        if let Some(finality) = steps.finality_hashes() {
             self.finality.send_replace(finality);
         }
         drop(head_change);
+
         if let Some(head) = unwound_to {
             let removed = events.iter().find_map(|event| match event {
                 ChainEvent::BlocksRemoved(blocks) => Some(blocks.as_slice()),
@@ -119,9 +134,9 @@ impl ReplicatedChain {
             });
             self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
         }
-        events
-            .into_iter()
-            .for_each(|event| self.publish_event(event, position.index, is_local_proposal));
+        for event in events {
+            self.publish_event(event, position.index, is_local_proposal);
+        }
         Ok(result)
     }
 
@@ -141,7 +156,7 @@ impl ReplicatedChain {
             LogEntryApplyStep::Unwind(unwind) => return self.unwind_blocks(*unwind),
             LogEntryApplyStep::ReplaceChain(restart) => return self.restart_from_genesis(*restart),
             LogEntryApplyStep::StoreBaseValues(values) => {
-                if self.fork_backend().is_none_or(|base| base.matches_origin_tag(&values)) {
+                if self.fork_backend().is_none_or(|backend| backend.matches_origin_tag(&values)) {
                     self.store.add_fork_base_values(&values)?;
                 }
             }
@@ -149,8 +164,8 @@ impl ReplicatedChain {
             LogEntryApplyStep::StorePayload(payload) => {
                 self.submitted_payloads.lock().insert(*payload)
             }
-            LogEntryApplyStep::StoreBuildRequest(build) => {
-                self.submitted_payloads.lock().insert_build_request(*build)
+            LogEntryApplyStep::StoreBuildRequest(request) => {
+                self.submitted_payloads.lock().insert_build_request(*request)
             }
         }
         Ok((None, None))
@@ -175,19 +190,21 @@ impl ReplicatedChain {
         let diff = append.diff();
         self.read_ahead.prefetch_changed_keys(diff);
         let committed = self.timelines.record_commit(index, diff);
+
         let trie = match self.trie.apply_block(TrieBlockUpdate { hash, header, diff }) {
             // The trie has verified the parent's root. The block's builder has applied it without
             // this check, and is repaired once the members have compared their chains.
             Err(error @ NodeError::StateRootMismatch { number, got, .. })
                 if number == header.number =>
             {
-                return append
-                    .reject_for_state_root(self, got)?
-                    .map(|rejection| self.apply_update(rejection))
-                    .ok_or(error);
+                let Some(rejection) = append.reject_for_state_root(self, got)? else {
+                    return Err(error);
+                };
+                return Ok(self.apply_update(rejection));
             }
             trie => trie?,
         };
+
         let mut pool = TimedLockGuard::new(self.pool.write(), TxPoolLockStage::IncludeBlock);
         let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
             append.apply(self, &mut pool);
@@ -196,6 +213,7 @@ impl ReplicatedChain {
         self.offer_block_for_audit(appended, source);
         self.store.apply(storage_changes);
         drop((pool, trie));
+
         self.timelines.record_applied(&block, committed);
         self.submitted_payloads.lock().prune(block.number());
         record_block_metrics(&block);
@@ -207,8 +225,9 @@ impl ReplicatedChain {
     fn unwind_blocks(&self, unwind: UnwindChainStep) -> Result<AppliedEntryStepOutput, NodeError> {
         let from = self.store.head_number();
         let to = unwind.target_header.number;
-        let _hold = (to < from).then(|| self.store.suspend_pruning());
+        let _pruning_guard = if to < from { Some(self.store.suspend_pruning()) } else { None };
         self.store.state_view_with_edits(to, None)?;
+
         if self.store.settings().is_following_upstream() {
             tracing::info!(
                 from,
@@ -220,6 +239,7 @@ impl ReplicatedChain {
             tracing::info!(from, to, "unwinding blocks at the request of the consensus client");
             metrics::counter!("blockraft_engine_unwound_blocks_total").increment(from - to);
         }
+
         let mut trie = self.trie.lock();
         let is_trie_unwound = self.trie.unwind(&mut trie, &unwind.target_header)?;
         let mut pool = self.pool.write();
@@ -231,6 +251,7 @@ impl ReplicatedChain {
             self.store.apply(storage_changes)
         }
         drop(pool);
+
         if !is_trie_unwound {
             self.trie.reopen(&mut trie)?;
         }
