@@ -1,20 +1,25 @@
 #!/usr/bin/env bash
 # Both packages, as users have them: each runs a devnet and a transfer outside the checkout, and the installed Debian package also
 # serves a chain as its user, by the command of its systemd unit. Nothing of this machine changes: both happen on a copy of its
-# files that exists in memory, with a network of its own. Needs curl, and root; without root the tarball alone is tried.
+# files that exists in memory, with a network of its own. Needs curl, and root; without root, and on macOS, only the tarball is
+# tried, on port 8544 of this machine.
 #
 # Usage: package-check.sh FOLDER, which package.sh has filled.
 set -euo pipefail
 packages="$(realpath "${1:?usage: package-check.sh FOLDER}")"
 
-if [ "$(id -u)" = 0 ] && [ -z "${PACKAGE_CHECK_INSIDE:-}" ]; then
+system=linux sha256=(sha256sum)
+[ "$(uname -s)" != Darwin ] || system=macos sha256=(shasum -a 256)
+
+if [ $system = linux ] && [ "$(id -u)" = 0 ] && [ -z "${PACKAGE_CHECK_INSIDE:-}" ]; then
     PACKAGE_CHECK_INSIDE=yes exec unshare --mount --net --kill-child --fork -- "$0" "$packages"
 fi
 
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-check-XXXXXX")"
 running=()
 finish() {
-    for pid in "${running[@]}"; do kill "$pid" 2>/dev/null && wait "$pid" 2>/dev/null || true; done
+    # The bash of macOS takes an empty array for an unset variable.
+    for pid in ${running[@]+"${running[@]}"}; do kill "$pid" 2>/dev/null && wait "$pid" 2>/dev/null || true; done
     [ -z "${PACKAGE_CHECK_INSIDE:-}" ] || umount --lazy "$work" 2>/dev/null || true
     rm -rf "$work"
 }
@@ -63,7 +68,7 @@ links_lead_somewhere() { # folder
     done < <(find "$1" -name '*.md')
 }
 
-(cd "$packages" && sha256sum --quiet --check SHA256SUMS) || fail "checksums"
+(cd "$packages" && "${sha256[@]}" --check SHA256SUMS >/dev/null) || fail "checksums"
 if [ -n "${PACKAGE_CHECK_INSIDE:-}" ]; then
     ip link set lo up
     mount -t tmpfs tmpfs "$work"
@@ -71,7 +76,7 @@ fi
 
 echo "package-check: the tarball's program runs a devnet and a transfer"
 mkdir "$work/tar"
-tar -C "$work/tar" --strip-components=1 -xzf "$packages"/blockraft-*-linux-*.tar.gz
+tar -C "$work/tar" --strip-components=1 -xzf "$packages"/blockraft-*-"$system"-*.tar.gz
 for file in README.md docs/README.md genesis/devnet-3.json node.toml LICENSE-MIT; do
     [ -s "$work/tar/$file" ] || fail "the tarball has no $file"
 done
@@ -79,7 +84,10 @@ links_lead_somewhere "$work/tar"
 cd "$work/tar"
 check_devnet ./blockraft
 
-if [ -z "${PACKAGE_CHECK_INSIDE:-}" ]; then
+if [ $system = macos ]; then
+    echo "package-check: passed"
+    exit 0
+elif [ -z "${PACKAGE_CHECK_INSIDE:-}" ]; then
     echo "SKIPPED: the check of the Debian package needs root" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}"
     exit 0
 fi

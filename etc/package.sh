@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Builds everything that is given to users: a tarball with a static program, a Debian package, the container image where a Docker
-# engine runs, and their checksums.
+# Builds everything that is given to users: a tarball, and on Linux also a Debian package and, where a Docker engine runs, the
+# container image. SHA256SUMS has their checksums.
 #
 # Usage: package.sh [--binary BLOCKRAFT] [--out FOLDER] [--no-image]
-# Without --binary it compiles a static program first, as the Dockerfile does. Needs tar; dpkg-deb for the Debian package.
+# Without --binary it compiles the program first, statically on Linux. Needs tar; dpkg-deb for the Debian package.
 # GZIP_LEVEL is 9 unless it is set.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -17,14 +17,27 @@ while [ $# -gt 0 ]; do
         *) sed -n '2,7s/^# \{0,1\}//p' "$0" >&2; exit 2 ;;
     esac
 done
+case "$(uname -s)" in
+    Linux) system=linux rustflags="-C target-feature=+crt-static" x86_cpu=x86-64 owner=(--owner=0 --group=0) sha256=(sha256sum) ;;
+    Darwin)
+        system=macos rustflags="" x86_cpu=penryn owner=(--uid 0 --gid 0 --no-xattrs) sha256=(shasum -a 256) image=no
+        # Otherwise the C libraries would need this machine's version of macOS, and tar would add `._` files.
+        export MACOSX_DEPLOYMENT_TARGET=13.0 COPYFILE_DISABLE=1
+        ;;
+    *) echo "package: only Linux and macOS are supported" >&2; exit 1 ;;
+esac
+# macOS calls it arm64.
+machine="$(uname -m | sed s/arm64/aarch64/)"
+
 if [ -z "$binary" ]; then
+    # This is the target's default processor. Unless one is named, blst uses the ADX instructions of the building machine.
+    [ "$machine" != x86_64 ] || rustflags="$rustflags -C target-cpu=$x86_cpu"
     target="$(rustc -vV | sed -n 's/^host: //p')"
-    # A target is named so that the flag does not reach build scripts and procedural macros.
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" --bin blockraft
+    # A target is named so that the flags do not reach build scripts and procedural macros.
+    RUSTFLAGS="$rustflags" cargo build --release --locked --target "$target" --bin blockraft
     binary="${CARGO_TARGET_DIR:-target}/$target/release/blockraft"
 fi
 version="$("$binary" --version | cut -d' ' -f2)"
-machine="$(uname -m)"
 mkdir -p "$out"
 out="$(realpath "$out")"
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-package-XXXXXX")"
@@ -40,22 +53,23 @@ strip "$work/blockraft" 2>/dev/null || true
 pages() { # folder
     mkdir -p "$1"
     # With everything that they link to, in the same places.
-    tar -c --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
+    tar -cf - --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
         etc/package/node.toml tests/suites/README.md tests/suites/manifest.toml tests/compat/README.md \
-        tests/kubernetes/README.md | tar -x --no-same-owner -C "$1"
+        tests/kubernetes/README.md | tar -xf - --no-same-owner -C "$1"
 }
 
 echo "package: tarball"
-name="blockraft-$version-linux-$machine"
+name="blockraft-$version-$system-$machine"
 mkdir -p "$work/$name"
 cp "$work/blockraft" "$work/$name/"
 cp -r "$share/." "$work/$name/"
-cp etc/package/node.toml etc/package/blockraft.service "$work/$name/"
+cp etc/package/node.toml "$work/$name/"
+[ $system != linux ] || cp etc/package/blockraft.service "$work/$name/"
 pages "$work/$name"
-tar -C "$work" --owner=0 --group=0 -c "$name" | gzip "-$level" >"$out/$name.tar.gz"
+tar -C "$work" "${owner[@]}" -cf - "$name" | gzip "-$level" >"$out/$name.tar.gz"
 made=("$name.tar.gz")
 
-if command -v dpkg-deb >/dev/null; then
+if [ $system = linux ] && command -v dpkg-deb >/dev/null; then
     echo "package: Debian package"
     architecture="$(dpkg --print-architecture)"
     root="$work/deb"
@@ -96,7 +110,7 @@ CONTROL
     deb="blockraft_${version}_$architecture.deb"
     dpkg-deb --root-owner-group -Zgzip "-z$level" --build "$root" "$out/$deb" >/dev/null
     made+=("$deb")
-else
+elif [ $system = linux ]; then
     echo "package: no dpkg-deb here, so no Debian package"
 fi
 
@@ -109,5 +123,5 @@ elif [ $image = yes ]; then
     echo "package: no Docker engine answers, so no image"
 fi
 
-(cd "$out" && sha256sum "${made[@]}" >SHA256SUMS)
+(cd "$out" && "${sha256[@]}" "${made[@]}" >SHA256SUMS)
 printf 'package: %s\n' "${made[@]/#/$out/}" "$out/SHA256SUMS"
