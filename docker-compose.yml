@@ -6,6 +6,7 @@
 # FAUCET=ETHER           clients without the test key may raise a balance to this amount
 # EMPTY_BLOCK_TIME=60    seconds between blocks while there are no transactions
 # GENESIS=FILE           another file of genesis/
+# BLOCKRAFT_IMAGE=NAME   run this image instead of building one: `docker compose up --no-build`
 #
 # --profile explorer     Otterscan on 127.0.0.1:5100
 # --profile monitoring   Prometheus on 127.0.0.1:9090 with the alert rules, Grafana on 127.0.0.1:3000 with a dashboard
@@ -20,9 +21,9 @@ x-build: &build
   args:
     BLOCKRAFT_COMMIT: ${BLOCKRAFT_COMMIT:-}
 
-# Only `certificates` builds the image: services that build one tag side by side collide when they export it.
+# Only `certificates` builds or pulls the image: services that build one tag side by side collide when they export it.
 x-node: &node
-  image: blockraft:local
+  image: ${BLOCKRAFT_IMAGE:-blockraft:local}
   pull_policy: never
   restart: unless-stopped
   networks: [cluster]
@@ -50,7 +51,7 @@ services:
   # Makes what the members need to talk to each other, once. A member sees no key but its own: /dev/null covers the others.
   certificates:
     build: *build
-    image: blockraft:local
+    image: ${BLOCKRAFT_IMAGE:-blockraft:local}
     command: [cluster, cert, --dir, /data, --node-id, "1,2,3", --days, "3650", --missing]
     network_mode: none
     volumes: ["certificates:/data"]

@@ -16,6 +16,8 @@ namespace="blockraft-$$"
 project="blockraftcheck$$"
 daemon=""
 inside=()
+# Overrides a value from the shell or from .env with the name that the Compose files of earlier releases use.
+export BLOCKRAFT_IMAGE=blockraft:local
 
 skipped() {
     printf 'SKIPPED: container check: %s\n' "$1" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}" >&2
@@ -148,10 +150,12 @@ has_test_methods() { call "$1" evm_snapshot '[]' >/dev/null || fail "node$1 has 
 check_upgrade aead74f "$releases/blockraft-aead74f" has_no_test_methods
 check_upgrade c066b0ac "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-c066b0ac}" has_test_methods
 
-echo "compose-check: three nodes start"
-quietly "the image" etc/image.sh "$binary" blockraft:local
+echo "compose-check: three nodes start from the image that BLOCKRAFT_IMAGE names"
+BLOCKRAFT_IMAGE=blockraft:prebuilt
+quietly "the image" etc/image.sh "$binary" "$BLOCKRAFT_IMAGE"
 start_all
 for node in 1 2 3; do
+    [ "$(engine inspect -f '{{.Config.Image}}' "$(container $node)")" = "$BLOCKRAFT_IMAGE" ] || fail "node$node runs another image"
     [ "$(engine inspect -f '{{.Config.User}}' "$(container $node)")" = 65532:65532 ] || fail "node$node runs as root"
     until_true "node$node makes blocks" 20 reaches $node 2
 done
@@ -196,13 +200,13 @@ fi
 
 echo "compose-check: other containers call the node"
 address="$(engine inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(container 1)")"
-call_by_name() { engine run --rm --network "${project}_cluster" --add-host "$1:$address" blockraft:local status --rpc "http://$1:8545"; }
+call_by_name() { engine run --rm --network "${project}_cluster" --add-host "$1:$address" "$BLOCKRAFT_IMAGE" status --rpc "http://$1:8545"; }
 quietly "a call to host.docker.internal" call_by_name host.docker.internal
 ! call_by_name page.example.org >/dev/null 2>&1 || fail "a name that strangers can register is accepted"
 quietly "the profile load" compose --profile load run --rm load load --tps 20 --seconds 2 --rpc http://node1:8545,http://node2:8545
 
 echo "compose-check: the health check follows the container's flags"
-quietly "docker run dev" engine run -d --name "$project-dev" -p 127.0.0.1:8550:9000 blockraft:local dev --port 9000
+quietly "docker run dev" engine run -d --name "$project-dev" -p 127.0.0.1:8550:9000 "$BLOCKRAFT_IMAGE" dev --port 9000
 dev_is_healthy() { [ "$(engine inspect -f '{{.State.Health.Status}}' "$project-dev")" = healthy ]; }
 until_true "dev healthy" 60 dev_is_healthy
 call 6 eth_chainId '[]' >/dev/null || fail "dev is healthy, but its published port is closed"
