@@ -41,6 +41,12 @@ const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
 /// The leader's minimum time per transaction besides executing it (admission, log, persistence), in
 /// nanoseconds. Other members cannot take this work over.
 const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
+/// The leader's measured other work counts as at most this multiple of a block's run time. More
+/// would keep every block local, and the work would never be measured again.
+const OTHER_WORK_FACTOR_MAX: u64 = 4;
+/// A measurement of the leader's other work that is this many times below the mean belongs to other
+/// traffic, and replaces the mean.
+const OTHER_WORK_RESET_FACTOR: u128 = 8;
 /// When a block's execution must be distributed, the leader's other duties count as at most 1 /
 /// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
 const LEADER_OVERHEAD_DIVISOR: u64 = 32;
@@ -61,7 +67,7 @@ const WRITE_RECORDING_INTERVAL_NS: u64 = 100_000;
 const LEARNING_INTERVAL_BLOCKS: u64 = 4;
 /// A distributed block has few stale outcomes if they are at most one in this many.
 const FEW_STALE_OUTCOMES_DIVISOR: usize = 16;
-/// Number of distributed blocks without a second round after one in which most outcomes were stale
+/// Number of blocks without a second round after one in which most outcomes were stale
 /// again.
 const SECOND_ROUND_BACKOFF_BLOCKS: u32 = 16;
 
@@ -281,7 +287,7 @@ pub struct ExecutionPlanner {
     well_predicted_block_count: u64,
     /// Whether the first round of the last distributed block left few stale outcomes.
     had_few_stale_outcomes: bool,
-    /// Number of distributed blocks that still get no second round.
+    /// Number of blocks that still get no second round.
     second_round_backoff: u32,
 }
 
@@ -307,7 +313,10 @@ impl ExecutionPlanner {
         let mut workers = options.workers.to_vec();
         let reserved_ns = if mode == TxPlacementMode::IfFaster {
             estimate.check_speedup_possible()?;
-            estimate.raise_leader_overhead(self.other_work_ns(transactions.len()));
+            let other_work_ns_max = estimate.work_ns / threads * OTHER_WORK_FACTOR_MAX;
+            estimate.raise_leader_overhead(
+                self.other_work_ns(transactions.len()).min(other_work_ns_max),
+            );
             estimate.leader_overhead_ns
         } else {
             for worker in &mut workers {
@@ -511,6 +520,7 @@ impl ExecutionPlanner {
         }
         self.writes.learn(transactions, writes);
 
+        self.second_round_backoff = self.second_round_backoff.saturating_sub(1);
         if !speculation_results.is_empty() {
             self.record_distributed_block(feedback, has_new_kind);
         }
@@ -522,20 +532,23 @@ impl ExecutionPlanner {
         let BlockExecutionFeedback { speculation_results, second_round_results, .. } = feedback;
         let tx_count = speculation_results.len();
         if let Some(time) = feedback.block_time {
-            self.other_work_ns.add(u128::from(time.other_work_ns) / tx_count as u128);
+            let sample = u128::from(time.other_work_ns) / tx_count as u128;
+            if sample * OTHER_WORK_RESET_FACTOR < u128::from(self.other_work_ns.value()) {
+                self.other_work_ns = RunningMean::default();
+            }
+            self.other_work_ns.add(sample);
         }
 
-        let is_few = |count: usize| count * FEW_STALE_OUTCOMES_DIVISOR <= tx_count;
         let stale_count = speculation_results.iter().filter(|(_, is_valid)| !is_valid).count();
-        if is_few(stale_count) && !has_new_kind {
+        let replaced_count = second_round_results.iter().filter(|is_valid| **is_valid).count();
+        self.had_few_stale_outcomes =
+            (stale_count + replaced_count) * FEW_STALE_OUTCOMES_DIVISOR <= tx_count;
+        if self.had_few_stale_outcomes && !has_new_kind {
             self.well_predicted_block_count += 1;
         } else {
             self.well_predicted_block_count = 0;
         }
 
-        let replaced_count = second_round_results.iter().filter(|is_valid| **is_valid).count();
-        self.had_few_stale_outcomes = is_few(stale_count + replaced_count);
-        self.second_round_backoff = self.second_round_backoff.saturating_sub(1);
         if 2 * replaced_count < second_round_results.len() {
             self.second_round_backoff = SECOND_ROUND_BACKOFF_BLOCKS;
         }

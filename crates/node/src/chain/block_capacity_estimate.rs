@@ -70,15 +70,17 @@ impl BlockCapacityEstimator {
     /// Records the summed gas limits and the execution time of a block, and whether time has
     /// limited it.
     ///
-    /// A block that ended earlier can only raise the rate, because its fixed costs weigh more. It
-    /// must not lift the limit: the next block would overrun its time and empty the pool, and the
-    /// members would then idle until the following one is due.
+    /// A block that ended earlier can only raise the rate, by half at most, because it may be too
+    /// small to be representative. It must not lift the limit: the next block would overrun its
+    /// time and empty the pool, and the members would then idle until the following one is due.
     pub(super) fn record_time(&mut self, gas_limits: u64, elapsed: Duration, is_limited: bool) {
         let rate = saturating_mul_div(gas_limits, 1_000_000, elapsed.as_micros());
         self.gas_per_second = match self.gas_per_second {
             None if is_limited => Some(rate),
             None => None,
-            Some(known) if !is_limited && rate < known => Some(known),
+            Some(known) if !is_limited => {
+                Some(known.midpoint(rate.clamp(known, known.saturating_mul(2))))
+            }
             // A rate that has more than doubled or halved belongs to other traffic.
             Some(known) if rate / 2 > known || known / 2 > rate => Some(rate),
             Some(known) => Some(known.midpoint(rate)),
@@ -158,7 +160,7 @@ mod tests {
             (0, false, 20),
             (2_000, false, 20),
             (30_000, false, 25),
-            (90_000, false, 90),
+            (90_000, false, 30),
             (16_000, true, 18),
             (30_000, true, 25),
             (5_000, true, 5),

@@ -19,10 +19,11 @@ const SAMPLE_COUNT_MAX: usize = 5;
 /// A shared block that takes at most this part of its predicted local time gains without doubt, in
 /// percent.
 const CLEAR_GAIN_PERCENT: u64 = 80;
-/// Number of blocks after which sharing with all members is tried again.
-const ALL_MEMBERS_RETRY_BLOCKS: u32 = 16;
-/// Number of blocks after which sharing with fewer members is tried again.
-const FEWER_MEMBERS_RETRY_BLOCKS: u32 = 48;
+/// Number of blocks after which sharing with all members is tried again, and local execution if
+/// sharing seems to lose.
+const SHORT_RETRY_BLOCKS: u32 = 16;
+/// Number of blocks after which any other way is tried again.
+const LONG_RETRY_BLOCKS: u32 = 48;
 /// Approximate number of transactions from which a block's traffic class is derived.
 const CLASS_SAMPLE_TX_COUNT: usize = 64;
 
@@ -42,13 +43,6 @@ impl SharingScope {
             Self::All => peer_count,
             Self::Half => peer_count.div_ceil(2),
             Self::None => 0,
-        }
-    }
-
-    const fn retry_interval(self) -> u32 {
-        match self {
-            Self::All => ALL_MEMBERS_RETRY_BLOCKS,
-            Self::Half | Self::None => FEWER_MEMBERS_RETRY_BLOCKS,
         }
     }
 }
@@ -164,10 +158,16 @@ impl ClassMeasurements {
             return SharingScope::All;
         }
 
+        let seems_to_lose = self.shared_percent.0.back().is_some_and(|percent| *percent > 100);
         let needs_trial = |scope: &SharingScope| {
             let ScopeMeasurements { ns_per_megagas, age } = &self.scopes[*scope as usize];
+            let retry_age = match scope {
+                SharingScope::All => SHORT_RETRY_BLOCKS,
+                SharingScope::None if seems_to_lose => SHORT_RETRY_BLOCKS,
+                SharingScope::None | SharingScope::Half => LONG_RETRY_BLOCKS,
+            };
             let is_distinct = *scope != SharingScope::Half || peer_count > 1;
-            is_distinct && (ns_per_megagas.median().is_none() || *age >= scope.retry_interval())
+            is_distinct && (ns_per_megagas.median().is_none() || *age >= retry_age)
         };
         let scopes = [SharingScope::All, SharingScope::None, SharingScope::Half];
         scopes.into_iter().find(needs_trial).unwrap_or(fastest)
@@ -195,7 +195,7 @@ impl ClassMeasurements {
 
         // A retry that wins outdates the earlier measurements, so the next blocks repeat it.
         let measurements = &mut self.scopes[trial.scope as usize];
-        if beats_fastest && measurements.age > trial.scope.retry_interval() {
+        if beats_fastest && measurements.age > SHORT_RETRY_BLOCKS {
             measurements.ns_per_megagas = RecentSamples::default();
         }
         measurements.ns_per_megagas.add(sample);
@@ -258,7 +258,9 @@ mod tests {
     fn sharing_starts_and_stops_within_twenty_blocks_of_a_change() {
         let gain = [50, 70, 100];
         let loss = [150, 130, 100];
-        for (before, after, expected) in [(gain, loss, SCOPES[2]), (loss, gain, SCOPES[0])] {
+        let cheaper = ([90, 110, 100], [45, 40, 30], SCOPES[2]);
+        for (before, after, expected) in [(gain, loss, SCOPES[2]), (loss, gain, SCOPES[0]), cheaper]
+        {
             for count in 20..70 {
                 let mut history = SharingHistory::default();
                 run(&mut history, before, count);

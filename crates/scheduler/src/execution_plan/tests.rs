@@ -318,6 +318,19 @@ fn leader_takes_a_smaller_share_the_more_other_work_it_was_measured_to_have() {
 }
 
 #[test]
+fn other_work_that_was_measured_under_other_traffic_does_not_end_sharing() {
+    let mut planner = heavy_planner();
+    let leader_count = |planner: &ExecutionPlanner| {
+        let plan = plan(planner, &calls(300), &workers(3, 0), TxPlacementMode::IfFaster, 1);
+        count_on(&plan.unwrap(), 1)
+    };
+    report_distributed_block(&mut planner, 0, Vec::new(), 3_000_000_000);
+    assert_eq!(leader_count(&planner), 0);
+    report_distributed_block(&mut planner, 0, Vec::new(), 300_000);
+    assert!(leader_count(&planner) >= 80);
+}
+
+#[test]
 fn planner_learns_from_every_block_only_until_its_predictions_hold() {
     let mut planner = heavy_planner();
     let mut needs_writes_after = |stale_count| {
@@ -340,9 +353,11 @@ fn second_round_is_expected_only_while_it_replaces_stale_outcomes() {
     }
 
     report_distributed_block(&mut planner, 60, vec![false; 60], 0);
-    for _ in 0..SECOND_ROUND_BACKOFF_BLOCKS {
+    for _ in 0..SECOND_ROUND_BACKOFF_BLOCKS / 2 {
         assert!(!planner.expects_second_round());
         report_distributed_block(&mut planner, 60, Vec::new(), 0);
+        // Local blocks count too.
+        planner.update_predictions(&calls(300), &BlockExecutionFeedback::default());
     }
     assert!(planner.expects_second_round());
 }
