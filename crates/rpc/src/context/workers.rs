@@ -1,6 +1,7 @@
 //! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the
 //! async threads.
 
+mod job_queue;
 mod semaphore;
 mod thread_pool;
 

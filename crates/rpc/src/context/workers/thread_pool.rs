@@ -1,6 +1,6 @@
 //! A bounded pool of threads, whose jobs are time-sliced and can be cancelled.
 
-use super::semaphore::TrackedSemaphore;
+use super::{job_queue::JobQueue, semaphore::TrackedSemaphore};
 use crate::error::{RpcError, RpcResult, UNAVAILABLE_CODE};
 use blockraft_primitives::limits::{RPC_CONCURRENT_CALL_COUNT_MAX, RPC_WORKER_QUEUE_TIMEOUT_MS};
 use parking_lot::{Mutex, MutexGuard};
@@ -14,8 +14,7 @@ use std::{
 };
 use tokio::{
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::JoinError,
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -27,6 +26,7 @@ pub(super) const TIME_SLICE: Duration = Duration::from_millis(25);
 #[derive(Debug)]
 pub(super) struct WorkerPool {
     runtime: Handle,
+    job_queue: Arc<JobQueue>,
     /// One permit for each job that may run at the same time.
     pub(super) thread_permits: TrackedSemaphore,
     /// Limits the jobs that are started but unfinished, including cancelled ones. Each keeps its
@@ -178,6 +178,7 @@ impl WorkerPool {
     pub(super) fn new(runtime: &Handle, count: usize) -> Arc<Self> {
         Arc::new(Self {
             runtime: runtime.clone(),
+            job_queue: Arc::default(),
             thread_permits: TrackedSemaphore::new(count),
             start_permits: TrackedSemaphore::new(RPC_CONCURRENT_CALL_COUNT_MAX.max(count)),
             resume_permit: Semaphore::new(1),
@@ -229,30 +230,49 @@ impl WorkerPool {
             clock: Mutex::default(),
         });
         let _guard = CancelOnDropGuard(job.clone());
-        let current = job.clone();
-        // Both permits are released when the work has ended, not when its caller stops waiting.
-        let mut task = self.runtime.spawn_blocking(move || {
-            let _permits = (start_permit, ThreadPermitGuard(&job));
-            work(&CancelToken(Some(job.clone())))
-        });
+        let mut receiver = self.start_job(job.clone(), start_permit, work);
+
         let mut waited = Duration::ZERO;
         loop {
             tokio::select! {
-                joined = &mut task => return joined.unwrap_or_else(|error| Err(join_error(error))),
+                result = &mut receiver => return result.unwrap_or_else(|_| Err(shutdown_error())),
                 () = sleep(TIME_SLICE) => {}
             }
-            if !current.is_running() {
+            if !job.is_running() {
                 waited += TIME_SLICE;
                 if waited >= queue_timeout {
                     return Err(read_timeout_error());
                 }
                 continue;
             }
-            current.clock.lock().tick(timeout_ms, timeout_error)?;
+            job.clock.lock().tick(timeout_ms, timeout_error)?;
             if self.is_contended() {
-                current.signal.store(SIGNAL_YIELD, Relaxed);
+                job.signal.store(SIGNAL_YIELD, Relaxed);
             }
         }
+    }
+
+    /// Starts a job that has both permits, and returns the receiver of its result. The permits are
+    /// released when the work has ended, not when its caller stops waiting.
+    fn start_job<T: Send + 'static>(
+        &self,
+        job: Arc<RpcCancellationState>,
+        start_permit: OwnedSemaphorePermit,
+        work: BoxedJob<T>,
+    ) -> oneshot::Receiver<RpcResult<T>> {
+        let cancel = CancelToken(Some(job.clone()));
+        let (sender, receiver) = oneshot::channel();
+        let finish = move |result: std::thread::Result<RpcResult<T>>| {
+            drop(start_permit);
+            drop(job.thread_permit.lock().take());
+            let result = result.unwrap_or_else(|_| {
+                tracing::error!("an RPC method panicked; please report this as a bug");
+                Err(panic_error())
+            });
+            let _cancelled = sender.send(result);
+        };
+        self.job_queue.submit(&self.runtime, move || work(&cancel), finish);
+        receiver
     }
 }
 
@@ -270,20 +290,7 @@ impl Drop for CancelOnDropGuard {
 /// again for each method.
 type BoxedJob<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
 
-/// Releases a job's thread permit on drop, even if the job panics.
-struct ThreadPermitGuard<'a>(&'a RpcCancellationState);
-
-impl Drop for ThreadPermitGuard<'_> {
-    fn drop(&mut self) {
-        drop(self.0.thread_permit.lock().take());
-    }
-}
-
-fn join_error(error: JoinError) -> RpcError {
-    if error.is_panic() {
-        tracing::error!(%error, "an RPC method panicked; please report this as a bug");
-        return panic_error();
-    }
+fn shutdown_error() -> RpcError {
     RpcError::internal("the node is shutting down")
 }
 
