@@ -293,7 +293,7 @@ mod tests {
         );
         assert_eq!(
             CompactLogEntryDecoder::new(&[2, 0, 1]).read_u256(),
-            Err(LogEntryDecodeError::Malformed("leading zero"))
+            Err(LogEntryDecodeError::Malformed("a number has a leading zero byte"))
         );
         assert_eq!(
             CompactLogEntryDecoder::new(&[33]).read_word(),
@@ -301,7 +301,9 @@ mod tests {
         );
         assert_eq!(
             CompactLogEntryDecoder::new(&[255, 0]).read_word(),
-            Err(LogEntryDecodeError::Malformed("repeated word"))
+            Err(LogEntryDecodeError::Malformed(
+                "a reference to an earlier 32-byte word is out of range"
+            ))
         );
         let word = [&[32][..], &[1; 32]].concat();
         assert_eq!(

@@ -302,7 +302,7 @@ def test_the_upstream_is_away_or_another_chain(test):
     genesis = json.loads(test.genesis.read_text())
     for name, other, values in [
         ("id", {**genesis, "config": {**genesis["config"], "chainId": 7}}, ["1337", "not 7"]),
-        ("hash", {**genesis, "extraData": "0x01"}, [upstream.block(0)["hash"], ", not 0x"]),
+        ("hash", {**genesis, "extraData": "0x01"}, [upstream.block(0)["hash"], ", expected 0x"]),
     ]:
         test.genesis.write_text(json.dumps(other))
         flags = ["--genesis", test.genesis, "--datadir", test.folder / name, "--rpc-addr", f"127.0.0.1:{free_ports(1)}"]

@@ -161,7 +161,7 @@ async fn new_payload_validates_its_sidecar_parameters() {
         ),
         ("block hash mismatch", NewPayloadArgs { requests: vec![bytes!("00ff")], ..good.clone() }),
         (
-            "expected blob versioned hashes",
+            "the expected blob versioned hashes",
             NewPayloadArgs { versioned_hashes: vec![B256::repeat_byte(1)], ..good.clone() },
         ),
     ] {

@@ -291,7 +291,7 @@ fn invalid_handshake_preamble_is_diagnosed() {
     for (got, cause) in [
         ([22, 3, 1, 0, 205, 1, 0, 0], "this node has no certificate"),
         (*b"HTTP/1.1", "it speaks HTTP"),
-        (*b"SSH-\x1b[2J", r#"it opened with "SSH-\x1b[2J""#),
+        (*b"SSH-\x1b[2J", r#"the connection began with "SSH-\x1b[2J""#),
     ] {
         let message = HandshakeRejection::InvalidMagic { got }.to_string();
         assert!(message.contains(cause), "{message}");

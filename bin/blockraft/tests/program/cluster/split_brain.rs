@@ -462,7 +462,7 @@ async fn node_restored_from_backup_keeps_its_new_blocks_when_its_former_cluster_
     net.node(2).restart();
     net.node(3).restart();
     // The advice follows the colon once the node has decided to keep its chain.
-    wait_for_fault(net.node(1), "belongs to: ").await;
+    wait_for_fault(net.node(1), "belongs: ").await;
     wait_for_receipt(&net.node(1).client(), hash).await;
 }
 
