@@ -29,6 +29,9 @@ use std::{sync::Arc, time::Duration};
 /// Approximate number of transactions per block whose gas used is sampled for the cost model.
 const GAS_SAMPLE_TX_COUNT: usize = 256;
 
+/// The member and the transaction indices of each share that has outcomes.
+type ExecutedShares = Vec<(NodeId, Vec<usize>)>;
+
 /// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
 pub(crate) struct SpeculativeTxOutcomes {
@@ -270,20 +273,20 @@ impl ExecutionDistributor {
         workers: &ThreadPool,
         run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
         + Sync,
-    ) -> Option<(SpeculativeTxOutcomes, Vec<(NodeId, Vec<usize>)>)> {
+    ) -> Option<(SpeculativeTxOutcomes, ExecutedShares)> {
         let job = self.runner.start_job(|tracker, now| tracker.start_second_round(now, work));
         Some(self.run_job(job.ok()?, workers, run_local))
     }
 
     /// Runs this node's shares of a job, and collects the other members' results until the job is
-    /// closed. Also returns the member and the indices of each share that has outcomes.
+    /// closed.
     fn run_job(
         &self,
         job: ExecutionJobId,
         workers: &ThreadPool,
         run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
         + Sync,
-    ) -> (SpeculativeTxOutcomes, Vec<(NodeId, Vec<usize>)>) {
+    ) -> (SpeculativeTxOutcomes, ExecutedShares) {
         let cpu_start = process_cpu_time().unwrap_or_default();
         let mut share_cpu_time = Duration::ZERO;
         let mut outcomes = SpeculativeTxOutcomes::default();
