@@ -1,7 +1,7 @@
 //! The fallback for processors without SIMD support.
 
 use crate::{
-    accumulator_start_point::AccumulatorAnchor,
+    accumulator_start_point::AccumulatorStartPoint,
     simd_inputs_outputs::{KeyRecoveryOutcome, KeyRecoveryTask},
 };
 
@@ -10,8 +10,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum SimdKeyRecoverer {}
 
-impl SimdRecoverer {
-    pub(crate) fn new(_anchor: AccumulatorAnchor) -> Option<Self> {
+impl SimdKeyRecoverer {
+    pub(crate) fn new(_start_point: AccumulatorStartPoint) -> Option<Self> {
         None
     }
 
