@@ -58,7 +58,7 @@ pub(crate) struct SoakArgs {
     /// transactions.
     #[arg(long, default_value_t = 5)]
     subscribers: usize,
-    /// Number of clients per member that poll filters every second. The same number of clients read
+    /// Number of clients per member that poll filters every second. As many further clients request
     /// blocks, balances and receipts.
     #[arg(long, default_value_t = 5)]
     pollers: usize,

@@ -67,8 +67,7 @@ const WRITE_RECORDING_INTERVAL_NS: u64 = 100_000;
 const LEARNING_INTERVAL_BLOCKS: u64 = 4;
 /// A distributed block has few stale outcomes if they are at most one in this many.
 const FEW_STALE_OUTCOMES_DIVISOR: usize = 16;
-/// Number of blocks without a second round after one in which most outcomes were stale
-/// again.
+/// Number of blocks without a second round after one in which most outcomes were stale again.
 const SECOND_ROUND_BACKOFF_BLOCKS: u32 = 16;
 
 /// A cluster member that is available to execute transactions, with its speed and round-trip time.

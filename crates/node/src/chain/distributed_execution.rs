@@ -22,7 +22,7 @@ use blockraft_scheduler::{
 /// number of leading candidates that are distributed.
 pub(super) type DescribeDistributedBlockFn<'a> = &'a dyn Fn(usize) -> ExecutionJobBlockSource;
 
-/// What members have executed of a block before it is committed.
+/// The results of a block's speculative execution on the members, before the block is committed.
 #[derive(Debug, Default)]
 pub(super) struct DistributedExecution {
     /// The speculative outcomes, by index in the block.

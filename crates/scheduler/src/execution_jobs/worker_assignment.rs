@@ -3,7 +3,8 @@
 //! A member has a few shares in flight and receives another for each result; this node takes them
 //! one at a time. A fast member therefore does more, regardless of the plan, while a late or
 //! stopped member holds few shares and gets no more until it responds. This node takes over other
-//! members' shares only when its other duties leave it time, because nobody else can perform those.
+//! members' shares only if it has time left after its other duties, such as admission, which no
+//! other member can perform.
 
 use super::{ExecutionJobCommand, ExecutionJobId, ExecutionJobTracker, MonotonicMicros};
 use crate::remote_work_unit::WorkUnitId;
