@@ -16,7 +16,7 @@ use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
 use std::{process::Command, time::Duration};
 
-/// A running `anvil`, `dev` or `devnet` process with an RPC client.
+/// A running `anvil`, `dev` or one-member `devnet` process with an RPC client.
 struct AnvilNode {
     process: NodeProcess,
     port: u16,
@@ -36,6 +36,11 @@ impl AnvilNode {
 
     fn spawn(command: &mut Command) -> Self {
         let port = reserve_ports(1);
+        // A devnet's default Raft port, 100 above its RPC port, may belong to another test.
+        if command.get_args().any(|word| word == "devnet") {
+            command.args(["--raft-port", &reserve_ports(1).to_string()]);
+        }
+
         let mut process =
             NodeProcess::spawn(command.args(["-o", "json", "--port", &port.to_string()]));
         let banner = process.wait_for_banner().unwrap();
@@ -264,8 +269,7 @@ async fn dev_node_rejects_a_rollback_below_retained_history() {
     node.call("evm_mine", json!([])).await;
     assert_eq!(node.head_number_and_timestamp().await.0, 91);
     node.stop();
-    let error = run_on_datadir(dir.path(), &["devnet", "--port", &reserve_ports(3).to_string()])
-        .unwrap_err();
+    let error = run_on_datadir(dir.path(), &["devnet", "--port", "0"]).unwrap_err();
     assert!(error.contains("was created by `blockraft dev`"), "{error}");
 }
 

@@ -8,14 +8,13 @@ use alloy_primitives::{Address, B256, U64, hex};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_primitives::limits::RPC_RESPONSE_BYTES_MAX;
-use blockraft_test_support::{RpcClient, reserve_ports, wait_until};
+use blockraft_test_support::{RpcClient, wait_until};
 use serde_json::json;
 use std::{fs, process::Command};
 
 #[test]
 fn development_nodes_accept_any_origin_unprotected_transactions_and_test_blocks() {
-    let raft_port = reserve_ports(1).to_string();
-    for command in [&["dev"][..], &["devnet", "--nodes", "1", "--raft-port", &raft_port]] {
+    for command in [&["dev"][..], &["devnet", "--nodes", "1"]] {
         let dir = tempfile::tempdir().unwrap();
         let node = AnvilNode::spawn(blockraft_command(command).env("TMPDIR", dir.path()));
         let client = RpcClient::localhost(node.port);
