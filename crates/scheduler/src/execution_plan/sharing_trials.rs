@@ -19,8 +19,10 @@ const SAMPLE_COUNT_MAX: usize = 5;
 /// A shared block that takes at most this part of its predicted local time gains without doubt, in
 /// percent.
 const CLEAR_GAIN_PERCENT: u64 = 80;
-/// Number of blocks after which sharing with all members is tried again, and local execution if
-/// sharing seems to lose.
+/// Sharing with fewer members may win if shared blocks take at most this part of the fastest way's
+/// time, in percent.
+const NARROW_LOSS_PERCENT: u64 = 130;
+/// Number of blocks after which sharing with all members is tried again, and any way that may win.
 const SHORT_RETRY_BLOCKS: u32 = 16;
 /// Number of blocks after which any other way is tried again.
 const LONG_RETRY_BLOCKS: u32 = 48;
@@ -164,6 +166,7 @@ impl ClassMeasurements {
             let retry_age = match scope {
                 SharingScope::All => SHORT_RETRY_BLOCKS,
                 SharingScope::None if seems_to_lose => SHORT_RETRY_BLOCKS,
+                SharingScope::Half if self.may_half_win() => SHORT_RETRY_BLOCKS,
                 SharingScope::None | SharingScope::Half => LONG_RETRY_BLOCKS,
             };
             let is_distinct = *scope != SharingScope::Half || peer_count > 1;
@@ -171,6 +174,18 @@ impl ClassMeasurements {
         };
         let scopes = [SharingScope::All, SharingScope::None, SharingScope::Half];
         scopes.into_iter().find(needs_trial).unwrap_or(fastest)
+    }
+
+    /// Returns whether local execution is the fastest way, but not by much: the latest block that
+    /// all members shared, or half of them, came close to it.
+    fn may_half_win(&self) -> bool {
+        let Some((local, SharingScope::None)) = self.fastest() else { return false };
+        let limit = local.saturating_mul(NARROW_LOSS_PERCENT) / 100;
+        let latest = |scope: SharingScope| self.scopes[scope as usize].ns_per_megagas.0.back();
+        [SharingScope::All, SharingScope::Half]
+            .into_iter()
+            .filter_map(latest)
+            .any(|it| *it <= limit)
     }
 
     /// Returns the lowest median time, with its scope.
@@ -255,19 +270,23 @@ mod tests {
     }
 
     #[test]
-    fn sharing_starts_and_stops_within_twenty_blocks_of_a_change() {
+    fn fastest_way_is_found_within_twenty_blocks_of_a_change() {
         let gain = [50, 70, 100];
         let loss = [150, 130, 100];
         let cheaper = ([90, 110, 100], [45, 40, 30], SCOPES[2]);
-        for (before, after, expected) in [(gain, loss, SCOPES[2]), (loss, gain, SCOPES[0]), cheaper]
-        {
+        let mut changes = vec![(gain, loss, SCOPES[2]), (loss, gain, SCOPES[0]), cheaper];
+        for (before, _) in situations() {
+            changes.extend(situations().map(|(after, fastest)| (before, after, fastest)));
+        }
+
+        for (before, after, expected) in changes {
             for count in 20..70 {
                 let mut history = SharingHistory::default();
                 run(&mut history, before, count);
                 run(&mut history, after, 20);
                 let later = run(&mut history, after, 20);
                 let right = later.iter().filter(|scope| **scope == expected).count();
-                assert!(right >= 16, "{before:?} for {count} blocks: {later:?}");
+                assert!(right >= 16, "{before:?} for {count} blocks, {after:?}: {later:?}");
             }
         }
     }
