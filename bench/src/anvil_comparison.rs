@@ -65,7 +65,7 @@ pub(crate) struct ComparedProgramArgs {
     /// Path of the anvil program (npm package `@foundry-rs/anvil`).
     #[arg(long, default_value = "anvil")]
     anvil: PathBuf,
-    /// Also measure Hardhat's node, using this program of a project (`node_modules/.bin/hardhat`).
+    /// Also measure Hardhat's node. Give the path of a project's `node_modules/.bin/hardhat`.
     #[arg(long)]
     hardhat: Option<PathBuf>,
     /// Path of the `blockraft` program. By default, it is in the same folder as this program.

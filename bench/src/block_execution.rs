@@ -25,7 +25,7 @@ pub(crate) struct ExecutionBenchArgs {
     /// Number of repetitions of each comparison.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Measure only these groups of rows. By default, all are measured.
+    /// Run only these benchmarks. By default, all are run.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<ExecutionBenchSection>,
     /// Archive or folder of real blocks with their pre-states. The default is
@@ -41,7 +41,7 @@ pub(crate) struct ExecutionBenchArgs {
 /// Rows that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ExecutionBenchSection {
-    /// Execution on one thread that records reads and writes.
+    /// Overhead of recording each transaction's state reads and writes, on one thread.
     Traced,
     /// Independent transactions on two threads.
     Threads,

@@ -42,7 +42,7 @@ pub(crate) struct BlockImportBenchArgs {
     /// Number of repetitions of the import and of the serial loop.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Number of executors that share each block.
+    /// Split the execution of each block among this many simulated cluster members.
     #[arg(long, default_value_t = 1)]
     executors: u32,
     /// Number of import threads. The default is one per core.

@@ -42,8 +42,8 @@ const CONTAINER_MEMORY_MIB: f64 = 1024.0;
 /// `blockraft-bench age`
 #[derive(Debug, Args)]
 pub(crate) struct ChainAgeBenchArgs {
-    /// Number of transfers in the old chain, all among the same accounts. The young chain has a
-    /// tenth as many.
+    /// Number of transfers in the long-history test chain, all among the same accounts. It is
+    /// compared with a chain that has a tenth as many.
     #[arg(long, default_value_t = 10_000_000, default_value_if("short", "true", "200000"), value_parser = clap::value_parser!(u64).range(100_000..))]
     age: u64,
     /// Number of accounts in the large chain, which also has one contract with half as many storage

@@ -75,8 +75,8 @@ enum BenchCommand {
     /// Kill the leader of a cluster under load repeatedly, measure the failover time, and check
     /// that no transaction is lost.
     Failover(failover::FailoverBenchArgs),
-    /// Measure the latency that the cluster address adds, and how long requests wait when a member
-    /// dies or hangs.
+    /// Measure the latency that the failover RPC proxy adds, and how long requests wait when a
+    /// member dies or hangs.
     Address(proxy_latency::ClusterAddressBenchArgs),
     /// Inject crashes, partitions, disk faults and clock jumps under load, and check the cluster's
     /// guarantees.
@@ -87,8 +87,8 @@ enum BenchCommand {
     Floors(cpu_cost_baselines::MinimumCostBenchArgs),
     /// Compare the throughput of cluster sizes, with the same CPU quota for every node.
     Scale(cluster_scaling::ClusterScalingBenchArgs),
-    /// Measure the serial time per transaction, and compare CPU time, latency and cold reads with
-    /// another `blockraft` program and with anvil.
+    /// Measure the non-parallel processing time per transaction, and compare CPU time, latency and
+    /// cold reads with another `blockraft` program and with anvil.
     Speed(speed_comparison::SpeedBenchArgs),
     /// Measure the server's CPU time for reads at several block sizes, and compare it with another
     /// `blockraft` program and with anvil.
@@ -100,7 +100,7 @@ enum BenchCommand {
     /// Run a cluster under a light load for a long time, and check for leaks of memory, files and
     /// threads.
     Soak(soak::SoakArgs),
-    /// Compare performance on a chain with that on chains that are ten times as old or as large.
+    /// Measure how performance changes when a chain has ten times as much history or state.
     Age(chain_growth::ChainAgeBenchArgs),
     /// Measure the cost of the state trie, of writing state and blocks to disk, and of historical
     /// reads.

@@ -81,7 +81,7 @@ pub(crate) struct PaperExperimentsArgs {
     #[arg(long)]
     thorough: bool,
     /// Like `--thorough`, with the paper's sizes: blocks of 4,000 transactions, and each workload
-    /// at each weight.
+    /// at each `--weight`.
     #[arg(long)]
     full: bool,
     /// Folder for `index.html`, `data.json` and the CSV files. It is created if it does not exist.

@@ -40,26 +40,26 @@ pub(crate) struct SpeedBenchArgs {
     /// Path of the anvil program to compare with (npm package `@foundry-rs/anvil`).
     #[arg(long, value_name = "PROGRAM")]
     anvil: Option<PathBuf>,
-    /// Measure only these rows. By default, all are measured.
+    /// Run only these benchmarks. By default, all are run.
     #[arg(long, value_name = "ROW", value_enum, value_delimiter = ',')]
     only: Vec<SpeedBenchCase>,
-    /// Number of repetitions of each row. Each runs both programs, in alternating order.
+    /// Number of repetitions of each benchmark. Each runs both programs, in alternating order.
     #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Number of transactions in the rows that send batches.
+    /// Number of transactions in the benchmarks that send batches.
     #[arg(long, default_value_t = 100_000, default_value_if("short", "true", "2000"), value_parser = value_parser!(u64).range(1_000..))]
     count: u64,
-    /// Number of senders in the rows that send batches.
+    /// Number of senders in the benchmarks that send batches.
     #[arg(long, default_value_t = 10_000, default_value_if("short", "true", "200"), value_parser = value_parser!(u16).range(1..=10_000))]
     accounts: u16,
-    /// Number of requests in the rows that send one at a time. Comparisons with anvil send five
-    /// times as many.
+    /// Number of requests in the benchmarks that send one at a time. Comparisons with anvil send
+    /// five times as many.
     #[arg(long, default_value_t = 1_500, default_value_if("short", "true", "40"), value_parser = value_parser!(u64).range(1..=20_000))]
     requests: u64,
     /// Number of storage slots in the data directory for `backup`, `scrub` and `cold-slots`.
     #[arg(long, default_value_t = 3_000_000, default_value_if("short", "true", "10000"), value_parser = value_parser!(u64).range(1_000..))]
     keys: u64,
-    /// Use small sizes and one repetition, to check in half a minute that every row works.
+    /// Use small sizes and one repetition, to check in half a minute that every benchmark works.
     #[arg(long)]
     short: bool,
     /// RPC port of the first node. Raft ports start at this port plus 100.
@@ -73,9 +73,11 @@ pub(crate) struct SpeedBenchArgs {
 /// A measurement of the `speed` command, which is one row of its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum SpeedBenchCase {
-    /// Serial time per transfer on `dev`, by stage, and the resulting throughput limit.
+    /// Non-parallel processing time per transfer on `blockraft dev`, by stage, and the resulting
+    /// throughput limit.
     SerialTransfer,
-    /// Serial time per token transfer on `dev`, by stage, and the resulting throughput limit.
+    /// Non-parallel processing time per token transfer on `blockraft dev`, by stage, and the
+    /// resulting throughput limit.
     SerialToken,
     /// CPU time per transfer sent in batches to `dev`, compared with the baseline.
     Batches,

@@ -11,15 +11,15 @@ use std::fmt::{self, Write};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum FigureName {
-    /// Block time by conflict rate.
+    /// Time to produce a block, by conflict rate.
     Conflicts,
-    /// Block time by number of transactions.
+    /// Time to produce a block, by number of transactions.
     BlockSize,
-    /// Block time by number of threads.
+    /// Time to produce a block, by number of threads.
     Threads,
-    /// Block time and the leader's CPU time by number of members.
+    /// Time to produce a block, and the leader's CPU time, by cluster size.
     Members,
-    /// Block time while members crash, and afterwards.
+    /// Time to produce a block while members crash, and afterwards.
     Crashes,
     /// Time of each stage by conflict rate.
     Stages,

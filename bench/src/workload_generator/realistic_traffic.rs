@@ -58,7 +58,8 @@ pub(crate) enum TxTrafficKind {
     Erc4337,
     /// Supplies, loans, withdrawals and repayments in 8 reserves of Aave V3.
     Aave,
-    /// Ether transfers, token transfers, swaps in 64 pools of each version, Safes and bundles.
+    /// Ether transfers, token transfers, swaps in 64 pools each of Uniswap V2 and V3, Safe
+    /// transactions and ERC-4337 bundles.
     Mix,
 }
 
