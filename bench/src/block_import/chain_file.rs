@@ -187,7 +187,8 @@ fn build_full_blocks(
         let block = committed.block;
         ensure!(
             block.header.base_fee_per_gas < Some(BASE_FEE_WEI_MAX),
-            "too many full blocks raised the base fee to the generated transactions' fee cap: lower --blocks or --mgas"
+            "the base fee rose to the generated transactions' fee cap, because too many blocks \
+             were full: lower --blocks or --mgas"
         );
         state.block_hashes.insert(block.number(), block.hash());
         parent = block.header.clone();

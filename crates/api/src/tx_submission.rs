@@ -56,7 +56,8 @@ pub enum TxSubmitError {
     /// The transaction is in a committed entry, which this member has not applied in time. Sending
     /// it again is safe.
     #[error(
-        "the cluster has accepted the transaction, but this member is behind and does not have it yet"
+        "the cluster has accepted the transaction, but this member is behind and does not have it \
+         yet: query it again shortly, or use another member"
     )]
     NotAppliedInTime {
         /// The transaction hash.

@@ -203,7 +203,8 @@ pub enum SettingsError {
     NotSchedulable,
     /// The cluster follows another chain, whose hardfork schedule applies.
     #[error(
-        "this cluster follows another chain, whose forks apply: run `blockraft take-over` first"
+        "`--hardfork` cannot be used while this cluster follows another chain: run `blockraft \
+         take-over` first"
     )]
     FollowingUpstream,
     /// Free gas cannot be enabled once the chain has a base fee, and cannot be disabled.

@@ -22,7 +22,10 @@ const RECORD_KIND_APPLICATION: u8 = 2;
 pub(crate) enum RaftCodecError {
     #[error("raft record is {got} bytes long, shorter than its header")]
     TooShort { got: usize },
-    #[error("raft record version {got} is not supported, expected {RECORD_VERSION}")]
+    #[error(
+        "raft record version {got} is not supported, expected {RECORD_VERSION}: check that the \
+         members run compatible releases"
+    )]
     UnsupportedVersion { got: u8 },
     #[error("raft record of unknown kind {got}")]
     UnknownKind { got: u8 },
@@ -181,7 +184,10 @@ mod tests {
         };
         assert_eq!(decoded(b"short"), "raft record is 5 bytes long, shorter than its header");
         let version = decoded(&[9, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(version, "raft record version 9 is not supported, expected 1");
+        assert_eq!(
+            version,
+            "raft record version 9 is not supported, expected 1: check that the members run compatible releases"
+        );
         assert_eq!(decoded(&[1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), "raft record of unknown kind 7");
         let cut = decoded(&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 200]);
         assert_eq!(cut, "raft message is malformed");

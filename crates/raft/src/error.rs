@@ -115,7 +115,10 @@ pub enum MembershipChangeError {
     Unsupported,
     /// Leadership was lost during the change, so its outcome is unknown. Check the membership
     /// before retrying.
-    #[error("leadership was lost, the outcome of the membership change is unknown")]
+    #[error(
+        "leadership was lost, the outcome of the membership change is unknown: check `blockraft \
+         member list` before retrying"
+    )]
     OutcomeUnknown,
     /// The cluster's initial membership does not include this node.
     #[error("this node is not one of the cluster's initial members")]

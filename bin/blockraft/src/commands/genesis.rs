@@ -31,7 +31,7 @@ pub(crate) fn run(
     genesis.write_json(&mut text)?;
     let Some(file) = &args.out else {
         terminal_output::print_result(&String::from_utf8(text)?);
-        output_file::sync_stdout().context("cannot write standard output")?;
+        output_file::sync_stdout().context("cannot write to standard output")?;
         return Ok(ExitCode::SUCCESS);
     };
     text.push(b'\n');

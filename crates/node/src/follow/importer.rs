@@ -45,7 +45,10 @@ pub(super) enum UpstreamImportError {
     SettingsNotAdopted(#[source] SettingsWriteError),
     #[error("cannot advance the head to the followed chain's block: {0}")]
     HeadNotMoved(String),
-    #[error("the followed chain's new branch forks off too deep to reorganise to it: {0}")]
+    #[error(
+        "cannot apply a reorganisation of the followed chain, because its new branch forks off \
+         too deep: {0}"
+    )]
     ReorgTooDeep(String),
 }
 

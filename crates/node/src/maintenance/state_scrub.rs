@@ -213,7 +213,7 @@ impl StateScrubTask {
                 move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME_BUDGET));
             let read = self.spawner.tasks.spawn_blocking(reading).await;
             let ScrubStepResult { intact_count, damage, elapsed } =
-                read.unwrap_or(Err(NodeError::TaskEnded("reading of a partition")))?;
+                read.unwrap_or(Err(NodeError::TaskEnded("state scrub task")))?;
             *next_partition = first.wrapping_add(intact_count);
             metrics::gauge!("blockraft_scrub_partitions")
                 .set(f64::from(first) + f64::from(intact_count));

@@ -29,7 +29,7 @@ pub(crate) struct StateAtBlock {
 /// Returns an error if `id` is `pending`. Methods that need a block's state trie call this.
 pub(crate) fn refuse_pending_block(id: BlockId) -> RpcResult<()> {
     if id.is_pending() {
-        return Err(RpcError::server("the pending block has no state root"));
+        return Err(RpcError::server("the pending block has no state root: use `latest`"));
     }
     Ok(())
 }

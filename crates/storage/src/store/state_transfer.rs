@@ -45,7 +45,9 @@ pub enum StateTransferError {
     #[error("{0}")]
     Unavailable(String),
     /// The source's chain does not contain this block of the copy, so the copy cannot be resumed.
-    #[error("the source node has another block {0} than this node, so their chains have diverged")]
+    #[error(
+        "block {0} differs between the source node and this node, so their chains have diverged"
+    )]
     Diverged(u64),
 }
 

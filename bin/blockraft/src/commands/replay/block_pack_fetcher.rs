@@ -217,7 +217,7 @@ impl ReplayBlockDownloader {
         );
         let block = Arc::new(
             ParsedRpcBlock::from_json(json.clone())
-                .context("the block is not in Ethereum's format")?,
+                .context("the endpoint's response is not a valid Ethereum block")?,
         );
         let first = self.unsupported_source_count.load(Ordering::Relaxed);
         for (index, source) in self.pre_state_sources.iter().enumerate().skip(first) {

@@ -38,7 +38,7 @@ async fn request_funds(api: Arc<RpcApi>, (address,): (Address,)) -> RpcResult<U2
     };
     if api.store.settings().cluster_version() < ClusterVersion::V6 {
         return Err(RpcError::server(
-            "the faucet works once all members run release 0.5.0 or later: upgrade them",
+            "the faucet requires release 0.5.0 or later on all members: upgrade them",
         ));
     }
 

@@ -80,7 +80,7 @@ pub(super) async fn apply_saved_state(
         let malformed = |key| {
             RpcError::invalid_argument(
                 0,
-                format!("the state dump has a malformed value of the forked chain: {key}"),
+                format!("the state dump has a malformed entry for the forked chain's state: {key}"),
             )
         };
         base.restore_saved_values(take(&mut state.index.base_values)).map_err(malformed)?;
