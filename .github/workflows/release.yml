@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v4
       - id: read
         run: echo "version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)" >>"$GITHUB_OUTPUT"
-      - name: Check that the tag, the chart and the changelog have the program's version
+      - name: Check that the tag, the chart, the RPC documents and the changelog have the program's version
         if: github.ref_type == 'tag'
         env:
           VERSION: ${{ steps.read.outputs.version }}
@@ -33,6 +33,9 @@ jobs:
           fail() { echo "::error::$1"; exit 1; }
           [ "$GITHUB_REF_NAME" = "v$VERSION" ] || fail "the tag must be v$VERSION, as Cargo.toml has that version"
           grep -qxF "appVersion: \"$VERSION\"" etc/helm/blockraft/Chart.yaml || fail "set appVersion to $VERSION in Chart.yaml"
+          for file in rpc-spec/{openrpc,engine,perm}.json; do
+            [ "$(jq -r .info.version "$file")" = "$VERSION" ] || fail "set the version to $VERSION in $file"
+          done
           grep -qE "^## $VERSION, [0-9]{4}-[0-9]{2}-[0-9]{2}$" CHANGELOG.md || fail "give $VERSION a date in CHANGELOG.md"
 
   build:
