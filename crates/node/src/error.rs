@@ -141,7 +141,9 @@ pub enum NodeError {
     #[error(transparent)]
     Trie(#[from] TrieError),
     /// A thread could not be spawned.
-    #[error("cannot start a thread: {0}")]
+    #[error(
+        "cannot start a thread (check the free memory and the process limit, `ulimit -u`): {0}"
+    )]
     ThreadSpawn(#[source] std::io::Error),
     /// The RPC server did not start.
     #[error(transparent)]
@@ -199,7 +201,7 @@ pub enum NodeError {
     #[error("the state on disk is damaged: {0}: run `blockraft db repair`")]
     StateDamaged(String),
     /// The port for other nodes cannot be opened.
-    #[error("cannot listen for other nodes on {address}: {source}")]
+    #[error("cannot listen for other nodes on {address} (check --raft-addr): {source}")]
     PeerListenFailed {
         /// The address that could not be bound.
         address: SocketAddr,

@@ -29,7 +29,10 @@ pub enum StateReadError {
     #[error("{0}")]
     Remote(String),
     /// The stored data is corrupt.
-    #[error("state database is corrupt at {location}: {problem}")]
+    #[error(
+        "state database is corrupt at {location}: {problem} (for recovery steps, see \
+         docs/operate/failures.md)"
+    )]
     Corrupt {
         /// The table and key of the corrupt record.
         location: String,

@@ -74,16 +74,27 @@ pub enum LeadershipTransferError {
         leader: Option<NodeId>,
     },
     /// There is no other voter, or none responds.
-    #[error("cannot transfer leadership: no other voter responds")]
+    #[error(
+        "cannot transfer leadership: no other voter responds; check the voters with `blockraft \
+         member list`"
+    )]
     NoTarget,
     /// The target does not respond, or its disk hangs. This node remains the leader.
-    #[error("node {} does not respond, or its disk is stalled", node_number_from_raft_id(*.0))]
+    #[error(
+        "node {} does not respond, or its disk is stalled: check that node, or choose another \
+         voter",
+        node_number_from_raft_id(*.0)
+    )]
     Unresponsive(NodeId),
     /// The target is not a voter.
     #[error("node {} is not a voter", node_number_from_raft_id(*.0))]
     NotVoter(NodeId),
     /// The target did not take over in time.
-    #[error("node {} did not take over leadership in time", node_number_from_raft_id(*.0))]
+    #[error(
+        "node {} did not take over leadership in time: check the current leader with `blockraft \
+         member list`, and try again",
+        node_number_from_raft_id(*.0)
+    )]
     Timeout(NodeId),
     /// The node has stopped.
     #[error("raft has stopped")]

@@ -130,7 +130,10 @@ pub enum StorageError {
         datadir: PathBuf,
     },
     /// A snapshot belongs to another chain.
-    #[error("the snapshot belongs to the chain with genesis hash {got}, not {expected}")]
+    #[error(
+        "the snapshot belongs to the chain with genesis hash {got}, not {expected}: use a backup \
+         or a member of the same chain"
+    )]
     SnapshotGenesisMismatch {
         /// Genesis hash in the snapshot.
         got: B256,
@@ -139,7 +142,8 @@ pub enum StorageError {
     },
     /// A backup has another chain id or other hardforks than a given genesis.
     #[error(
-        "the backup belongs to a chain with other rules than the given genesis file: it has {differences}"
+        "the backup belongs to a chain with other rules than the given genesis file: it has \
+         {differences}. Use the genesis file of that chain, or another backup"
     )]
     BackupRulesMismatch {
         /// The differing genesis keys, each with the backup's value and the given one.
@@ -202,7 +206,7 @@ pub enum StorageError {
         expected: u32,
     },
     /// Stored data is corrupt.
-    #[error("{location} is corrupt: {problem}")]
+    #[error("{location} is corrupt: {problem} (for recovery steps, see docs/operate/failures.md)")]
     Corrupt {
         /// The file, or the table and key, that holds the corrupt data.
         location: String,

@@ -46,7 +46,10 @@ async fn require_ready(url: &str) -> anyhow::Result<ReadinessResponse> {
         format!("no response from {}: check that the node is running", node.host_and_port())
     })?;
     let readiness = readiness.with_context(|| {
-        format!("{} did not respond like a BlockRaFT node", node.host_and_port())
+        format!(
+            "{} did not respond like a BlockRaFT node: check the address in --rpc",
+            node.host_and_port()
+        )
     })?;
     anyhow::ensure!(readiness.ready, "not ready: {}", readiness.reasons.join("; "));
     Ok(readiness)

@@ -105,7 +105,8 @@ impl StateTransferSource for LiveBackupSource {
                 Err(StateTransferError::Unavailable(String::from_utf8_lossy(&text).into()))
             }
             Err(error) => Err(StateTransferError::Unavailable(format!(
-                "lost the connection to the node during the backup: {error}"
+                "lost the connection to the node during the backup: {error}. Check that the node \
+                 is running, and run the command again"
             ))),
         }
     }

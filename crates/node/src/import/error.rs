@@ -101,7 +101,9 @@ pub enum BlockImportError {
     #[error(transparent)]
     Trie(#[from] Box<NodeError>),
     /// A thread could not be started.
-    #[error("cannot start a thread: {0}")]
+    #[error(
+        "cannot start a thread (check the free memory and the process limit, `ulimit -u`): {0}"
+    )]
     ThreadSpawn(#[source] std::io::Error),
 }
 

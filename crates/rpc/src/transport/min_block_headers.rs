@@ -66,7 +66,7 @@ impl ReadFreshnessRequirement {
         {
             Ok(caught_up) => caught_up,
             Err(_) => Err(stale_state_error(format!(
-                "this node is still at block {}",
+                "this node is still at block {}; try again, or use another member",
                 api.store.head_number()
             ))),
         }

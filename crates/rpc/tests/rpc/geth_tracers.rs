@@ -128,7 +128,10 @@ async fn erc7562_tracer_rejects_inputs_exceeding_its_memory_limit() {
         .client
         .call_raw("debug_traceCall", json!([{"to": ABSENT_ACCOUNT}, "latest", options]))
         .await;
-    assert_eq!(response["error"]["message"], "the trace exceeds the limit of 64 MiB");
+    assert_eq!(
+        response["error"]["message"],
+        "the trace exceeds the limit of 64 MiB: use another tracer"
+    );
 }
 
 #[tokio::test]

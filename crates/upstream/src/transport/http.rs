@@ -63,7 +63,9 @@ impl HttpTransport {
                 None => return read_response(response).await,
             }
         }
-        Err(UpstreamTransportError::Connection(format!("more than {REDIRECT_COUNT_MAX} redirects")))
+        Err(UpstreamTransportError::Connection(format!(
+            "more than {REDIRECT_COUNT_MAX} redirects: check the URL"
+        )))
     }
 }
 

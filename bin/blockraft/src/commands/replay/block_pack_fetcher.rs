@@ -212,7 +212,8 @@ impl ReplayBlockDownloader {
             self.upstream.request("eth_getBlockByNumber", json!([U64::from(number), true])).await?;
         ensure!(
             !json.is_null(),
-            "the endpoint {} does not have the requested block",
+            "the endpoint {} does not have the requested block: check --from and --to, or use \
+             another --rpc-url",
             self.upstream.host()
         );
         let block = Arc::new(

@@ -121,7 +121,8 @@ pub(super) fn find_block_folders(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf
             .with_context(|| dir.display().to_string())?;
         ensure!(
             folders.len() > before,
-            "no {BLOCK_FILE} found in {} or its subdirectories",
+            "no {BLOCK_FILE} found in {} or its subdirectories: specify a directory of saved \
+             blocks, or fetch blocks with --rpc-url",
             dir.display()
         );
     }

@@ -128,7 +128,11 @@ async fn fetch_header_with_timestamp(
 ) -> anyhow::Result<(u64, Value)> {
     let block: Value =
         upstream.request("eth_getBlockByNumber", json!([U64::from(number), false])).await?;
-    ensure!(!block.is_null(), "{} does not have block {number}", upstream.host());
+    ensure!(
+        !block.is_null(),
+        "{} does not have block {number}: check --from and --to, or use another --rpc-url",
+        upstream.host()
+    );
     Ok((U64::deserialize(&block["timestamp"])?.to(), block))
 }
 

@@ -31,11 +31,19 @@ pub(crate) struct PartialUpstreamBlock {
 impl PartialUpstreamBlock {
     pub(super) async fn fetch(upstream: &UpstreamClient, hash: B256) -> anyhow::Result<Self> {
         let found: Value = upstream.request("eth_getTransactionByHash", json!([hash])).await?;
-        ensure!(!found.is_null(), "{} does not have transaction {hash}", upstream.host());
+        ensure!(
+            !found.is_null(),
+            "{} does not have transaction {hash}: check --fork-transaction-hash and --fork-url",
+            upstream.host()
+        );
         let number =
             U64::deserialize(&found["blockNumber"]).ok().filter(|number| !number.is_zero());
-        let number = number
-            .with_context(|| format!("transaction {hash} has not been included in a block yet"))?;
+        let number = number.with_context(|| {
+            format!(
+                "transaction {hash} has not been included in a block yet: try again when it has a \
+                 receipt"
+            )
+        })?;
         let block: Value = upstream.request("eth_getBlockByNumber", json!([number, true])).await?;
         let all = block["transactions"].as_array().map_or(&[][..], Vec::as_slice);
         let count = 1 + all
@@ -123,7 +131,8 @@ impl PartialUpstreamBlock {
             (0..transactions.len()).find(|index| !built.included_indices.contains(index))
         {
             anyhow::bail!(
-                "cannot fork at a transaction: transaction {} in the same block is invalid under the rules of {hardfork}",
+                "cannot fork at a transaction: transaction {} in the same block is invalid under \
+                 the rules of {hardfork}; use --fork-block-number",
                 transactions[index].tx_hash()
             );
         }

@@ -123,7 +123,8 @@ impl RpcApi {
                 }
             }
             Err(RpcError::server(format!(
-                "cannot set the value: token {token} does not keep it in a single storage slot"
+                "cannot set the value: token {token} does not keep it in a single storage slot; \
+                 call the token contract from an impersonated account instead"
             )))
         };
         let ((address, slot), value) = self.workers.run_call(find).await?;

@@ -73,7 +73,8 @@ pub(super) async fn apply_saved_state(
         let local_fork =
             local_fork.map_or_else(|| "not a fork".to_owned(), |local_fork| local_fork.to_string());
         return Err(RpcError::server(format!(
-            "cannot load the state dump: it was saved from {saved}, but this chain is {local_fork}"
+            "cannot load the state dump: it was saved from {saved}, but this chain is \
+             {local_fork}; load it into a fork of the same chain at the same block"
         )));
     }
     if let Some(base) = api.fork_backend().filter(|_| state.index.fork.is_some()) {

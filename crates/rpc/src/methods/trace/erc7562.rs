@@ -201,7 +201,10 @@ impl Erc7562Tracer {
     fn charge_bytes(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         if self.bytes_left == 0 {
-            let text = format!("the trace exceeds the limit of {} MiB", RPC_TRACE_BYTES_MAX >> 20);
+            let text = format!(
+                "the trace exceeds the limit of {} MiB: use another tracer",
+                RPC_TRACE_BYTES_MAX >> 20
+            );
             self.error = Some(RpcError::server(text));
         }
     }
