@@ -126,7 +126,7 @@ pub(super) fn spec_for_external_block(
         return Arc::new(post_merge_spec(spec));
     }
     // The upstream is trusted for the height of the merge.
-    let merge = header.difficulty.is_zero().then_some(header.number);
+    let merge = if header.difficulty.is_zero() { Some(header.number) } else { None };
     let merged = spec.terminal_total_difficulty().and_then(|_| spec.with_merge_block(merge).ok());
     merged.map_or_else(|| spec.clone(), Arc::new)
 }
@@ -407,7 +407,8 @@ impl BlockBuilder {
         let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
             distribute(&block);
         let is_distributed = record.local_reason.is_none();
-        let _on_block_path = is_distributed.then(|| self.chain.block_path.enter());
+        let _on_block_path =
+            if is_distributed { Some(self.chain.block_path.enter()) } else { None };
 
         // The remaining candidates wait for the next block: here they would run while the other
         // members are idle.
@@ -461,7 +462,7 @@ impl BlockBuilder {
         let is_overdue = time_max.is_some_and(|time_max| elapsed > time_max);
         let mut capacity = self.capacity.lock();
         capacity.record_gas(gas_limits, block.gas_used);
-        capacity.record_time(gas_limits, elapsed, is_cut || is_overdue);
+        capacity.record_time(gas_limits, elapsed, estimate.is_limited_by_time || is_overdue);
         Ok(block)
     }
 

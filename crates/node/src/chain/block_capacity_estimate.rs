@@ -67,13 +67,18 @@ impl BlockCapacityEstimator {
         }
     }
 
-    /// Records the summed gas limits and the execution time of a block, and whether time has
-    /// limited it.
+    /// Records the summed gas limits and the execution time of a block, and whether it has
+    /// reached its time limit or the estimate of that limit.
     ///
     /// A block that ended earlier can only raise the rate, by half at most, because it may be too
     /// small to be representative. It must not lift the limit: the next block would overrun its
     /// time and empty the pool, and the members would then idle until the following one is due.
     pub(super) fn record_time(&mut self, gas_limits: u64, elapsed: Duration, is_limited: bool) {
+        // An empty block that a stall has delayed says nothing about the rate.
+        if gas_limits == 0 {
+            return;
+        }
+
         let rate = saturating_mul_div(gas_limits, 1_000_000, elapsed.as_micros());
         self.gas_per_second = match self.gas_per_second {
             None if is_limited => Some(rate),
@@ -158,6 +163,7 @@ mod tests {
         // The gas per second of the next block, whether time limited it, and the new capacity.
         let rows = [
             (0, false, 20),
+            (0, true, 20),
             (2_000, false, 20),
             (30_000, false, 25),
             (90_000, false, 30),
