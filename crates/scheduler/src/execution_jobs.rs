@@ -448,19 +448,24 @@ impl ExecutionJobTracker {
     ) {
         let (id, fence) = self.allocate_job_id(target);
         self.speeds.start_job(id);
-        let other_work_us = self.planner.other_work_ns(block.transaction_count()) / 1000;
+        let tx_count = block.transaction_count();
         let mut open = DistributedExecutionJob::new(id, fence, block);
-        if self.distribution == ExecutionDistributionPolicy::Auto {
-            open.reserve_local_time(now, other_work_us);
-        }
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
+
         let mut assignees = BTreeSet::new();
+        let mut work_us = 0;
         for (assignee, indices, cost_us) in shares {
             open.add_share(assignee, indices, cost_us);
             assignees.insert(assignee);
+            work_us += cost_us;
         }
+        if self.distribution == ExecutionDistributionPolicy::Auto {
+            let run_ns = work_us.saturating_mul(1000) / self.threads.max(1) as u64;
+            open.reserve_local_time(now, self.planner.other_work_ns(tx_count, run_ns) / 1000);
+        }
+
         self.open_job = Some(open);
         assignees.remove(&self.node);
         for member in assignees {

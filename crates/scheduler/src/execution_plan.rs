@@ -312,10 +312,8 @@ impl ExecutionPlanner {
         let mut workers = options.workers.to_vec();
         let reserved_ns = if mode == TxPlacementMode::IfFaster {
             estimate.check_speedup_possible()?;
-            let other_work_ns_max = estimate.work_ns / threads * OTHER_WORK_FACTOR_MAX;
-            estimate.raise_leader_overhead(
-                self.other_work_ns(transactions.len()).min(other_work_ns_max),
-            );
+            let other_work_ns = self.other_work_ns(transactions.len(), estimate.work_ns / threads);
+            estimate.raise_leader_overhead(other_work_ns);
             estimate.leader_overhead_ns
         } else {
             for worker in &mut workers {
@@ -365,7 +363,7 @@ impl ExecutionPlanner {
         for _ in transactions {
             no_keys.push([]);
         }
-        let reserved_ns = self.other_work_ns(transactions.len());
+        let reserved_ns = self.other_work_ns(transactions.len(), work_ns / threads);
         let scheduler = TxGroupScheduler {
             workers,
             threads,
@@ -376,8 +374,10 @@ impl ExecutionPlanner {
         let placement = scheduler.place(&PredictedTxConflicts::new(&no_keys, costs_ns));
 
         let path_ns = placement.finish_ns + transactions.len() as u64 * REMOTE_OUTCOME_COST_NS;
-        saves_enough_time(path_ns, work_ns / threads + reserved_ns)
-            .then_some(placement.plan.tx_assignments)
+        if !saves_enough_time(path_ns, work_ns / threads + reserved_ns) {
+            return None;
+        }
+        Some(placement.plan.tx_assignments)
     }
 
     /// Returns whether searching a distributed block for stale outcomes that a second round could
@@ -393,9 +393,11 @@ impl ExecutionPlanner {
     }
 
     /// Returns the time that this node's other duties will take while it builds a block of
-    /// `tx_count` transactions, in nanoseconds; 0 until that has been measured.
-    pub(crate) const fn other_work_ns(&self, tx_count: usize) -> u64 {
-        self.other_work_ns.value().saturating_mul(tx_count as u64)
+    /// `tx_count` transactions, in nanoseconds; 0 until that has been measured. `run_ns` is the time
+    /// to execute the block on this node alone.
+    pub(crate) fn other_work_ns(&self, tx_count: usize, run_ns: u64) -> u64 {
+        let measured_ns = self.other_work_ns.value().saturating_mul(tx_count as u64);
+        measured_ns.min(run_ns.saturating_mul(OTHER_WORK_FACTOR_MAX))
     }
 
     /// Plans a block that this node executes locally on `threads` threads. `distribution` is the
