@@ -231,7 +231,9 @@ impl MdbxEnv {
         // Never `DiskFull`, which makes the caller repeat a commit that is already visible.
         file.sync_all().map_err(|source| StorageError::Io { path: self.path.clone(), source })?;
         if self.sync_mode == SyncMode::Durable {
-            self.environment.sync(true).map_err(|e| self.error("sync", e))?;
+            let error =
+                |source| StorageError::Mdbx { path: self.path.clone(), action: "sync", source };
+            self.environment.sync(true).map_err(error)?;
         }
         Ok(())
     }

@@ -27,6 +27,9 @@ const PERSIST_STEPS_MAX: usize = 10_000;
 /// How many more blocks of history a batch may prune than it writes. A shortened retention
 /// therefore takes effect gradually.
 const EXTRA_PRUNED_BLOCKS_MAX: u64 = 256;
+/// Maximum number of shards that are written at once. On macOS, MDBX locks with System V
+/// semaphores, of which a process may hold ten (`kern.sysv.semume`).
+const CONCURRENT_SHARD_WRITES_MAX: usize = if cfg!(target_os = "macos") { 4 } else { usize::MAX };
 
 impl GenerationDatabase {
     /// Writes a bounded batch of applied state machine steps to disk. See
@@ -158,8 +161,9 @@ impl GenerationDatabase {
         let target = StateShardCheckpoint { number, hash, oldest_block };
 
         pause();
-        let written =
-            self.shards.par_iter().zip(work).map(|(shard, work)| write_shard(shard, work, target));
+        let shards_per_task = self.shards.len().div_ceil(CONCURRENT_SHARD_WRITES_MAX);
+        let shards = self.shards.par_iter().zip(work).with_min_len(shards_per_task);
+        let written = shards.map(|(shard, work)| write_shard(shard, work, target));
         // Let every write finish, even if one fails.
         written.collect::<Vec<_>>().into_iter().collect::<Result<(), _>>()?;
         Ok(oldest_block)
