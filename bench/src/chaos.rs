@@ -120,8 +120,8 @@ pub(crate) struct ChaosArgs {
     /// Add this line to every member's `node.toml`. May be repeated.
     #[arg(long)]
     setting: Vec<String>,
-    /// RPC port of the first node. Raft ports start at this port plus 100, their proxies at plus
-    /// 200, and the ports of the failover RPC proxy at plus 300.
+    /// RPC port of the first node. Raft ports start at this port plus 100, the proxies that inject
+    /// network faults at plus 200, and the ports of the cluster address at plus 300.
     #[arg(long, default_value_t = 22045)]
     port: u16,
     /// Also write the report as JSON to this file.

@@ -47,8 +47,8 @@ pub(crate) struct ClusterScalingBenchArgs {
     /// Number of senders. Synthetic workloads use at most one sender per transaction.
     #[arg(long, default_value_t = 10_000)]
     accounts: usize,
-    /// Number of repetitions. In each, every cluster runs next to the baseline, in alternating
-    /// order. The median of their ratios is reported.
+    /// Number of times to compare each cluster size with the first size in `--nodes`. The two run
+    /// one after the other, and take turns going first. The median throughput ratio is reported.
     #[arg(long, default_value_t = 3)]
     repeats: u32,
     /// CPU quota of each node, in percent of a core. Quotas need root; 0 disables them.

@@ -84,8 +84,8 @@ enum SpeedBenchCase {
     /// CPU time per transfer sent singly to three members that mine no blocks, compared with the
     /// baseline.
     LoneCluster,
-    /// CPU time per transfer sent singly to `dev` while it mines no blocks, compared with the
-    /// baseline.
+    /// CPU time per transfer on `blockraft dev`, with one transfer per request and mining off,
+    /// compared with the baseline.
     LoneDev,
     /// Median latency of `eth_sendRawTransactionSync` on three members with instant blocks,
     /// compared with the baseline.
@@ -97,9 +97,11 @@ enum SpeedBenchCase {
     SetBalance,
     /// Server CPU time of `evm_snapshot` and `evm_revert`, compared with anvil.
     SnapshotRevert,
-    /// Keys per second of `snapshot save` with a cold page cache, compared with the baseline.
+    /// Storage slots per second that `blockraft snapshot save` backs up with a cold page cache,
+    /// compared with the baseline.
     Backup,
-    /// Keys per second of `db scrub` with a cold page cache, compared with the baseline.
+    /// Storage slots per second that `blockraft db scrub` checks with a cold page cache, compared
+    /// with the baseline.
     Scrub,
     /// Storage slots updated per second with a cold page cache, compared with the baseline.
     ColdSlots,

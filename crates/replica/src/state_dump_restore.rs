@@ -60,7 +60,7 @@ fn decode_saved_block(
 ) -> Result<ExecutedPayloadLogEntry, &'static str> {
     let header = block.header.clone();
     if header.number != parent.number + 1 {
-        return Err("is not a child of the previous block");
+        return Err("is not a child of the previous block; create the dump again");
     }
     if Header::decode(&mut alloy_rlp::encode(&header).as_slice()).as_ref() != Ok(&header) {
         return Err(

@@ -58,8 +58,8 @@ pub enum OperatorRequestError {
     ConnectionClosed,
     /// The request had no effect, because the cluster has no leader.
     #[error(
-        "no leader is known: start a majority of the members. If the majority is \
-         permanently lost, see `blockraft recover --help`"
+        "no leader is known: start a majority of the members, or run `blockraft status` to see why \
+         they are not reached. Only if the majority is permanently lost, see `blockraft recover --help`"
     )]
     NoLeader,
     /// The node or the leader refused the request, for this reason.

@@ -36,7 +36,8 @@ pub(crate) enum BlockReplayError {
     )]
     UnexpectedOffset { got: usize, expected: usize },
     #[error(
-        "the block and its pre-state exceed the replay limit of {REPLAY_BLOCK_BYTES_MAX} bytes"
+        "the block and its pre-state exceed the replay limit of {REPLAY_BLOCK_BYTES_MAX} bytes: \
+         replay this block without a cluster"
     )]
     TooLarge,
     #[error(
