@@ -105,8 +105,7 @@ impl ChainDatabase {
         let Some(bytes) = tx.get(CHAIN_META, SETTINGS_KEY)? else {
             return Ok(StoredClusterSettings::default());
         };
-        serde_json::from_slice(&bytes)
-            .map_err(|error| StorageError::corrupt("settings", error.to_string()))
+        decode_settings(&bytes)
     }
 
     /// Reads the state that test RPC methods have set, which is empty on a production chain.
@@ -275,11 +274,36 @@ impl ChainMeta {
     }
 }
 
+/// Decodes the stored settings, and distinguishes those of a later release from malformed ones.
+fn decode_settings(bytes: &[u8]) -> Result<StoredClusterSettings, StorageError> {
+    serde_json::from_slice(bytes).map_err(|error| {
+        let problem = error.to_string();
+        if error.is_data() {
+            StorageError::UnknownSettings { problem }
+        } else {
+            StorageError::corrupt("settings", problem)
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use alloy_primitives::hex;
     use blockraft_primitives::{PoolAdmissionId, RaftLogPosition};
+
+    #[test]
+    fn settings_of_a_later_release_are_not_called_corrupt() {
+        let decode =
+            |rest| decode_settings(format!(r#"{{"index":1,"changes":[],{rest}"#).as_bytes());
+        assert!(decode(r#""version":"V6"}"#).is_ok());
+        for later in [r#""version":"V99"}"#, r#""laterKey":1}"#] {
+            assert!(matches!(decode(later), Err(StorageError::UnknownSettings { .. })), "{later}");
+        }
+        for damaged in [r#""vers"#, "\0\0"] {
+            assert!(matches!(decode(damaged), Err(StorageError::Corrupt { .. })), "{damaged}");
+        }
+    }
 
     #[test]
     fn chain_metadata_encoding_is_stable() {

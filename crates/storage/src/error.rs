@@ -205,6 +205,16 @@ pub enum StorageError {
         /// The format version that this release writes.
         expected: u32,
     },
+    /// The stored settings are well formed, but have a key or a value that this release lacks.
+    #[error(
+        "this release cannot read the stored cluster settings ({problem}). If a later release has \
+         used this directory, start that release again; otherwise the directory is damaged, see \
+         docs/operate/failures.md"
+    )]
+    UnknownSettings {
+        /// The decoder's description of the key or value.
+        problem: String,
+    },
     /// Stored data is corrupt.
     #[error("{location} is corrupt: {problem} (for recovery steps, see docs/operate/failures.md)")]
     Corrupt {
