@@ -26,10 +26,10 @@ pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
 /// Returns the CPU time of a process in milliseconds, without the 10 ms granularity of
 /// [`process_cpu_ms`]. Returns `None` if the process has exited, or the system has no such clock.
 pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(portable)))]
     let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(pid as i32)).ok();
-    #[cfg(not(target_os = "linux"))]
-    let clock = (pid == std::process::id()).then_some(PROCESS_CPU);
+    #[cfg(any(not(target_os = "linux"), portable))]
+    let clock = if pid == std::process::id() { Some(PROCESS_CPU_CLOCK) } else { None };
     let time = clock?.now().ok()?;
     Some(time.tv_sec() as f64 * 1e3 + time.tv_nsec() as f64 / 1e6)
 }
