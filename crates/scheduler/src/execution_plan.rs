@@ -393,8 +393,8 @@ impl ExecutionPlanner {
     }
 
     /// Returns the time that this node's other duties will take while it builds a block of
-    /// `tx_count` transactions, in nanoseconds; 0 until that has been measured. `run_ns` is the time
-    /// to execute the block on this node alone.
+    /// `tx_count` transactions, in nanoseconds; 0 until that has been measured. `run_ns` is the
+    /// time to execute the block on this node alone.
     pub(crate) fn other_work_ns(&self, tx_count: usize, run_ns: u64) -> u64 {
         let measured_ns = self.other_work_ns.value().saturating_mul(tx_count as u64);
         measured_ns.min(run_ns.saturating_mul(OTHER_WORK_FACTOR_MAX))
