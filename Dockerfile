@@ -10,9 +10,11 @@ COPY rpc-spec rpc-spec
 COPY genesis/dev.json genesis/dev.json
 # For --version: .git is not among the files that are copied.
 ARG BLOCKRAFT_COMMIT
-# A target is named so that the flag does not reach build scripts and procedural macros.
+# A target is named so that the flags do not reach build scripts and procedural macros. etc/package.sh explains the one for ARM64.
 RUN target="$(rustc -vV | sed -n 's/^host: //p')" \
-    && RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" --bin blockraft \
+    && flags="-C target-feature=+crt-static" \
+    && if [ "$target" = aarch64-unknown-linux-gnu ]; then flags="$flags -C relocation-model=static"; fi \
+    && RUSTFLAGS="$flags" cargo build --release --locked --target "$target" --bin blockraft \
     && mkdir -p /rootfs/data && mkdir -m 1777 /rootfs/tmp \
     && cp "target/$target/release/blockraft" /rootfs/blockraft
 

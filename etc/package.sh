@@ -32,6 +32,9 @@ machine="$(uname -m | sed s/arm64/aarch64/)"
 if [ -z "$binary" ]; then
     # This is the target's default processor. Unless one is named, blst uses the ADX instructions of the building machine.
     [ "$machine" != x86_64 ] || rustflags="$rustflags -C target-cpu=$x86_cpu"
+    # A static ARM64 program has a fixed address anyway. Position-independent code can overflow the 4,096 entries of the global offset
+    # table that glibc reaches, which fails the link.
+    [ "$system-$machine" != linux-aarch64 ] || rustflags="$rustflags -C relocation-model=static"
     target="$(rustc -vV | sed -n 's/^host: //p')"
     # A target is named so that the flags do not reach build scripts and procedural macros.
     RUSTFLAGS="$rustflags" cargo build --release --locked --target "$target" --bin blockraft
