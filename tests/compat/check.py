@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-from support import Process, RpcClient, free_ports
+from support import Process, RpcClient, free_ports, until
 
 HERE = Path(__file__).resolve().parent
 METHOD_NOT_FOUND = {"error": -32601}
@@ -61,6 +61,9 @@ def check_data(program, archive):
         subprocess.run(["tar", "--zstd", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
         with serving(program, directory, record["command"], record.get("before", ())) as client:
             for method, params, expected in record["answers"]:
+                # Reads need no leader. On a slow machine, the election can take longer than a write waits for it.
+                if method == "eth_sendRawTransaction":
+                    until("a ready member", lambda: client.request("/readyz")[0] == 200)
                 got = call(client, method, params)
                 yield f"{archive.relative_to(HERE)}: {method} {params} was {expected}, is {got}", extends(expected, got)
 
