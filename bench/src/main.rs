@@ -75,7 +75,7 @@ enum BenchCommand {
     /// Kill the leader of a cluster under load repeatedly, measure the failover time, and check
     /// that no transaction is lost.
     Failover(failover::FailoverBenchArgs),
-    /// Measure the latency that the failover RPC proxy adds, and how long requests wait when a
+    /// Measure the latency that the cluster address adds, and how long requests wait when a
     /// member dies or hangs.
     Address(proxy_latency::ClusterAddressBenchArgs),
     /// Inject crashes, partitions, disk faults and clock jumps under load, and check the cluster's

@@ -44,19 +44,19 @@ const SUBSCRIPTION_WATCH_DURATION: Duration = Duration::from_secs(1);
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClusterAddressBenchArgs {
-    /// Number of rounds. Each sends SIGKILL and SIGSTOP to the member that the RPC proxy is using,
-    /// during requests and during a subscription.
+    /// Number of rounds. Each sends SIGKILL and SIGSTOP to the member that the cluster address is
+    /// using, during requests and during a subscription.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Number of reads through the RPC proxy. They alternate with as many direct reads from the
-    /// member that it is using.
+    /// Number of reads through the cluster address. They alternate with as many direct reads from
+    /// the member that it is using.
     #[arg(long, default_value_t = 5000, value_parser = value_parser!(u32).range(1..))]
     reads: u32,
     /// Path of the `blockraft` program. By default, it is in the same folder as this program.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// Port of the RPC proxy. The members' RPC ports follow it, and their Raft ports start at this
-    /// port plus 101.
+    /// Port of the cluster address. The members' RPC ports follow it, and their Raft ports start at
+    /// this port plus 101.
     #[arg(long, default_value_t = 21544, value_parser = value_parser!(u16).range(1..65_000))]
     port: u16,
 }

@@ -67,7 +67,8 @@ impl ParsedRpcBlock {
         let expected = header.transactions_root;
         ensure!(
             root == expected,
-            "transactionsRoot: the header has {expected}, but the block's transactions hash to {root}"
+            "transactionsRoot: the header has {expected}, but the block's transactions hash to \
+             {root}; fetch the block again"
         );
         Ok(Self {
             header,
