@@ -1,4 +1,5 @@
-/* Preloaded into a node by stalled_follower.py. Flushes of the state wait while a file `hang` exists beside its shards. */
+/* Preloaded into a node by stalled_follower.py and lagging_leader.rs.
+ * Flushes of the state wait while a file `hang` exists beside its shards. */
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>

@@ -21,6 +21,23 @@ pub enum TxSubmissionFailure {
     OutcomeUnknown,
 }
 
+impl TxSubmissionFailure {
+    /// Returns whether the leader may have refused the transaction only because it had not yet
+    /// applied a committed entry. A full pool does not count: a retry would add to the load.
+    pub const fn may_be_stale(&self) -> bool {
+        let Self::Refused(error) = self else { return false };
+        error.may_become_valid()
+            || matches!(
+                error,
+                PoolError::Funds { .. }
+                    | PoolError::NonceTooLow { .. }
+                    | PoolError::SenderNotEoa { .. }
+                    | PoolError::SenderNotAuthorized
+                    | PoolError::DeploymentNotAllowed
+            )
+    }
+}
+
 /// The retry state of a transaction batch that a member's RPC gateway forwards to the leader.
 /// Sending a batch again is safe, because the pool recognizes its transactions.
 #[derive(Clone, Copy, Debug, Default)]

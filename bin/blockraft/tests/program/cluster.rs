@@ -20,6 +20,7 @@ mod full_disk;
 mod hardfork_activation;
 pub(crate) mod harness;
 mod health;
+mod lagging_leader;
 mod lifecycle;
 mod membership;
 mod operator_messages;

@@ -11,7 +11,8 @@
 //!
 //! A transaction that is invalid under the rules of this node's head is refused only after the node
 //! has caught up with its leader: a hardfork or setting that it has not applied yet may allow the
-//! transaction.
+//! transaction. The leader's own head can be behind a follower's. It catches up before it sends a
+//! refusal, so a transaction that it may have refused for that reason is submitted once more.
 
 use crate::{
     blocks::producer::BlockProducerHandle,
@@ -160,6 +161,25 @@ impl DecodedTransactionBatch {
         }
         expired
     }
+
+    /// Removes and returns the transactions whose refusal may be stale, and drops their `results`.
+    fn take_stale_refusals(&mut self, results: &mut Vec<Result<(), TxSubmissionFailure>>) -> Self {
+        let all = std::mem::take(self);
+        let mut refused = Self::default();
+        for ((tx, responder), result) in
+            all.transactions.into_iter().zip(all.responders).zip(results.iter())
+        {
+            let batch = if may_be_stale(result) { &mut refused } else { &mut *self };
+            batch.transactions.push(tx);
+            batch.responders.push(responder);
+        }
+        results.retain(|result| !may_be_stale(result));
+        refused
+    }
+}
+
+fn may_be_stale(result: &Result<(), TxSubmissionFailure>) -> bool {
+    result.as_ref().is_err_and(TxSubmissionFailure::may_be_stale)
 }
 
 /// Raw transactions that are invalid at this node's head, and are validated again once the node has
@@ -403,6 +423,7 @@ impl TransactionGateway {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let mut pending = first_attempt;
         let mut retry_state = TxForwardingRetryState::new(part.needs_unused_nonce());
+        let mut has_leader_caught_up = false;
 
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
@@ -410,13 +431,22 @@ impl TransactionGateway {
             let response = timeout_at(attempt_deadline, pending).await;
             let response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
             let is_late = Instant::now() >= deadline || self.is_removed_from_cluster();
-            if let Some(results) =
+
+            if let Some(mut results) =
                 retry_state.on_response(&*self.chain, &part.transactions, response, is_late)
             {
-                return self.respond(part, results, deadline).await;
+                if has_leader_caught_up || is_late || !results.iter().any(may_be_stale) {
+                    return self.respond(part, results, deadline).await;
+                }
+                let refused = part.take_stale_refusals(&mut results);
+                self.respond(part, results, deadline).await;
+                part = refused;
+                has_leader_caught_up = true;
+            } else {
+                has_leader_caught_up = false;
+                tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
             }
 
-            tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
             let expired = part.take_expired();
             let results = retry_state.give_up(&*self.chain, &expired.transactions);
             self.respond(expired, results, deadline).await;

@@ -66,6 +66,19 @@ fn command_with_clean_env(program: &Path) -> Command {
     command
 }
 
+/// Compiles C source into a library for `LD_PRELOAD`. Returns `None` without `cc` or glibc.
+pub(crate) fn compile_preload_library(folder: &Path, source: &str) -> Option<PathBuf> {
+    let source_path = folder.join("preload.c");
+    let library = folder.join("preload.so");
+    std::fs::write(&source_path, source).expect("a writable folder");
+
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source_path).arg("-ldl");
+    let output = cc.output().ok().filter(|_| cfg!(all(target_os = "linux", target_env = "gnu")))?;
+    assert!(output.status.success(), "{output:?}");
+    Some(library)
+}
+
 /// Runs a command on a data directory and returns its JSON output, or its error.
 pub(crate) fn run_on_datadir(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     let command = blockraft_command(args).args(["-o", "json", "--datadir"]).arg(datadir).output();

@@ -2,8 +2,8 @@
 //! completed one survives a power cut.
 
 use super::harness::{
-    Devnet, blockraft_command, eventually, rpc_call, run_on_datadir, signed_transfer,
-    wait_for_receipt,
+    Devnet, blockraft_command, compile_preload_library, eventually, rpc_call, run_on_datadir,
+    signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
 use blockraft_test_support::{PowerLossDisk, WAIT_TIMEOUT, report_skipped_test};
@@ -171,7 +171,8 @@ fn subcommands(path: &[String]) -> Vec<String> {
 async fn interrupted_commands_finish_when_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let disk = PowerLossDisk::mount();
-    let Some(library) = compile_interrupter(dir.path()) else {
+    let source = include_str!("repeated_commands/interrupt.c");
+    let Some(library) = compile_preload_library(dir.path(), source) else {
         return report_skipped_test("`cc` on Linux with glibc", None);
     };
     let root = disk.as_ref().map_or_else(|| dir.path(), PowerLossDisk::path);
@@ -266,17 +267,6 @@ async fn prepare_templates(root: &Path) {
         let output = command_in_dir(root, line).output().unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
     }
-}
-
-fn compile_interrupter(folder: &Path) -> Option<PathBuf> {
-    let source = folder.join("interrupt.c");
-    let library = folder.join("interrupt.so");
-    fs::write(&source, include_str!("repeated_commands/interrupt.c")).unwrap();
-    let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).arg("-ldl");
-    let output = cc.output().ok().filter(|_| cfg!(all(target_os = "linux", target_env = "gnu")))?;
-    assert!(output.status.success(), "{output:?}");
-    Some(library)
 }
 
 fn command_in_dir(folder: &Path, line: &str) -> Command {

@@ -1,0 +1,108 @@
+//! A leader that applies entries later than its followers does not refuse a transaction that is
+//! valid in the state that they show.
+
+use super::harness::{
+    Devnet, compile_preload_library, eventually, rpc_call, signed_transfer, wait_for_receipt,
+};
+use alloy_primitives::Address;
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_primitives::limits::UNPERSISTED_BLOCK_COUNT_MAX;
+use blockraft_test_support::{WAIT_TIMEOUT, report_skipped_test};
+use jsonrpsee::{
+    core::{client::ClientT, params::BatchRequestBuilder},
+    rpc_params,
+};
+use serde_json::{Value, json};
+use std::{fs, path::Path};
+
+/// A field of the sender's account, which decides whether its first transfer is valid.
+struct AccountField {
+    setter: &'static str,
+    getter: &'static str,
+    invalid: &'static str,
+    valid: &'static str,
+}
+
+const ACCOUNT_FIELDS: [AccountField; 2] = [
+    AccountField {
+        setter: "anvil_setBalance",
+        getter: "eth_getBalance",
+        invalid: "0x0",
+        valid: "0xde0b6b3a7640000",
+    },
+    AccountField {
+        setter: "anvil_setNonce",
+        getter: "eth_getTransactionCount",
+        invalid: "0x1",
+        valid: "0x0",
+    },
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_that_is_valid_at_a_follower_is_admitted_by_a_lagging_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = include_str!("../../../../../bench/assets/hanging-state-disk.c");
+    let Some(library) = compile_preload_library(dir.path(), source) else {
+        return report_skipped_test("`cc` on Linux with glibc", None);
+    };
+    for field in &ACCOUNT_FIELDS {
+        for sends_to_leader in [true, false] {
+            send_while_leader_lags(&library, field, sends_to_leader).await;
+        }
+    }
+}
+
+async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_leader: bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let env = [("LD_PRELOAD", library.to_str().unwrap()), ("BLOCKRAFT_RAFT_ELECTION_MS", "3000")];
+    let mut net = Devnet::start_with_env(dir.path(), &["--block-time", "0"], &env);
+    let leader = net.node(net.leader).client();
+    let follower = net.node(net.leader % 3 + 1).client();
+    let gateway = if sends_to_leader { &leader } else { &follower };
+    let sender = json!(net.keys[0].address());
+    let set = |value: &str| rpc_call(&leader, field.setter, vec![sender.clone(), json!(value)]);
+    let get = |client| rpc_call(client, field.getter, vec![sender.clone(), json!("latest")]);
+
+    // With a hanging state disk, the leader applies nothing after these blocks.
+    let hang_file = net.node(net.leader).datadir.join("hang");
+    fs::write(&hang_file, "").unwrap();
+    set(field.invalid).await.unwrap();
+    rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX)]).await.unwrap();
+    let follower_shows = async |value: &str| {
+        let is_shown = async || (get(&follower).await.unwrap() == value).then_some(());
+        eventually("the change at the follower", WAIT_TIMEOUT, is_shown).await;
+    };
+    follower_shows(field.invalid).await;
+
+    let unfunded_key = PrivateKeySigner::from_slice(&[7; 32]).unwrap();
+    let [changed, unfunded, funded] = [&net.keys[0], &unfunded_key, &net.keys[1]]
+        .map(|key| signed_transfer(key, 0, Address::repeat_byte(1)));
+    let mut batch = BatchRequestBuilder::new();
+    for (_, raw) in [&changed, &unfunded, &funded] {
+        batch.insert("eth_sendRawTransaction", rpc_params![raw]).unwrap();
+    }
+
+    let send = async {
+        follower_shows(field.valid).await;
+        assert_eq!(get(&leader).await.unwrap(), field.invalid, "the leader lags");
+        gateway.batch_request::<Value>(batch).await.unwrap()
+    };
+    // The leader has checked the batch once its last transaction is in the log.
+    let release_disk = async {
+        eventually("the last transaction at the follower", WAIT_TIMEOUT, async || {
+            let found = rpc_call(&follower, "eth_getTransactionByHash", vec![json!(funded.0)]);
+            found.await.ok().filter(|tx| !tx.is_null())
+        })
+        .await;
+        fs::remove_file(&hang_file).unwrap();
+    };
+    let (change, responses, ()) = tokio::join!(set(field.valid), send, release_disk);
+    change.unwrap();
+
+    let responses: Vec<_> = responses.into_iter().collect();
+    assert_eq!(responses[0], Ok(json!(changed.0)), "after {}", field.setter);
+    let refusal = responses[1].as_ref().unwrap_err().message();
+    assert!(refusal.starts_with("insufficient funds"), "{refusal}");
+    assert_eq!(responses[2], Ok(json!(funded.0)));
+    wait_for_receipt(&follower, changed.0).await;
+}
