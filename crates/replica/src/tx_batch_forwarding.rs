@@ -3,6 +3,7 @@
 use crate::{ChainView, TxBatchAdmissionResponse, is_transaction_known};
 use blockraft_primitives::Transaction;
 use blockraft_txpool::{PoolError, TxBatchRefusal};
+use std::collections::BTreeSet;
 
 /// The reason why a client gets no hash for a transaction that it submitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,23 +22,6 @@ pub enum TxSubmissionFailure {
     OutcomeUnknown,
 }
 
-impl TxSubmissionFailure {
-    /// Returns whether the leader may have refused the transaction only because it had not yet
-    /// applied a committed entry. A full pool does not count: a retry would add to the load.
-    pub const fn may_be_stale(&self) -> bool {
-        let Self::Refused(error) = self else { return false };
-        error.may_become_valid()
-            || matches!(
-                error,
-                PoolError::Funds { .. }
-                    | PoolError::NonceTooLow { .. }
-                    | PoolError::SenderNotEoa { .. }
-                    | PoolError::SenderNotAuthorized
-                    | PoolError::DeploymentNotAllowed
-            )
-    }
-}
-
 /// The retry state of a transaction batch that a member's RPC gateway forwards to the leader.
 /// Sending a batch again is safe, because the pool recognizes its transactions.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,13 +31,58 @@ pub struct TxForwardingRetryState {
     /// Whether the node has chosen the nonce. Another call may then have signed the same bytes, so
     /// a known transaction is no success.
     needs_unused_nonce: bool,
+    /// Whether the previous attempt got verdicts.
+    has_leader_caught_up: bool,
 }
 
 impl TxForwardingRetryState {
     /// Creates the state of a batch that has not been sent. `needs_unused_nonce` means that the
     /// node has chosen its nonce.
     pub fn new(needs_unused_nonce: bool) -> Self {
-        Self { maybe_proposed: false, needs_unused_nonce }
+        Self { needs_unused_nonce, ..Self::default() }
+    }
+
+    /// Removes the verdicts that may be stale from `response`, and returns the positions of their
+    /// transactions, which are to be sent again.
+    ///
+    /// The leader checks a transaction at its applied state, which can be behind a follower's. It
+    /// passes a read barrier before it sends a refusal, so its next verdict reflects everything
+    /// that was committed before the client's request.
+    pub fn take_stale_verdicts(
+        &mut self,
+        response: &mut TxBatchAdmissionResponse,
+        is_late: bool,
+    ) -> BTreeSet<usize> {
+        let was_caught_up = std::mem::replace(&mut self.has_leader_caught_up, response.is_ok());
+        let Ok(verdicts) = response else { return BTreeSet::new() };
+        if was_caught_up || is_late {
+            return BTreeSet::new();
+        }
+
+        let positions =
+            (0..verdicts.len()).filter(|&at| self.may_be_stale(&verdicts[at])).collect();
+        verdicts.retain(|verdict| !self.may_be_stale(verdict));
+        positions
+    }
+
+    /// Returns whether an unapplied entry could change the verdict. A full pool does not count,
+    /// because a retry would add to the load.
+    fn may_be_stale(&self, verdict: &Result<(), PoolError>) -> bool {
+        let Err(error) = verdict else { return false };
+        match error {
+            // The node signs the transaction again anyway.
+            PoolError::AlreadyKnown | PoolError::NonceTooLow { .. } if self.needs_unused_nonce => {
+                false
+            }
+            // If an earlier attempt has admitted the transaction, a removal since then must hold.
+            PoolError::AlreadyKnown => !self.maybe_proposed,
+            PoolError::NonceTooLow { .. }
+            | PoolError::Funds { .. }
+            | PoolError::SenderNotEoa { .. }
+            | PoolError::SenderNotAuthorized
+            | PoolError::DeploymentNotAllowed => true,
+            _ => error.may_become_valid(),
+        }
     }
 
     /// Handles the leader's response to one attempt to forward a transaction batch. Returns one
@@ -128,6 +157,48 @@ impl TxForwardingRetryState {
 mod tests {
     use super::{TxSubmissionFailure::*, *};
 
+    fn retry_state(needs_unused_nonce: bool, maybe_proposed: bool) -> TxForwardingRetryState {
+        TxForwardingRetryState { maybe_proposed, ..TxForwardingRetryState::new(needs_unused_nonce) }
+    }
+
+    #[test]
+    fn stale_verdicts_are_retried_once_for_each_leader() {
+        let verdicts = [
+            Ok(()),
+            Err(PoolError::AlreadyKnown),
+            Err(PoolError::PoolFull),
+            Err(PoolError::NonceTooLow { next: 1, nonce: 0 }),
+            Err(PoolError::ReplacementUnderpriced),
+            Err(PoolError::SenderNotAuthorized),
+            Err(PoolError::BlockGasLimit),
+        ];
+        let stale_positions = |state: &mut TxForwardingRetryState, is_late: bool| -> Vec<usize> {
+            let mut response = Ok(verdicts.to_vec());
+            let stale = state.take_stale_verdicts(&mut response, is_late);
+            let kept = (0..verdicts.len()).filter(|at| !stale.contains(at));
+            assert_eq!(response.unwrap(), kept.map(|at| verdicts[at].clone()).collect::<Vec<_>>());
+            stale.into_iter().collect()
+        };
+
+        for (needs_unused_nonce, maybe_proposed, expected) in [
+            (false, false, vec![1, 3, 5, 6]),
+            (false, true, vec![3, 5, 6]),
+            (true, false, vec![5, 6]),
+            (true, true, vec![5, 6]),
+        ] {
+            let mut late = retry_state(needs_unused_nonce, maybe_proposed);
+            assert!(stale_positions(&mut late, true).is_empty());
+
+            let mut state = retry_state(needs_unused_nonce, maybe_proposed);
+            assert_eq!(stale_positions(&mut state, false), expected);
+            assert!(stale_positions(&mut state, false).is_empty());
+
+            let mut lost_leader = Err(TxBatchRefusal::NotLeader { leader: None });
+            assert!(state.take_stale_verdicts(&mut lost_leader, false).is_empty());
+            assert_eq!(stale_positions(&mut state, false), expected);
+        }
+    }
+
     #[test]
     fn verdict_is_a_success_or_a_refusal_only_if_no_other_attempt_or_call_can_explain_it() {
         let used = PoolError::NonceTooLow { next: 1, nonce: 0 };
@@ -156,8 +227,7 @@ mod tests {
         ] {
             let states = [(false, false), (false, true), (true, false), (true, true)];
             let results = states.map(|(needs_unused_nonce, maybe_proposed)| {
-                TxForwardingRetryState { maybe_proposed, needs_unused_nonce }
-                    .result_of_verdict(verdict.clone())
+                retry_state(needs_unused_nonce, maybe_proposed).result_of_verdict(verdict.clone())
             });
             assert_eq!(results, expected, "{verdict:?}");
         }

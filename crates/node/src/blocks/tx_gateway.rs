@@ -2,17 +2,16 @@
 //! batches, submits them to the leader, and responds once this member has applied them.
 //!
 //! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited
-//! concurrently. Only requests with blobs may be overtaken, because their proofs take up to
-//! seconds, and batches that first read the leader's clock for their deadline. A batch whose leader
-//! was lost is sent again: admitting is idempotent, because the pool knows each transaction by its
-//! hash.
+//! concurrently. Requests with blobs may be overtaken, because their proofs take up to seconds. So
+//! may batches that first read the leader's clock for their deadline, and those that are sent
+//! again because the leader was lost or its verdict may be stale. Admitting is idempotent, because
+//! the pool knows each transaction by its hash.
 //!
 //! All of this runs in one task, so that a lone transaction changes threads only where it has to.
 //!
 //! A transaction that is invalid under the rules of this node's head is refused only after the node
 //! has caught up with its leader: a hardfork or setting that it has not applied yet may allow the
-//! transaction. The leader's own head can be behind a follower's. It catches up before it sends a
-//! refusal, so a transaction that it may have refused for that reason is submitted once more.
+//! transaction.
 
 use crate::{
     blocks::producer::BlockProducerHandle,
@@ -151,35 +150,24 @@ impl DecodedTransactionBatch {
 
     /// Removes and returns the transactions whose deadline has passed.
     fn take_expired(&mut self) -> Self {
-        let all = std::mem::take(self);
-        let mut expired = Self::default();
-        for (tx, responder) in all.transactions.into_iter().zip(all.responders) {
-            let is_expired = responder.deadline.as_ref().is_some_and(RequestDeadline::is_expired);
-            let batch = if is_expired { &mut expired } else { &mut *self };
-            batch.transactions.push(tx);
-            batch.responders.push(responder);
-        }
-        expired
+        self.take_if(|_, responder| {
+            responder.deadline.as_ref().is_some_and(RequestDeadline::is_expired)
+        })
     }
 
-    /// Removes and returns the transactions whose refusal may be stale, and drops their `results`.
-    fn take_stale_refusals(&mut self, results: &mut Vec<Result<(), TxSubmissionFailure>>) -> Self {
+    /// Removes and returns the transactions whose position and responder satisfy `predicate`.
+    fn take_if(&mut self, predicate: impl Fn(usize, &TransactionResponder) -> bool) -> Self {
         let all = std::mem::take(self);
-        let mut refused = Self::default();
-        for ((tx, responder), result) in
-            all.transactions.into_iter().zip(all.responders).zip(results.iter())
+        let mut taken = Self::default();
+        for (position, (tx, responder)) in
+            all.transactions.into_iter().zip(all.responders).enumerate()
         {
-            let batch = if may_be_stale(result) { &mut refused } else { &mut *self };
+            let batch = if predicate(position, &responder) { &mut taken } else { &mut *self };
             batch.transactions.push(tx);
             batch.responders.push(responder);
         }
-        results.retain(|result| !may_be_stale(result));
-        refused
+        taken
     }
-}
-
-fn may_be_stale(result: &Result<(), TxSubmissionFailure>) -> bool {
-    result.as_ref().is_err_and(TxSubmissionFailure::may_be_stale)
 }
 
 /// Raw transactions that are invalid at this node's head, and are validated again once the node has
@@ -423,27 +411,25 @@ impl TransactionGateway {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let mut pending = first_attempt;
         let mut retry_state = TxForwardingRetryState::new(part.needs_unused_nonce());
-        let mut has_leader_caught_up = false;
 
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
             let attempt_deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
             let response = timeout_at(attempt_deadline, pending).await;
-            let response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
+            let mut response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
             let is_late = Instant::now() >= deadline || self.is_removed_from_cluster();
 
-            if let Some(mut results) =
+            let stale = retry_state.take_stale_verdicts(&mut response, is_late);
+            let to_repeat = part.take_if(|position, _| stale.contains(&position));
+            if let Some(results) =
                 retry_state.on_response(&*self.chain, &part.transactions, response, is_late)
             {
-                if has_leader_caught_up || is_late || !results.iter().any(may_be_stale) {
-                    return self.respond(part, results, deadline).await;
-                }
-                let refused = part.take_stale_refusals(&mut results);
                 self.respond(part, results, deadline).await;
-                part = refused;
-                has_leader_caught_up = true;
+                if stale.is_empty() {
+                    return;
+                }
+                part = to_repeat;
             } else {
-                has_leader_caught_up = false;
                 tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
             }
 

@@ -13,7 +13,7 @@ use jsonrpsee::{
     rpc_params,
 };
 use serde_json::{Value, json};
-use std::{fs, path::Path};
+use std::path::Path;
 
 /// A field of the sender's account, which decides whether its first transfer is valid.
 struct AccountField {
@@ -64,8 +64,9 @@ async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_l
     let get = |client| rpc_call(client, field.getter, vec![sender.clone(), json!("latest")]);
 
     // With a hanging state disk, the leader applies nothing after these blocks.
-    let hang_file = net.node(net.leader).datadir.join("hang");
-    fs::write(&hang_file, "").unwrap();
+    let datadir = &net.node(net.leader).datadir;
+    let hang_file = tempfile::Builder::new().prefix("hang").rand_bytes(0).tempfile_in(datadir);
+    let hang_file = hang_file.unwrap();
     set(field.invalid).await.unwrap();
     rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX)]).await.unwrap();
     let follower_shows = async |value: &str| {
@@ -94,7 +95,7 @@ async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_l
             found.await.ok().filter(|tx| !tx.is_null())
         })
         .await;
-        fs::remove_file(&hang_file).unwrap();
+        hang_file.close().unwrap();
     };
     let (change, responses, ()) = tokio::join!(set(field.valid), send, release_disk);
     change.unwrap();
