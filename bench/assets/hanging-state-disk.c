@@ -1,4 +1,4 @@
-/* Preloaded into a node by stalled_follower.py and lagging_leader.rs.
+/* Preloaded into a node by stalled_follower.py and lagging_members.rs.
  * Flushes of the state wait while a file `hang` exists beside its shards. */
 #include <limits.h>
 #include <stdio.h>

@@ -20,7 +20,7 @@ mod full_disk;
 mod hardfork_activation;
 pub(crate) mod harness;
 mod health;
-mod lagging_leader;
+mod lagging_members;
 mod lifecycle;
 mod membership;
 mod operator_messages;

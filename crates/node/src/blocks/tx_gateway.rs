@@ -17,7 +17,7 @@ use crate::{
     blocks::producer::BlockProducerHandle,
     chain::ReplicatedChain,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
-    peers::{PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
+    peers::{LeaderRequestError, PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
@@ -53,6 +53,8 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 /// How long a follower waits for an accepted transaction to be applied locally before it falls back
 /// to a read barrier at the leader.
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a member tries to catch up before it responds to a transaction that it already knows.
+const KNOWN_TX_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task that validates clients' raw transactions and submits them to the leader.
 pub(crate) struct TransactionGateway {
@@ -157,8 +159,12 @@ impl DecodedTransactionBatch {
 
     /// Removes and returns the transactions whose position and responder satisfy `predicate`.
     fn take_if(&mut self, predicate: impl Fn(usize, &TransactionResponder) -> bool) -> Self {
-        let all = std::mem::take(self);
         let mut taken = Self::default();
+        if !self.responders.iter().enumerate().any(|(at, responder)| predicate(at, responder)) {
+            return taken;
+        }
+
+        let all = std::mem::take(self);
         for (position, (tx, responder)) in
             all.transactions.into_iter().zip(all.responders).enumerate()
         {
@@ -190,9 +196,7 @@ impl TransactionGateway {
                 biased;
                 Some(()) = in_flight.next() => {}
                 Some((decoded, deferred)) = decoding.next() => {
-                    for (part, first_attempt) in self.split_and_submit(decoded).await {
-                        in_flight.push(self.await_verdicts(part, first_attempt).boxed());
-                    }
+                    in_flight.extend(self.submit_decoded(decoded).await);
                     if let Some(deferred) = deferred {
                         in_flight.push(self.revalidate_deferred(deferred).boxed());
                     }
@@ -253,9 +257,9 @@ impl TransactionGateway {
     async fn admit_blob_submission(&self, submission: TxSubmission, blob_permits: &Semaphore) {
         let permit = blob_permits.acquire().await;
         let (decoded, deferred) = self.decode_submissions(vec![submission], None).await;
-        let submitted = self.split_and_submit(decoded).await;
+        let responses = self.submit_decoded(decoded).await;
         drop(permit);
-        self.await_all_verdicts(submitted).await;
+        join_all(responses).await;
         if let Some(deferred) = deferred {
             self.revalidate_deferred(deferred).await;
         }
@@ -301,7 +305,7 @@ impl TransactionGateway {
             }
         }
 
-        self.await_all_verdicts(self.split_and_submit(decoded).await).await;
+        join_all(self.submit_decoded(decoded).await).await;
     }
 
     /// Returns whether this node is not a member of the cluster, so that waiting for a leader is
@@ -319,52 +323,51 @@ impl TransactionGateway {
         }
     }
 
+    /// Submits the new transactions of a batch to the leader. Returns the futures that respond to
+    /// all of its transactions.
+    async fn submit_decoded(&self, mut decoded: DecodedTransactionBatch) -> Vec<BoxFuture<'_, ()>> {
+        let known = self.take_known_transactions(&mut decoded);
+        let mut responses = self.split_and_submit(decoded).await;
+        if !known.transactions.is_empty() {
+            responses.push(self.respond_to_known_transactions(known).boxed());
+        }
+        responses
+    }
+
     /// Splits a transaction batch into parts that each fit a log entry, and submits them to the
-    /// leader in order. Returns each part with its pending verdicts.
-    async fn split_and_submit(
-        &self,
-        mut decoded: DecodedTransactionBatch,
-    ) -> Vec<(DecodedTransactionBatch, TxAdmissionResultsFuture)> {
-        self.respond_to_known_transactions(&mut decoded);
-        let mut submitted = Vec::new();
+    /// leader in order. Returns the future that responds to each part.
+    async fn split_and_submit(&self, decoded: DecodedTransactionBatch) -> Vec<BoxFuture<'_, ()>> {
+        let mut responses = Vec::new();
         for part in split_into_entry_batches(decoded) {
             let first_attempt = self.submit_to_leader(&part).await;
-            submitted.push((part, first_attempt));
+            responses.push(self.await_verdicts(part, first_attempt).boxed());
         }
-        submitted
+        responses
     }
 
-    async fn await_all_verdicts(
+    /// Removes and returns the transactions that are in this member's pool or chain. One whose
+    /// nonce the node has chosen is another call's, and stays.
+    fn take_known_transactions(
         &self,
-        submitted: Vec<(DecodedTransactionBatch, TxAdmissionResultsFuture)>,
-    ) {
-        join_all(
-            submitted
-                .into_iter()
-                .map(|(part, first_attempt)| self.await_verdicts(part, first_attempt)),
-        )
-        .await;
+        batch: &mut DecodedTransactionBatch,
+    ) -> DecodedTransactionBatch {
+        let known = self.chain.are_pooled_or_included(&batch.transactions);
+        batch.take_if(|position, responder| known[position] && !responder.needs_unused_nonce)
     }
 
-    /// Responds to transactions that are already in the pool or the chain: resending one to any
-    /// member returns the same hash. One whose nonce the node has chosen is another call's.
-    fn respond_to_known_transactions(&self, decoded: &mut DecodedTransactionBatch) {
-        let known = self.chain.are_pooled_or_included(&decoded.transactions);
-        if !known.contains(&true) {
-            return;
-        }
-
-        let all = std::mem::take(decoded);
-        for ((tx, responder), is_known) in
-            all.transactions.into_iter().zip(all.responders).zip(known)
-        {
-            if is_known && !responder.needs_unused_nonce {
+    /// Returns the hashes of transactions that are sent again, and submits those that a committed
+    /// entry has dropped or reverted meanwhile. Without a leader, this member's state decides; if
+    /// the member is too far behind, the leader does.
+    async fn respond_to_known_transactions(&self, mut batch: DecodedTransactionBatch) {
+        let barrier = self.peers.read_barrier(Instant::now() + KNOWN_TX_BARRIER_TIMEOUT).await;
+        if !matches!(barrier, Err(LeaderRequestError::ApplyTimeout)) {
+            let known = self.take_known_transactions(&mut batch);
+            for (tx, responder) in known.transactions.iter().zip(known.responders) {
                 responder.send(Ok(*tx.tx_hash()));
-            } else {
-                decoded.transactions.push(tx);
-                decoded.responders.push(responder);
             }
         }
+
+        join_all(self.split_and_submit(batch).await).await;
     }
 
     /// Sends the transaction batch to the leader that this node knows of, in the order of these

@@ -1,8 +1,8 @@
-//! A leader that applies entries later than its followers does not refuse a transaction that is
-//! valid in the state that they show.
+//! A member that applies entries late does not decide on a transaction by its stale state.
 
 use super::harness::{
-    Devnet, compile_preload_library, eventually, rpc_call, signed_transfer, wait_for_receipt,
+    Devnet, DevnetNode, compile_preload_library, eventually, latest_block_number, rpc_call,
+    signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
@@ -14,6 +14,10 @@ use jsonrpsee::{
 };
 use serde_json::{Value, json};
 use std::path::Path;
+use tempfile::NamedTempFile;
+
+const HANGING_DISK_SOURCE: &str = include_str!("../../../../../bench/assets/hanging-state-disk.c");
+const RECEIVER: Address = Address::repeat_byte(1);
 
 /// A field of the sender's account, which decides whether its first transfer is valid.
 struct AccountField {
@@ -38,11 +42,58 @@ const ACCOUNT_FIELDS: [AccountField; 2] = [
     },
 ];
 
+fn start_devnet(dir: &Path, library: &Path) -> Devnet {
+    let env = [("LD_PRELOAD", library.to_str().unwrap()), ("BLOCKRAFT_RAFT_ELECTION_MS", "3000")];
+    Devnet::start_with_env(dir, &["--block-time", "0"], &env)
+}
+
+/// Makes the member's state disk hang while the returned file exists. After a change of the state,
+/// the member applies [`UNPERSISTED_BLOCK_COUNT_MAX`] blocks, and then nothing.
+fn hang_state_disk(node: &DevnetNode) -> NamedTempFile {
+    tempfile::Builder::new().prefix("hang").rand_bytes(0).tempfile_in(&node.datadir).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else {
+        return report_skipped_test("`cc` on Linux with glibc", None);
+    };
+    let mut net = start_devnet(&dir.path().join("net"), &library);
+    let leader = net.node(net.leader).client();
+    let follower = net.node(net.leader % 3 + 1).client();
+    let key = net.keys[0].clone();
+    let revert_and_resend = async |nonce: u64| {
+        let (hash, raw) = signed_transfer(&key, nonce, RECEIVER);
+        let snapshot = rpc_call(&leader, "evm_snapshot", vec![]).await.unwrap();
+        rpc_call(&leader, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+        wait_for_receipt(&follower, hash).await;
+
+        assert_eq!(rpc_call(&leader, "evm_revert", vec![snapshot]).await.unwrap(), true);
+        rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+        wait_for_receipt(&leader, hash).await;
+    };
+
+    // The transfer's block is the last one that the follower applies.
+    let hang_file = hang_state_disk(net.node(net.leader % 3 + 1));
+    rpc_call(&leader, "anvil_setBalance", vec![json!(RECEIVER), json!("0x1")]).await.unwrap();
+    rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX - 1)]).await.unwrap();
+    revert_and_resend(0).await;
+    rpc_call(&leader, "evm_mine", vec![]).await.unwrap();
+    let follower_head = latest_block_number(&follower).await;
+    assert_eq!(follower_head, Some(UNPERSISTED_BLOCK_COUNT_MAX as u64), "the follower lags");
+    hang_file.close().unwrap();
+
+    // A healthy follower also learns of a commit later than the leader's client.
+    for nonce in 1..20 {
+        revert_and_resend(nonce).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_that_is_valid_at_a_follower_is_admitted_by_a_lagging_leader() {
     let dir = tempfile::tempdir().unwrap();
-    let source = include_str!("../../../../../bench/assets/hanging-state-disk.c");
-    let Some(library) = compile_preload_library(dir.path(), source) else {
+    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else {
         return report_skipped_test("`cc` on Linux with glibc", None);
     };
     for field in &ACCOUNT_FIELDS {
@@ -54,8 +105,7 @@ async fn transaction_that_is_valid_at_a_follower_is_admitted_by_a_lagging_leader
 
 async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_leader: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let env = [("LD_PRELOAD", library.to_str().unwrap()), ("BLOCKRAFT_RAFT_ELECTION_MS", "3000")];
-    let mut net = Devnet::start_with_env(dir.path(), &["--block-time", "0"], &env);
+    let mut net = start_devnet(dir.path(), library);
     let leader = net.node(net.leader).client();
     let follower = net.node(net.leader % 3 + 1).client();
     let gateway = if sends_to_leader { &leader } else { &follower };
@@ -63,10 +113,7 @@ async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_l
     let set = |value: &str| rpc_call(&leader, field.setter, vec![sender.clone(), json!(value)]);
     let get = |client| rpc_call(client, field.getter, vec![sender.clone(), json!("latest")]);
 
-    // With a hanging state disk, the leader applies nothing after these blocks.
-    let datadir = &net.node(net.leader).datadir;
-    let hang_file = tempfile::Builder::new().prefix("hang").rand_bytes(0).tempfile_in(datadir);
-    let hang_file = hang_file.unwrap();
+    let hang_file = hang_state_disk(net.node(net.leader));
     set(field.invalid).await.unwrap();
     rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX)]).await.unwrap();
     let follower_shows = async |value: &str| {
@@ -76,8 +123,8 @@ async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_l
     follower_shows(field.invalid).await;
 
     let unfunded_key = PrivateKeySigner::from_slice(&[7; 32]).unwrap();
-    let [changed, unfunded, funded] = [&net.keys[0], &unfunded_key, &net.keys[1]]
-        .map(|key| signed_transfer(key, 0, Address::repeat_byte(1)));
+    let [changed, unfunded, funded] =
+        [&net.keys[0], &unfunded_key, &net.keys[1]].map(|key| signed_transfer(key, 0, RECEIVER));
     let mut batch = BatchRequestBuilder::new();
     for (_, raw) in [&changed, &unfunded, &funded] {
         batch.insert("eth_sendRawTransaction", rpc_params![raw]).unwrap();
