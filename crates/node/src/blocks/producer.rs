@@ -371,6 +371,8 @@ impl BlockProducerTask {
         self.spawner.tasks.spawn(async move {
             client.respond(match raft.read_barrier().await {
                 Ok(_) => Ok(verdicts),
+                // The batch has had an effect, which `NotLeader` would deny.
+                Err(_) if verdicts.iter().any(Result::is_ok) => Err(TxBatchRefusal::OutcomeUnknown),
                 Err(_) => Err(TxBatchRefusal::NotLeader { leader: None }),
             });
         });
