@@ -59,8 +59,13 @@ pub(crate) fn run(
     }
     config.rpc.activity_log = devnet.activity_sender.take();
     warn_of_unauthenticated_raft_port(&config, devnet.root_dir.is_some());
-    let rpc_runtime = build_named_runtime(Builder::new_multi_thread(), "blockraft-rpc")?;
-    let runtime = create_runtime()?;
+    let rpc_runtime = build_named_runtime(
+        Builder::new_multi_thread(),
+        "blockraft-rpc",
+        BLOCKING_THREAD_KEEP_ALIVE,
+    )?;
+    let runtime =
+        build_named_runtime(Builder::new_multi_thread(), "blockraft", MEMBER_THREAD_KEEP_ALIVE)?;
     config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
     if let Some(upstream) = config.fork.upstream.clone()
         && let Some(genesis) = blockraft_storage::read_stored_genesis(&config.datadir)?
@@ -194,10 +199,13 @@ const RUNTIME_THREAD_STACK_BYTES: usize = 8 << 20;
 /// of 10 seconds a few jobs a second keep all threads of the largest burst alive, and the allocator
 /// retains several MiB for each.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
+/// The same for the runtime that replicates a member's chain. Under load it starts blocking jobs so
+/// often that a longer time keeps dozens of threads alive.
+const MEMBER_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 
 /// Starts a runtime with a worker thread for each core.
 pub(crate) fn create_runtime() -> anyhow::Result<Runtime> {
-    build_named_runtime(Builder::new_multi_thread(), "blockraft")
+    build_named_runtime(Builder::new_multi_thread(), "blockraft", BLOCKING_THREAD_KEEP_ALIVE)
 }
 
 /// Starts the async runtime of a single-member cluster. It has one worker thread, so that a
@@ -207,13 +215,17 @@ pub(crate) fn create_standalone_runtime() -> anyhow::Result<Runtime> {
     // `block_in_place` panics on a current-thread runtime.
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1);
-    build_named_runtime(builder, "blockraft")
+    build_named_runtime(builder, "blockraft", BLOCKING_THREAD_KEEP_ALIVE)
 }
 
-fn build_named_runtime(mut builder: Builder, thread_name: &str) -> anyhow::Result<Runtime> {
+fn build_named_runtime(
+    mut builder: Builder,
+    thread_name: &str,
+    keep_alive: Duration,
+) -> anyhow::Result<Runtime> {
     open_file_limit::raise_open_file_limit();
     builder.enable_all().thread_name(thread_name).thread_stack_size(RUNTIME_THREAD_STACK_BYTES);
-    builder.thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
+    builder.thread_keep_alive(keep_alive);
     builder.build().context("cannot start the async runtime")
 }
 
@@ -420,7 +432,7 @@ mod tests {
         builder.on_thread_stop(|| {
             EXITED.fetch_add(1, Relaxed);
         });
-        let runtime = build_named_runtime(builder, "burst").unwrap();
+        let runtime = build_named_runtime(builder, "burst", BLOCKING_THREAD_KEEP_ALIVE).unwrap();
         let all_started = Arc::new(Barrier::new(BURST_LEN));
         for barrier in std::iter::repeat_n(all_started, BURST_LEN) {
             runtime.spawn_blocking(move || barrier.wait());
