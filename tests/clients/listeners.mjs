@@ -53,6 +53,8 @@ for (const [scheme, provider] of [["HTTP", new JsonRpcProvider(rpc)], ["WebSocke
     if (action === "receiveRpcError") fail(error);
     if (action === "receiveRpcResult") result.filter((response) => response.error).forEach(fail);
   });
+  // ethers throws if an event arrives before the response to its first `eth_chainId`.
+  await provider.getNetwork();
   await new Contract(ADDRESS, [EVENT], provider).on("Counted", (number) => numbers.push(Number(number)));
 }
 for (const [scheme, transport] of [["HTTP", http(rpc)], ["WebSocket", webSocket(ws)]]) {
