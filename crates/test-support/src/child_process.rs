@@ -98,10 +98,21 @@ impl Drop for ChildProcessGuard {
 }
 
 /// Sends a signal such as `STOP` to a process that the test started, directly or through a child.
+/// On Linux, `STOP` has taken effect when this returns.
 pub fn send_signal(pid: u32, name: &str) {
     let signal: Signal = format!("SIG{name}").parse().expect("the name of a signal");
     kill(Pid::from_raw(pid.cast_signed()), signal)
         .unwrap_or_else(|error| panic!("cannot send {signal} to process {pid}: {error}"));
+
+    // The other threads keep running until the one that handles the signal gets a core.
+    if signal == Signal::SIGSTOP {
+        wait_until(&format!("the pause of process {pid}"), || {
+            let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else {
+                return Some(());
+            };
+            (status.contains("State:\tT") || status.contains("State:\tZ")).then_some(())
+        });
+    }
 }
 
 /// Waits until the child of another process has exited, and has released its ports and locks.
