@@ -199,8 +199,8 @@ const RUNTIME_THREAD_STACK_BYTES: usize = 8 << 20;
 /// of 10 seconds a few jobs a second keep all threads of the largest burst alive, and the allocator
 /// retains several MiB for each.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
-/// The same for the runtime that replicates a member's chain. Under load it starts blocking jobs so
-/// often that a longer time keeps dozens of threads alive.
+/// How long an idle blocking thread stays alive in the runtime that replicates a member's chain.
+/// Under load, blocking jobs start there so often that a longer time keeps dozens of threads alive.
 const MEMBER_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 
 /// Starts a runtime with a worker thread for each core.
