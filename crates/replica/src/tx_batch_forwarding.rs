@@ -111,7 +111,8 @@ impl TxForwardingRetryState {
         Some(vec![Err(self.unless_proposed(failure)); transactions.len()])
     }
 
-    /// Returns the results of transactions that have no verdict, and are not sent again.
+    /// Returns the results of transactions that have no verdict, and are not sent again. A known
+    /// transaction is no success, because `chain` may lack an entry that drops or reverts it.
     pub fn give_up(
         &self,
         chain: &impl ChainView,
@@ -119,7 +120,7 @@ impl TxForwardingRetryState {
     ) -> Vec<Result<(), TxSubmissionFailure>> {
         let result = |tx: &Transaction| {
             if !self.needs_unused_nonce && is_transaction_known(chain, tx.tx_hash()) {
-                Ok(())
+                Err(TxSubmissionFailure::OutcomeUnknown)
             } else {
                 Err(self.unless_proposed(TxSubmissionFailure::NoLeader))
             }

@@ -17,7 +17,7 @@ use crate::{
     blocks::producer::BlockProducerHandle,
     chain::ReplicatedChain,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
-    peers::{LeaderRequestError, PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
+    peers::{PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
@@ -133,6 +133,17 @@ struct DecodedTransactionBatch {
 }
 
 impl DecodedTransactionBatch {
+    fn push(&mut self, tx: Transaction, responder: TransactionResponder) {
+        self.transactions.push(tx);
+        self.responders.push(responder);
+    }
+
+    fn report_unknown_outcome(self) {
+        for (tx, responder) in self.transactions.iter().zip(self.responders) {
+            responder.send(Err(TxSubmitError::OutcomeUnknown { hash: *tx.tx_hash() }));
+        }
+    }
+
     /// Returns whether the node has chosen the nonce. The batch must come from
     /// [`split_into_entry_batches`], which gives such a transaction a batch of its own.
     fn needs_unused_nonce(&self) -> bool {
@@ -169,8 +180,7 @@ impl DecodedTransactionBatch {
             all.transactions.into_iter().zip(all.responders).enumerate()
         {
             let batch = if predicate(position, &responder) { &mut taken } else { &mut *self };
-            batch.transactions.push(tx);
-            batch.responders.push(responder);
+            batch.push(tx, responder);
         }
         taken
     }
@@ -296,10 +306,7 @@ impl TransactionGateway {
         let mut results = results.into_iter();
         for (error, responder) in refused {
             match results.next().unwrap_or(Err(error)) {
-                Ok(tx) => {
-                    decoded.transactions.push(tx);
-                    decoded.responders.push(responder);
-                }
+                Ok(tx) => decoded.push(tx, responder),
                 Err(error) if is_current => responder.send(Err(error.into())),
                 Err(_) => responder.send(Err(self.no_leader_error())),
             }
@@ -355,19 +362,26 @@ impl TransactionGateway {
         batch.take_if(|position, responder| known[position] && !responder.needs_unused_nonce)
     }
 
-    /// Returns the hashes of transactions that are sent again, and submits those that a committed
-    /// entry has dropped or reverted meanwhile. Without a leader, this member's state decides; if
-    /// the member is too far behind, the leader does.
+    /// Responds to transactions that are sent again. The leader decides on those that this member
+    /// cannot acknowledge.
     async fn respond_to_known_transactions(&self, mut batch: DecodedTransactionBatch) {
-        let barrier = self.peers.read_barrier(Instant::now() + KNOWN_TX_BARRIER_TIMEOUT).await;
-        if !matches!(barrier, Err(LeaderRequestError::ApplyTimeout)) {
-            let known = self.take_known_transactions(&mut batch);
-            for (tx, responder) in known.transactions.iter().zip(known.responders) {
-                responder.send(Ok(*tx.tx_hash()));
-            }
+        self.acknowledge_known_transactions(&mut batch).await;
+        join_all(self.split_and_submit(batch).await).await;
+    }
+
+    /// Catches up with the leader, then acknowledges and removes the transactions that this member
+    /// knows. Does nothing if it cannot catch up: a later entry may have dropped or reverted them.
+    async fn acknowledge_known_transactions(&self, batch: &mut DecodedTransactionBatch) {
+        if batch.transactions.is_empty()
+            || self.peers.read_barrier(Instant::now() + KNOWN_TX_BARRIER_TIMEOUT).await.is_err()
+        {
+            return;
         }
 
-        join_all(self.split_and_submit(batch).await).await;
+        let known = self.take_known_transactions(batch);
+        for (tx, responder) in known.transactions.iter().zip(known.responders) {
+            responder.send(Ok(*tx.tx_hash()));
+        }
     }
 
     /// Sends the transaction batch to the leader that this node knows of, in the order of these
@@ -454,36 +468,45 @@ impl TransactionGateway {
         results: Vec<Result<(), TxSubmissionFailure>>,
         deadline: Instant,
     ) {
-        let mut accepted = Vec::new();
-        let mut responders = Vec::new();
+        let mut accepted = DecodedTransactionBatch::default();
+        let mut undecided = DecodedTransactionBatch::default();
         for ((tx, responder), result) in
             part.transactions.into_iter().zip(part.responders).zip(results)
         {
             let Err(failure) = result else {
-                accepted.push(tx);
-                responders.push(responder);
+                accepted.push(tx, responder);
                 continue;
             };
-            responder.send(Err(match failure {
+            let error = match failure {
                 TxSubmissionFailure::Refused(error) => error.into(),
                 TxSubmissionFailure::NonceTaken => TxSubmitError::NonceTaken,
                 TxSubmissionFailure::Busy => TxSubmitError::QueueFull,
                 TxSubmissionFailure::StateReadFailed => TxSubmitError::StateReadFailed,
                 TxSubmissionFailure::NoLeader => self.no_leader_error(),
                 TxSubmissionFailure::OutcomeUnknown => {
-                    TxSubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
+                    undecided.push(tx, responder);
+                    continue;
                 }
-            }));
+            };
+            responder.send(Err(error));
         }
 
-        let is_applied = self.wait_until_applied(&accepted, deadline).await;
-        for (tx, responder) in accepted.iter().zip(responders) {
+        let is_applied = self.wait_until_applied(&accepted.transactions, deadline).await;
+        for (tx, responder) in accepted.transactions.iter().zip(accepted.responders) {
             let hash = *tx.tx_hash();
             responder.send(if is_applied {
                 Ok(hash)
             } else {
                 Err(TxSubmitError::NotAppliedInTime { hash })
             });
+        }
+
+        // A transaction may have been committed although its verdict was lost.
+        if !undecided.transactions.is_empty() {
+            let mut known = self.take_known_transactions(&mut undecided);
+            undecided.report_unknown_outcome();
+            self.acknowledge_known_transactions(&mut known).await;
+            known.report_unknown_outcome();
         }
     }
 
@@ -572,10 +595,7 @@ fn refuse_invalid_transactions(
     let mut deferred = Vec::new();
     for ((raw, responder), result) in all.zip(results) {
         match result {
-            Ok(tx) => {
-                decoded.transactions.push(tx);
-                decoded.responders.push(responder);
-            }
+            Ok(tx) => decoded.push(tx, responder),
             Err(error) if error.may_become_valid() => deferred.push((raw, error, responder)),
             Err(error) => responder.send(Err(error.into())),
         }
@@ -603,8 +623,7 @@ fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTran
 
         bytes += length;
         let part = parts.last_mut().expect("one was pushed if there was none");
-        part.transactions.push(tx);
-        part.responders.push(responder);
+        part.push(tx, responder);
     }
     parts
 }

@@ -1,8 +1,8 @@
 //! A member that applies entries late does not decide on a transaction by its stale state.
 
 use super::harness::{
-    Devnet, DevnetNode, compile_preload_library, eventually, latest_block_number, rpc_call,
-    signed_transfer, wait_for_receipt,
+    Devnet, DevnetNode, compile_preload_library, eventually, http_client_with_timeout,
+    latest_block_number, rpc_call, signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
@@ -72,14 +72,18 @@ async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
         assert_eq!(rpc_call(&leader, "evm_revert", vec![snapshot]).await.unwrap(), true);
         rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
         wait_for_receipt(&leader, hash).await;
+        raw
     };
 
     // The transfer's block is the last one that the follower applies.
     let hang_file = hang_state_disk(net.node(net.leader % 3 + 1));
     rpc_call(&leader, "anvil_setBalance", vec![json!(RECEIVER), json!("0x1")]).await.unwrap();
     rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX - 1)]).await.unwrap();
-    revert_and_resend(0).await;
+    let raw = revert_and_resend(0).await;
+
+    // A healthy follower would apply this block before it responds to a known transaction.
     rpc_call(&leader, "evm_mine", vec![]).await.unwrap();
+    rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
     let follower_head = latest_block_number(&follower).await;
     assert_eq!(follower_head, Some(UNPERSISTED_BLOCK_COUNT_MAX as u64), "the follower lags");
     hang_file.close().unwrap();
@@ -88,6 +92,46 @@ async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
     for nonce in 1..20 {
         revert_and_resend(nonce).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_without_a_leader_does_not_acknowledge_a_reverted_or_dropped_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let [leader_id, stale_id, third_id] = [2, 0, 1].map(|offset| (net.leader + offset) % 3 + 1);
+    let leader = net.node(leader_id).client();
+    let stale = http_client_with_timeout(&net.node(stale_id).url, WAIT_TIMEOUT);
+    let send = |raw: &String| rpc_call(&stale, "eth_sendRawTransaction", vec![json!(raw)]);
+
+    // The second transfer stays in the pool, behind a nonce gap.
+    let reverted = signed_transfer(&net.keys[0], 0, RECEIVER);
+    let dropped = signed_transfer(&net.keys[1], 1, RECEIVER);
+    send(&dropped.1).await.unwrap();
+    let snapshot = rpc_call(&leader, "evm_snapshot", vec![]).await.unwrap();
+    send(&reverted.1).await.unwrap();
+    wait_for_receipt(&stale, reverted.0).await;
+
+    net.node(stale_id).stop().await;
+    assert_eq!(rpc_call(&leader, "evm_revert", vec![snapshot]).await.unwrap(), true);
+    rpc_call(&leader, "anvil_dropTransaction", vec![json!(dropped.0)]).await.unwrap();
+    net.node(leader_id).kill();
+    net.node(third_id).kill();
+    net.node(stale_id).restart();
+    wait_for_receipt(&stale, reverted.0).await;
+
+    let responses = tokio::join!(send(&reverted.1), send(&dropped.1));
+    for response in <[_; 2]>::from(responses) {
+        let error = response.unwrap_err().to_string();
+        assert!(error.contains("outcome unknown"), "{error}");
+    }
+
+    // These requests wait for the election.
+    net.node(third_id).restart();
+    tokio::try_join!(send(&reverted.1), send(&dropped.1)).unwrap();
+    send(&signed_transfer(&net.keys[1], 0, RECEIVER).1).await.unwrap();
+    let third = net.node(third_id).client();
+    wait_for_receipt(&third, dropped.0).await;
+    wait_for_receipt(&third, reverted.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
