@@ -1,6 +1,7 @@
 //! Decides when a gateway sends a batch to the leader again, and which results its clients get.
 
 use crate::{ChainView, TxBatchAdmissionResponse, is_transaction_known};
+use alloy_primitives::B256;
 use blockraft_primitives::Transaction;
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use std::collections::BTreeSet;
@@ -43,7 +44,8 @@ impl TxForwardingRetryState {
     }
 
     /// Removes the verdicts that may be stale from `response`, and returns the positions of their
-    /// transactions, which are to be sent again.
+    /// transactions, which are to be sent again. `hashes` are those of the batch's transactions.
+    /// If `is_final` is set, all verdicts stay.
     ///
     /// The leader checks a transaction at its applied state, which can be behind a follower's. It
     /// passes a read barrier before it sends a refusal, so its next verdict reflects everything
@@ -51,17 +53,29 @@ impl TxForwardingRetryState {
     pub fn take_stale_verdicts(
         &mut self,
         response: &mut TxBatchAdmissionResponse,
-        is_late: bool,
+        hashes: impl IntoIterator<Item = B256>,
+        is_final: bool,
     ) -> BTreeSet<usize> {
         let was_caught_up = std::mem::replace(&mut self.has_leader_caught_up, response.is_ok());
         let Ok(verdicts) = response else { return BTreeSet::new() };
-        if was_caught_up || is_late {
+        if was_caught_up || is_final || verdicts.iter().all(Result::is_ok) {
             return BTreeSet::new();
         }
 
-        let positions =
-            (0..verdicts.len()).filter(|&at| self.may_be_stale(&verdicts[at])).collect();
-        verdicts.retain(|verdict| !self.may_be_stale(verdict));
+        let mut admitted = BTreeSet::new();
+        let mut positions = BTreeSet::new();
+        let all = std::mem::take(verdicts).into_iter().zip(hashes);
+        for (position, (verdict, hash)) in all.enumerate() {
+            if verdict.is_ok() {
+                admitted.insert(hash);
+            }
+            // The verdict on a duplicate of a transaction that was just admitted is current.
+            if self.may_be_stale(&verdict) && !admitted.contains(&hash) {
+                positions.insert(position);
+            } else {
+                verdicts.push(verdict);
+            }
+        }
         positions
     }
 
@@ -172,10 +186,13 @@ mod tests {
             Err(PoolError::ReplacementUnderpriced),
             Err(PoolError::SenderNotAuthorized),
             Err(PoolError::BlockGasLimit),
+            Err(PoolError::AlreadyKnown),
         ];
-        let stale_positions = |state: &mut TxForwardingRetryState, is_late: bool| -> Vec<usize> {
+        // The last transaction is a duplicate of the first.
+        let hashes = [0, 1, 2, 3, 4, 5, 6, 0].map(B256::repeat_byte);
+        let stale_positions = |state: &mut TxForwardingRetryState, is_final: bool| -> Vec<usize> {
             let mut response = Ok(verdicts.to_vec());
-            let stale = state.take_stale_verdicts(&mut response, is_late);
+            let stale = state.take_stale_verdicts(&mut response, hashes, is_final);
             let kept = (0..verdicts.len()).filter(|at| !stale.contains(at));
             assert_eq!(response.unwrap(), kept.map(|at| verdicts[at].clone()).collect::<Vec<_>>());
             stale.into_iter().collect()
@@ -195,7 +212,7 @@ mod tests {
             assert!(stale_positions(&mut state, false).is_empty());
 
             let mut lost_leader = Err(TxBatchRefusal::NotLeader { leader: None });
-            assert!(state.take_stale_verdicts(&mut lost_leader, false).is_empty());
+            assert!(state.take_stale_verdicts(&mut lost_leader, hashes, false).is_empty());
             assert_eq!(stale_positions(&mut state, false), expected);
         }
     }

@@ -373,6 +373,7 @@ impl TransactionGateway {
     /// knows. Does nothing if it cannot catch up: a later entry may have dropped or reverted them.
     async fn acknowledge_known_transactions(&self, batch: &mut DecodedTransactionBatch) {
         if batch.transactions.is_empty()
+            || self.is_removed_from_cluster()
             || self.peers.read_barrier(Instant::now() + KNOWN_TX_BARRIER_TIMEOUT).await.is_err()
         {
             return;
@@ -436,7 +437,10 @@ impl TransactionGateway {
             let mut response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
             let is_late = Instant::now() >= deadline || self.is_removed_from_cluster();
 
-            let stale = retry_state.take_stale_verdicts(&mut response, is_late);
+            // A client can have seen a later state than the leader's only at another member.
+            let is_final = is_late || self.raft_status.borrow().members.len() == 1;
+            let hashes = part.transactions.iter().map(|tx| *tx.tx_hash());
+            let stale = retry_state.take_stale_verdicts(&mut response, hashes, is_final);
             let to_repeat = part.take_if(|position, _| stale.contains(&position));
             if let Some(results) =
                 retry_state.on_response(&*self.chain, &part.transactions, response, is_late)

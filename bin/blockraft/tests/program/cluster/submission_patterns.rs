@@ -5,7 +5,7 @@ use crate::cluster::harness::{
     wait_for_receipt,
 };
 use alloy_consensus::TxEip1559;
-use alloy_primitives::{Address, TxKind, bytes};
+use alloy_primitives::{Address, B256, TxKind, U256, bytes};
 use alloy_signer_local::PrivateKeySigner;
 use futures::{StreamExt, stream};
 use jsonrpsee::{
@@ -222,4 +222,56 @@ async fn transaction_is_visible_on_a_follower_right_after_the_leader_acknowledge
             }
         }
     }
+}
+
+/// Sends the transactions as one batch, and returns the hash or the error message of each.
+async fn send_batch(client: &HttpClient, raws: &[&String]) -> Vec<Result<B256, String>> {
+    let mut batch = BatchRequestBuilder::new();
+    for raw in raws {
+        batch.insert("eth_sendRawTransaction", rpc_params![raw]).unwrap();
+    }
+    let responses = client.batch_request(batch).await.unwrap().into_iter();
+    responses.map(|response| response.map_err(|error| error.message().to_owned())).collect()
+}
+
+/// Signs a sender's first transfer, of one ether, with twice the fees of [`signed_transfer`].
+fn signed_payment(key: &PrivateKeySigner, to: Address) -> (B256, String) {
+    let tx = TxEip1559 {
+        chain_id: CHAIN_ID,
+        gas_limit: 21_000,
+        max_fee_per_gas: 200_000_000_000,
+        max_priority_fee_per_gas: 2_000_000_000,
+        to: TxKind::Call(to),
+        value: U256::from(10_u64.pow(18)),
+        ..Default::default()
+    };
+    sign_transaction(key, tx)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicate_in_a_batch_gets_its_hash_although_a_replacement_follows() {
+    for block_time in ["0", "60"] {
+        let dir = tempfile::tempdir().unwrap();
+        let net = Devnet::start(dir.path(), &["--block-time", block_time]);
+        for (node, key) in net.nodes.iter().zip(&net.keys) {
+            let original = signed_transfer(key, 0, RECEIVER);
+            let replacement = signed_payment(key, RECEIVER);
+            let batch = [&original.1, &original.1, &replacement.1];
+            let results = send_batch(&node.client(), &batch).await;
+            assert_eq!(results, [original.0, original.0, replacement.0].map(Ok));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_node_refuses_a_transaction_that_precedes_its_funds_in_a_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[]);
+    let unfunded_key = PrivateKeySigner::from_slice(&[7; 32]).unwrap();
+    let spending = signed_transfer(&unfunded_key, 0, RECEIVER);
+    let funding = signed_payment(&net.keys[0], unfunded_key.address());
+
+    let results = send_batch(&net.nodes[0].client(), &[&spending.1, &funding.1]).await;
+    assert!(results[0].as_ref().unwrap_err().starts_with("insufficient funds"), "{results:?}");
+    assert_eq!(results[1], Ok(funding.0));
 }
