@@ -481,7 +481,14 @@ impl TransactionGateway {
                 accepted.push(tx, responder);
                 continue;
             };
+            let is_known =
+                || self.chain.are_pooled_or_included(std::slice::from_ref(&tx)) == [true];
             let error = match failure {
+                // A rule may have changed since the transaction was admitted.
+                TxSubmissionFailure::Refused(_) if !responder.needs_unused_nonce && is_known() => {
+                    undecided.push(tx, responder);
+                    continue;
+                }
                 TxSubmissionFailure::Refused(error) => error.into(),
                 TxSubmissionFailure::NonceTaken => TxSubmitError::NonceTaken,
                 TxSubmissionFailure::Busy => TxSubmitError::QueueFull,
@@ -505,7 +512,7 @@ impl TransactionGateway {
             });
         }
 
-        // A transaction may have been committed although its verdict was lost.
+        // An earlier attempt or request may have admitted these transactions.
         if !undecided.transactions.is_empty() {
             let mut known = self.take_known_transactions(&mut undecided);
             undecided.report_unknown_outcome();

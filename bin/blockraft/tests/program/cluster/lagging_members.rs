@@ -86,6 +86,13 @@ async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
     rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
     let follower_head = latest_block_number(&follower).await;
     assert_eq!(follower_head, Some(UNPERSISTED_BLOCK_COUNT_MAX as u64), "the follower lags");
+
+    // The leader's new rules refuse the transfer, although it has run.
+    let set_gas_limit = |limit: u64| rpc_call(&leader, "evm_setBlockGasLimit", vec![json!(limit)]);
+    set_gas_limit(20_000).await.unwrap();
+    let error = rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap_err();
+    assert!(error.to_string().contains("outcome unknown"), "{error}");
+    set_gas_limit(30_000_000).await.unwrap();
     hang_file.close().unwrap();
 
     // A healthy follower also learns of a commit later than the leader's client.
