@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::NamedTempFile;
 
-const HANGING_DISK_SOURCE: &str = include_str!("../../../../../bench/assets/hanging-state-disk.c");
+pub(super) const HANGING_DISK_SOURCE: &str =
+    include_str!("../../../../../bench/assets/hanging-state-disk.c");
 const RECEIVER: Address = Address::repeat_byte(1);
 
 /// A field of the sender's account, which decides whether its first transfer is valid.
@@ -42,14 +43,14 @@ const ACCOUNT_FIELDS: [AccountField; 2] = [
     },
 ];
 
-fn start_devnet(dir: &Path, library: &Path) -> Devnet {
+pub(super) fn start_devnet(dir: &Path, library: &Path) -> Devnet {
     let env = [("LD_PRELOAD", library.to_str().unwrap()), ("BLOCKRAFT_RAFT_ELECTION_MS", "3000")];
     Devnet::start_with_env(dir, &["--block-time", "0"], &env)
 }
 
 /// Makes the member's state disk hang while the returned file exists. After a change of the state,
 /// the member applies [`UNPERSISTED_BLOCK_COUNT_MAX`] blocks, and then nothing.
-fn hang_state_disk(node: &DevnetNode) -> NamedTempFile {
+pub(super) fn hang_state_disk(node: &DevnetNode) -> NamedTempFile {
     tempfile::Builder::new().prefix("hang").rand_bytes(0).tempfile_in(&node.datadir).unwrap()
 }
 

@@ -52,8 +52,8 @@ const STALL_DURATION_MIN: Duration = Duration::from_millis(1250);
 /// How long after a pause of this process the requests that queued up during the pause may still
 /// arrive.
 const STALL_BACKLOG_WINDOW: Duration = Duration::from_millis(500);
-/// The maximum number of times that one call is redirected to a filter's new owner.
-const OWNER_CHANGE_COUNT_MAX: usize = 4;
+/// The maximum number of times that one call looks for a filter's owner.
+const OWNER_LOOKUP_COUNT_MAX: usize = 6;
 
 /// A message about filters between members. Members of release 0.3.0 and earlier refuse it.
 #[derive(Serialize, Deserialize)]
@@ -222,7 +222,9 @@ impl ReplicatedEthFilters {
         // The forwarder cannot track a response that a proxy in front of it has lost.
         let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
         let call = FilterCall { id, method, gateway: local_process, is_retry, request };
-        for _ in 0..OWNER_CHANGE_COUNT_MAX {
+        let mut has_tried_to_catch_up = false;
+
+        for _ in 0..OWNER_LOOKUP_COUNT_MAX {
             // A retry must return the events that its earlier attempt has consumed.
             if !is_retry && self.may_be_abandoned(method) {
                 return to_raw_json(&[(); 0]);
@@ -251,11 +253,19 @@ impl ReplicatedEthFilters {
             else {
                 continue;
             };
-            if responder != Some(owner) {
+
+            if responder == Some(owner) {
+                if !self.local.contains(id) {
+                    // The owner is running, and has evicted or uninstalled the filter.
+                    break;
+                }
+            } else if !has_tried_to_catch_up && self.lacks_reported_blocks(&record) {
+                // Without a leader, those blocks are reported again. Another member may serve a
+                // retry of this call meanwhile, so the owner and the record are looked up again.
+                let _no_leader = self.api.backend.read_barrier().await;
+                has_tried_to_catch_up = true;
+            } else {
                 self.take_over(record, request).await?;
-            } else if !self.local.contains(id) {
-                // The owner is running, and has evicted or uninstalled the filter.
-                break;
             }
         }
         method.unknown_filter_response()
@@ -329,17 +339,19 @@ impl ReplicatedEthFilters {
         }
     }
 
+    /// Returns whether the filter's owner has reported blocks that this member has not applied.
+    fn lacks_reported_blocks(&self, record: &FilterRecord) -> bool {
+        let head = self.api.store.head_number();
+        record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1)
+    }
+
+    /// Makes this member the filter's owner, unless a newer record arrives meanwhile: with the old
+    /// one, an abandoned poll would not be recognised, and would consume events.
     async fn take_over(
         &self,
         record: FilterRecord,
         request: Option<ForwardedRequestId>,
     ) -> RpcResult<()> {
-        // The owner may have reported blocks that this member has not applied yet. Without a
-        // leader, they are reported again.
-        let head = self.api.store.head_number();
-        if record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1) {
-            let _no_leader = self.api.backend.read_barrier().await;
-        }
         let unwind_count =
             self.records.lock().unwind_count(record.id).ok_or_else(filter_not_found_error)?;
         let api = self.api.clone();
@@ -351,12 +363,14 @@ impl ReplicatedEthFilters {
                 local.adopt(&api, adopted, unwind_count, request, cancel)
             })
             .await?;
+
         let id = record.id;
+        let is_current = self.record(id).is_some_and(|known| known.version() == record.version());
         let failed_member = record.owner.member;
         let owner = self.local_process();
         let record =
             FilterRecord { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
-        if self.store_record(record.clone()) {
+        if is_current && self.store_record(record.clone()) {
             self.broadcast(
                 &FilterPeerMessage::Store(Box::new(record)),
                 Some(failed_member),

@@ -48,7 +48,7 @@ pub(super) struct FilterRecord {
 }
 
 impl FilterRecord {
-    fn version(&self) -> (u64, MemberProcessId, u64) {
+    pub(super) fn version(&self) -> (u64, MemberProcessId, u64) {
         (self.epoch, self.owner, self.sequence)
     }
 }

@@ -5,11 +5,18 @@ use super::{
     raw_post_request, send_raw_http, serving_member_id, start_forwarder, wait_until_ready,
     websockets::WebSocketClient,
 };
-use crate::cluster::harness::{
-    Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer,
+use crate::cluster::{
+    harness::{
+        Devnet, compile_preload_library, eventually, http_client_with_timeout, send_signal,
+        signed_transfer,
+    },
+    lagging_members::{HANGING_DISK_SOURCE, hang_state_disk, start_devnet},
 };
 use alloy_primitives::Address;
+use blockraft_primitives::limits::UNPERSISTED_BLOCK_COUNT_MAX;
+use blockraft_test_support::report_skipped_test;
 use serde_json::{Value, json};
+use std::{pin::pin, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -72,6 +79,60 @@ fn numbered_request(id: u64, method: &str, params: Value) -> Value {
     json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params })
 }
 
+/// Polls a filter as a forwarder does, and returns the number of events.
+async fn poll_filter(
+    url: &str,
+    filter: &Value,
+    [forwarder, sequence, attempt, lost]: [u64; 4],
+) -> usize {
+    let id = json!({
+        "forwarder": forwarder, "sequence": sequence, "attempt": attempt, "lost_poll_count": lost
+    });
+    let retry = if attempt > 0 { "x-blockraft-retry: 1\r\n" } else { "" };
+    let headers = format!("x-blockraft-stamp: {}\r\n{retry}", json!({ "id": id }));
+    let request = json_rpc_request("eth_getFilterChanges", json!([filter]));
+    post_json(url, &headers, &request).await["result"].as_array().unwrap().len()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else {
+        return report_skipped_test("`cc` on Linux with glibc", None);
+    };
+    for owner_returns in [true, false] {
+        let mut net = start_devnet(&dir.path().join(owner_returns.to_string()), &library);
+        let [leader_id, owner_id, lagging_id] = [2, 0, 1].map(|step| (net.leader + step) % 3 + 1);
+        let [leader_url, lagging_url] = [leader_id, lagging_id].map(|id| net.node(id).url.clone());
+        let owner = net.node(owner_id).client();
+        let filter = expect_result(&owner, "eth_newFilter", json!([{}])).await;
+
+        let hang_file = hang_state_disk(net.node(lagging_id));
+        expect_result(&owner, "anvil_setBalance", json!([Address::ZERO, "0x1"])).await;
+        expect_result(&owner, "anvil_mine", json!([UNPERSISTED_BLOCK_COUNT_MAX])).await;
+        emit_log(&owner).await;
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 1, 0, 0]).await, 1);
+
+        // The lagging member gives up on the owner after 650 ms, and then waits for its own disk.
+        send_signal(net.node(owner_id).pid, "STOP");
+        let mut abandoned = pin!(poll_filter(&lagging_url, &filter, [1, 2, 0, 0]));
+        tokio::time::timeout(Duration::from_secs(1), &mut abandoned).await.unwrap_err();
+        let next_owner = if owner_returns {
+            send_signal(net.node(owner_id).pid, "CONT");
+            owner
+        } else {
+            net.node(owner_id).kill();
+            net.node(leader_id).client()
+        };
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 2, 1, 0]).await, 0);
+
+        emit_log(&next_owner).await;
+        hang_file.close().unwrap();
+        assert_eq!(abandoned.await, 0, "the owner returns: {owner_returns}");
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 3, 0, 0]).await, 1);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_poll_consumes_no_events_and_a_lost_response_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
@@ -80,15 +141,7 @@ async fn abandoned_poll_consumes_no_events_and_a_lost_response_is_repeated() {
     let owner = net.leader as usize % 3;
     let other = (owner + 1) % 3;
     let filter = expect_result(&net.nodes[owner].client(), "eth_newFilter", json!([{}])).await;
-    let poll = async |member: usize, [forwarder, sequence, attempt, lost]: [u64; 4]| {
-        let id = json!({
-            "forwarder": forwarder, "sequence": sequence, "attempt": attempt, "lost_poll_count": lost
-        });
-        let retry = if attempt > 0 { "x-blockraft-retry: 1\r\n" } else { "" };
-        let headers = format!("x-blockraft-stamp: {}\r\n{retry}", json!({ "id": id }));
-        let request = json_rpc_request("eth_getFilterChanges", json!([filter]));
-        post_json(&urls[member], &headers, &request).await["result"].as_array().unwrap().len()
-    };
+    let poll = async |member: usize, id| poll_filter(&urls[member], &filter, id).await;
 
     assert_eq!(poll(other, [1, 5, 1, 0]).await, 0);
     emit_log(&net.nodes[owner].client()).await;
