@@ -224,18 +224,17 @@ impl LocalEthFilters {
         Ok((id, checkpoint))
     }
 
-    /// Takes over a filter whose owning member has failed. It continues after the last response if
+    /// Rebuilds a filter whose owning member has failed. It continues after the last response if
     /// the forwarder of `request` has tracked that, unless it was the response to `request` itself,
     /// which the owner has not relayed.
-    fn adopt(
-        &self,
+    fn rebuild_from_record(
         api: &RpcApi,
         record: FilterRecord,
         unwind_count: usize,
         request: Option<ForwardedRequestId>,
         cancel: &CancelToken,
-    ) -> RpcResult<()> {
-        let FilterRecord { id, criteria, checkpoint, delivered, newest_polls, .. } = record;
+    ) -> RpcResult<(FilterKind, EthFilterProgress)> {
+        let FilterRecord { criteria, checkpoint, delivered, newest_polls, .. } = record;
         let log_filter = criteria.as_deref();
         let mut progress = if let (Some(delivered), Some(request)) = (delivered, request)
             && delivered.deliveries.is_tracked_by(request)
@@ -259,8 +258,7 @@ impl LocalEthFilters {
             )?
         };
         progress.newest_polls = newest_polls;
-        self.insert(api, id, criteria.map_or(FilterKind::Blocks, FilterKind::Logs), progress);
-        Ok(())
+        Ok((criteria.map_or(FilterKind::Blocks, FilterKind::Logs), progress))
     }
 
     fn insert(&self, api: &RpcApi, id: U128, mut kind: FilterKind, progress: EthFilterProgress) {

@@ -355,31 +355,32 @@ impl ReplicatedEthFilters {
         let unwind_count =
             self.records.lock().unwind_count(record.id).ok_or_else(filter_not_found_error)?;
         let api = self.api.clone();
-        let local = self.local.clone();
         let adopted = record.clone();
-        self.api
+        let (kind, progress) = self
+            .api
             .workers
             .run_read_in_class(ReadCostClass::General, move |cancel| {
-                local.adopt(&api, adopted, unwind_count, request, cancel)
+                LocalEthFilters::rebuild_from_record(&api, adopted, unwind_count, request, cancel)
             })
             .await?;
 
-        let id = record.id;
-        let is_current = self.record(id).is_some_and(|known| known.version() == record.version());
+        let version = record.version();
         let failed_member = record.owner.member;
         let owner = self.local_process();
         let record =
             FilterRecord { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
-        if is_current && self.store_record(record.clone()) {
-            self.broadcast(
-                &FilterPeerMessage::Store(Box::new(record)),
-                Some(failed_member),
-                PUBLISH_TIMEOUT,
-            )
-            .await;
-        } else if self.record(id).is_none_or(|newer| newer.owner != owner) {
-            self.local.uninstall(id);
+        {
+            // The lock keeps concurrent takeovers apart.
+            let mut records = self.records.lock();
+            if records.get(record.id).is_none_or(|known| known.version() != version) {
+                return Ok(());
+            }
+            self.local.insert(&self.api, record.id, kind, progress);
+            records.insert(&self.api, record.clone());
         }
+
+        let message = FilterPeerMessage::Store(Box::new(record));
+        self.broadcast(&message, Some(failed_member), PUBLISH_TIMEOUT).await;
         Ok(())
     }
 

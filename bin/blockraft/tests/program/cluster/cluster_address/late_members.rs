@@ -111,7 +111,8 @@ async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events()
         expect_result(&owner, "anvil_setBalance", json!([Address::ZERO, "0x1"])).await;
         expect_result(&owner, "anvil_mine", json!([UNPERSISTED_BLOCK_COUNT_MAX])).await;
         emit_log(&owner).await;
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 1, 0, 0]).await, 1);
+        // The leader gets only retries, which it serves even right after a pause of the machine.
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 1, 1, 0]).await, 1);
 
         // The lagging member gives up on the owner after 650 ms, and then waits for its own disk.
         send_signal(net.node(owner_id).pid, "STOP");
@@ -129,7 +130,7 @@ async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events()
         emit_log(&next_owner).await;
         hang_file.close().unwrap();
         assert_eq!(abandoned.await, 0, "the owner returns: {owner_returns}");
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 3, 0, 0]).await, 1);
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 3, 1, 0]).await, 1);
     }
 }
 
