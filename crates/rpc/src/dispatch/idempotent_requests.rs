@@ -13,7 +13,9 @@ use crate::{
         method_metadata::{RpcMethodSideEffect, UpstreamRpcRouting},
     },
 };
-use jsonrpsee::{MethodResponse, core::middleware::BatchEntry};
+use alloy_primitives::U128;
+use jsonrpsee::{MethodResponse, core::middleware::BatchEntry, types::Params};
+use std::collections::BTreeSet;
 
 /// The strongest effect of a request's calls on the chain, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +54,16 @@ impl RequestEffect {
             (RpcMethodSideEffect::ChangeChain, _) => Self::Command,
         }
     }
+}
+
+/// Returns the ids of the filters whose events a request consumes.
+pub(crate) fn polled_filter_ids(text: &[u8]) -> BTreeSet<U128> {
+    let request = parse_request(text, None);
+    let entries = request.entries().iter().flatten();
+    entries
+        .filter(|entry| entry.method_name() == "eth_getFilterChanges")
+        .filter_map(|poll| Params::new(Some(poll.params()?.get())).sequence().next().ok())
+        .collect()
 }
 
 /// Returns the response in which every call of a request fails with this message.

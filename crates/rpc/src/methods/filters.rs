@@ -13,7 +13,9 @@ pub(crate) use failover::ReplicatedEthFilters;
 
 use crate::{
     context::{
-        json_conversion, proxy_retry::idempotency_key::ForwardedRequestId, shared_state::RpcApi,
+        json_conversion,
+        proxy_retry::idempotency_key::{AbandonedAttempt, ForwardedRequestId},
+        shared_state::RpcApi,
         workers::CancelToken,
     },
     error::{RpcError, RpcResult},
@@ -70,6 +72,23 @@ impl FilterMethod {
     fn unknown_filter_response(self) -> RpcResult<Box<RawValue>> {
         if self == Self::Uninstall { to_raw_json(&false) } else { Err(filter_not_found_error()) }
     }
+}
+
+/// A client's RPC call on one installed filter, as it is relayed to the member that owns the
+/// filter.
+#[derive(Clone, Serialize, Deserialize)]
+struct FilterCall {
+    id: U128,
+    method: FilterMethod,
+    /// The member process that the client is connected to.
+    gateway: MemberProcessId,
+    is_retry: bool,
+    /// The id that the forwarding proxy gave the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    request: Option<ForwardedRequestId>,
+    /// The earlier polls that the forwarder has abandoned. Members before release 0.5.0 drop them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    abandoned_polls: Vec<AbandonedAttempt>,
 }
 
 pub(crate) fn register(module: &mut MethodRegistry) {
@@ -324,9 +343,7 @@ impl LocalEthFilters {
     fn poll_changes(
         &self,
         api: &RpcApi,
-        id: U128,
-        gateway: MemberProcessId,
-        request: Option<ForwardedRequestId>,
+        FilterCall { id, gateway, request, abandoned_polls, .. }: FilterCall,
         may_be_lost: bool,
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, FilterProgressSnapshot)> {
@@ -334,7 +351,7 @@ impl LocalEthFilters {
         let mut filter = cancel.lock(&filter)?;
         filter.last_used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
-        if !progress.start_poll(api, request, may_be_lost)? {
+        if !progress.start_poll(api, request, &abandoned_polls, may_be_lost)? {
             return Ok((to_raw_json(&[(); 0])?, filter.take_snapshot(api)));
         }
         let response = match kind {

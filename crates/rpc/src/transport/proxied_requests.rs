@@ -31,13 +31,13 @@ impl RpcPort {
         message: Option<&Arc<WebSocketMessageContext>>,
     ) -> Option<String> {
         let calls = self.respond(text, connection, message);
-        let response = self.filter.deadlines.run(&self.filter.api.store, stamp, calls).await;
         let expired = if stamp.id.attempt == 0 {
             "the request reached the member after its deadline, and was not executed"
         } else {
             "outcome unknown: an earlier attempt had no response, and this one reached the member \
              after its deadline; send the same signed transaction again"
         };
+        let response = self.filter.deadlines.run(&self.filter.api.store, stamp, calls).await;
         response.unwrap_or_else(|| Some(fail_all_calls(text, expired)))
     }
 }
@@ -100,16 +100,17 @@ async fn respond_to_forwarded_request(
 ) {
     let _busy = session.connection.start_call();
     let message = Arc::new(WebSocketMessageContext::new(session.clone()));
+    let id = stamp.id;
     let calls = port.respond_stamped(stamp, &text.bytes, &session.connection, Some(&message));
     let calls =
-        if stamp.id.attempt > 0 { run_as_retry(calls).left_future() } else { calls.right_future() };
+        if id.attempt > 0 { run_as_retry(calls).left_future() } else { calls.right_future() };
     let response = tokio::select! {
         () = session.queue.closed() => return,
         response = calls => response,
     };
     drop(text);
     let line = MemberControlLine::Response {
-        sequence: stamp.id.sequence,
+        sequence: id.sequence,
         changes: message.take_subscription_changes(),
     };
     session.send(prepend_control_line(&line, response.unwrap_or_default())).await;

@@ -46,12 +46,19 @@ pub(crate) struct ForwardedRequestId {
     pub(crate) lost_poll_count: u64,
 }
 
+/// The sequence number and attempt of a [`ForwardedRequestId`] whose response is never delivered.
+pub(crate) type AbandonedAttempt = (u64, u32);
+
 /// The id and deadline that a forwarder (the proxy in front of the members) attaches to a request.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestStamp {
     pub(crate) id: ForwardedRequestId,
     /// The deadline on the member's clock; `None` if the request only reads.
     pub(crate) deadline: Option<ProcessClockTime>,
+    /// The last abandoned polls of the filters that the request polls. Members before release 0.5.0
+    /// ignore them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) abandoned_polls: Vec<AbandonedAttempt>,
 }
 
 /// A message that extends the deadlines of the requests for which a forwarder still waits.
@@ -70,9 +77,9 @@ pub(crate) struct ClockReport {
     pub(crate) are_deadlines_enforced: bool,
 }
 
-#[derive(Clone, Copy)]
 struct RunningRequest {
     id: ForwardedRequestId,
+    abandoned_polls: Vec<AbandonedAttempt>,
     has_enforced_deadline: bool,
 }
 
@@ -95,9 +102,10 @@ impl RequestDeadlines {
         stamp: RequestStamp,
         calls: impl Future<Output = T> + Send,
     ) -> Option<T> {
-        let RequestStamp { id, deadline } = stamp;
+        let RequestStamp { id, deadline, abandoned_polls } = stamp;
         let has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
-        let calls = REQUEST.scope(RunningRequest { id, has_enforced_deadline }, calls);
+        let calls =
+            REQUEST.scope(RunningRequest { id, abandoned_polls, has_enforced_deadline }, calls);
         let Some(deadline) = deadline.map(RequestDeadline::expiring_at) else {
             return Some(calls.await);
         };
@@ -134,6 +142,11 @@ impl Drop for DeadlineRegistration<'_> {
 /// Returns the id of the running request, if it came through the forwarding proxy.
 pub(crate) fn forwarded_request_id() -> Option<ForwardedRequestId> {
     REQUEST.try_with(|request| request.id).ok()
+}
+
+/// Returns [`RequestStamp::abandoned_polls`] of the running request.
+pub(crate) fn current_abandoned_polls() -> Vec<AbandonedAttempt> {
+    REQUEST.try_with(|request| request.abandoned_polls.clone()).unwrap_or_default()
 }
 
 /// Returns whether every member that can become the leader checks the deadlines of forwarded

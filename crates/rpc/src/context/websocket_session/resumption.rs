@@ -3,7 +3,7 @@
 //!
 //! Both sides agree on it with the header [`RESUMABLE_HEADER`] in the handshake. Each message is
 //! then a control line of JSON, followed by a body. The lines carry the ids and cursors with which
-//! the forwarder continues on another member, so it never interprets calls.
+//! the forwarder continues on another member, so it never interprets a subscription.
 
 use crate::context::proxy_retry::idempotency_key::RequestStamp;
 use alloy_primitives::U128;

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::{
     context::{
-        proxy_retry::idempotency_key::ForwardedRequestId, shared_state::RpcApi,
+        proxy_retry::idempotency_key::{AbandonedAttempt, ForwardedRequestId},
+        shared_state::RpcApi,
         workers::CancelToken,
     },
     error::RpcResult,
@@ -158,12 +159,14 @@ impl EthFilterProgress {
         &mut self,
         api: &RpcApi,
         request: Option<ForwardedRequestId>,
+        abandoned: &[AbandonedAttempt],
         may_be_lost: bool,
     ) -> RpcResult<bool> {
         let lost_count = request.map_or(0, |it| self.newest_polls.lost_poll_count_before(it));
         let order = request.map_or(FilterPollOrder::Next, |it| self.newest_polls.record(it));
-        let status = request
-            .map_or(FilterPollDeliveryStatus::Untracked, |it| self.deliveries.classify_poll(it));
+        let status = request.map_or(FilterPollDeliveryStatus::Untracked, |it| {
+            self.deliveries.classify_poll(it, abandoned)
+        });
         match (status, order) {
             (FilterPollDeliveryStatus::Repeat { first_block, removed }, _) => {
                 self.unconfirmed_block = first_block;

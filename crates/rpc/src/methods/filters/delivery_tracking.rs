@@ -5,10 +5,11 @@
 //! takes a filter over repeats only the events of the retried request.
 //!
 //! An abandoned attempt may still arrive, long after its retry. [`NewestFilterPolls`] recognises it
-//! by its id, and it then consumes no events.
+//! by its id, and it then consumes no events. An owner that has missed the retry serves the
+//! attempt, and repeats its events when a later poll names it as abandoned.
 
 use super::failover_checkpoint::FilterCheckpoint;
-use crate::context::proxy_retry::idempotency_key::ForwardedRequestId;
+use crate::context::proxy_retry::idempotency_key::{AbandonedAttempt, ForwardedRequestId};
 use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadHistoryCursor;
 use serde::{Deserialize, Serialize};
@@ -106,8 +107,8 @@ pub(super) enum FilterPollDeliveryStatus {
     Untracked,
     /// All earlier poll responses of the filter were delivered.
     Continue,
-    /// The response to an earlier attempt of this poll was lost. It began with these removed logs,
-    /// and at this block.
+    /// The response to an abandoned attempt, of this poll or another, was lost. It began with these
+    /// removed logs, and at this block.
     Repeat { first_block: u64, removed: Vec<Log> },
     /// A later attempt of this poll has already been served, so this response will be discarded.
     Superseded,
@@ -128,22 +129,29 @@ impl PollDeliveryTracker {
     pub(super) fn classify_poll(
         &mut self,
         request: ForwardedRequestId,
+        abandoned: &[AbandonedAttempt],
     ) -> FilterPollDeliveryStatus {
         if !self.is_tracked_by(request) {
             return FilterPollDeliveryStatus::Untracked;
         }
-        let Some(index) = self.0.iter().position(|it| it.request.sequence == request.sequence)
-        else {
+
+        // An equal attempt is another poll of the same batch.
+        let is_retry_of = |retry: ForwardedRequestId, earlier: ForwardedRequestId| {
+            retry.sequence == earlier.sequence && retry.attempt > earlier.attempt
+        };
+        if self.0.iter().any(|it| is_retry_of(it.request, request)) {
+            return FilterPollDeliveryStatus::Superseded;
+        }
+
+        let is_lost = |served: ForwardedRequestId| {
+            is_retry_of(request, served) || abandoned.contains(&(served.sequence, served.attempt))
+        };
+        let Some(index) = self.0.iter().position(|it| is_lost(it.request)) else {
             return FilterPollDeliveryStatus::Continue;
         };
-        match self.0[index].request.attempt.cmp(&request.attempt) {
-            // Another poll of the same batch.
-            std::cmp::Ordering::Equal => FilterPollDeliveryStatus::Continue,
-            std::cmp::Ordering::Greater => FilterPollDeliveryStatus::Superseded,
-            std::cmp::Ordering::Less => FilterPollDeliveryStatus::Repeat {
-                first_block: self.0[index].first_block,
-                removed: self.0.drain(index..).flat_map(|lost| lost.removed).collect(),
-            },
+        FilterPollDeliveryStatus::Repeat {
+            first_block: self.0[index].first_block,
+            removed: self.0.drain(index..).flat_map(|lost| lost.removed).collect(),
         }
     }
 
@@ -231,7 +239,7 @@ mod tests {
             lost_poll_count: 0,
         };
         let mut deliveries = PollDeliveryTracker::default();
-        assert_eq!(deliveries.classify_poll(id(1, 0)), Untracked);
+        assert_eq!(deliveries.classify_poll(id(1, 0), &[]), Untracked);
         // The second request is a batch with two polls.
         for (request, first_block) in [(id(1, 0), 10), (id(2, 1), 20), (id(2, 1), 25)] {
             deliveries.record_response(Some(request), first_block, &[]);
@@ -251,11 +259,21 @@ mod tests {
                 Untracked,
             ),
         ] {
-            assert_eq!(deliveries.clone().classify_poll(request), expected, "{claim}");
+            assert_eq!(deliveries.clone().classify_poll(request, &[]), expected, "{claim}");
+        }
+        for (abandoned, expected) in [
+            (vec![(0, 0), (2, 0)], Continue),
+            (vec![(2, 1)], repeat(20)),
+            (vec![(2, 1), (1, 0)], repeat(10)),
+        ] {
+            let mut deliveries = deliveries.clone();
+            assert_eq!(deliveries.classify_poll(id(3, 0), &abandoned), expected, "{abandoned:?}");
+            deliveries.record_response(Some(id(3, 0)), 30, &[]);
+            assert_eq!(deliveries.classify_poll(id(4, 0), &abandoned), Continue, "{abandoned:?}");
         }
         deliveries.unwind(15);
-        assert_eq!(deliveries.classify_poll(id(2, 2)), repeat(15));
+        assert_eq!(deliveries.classify_poll(id(2, 2), &[]), repeat(15));
         deliveries.record_response(None, 30, &[]);
-        assert_eq!(deliveries.classify_poll(id(3, 0)), Untracked);
+        assert_eq!(deliveries.classify_poll(id(3, 0), &[]), Untracked);
     }
 }

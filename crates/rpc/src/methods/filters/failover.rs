@@ -6,7 +6,7 @@
 //! `delivery_tracking.rs` avoids that repetition for polls through the cluster address.
 
 use super::{
-    FilterKind, FilterMethod, FilterProgressSnapshot, LocalEthFilters,
+    FilterCall, FilterKind, FilterMethod, FilterProgressSnapshot, LocalEthFilters,
     delivery_tracking::NewestFilterPolls,
     failover_records::{EthFilterRecordTable, FilterRecord, MemberProcessId},
     filter_not_found_error, has_events,
@@ -15,7 +15,7 @@ use crate::{
     context::{
         cancel_on_disconnect::cancel_if_abandoned,
         proxy_retry::{
-            idempotency_key::{ForwardedRequestId, forwarded_request_id},
+            idempotency_key::{ForwardedRequestId, current_abandoned_polls, forwarded_request_id},
             is_retried_request,
         },
         shared_state::RpcApi,
@@ -71,20 +71,6 @@ enum FilterPeerMessage {
     Remove(U128),
     /// Relays a client's call to the filter's owner, which returns a [`FilterCallOutcome`].
     Call(FilterCall),
-}
-
-/// A client's RPC call on one installed filter, as it is relayed to the member that owns the
-/// filter.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-struct FilterCall {
-    id: U128,
-    method: FilterMethod,
-    /// The member process that the client is connected to.
-    gateway: MemberProcessId,
-    is_retry: bool,
-    /// The id that the forwarding proxy gave the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    request: Option<ForwardedRequestId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -221,7 +207,9 @@ impl ReplicatedEthFilters {
         let is_retry = is_retried_request();
         // The forwarder cannot track a response that a proxy in front of it has lost.
         let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
-        let call = FilterCall { id, method, gateway: local_process, is_retry, request };
+        let abandoned_polls = current_abandoned_polls();
+        let call =
+            FilterCall { id, method, gateway: local_process, is_retry, request, abandoned_polls };
         let mut has_tried_to_catch_up = false;
 
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
@@ -229,7 +217,7 @@ impl ReplicatedEthFilters {
             if !is_retry && self.may_be_abandoned(method) {
                 return to_raw_json(&[(); 0]);
             }
-            if let Some(result) = self.serve_if_owner(call).await {
+            if let Some(result) = self.serve_if_owner(call.clone()).await {
                 return result;
             }
             if self.record(id).is_none() {
@@ -241,7 +229,7 @@ impl ReplicatedEthFilters {
             let responder = if owner.member == local_process.member {
                 Some(local_process)
             } else {
-                match self.relay_to_owner(owner.member, call).await {
+                match self.relay_to_owner(owner.member, call.clone()).await {
                     Some(FilterCallOutcome::Served(result)) => return result,
                     Some(FilterCallOutcome::NotOwner(process)) => Some(process),
                     None => None,
@@ -281,7 +269,7 @@ impl ReplicatedEthFilters {
 
     /// Executes a filter call locally; `None` unless this member owns the filter.
     async fn serve_if_owner(&self, call: FilterCall) -> Option<RpcResult<Box<RawValue>>> {
-        let FilterCall { id, method, gateway, request, .. } = call;
+        let FilterCall { id, method, gateway, is_retry, .. } = call;
         let last_gateway = self.local.last_gateway(id)?;
         if method == FilterMethod::Uninstall {
             self.remove(id);
@@ -289,17 +277,16 @@ impl ReplicatedEthFilters {
             return Some(to_raw_json(&true));
         }
         let is_poll = method == FilterMethod::Changes;
-        let may_be_lost = match last_gateway
-            .filter(|last| ![gateway, self.local_process()].contains(last))
-        {
-            Some(last) if is_poll && !call.is_retry => self.ping(last.member).await != Some(last),
-            _ => call.is_retry,
-        };
+        let may_be_lost =
+            match last_gateway.filter(|last| ![gateway, self.local_process()].contains(last)) {
+                Some(last) if is_poll && !is_retry => self.ping(last.member).await != Some(last),
+                _ => is_retry,
+            };
         let api = self.api.clone();
         let local = self.local.clone();
         let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
             if is_poll {
-                local.poll_changes(&api, id, gateway, request, may_be_lost, cancel)
+                local.poll_changes(&api, call, may_be_lost, cancel)
             } else {
                 local.all_logs(&api, id, cancel)
             }
@@ -311,7 +298,7 @@ impl ReplicatedEthFilters {
             Ok((response, position)) => {
                 // After a retry, the next owner must recognise the abandoned attempt too.
                 let has_changed =
-                    last_gateway.is_some() || (is_poll && (call.is_retry || has_events(&response)));
+                    last_gateway.is_some() || (is_poll && (is_retry || has_events(&response)));
                 self.refresh_record(id, position, has_changed).await;
                 Ok(response)
             }

@@ -234,7 +234,7 @@ impl HttpRelay {
             () = &mut silent => return Err(ForwardAttemptError::NotSent),
         };
 
-        let stamp = attempts.start(&self.members.stamp_issuer, member);
+        let stamp = attempts.start(&self.members.stamp_issuer, member, request.body());
         let exchange = async {
             let mut stamped = request.clone().map(Full::new);
             if request.method() == Method::POST {

@@ -1,6 +1,7 @@
 //! Gives requests their ids and deadlines. [`crate::context::proxy_retry::idempotency_key`] is the
 //! members' side.
 
+use super::abandoned_polls::AbandonedPolls;
 use crate::context::proxy_retry::idempotency_key::{
     ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
 };
@@ -27,6 +28,7 @@ pub(super) struct RequestIdDeadlineIssuer {
     forwarder_id: u64,
     next_sequence: AtomicU64,
     lost_poll_count: AtomicU64,
+    pub(super) abandoned_polls: AbandonedPolls,
     members: Vec<Arc<Mutex<MemberRequestDeadlines>>>,
     /// The time on this process's clock until which an abandoned attempt may enter the log.
     abandoned_write_deadline_ms: AtomicU64,
@@ -57,6 +59,7 @@ impl RequestIdDeadlineIssuer {
             forwarder_id: B64::random().into(),
             next_sequence: AtomicU64::new(0),
             lost_poll_count: AtomicU64::new(0),
+            abandoned_polls: AbandonedPolls::default(),
             members: (0..member_count).map(|_| Arc::default()).collect(),
             abandoned_write_deadline_ms: AtomicU64::new(0),
         }
@@ -79,9 +82,11 @@ impl RequestIdDeadlineIssuer {
         member: usize,
         id: ForwardedRequestId,
         is_write: bool,
+        body: &[u8],
     ) -> (RequestStamp, Option<RequestDeadlineLease>) {
+        let abandoned_polls = self.abandoned_polls.attempts_for(body);
         if !is_write {
-            return (RequestStamp { id, deadline: None }, None);
+            return (RequestStamp { id, deadline: None, abandoned_polls }, None);
         }
         let member = &self.members[member];
         let mut deadlines = member.lock();
@@ -91,7 +96,7 @@ impl RequestIdDeadlineIssuer {
             sequence: id.sequence,
             is_enforced: deadlines.are_enforced,
         };
-        (RequestStamp { id, deadline: deadlines.next_deadline() }, Some(lease))
+        (RequestStamp { id, deadline: deadlines.next_deadline(), abandoned_polls }, Some(lease))
     }
 
     /// Records that a write whose lease has ended may still enter the log, until its deadline.

@@ -7,6 +7,7 @@
 //! - A test method waits until the deadlines of all abandoned attempts have passed. Otherwise a
 //!   late copy of a transaction could return after `evm_revert`.
 //! - Once a write was abandoned, no error says that nothing happened.
+//! - The later polls of a filter name its abandoned ones.
 //! - A request that finds no member ends after [`FAILOVER_TIMEOUT`].
 
 use super::{
@@ -87,8 +88,9 @@ impl RequestAttempts {
         &mut self,
         issuer: &RequestIdDeadlineIssuer,
         member: usize,
+        body: &[u8],
     ) -> RequestStamp {
-        let (stamp, lease) = issuer.stamp(member, self.id, self.is_write());
+        let (stamp, lease) = issuer.stamp(member, self.id, self.is_write(), body);
         self.lease = lease;
         stamp
     }
@@ -113,6 +115,7 @@ impl RequestAttempts {
         if self.is_write() {
             issuer.record_abandoned_write();
         }
+        issuer.abandoned_polls.record(self.id, body);
         if !self.may_repeat() {
             issuer.record_lost_response(body);
             let advice = unknown_outcome_advice(has_enforced_deadline);
@@ -147,6 +150,39 @@ mod tests {
     use super::{RequestEffect::*, *};
 
     #[test]
+    fn poll_names_the_last_abandoned_polls_of_its_own_filters() {
+        let call = |method: &str, filter: &str| {
+            format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":["{filter}"]}}"#)
+        };
+        let poll = |filter| call("eth_getFilterChanges", filter);
+        let batch = format!("[{},{}]", poll("0xa"), poll("0xb"));
+        let issuer = RequestIdDeadlineIssuer::new(1);
+        let abandon = |body: &str, count: usize| {
+            let mut attempts = RequestAttempts::new(&issuer, Read);
+            for _ in 0..count {
+                attempts.abandon(&issuer, 0, body.as_bytes());
+            }
+        };
+        abandon(&batch, 2);
+        abandon(&poll("0xb"), 1);
+        abandon(&call("eth_getFilterLogs", "0xc"), 1);
+        abandon(&poll("0xd"), 20);
+
+        for (body, expected) in [
+            (poll("0x0A"), vec![(0, 1), (0, 0)]),
+            (batch, vec![(1, 0), (0, 1), (0, 0)]),
+            (poll("0xc"), vec![]),
+            (poll("0xd"), (4..20).rev().map(|attempt| (3, attempt)).collect()),
+            (poll("no id"), vec![]),
+            (call("eth_getFilterLogs", "0xa"), vec![]),
+            (String::new(), vec![]),
+        ] {
+            let stamp = RequestAttempts::new(&issuer, Read).start(&issuer, 0, body.as_bytes());
+            assert_eq!(stamp.abandoned_polls, expected, "{body}");
+        }
+    }
+
+    #[test]
     fn abandoned_write_holds_test_methods_and_is_never_reported_as_without_effect() {
         let body = br#"{"jsonrpc":"2.0","id":1,"method":"any"}"#;
         for effect in [Read, SignedTransaction, NodeSignedTransaction, Command] {
@@ -157,12 +193,12 @@ mod tests {
             };
             let mut served = RequestAttempts::new(&issuer, effect);
             assert_eq!(served.give_up(&issuer, body), NO_MEMBER_MESSAGE);
-            served.start(&issuer, 0);
+            served.start(&issuer, 0, body);
             served.finish(&issuer, 0);
             assert_eq!(held(), [false; 4], "{effect:?}");
 
             let mut attempts = RequestAttempts::new(&issuer, effect);
-            attempts.start(&issuer, 0);
+            attempts.start(&issuer, 0, body);
             let response = attempts.abandon(&issuer, 0, body);
             assert_eq!(response.is_none(), effect.is_repeatable(), "{effect:?}");
             let error = response.unwrap_or_else(|| attempts.give_up(&issuer, body).to_owned());

@@ -316,7 +316,8 @@ impl WebSocketBridge {
                 return stream.send(ForwarderControlLine::Ping { barrier }, Bytes::new());
             }
 
-            let stamp = request.attempts.start(&self.members.stamp_issuer, stream.member);
+            let stamp =
+                request.attempts.start(&self.members.stamp_issuer, stream.member, &request.body);
             stream.send(ForwarderControlLine::Request(stamp), request.body.clone());
             self.sent.insert(sequence, request);
         }

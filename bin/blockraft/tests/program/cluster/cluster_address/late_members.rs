@@ -84,12 +84,14 @@ async fn poll_filter(
     url: &str,
     filter: &Value,
     [forwarder, sequence, attempt, lost]: [u64; 4],
+    abandoned: &[(u64, u32)],
 ) -> usize {
     let id = json!({
         "forwarder": forwarder, "sequence": sequence, "attempt": attempt, "lost_poll_count": lost
     });
     let retry = if attempt > 0 { "x-blockraft-retry: 1\r\n" } else { "" };
-    let headers = format!("x-blockraft-stamp: {}\r\n{retry}", json!({ "id": id }));
+    let stamp = json!({ "id": id, "abandoned_polls": abandoned });
+    let headers = format!("x-blockraft-stamp: {stamp}\r\n{retry}");
     let request = json_rpc_request("eth_getFilterChanges", json!([filter]));
     post_json(url, &headers, &request).await["result"].as_array().unwrap().len()
 }
@@ -112,11 +114,11 @@ async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events()
         expect_result(&owner, "anvil_mine", json!([UNPERSISTED_BLOCK_COUNT_MAX])).await;
         emit_log(&owner).await;
         // The leader gets only retries, which it serves even right after a pause of the machine.
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 1, 1, 0]).await, 1);
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 1, 1, 0], &[]).await, 1);
 
         // The lagging member gives up on the owner after 650 ms, and then waits for its own disk.
         send_signal(net.node(owner_id).pid, "STOP");
-        let mut abandoned = pin!(poll_filter(&lagging_url, &filter, [1, 2, 0, 0]));
+        let mut abandoned = pin!(poll_filter(&lagging_url, &filter, [1, 2, 0, 0], &[]));
         tokio::time::timeout(Duration::from_secs(1), &mut abandoned).await.unwrap_err();
         let next_owner = if owner_returns {
             send_signal(net.node(owner_id).pid, "CONT");
@@ -125,12 +127,29 @@ async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events()
             net.node(owner_id).kill();
             net.node(leader_id).client()
         };
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 2, 1, 0]).await, 0);
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 2, 1, 0], &[]).await, 0);
 
         emit_log(&next_owner).await;
         hang_file.close().unwrap();
         assert_eq!(abandoned.await, 0, "the owner returns: {owner_returns}");
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 3, 1, 0]).await, 1);
+        assert_eq!(poll_filter(&leader_url, &filter, [1, 3, 1, 0], &[]).await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_that_has_missed_a_retry_repeats_the_events_of_the_abandoned_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let owner = net.nodes[0].client();
+    for (method, params) in [("eth_newFilter", json!([{}])), ("eth_newBlockFilter", json!([]))] {
+        for gateway in &net.nodes[..2] {
+            let filter = expect_result(&owner, method, params.clone()).await;
+            let poll = |id| poll_filter(&gateway.url, &filter, id, &[(1, 1)]);
+            emit_log(&owner).await;
+            assert_eq!(poll_filter(&gateway.url, &filter, [1, 1, 1, 0], &[]).await, 1);
+            assert_eq!(poll([1, 2, 1, 0]).await, 1, "{method}");
+            assert_eq!(poll([1, 3, 1, 0]).await, 0, "{method}");
+        }
     }
 }
 
@@ -142,7 +161,7 @@ async fn abandoned_poll_consumes_no_events_and_a_lost_response_is_repeated() {
     let owner = net.leader as usize % 3;
     let other = (owner + 1) % 3;
     let filter = expect_result(&net.nodes[owner].client(), "eth_newFilter", json!([{}])).await;
-    let poll = async |member: usize, id| poll_filter(&urls[member], &filter, id).await;
+    let poll = async |member: usize, id| poll_filter(&urls[member], &filter, id, &[]).await;
 
     assert_eq!(poll(other, [1, 5, 1, 0]).await, 0);
     emit_log(&net.nodes[owner].client()).await;
