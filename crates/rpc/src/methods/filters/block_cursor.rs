@@ -167,26 +167,29 @@ impl EthFilterProgress {
         let status = request.map_or(FilterPollDeliveryStatus::Untracked, |it| {
             self.deliveries.classify_poll(it, abandoned)
         });
-        match (status, order) {
+
+        let mut must_repeat = match (status, order) {
             (FilterPollDeliveryStatus::Repeat { first_block, removed }, _) => {
                 self.unconfirmed_block = first_block;
                 self.unconfirmed_removed_logs = removed;
-                self.repeat_last_response(api)?;
+                true
             }
             (FilterPollDeliveryStatus::Superseded, _) | (_, FilterPollOrder::Overtaken) => {
                 return Ok(false);
             }
-            (_, FilterPollOrder::AfterLostResponse) => {
-                self.deliveries = PollDeliveryTracker::default();
-                // Several abandoned polls may have arrived, and any of them may have had events.
-                let lost = self.recent_first_blocks.iter().rev().take(lost_count);
-                self.unconfirmed_block = lost.copied().fold(self.unconfirmed_block, u64::min);
-                self.repeat_last_response(api)?;
-            }
-            (FilterPollDeliveryStatus::Untracked, _) if may_be_lost => {
-                self.repeat_last_response(api)?;
-            }
-            (FilterPollDeliveryStatus::Untracked | FilterPollDeliveryStatus::Continue, _) => {}
+            (FilterPollDeliveryStatus::Untracked, _) => may_be_lost,
+            (FilterPollDeliveryStatus::Continue, _) => false,
+        };
+        if order == FilterPollOrder::AfterLostResponse {
+            self.deliveries = PollDeliveryTracker::default();
+            // Several abandoned polls may have arrived, and any of them may have had events.
+            let lost = self.recent_first_blocks.iter().rev().take(lost_count);
+            self.unconfirmed_block = lost.copied().fold(self.unconfirmed_block, u64::min);
+            must_repeat = true;
+        }
+
+        if must_repeat {
+            self.repeat_last_response(api)?;
         }
         Ok(true)
     }

@@ -12,11 +12,14 @@ use super::failover_checkpoint::FilterCheckpoint;
 use crate::context::proxy_retry::idempotency_key::{AbandonedAttempt, ForwardedRequestId};
 use alloy_rpc_types_eth::Log;
 use blockraft_api::HeadHistoryCursor;
+use blockraft_primitives::event_log_memory_bytes;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of non-empty poll responses whose delivery is tracked for one filter. A
 /// client rarely has more than one poll of a filter in flight.
 const DELIVERY_COUNT_MAX: usize = 8;
+/// The maximum size of a response's removed logs that are kept once another response follows it.
+const EARLIER_REMOVED_LOG_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of forwarders whose newest poll is remembered for one filter.
 const FORWARDER_COUNT_MAX: usize = 4;
 
@@ -82,7 +85,7 @@ struct TrackedPollResponse {
     /// The number of the first block that the poll's response covers.
     first_block: u64,
     /// The logs that the poll's response reported as removed. Only the member that owns the filter
-    /// keeps them, and only for the last response.
+    /// keeps them.
     #[serde(skip)]
     removed: Vec<Log>,
 }
@@ -131,7 +134,7 @@ impl PollDeliveryTracker {
         request: ForwardedRequestId,
         abandoned: &[AbandonedAttempt],
     ) -> FilterPollDeliveryStatus {
-        if !self.is_tracked_by(request) {
+        if self.0.last().is_none_or(|last| last.request.forwarder != request.forwarder) {
             return FilterPollDeliveryStatus::Untracked;
         }
 
@@ -147,7 +150,11 @@ impl PollDeliveryTracker {
             is_retry_of(request, served) || abandoned.contains(&(served.sequence, served.attempt))
         };
         let Some(index) = self.0.iter().position(|it| is_lost(it.request)) else {
-            return FilterPollDeliveryStatus::Continue;
+            return if self.is_tracked_by(request) {
+                FilterPollDeliveryStatus::Continue
+            } else {
+                FilterPollDeliveryStatus::Untracked
+            };
         };
         FilterPollDeliveryStatus::Repeat {
             first_block: self.0[index].first_block,
@@ -171,7 +178,10 @@ impl PollDeliveryTracker {
             if last.request == request {
                 return last.removed.extend_from_slice(removed);
             }
-            last.removed = Vec::new();
+            let log_bytes = |log: &Log| size_of::<Log>() + event_log_memory_bytes(&log.inner);
+            if last.removed.iter().map(log_bytes).sum::<usize>() > EARLIER_REMOVED_LOG_BYTES_MAX {
+                last.removed = Vec::new();
+            }
         }
         if self.0.len() == DELIVERY_COUNT_MAX {
             self.0.remove(0);
@@ -227,6 +237,31 @@ mod tests {
         ] {
             let request = ForwardedRequestId { forwarder, sequence, attempt, lost_poll_count };
             assert_eq!(polls.record(request), expected, "{claim}");
+        }
+    }
+
+    #[test]
+    fn abandoned_response_is_repeated_with_its_removed_logs_although_another_has_followed() {
+        let id = |sequence, lost_poll_count| ForwardedRequestId {
+            forwarder: 7,
+            sequence,
+            attempt: 0,
+            lost_poll_count,
+        };
+        for (removed_count, kept_count) in [(0, 0), (2, 2), (10_000, 0)] {
+            for lost_poll_count in [0, 1] {
+                let mut deliveries = PollDeliveryTracker::default();
+                deliveries.record_response(
+                    Some(id(1, 0)),
+                    10,
+                    &vec![Log::default(); removed_count],
+                );
+                deliveries.record_response(Some(id(2, 0)), 20, &[]);
+
+                let status = deliveries.classify_poll(id(3, lost_poll_count), &[(1, 0)]);
+                let removed = vec![Log::default(); kept_count];
+                assert_eq!(status, Repeat { first_block: 10, removed });
+            }
         }
     }
 
