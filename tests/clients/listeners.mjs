@@ -29,6 +29,14 @@ function start(program, args, stdio) {
   return children.at(-1);
 }
 
+/** Starts a member again. If it exits, the test fails with the member's log. */
+function restartMember({ id, datadir }) {
+  const child = start(binary, ["node", "--config", `${datadir}/node.toml`], ["ignore", "ignore", "pipe"]);
+  let log = "";
+  child.stderr.on("data", (text) => (log += text));
+  return child.on("close", (code, signal) => assert.fail(`member ${id} exited with ${signal ?? code}:\n${log}`));
+}
+
 async function until(what, condition) {
   const deadline = Date.now() + 60_000;
   while (!(await condition())) {
@@ -93,7 +101,7 @@ for (const [name, numbers] of received) await until(`${name} listens`, () => num
 for (const node of nodes) {
   process.kill(node.pid, "SIGKILL");
   await moreEvents();
-  node.pid = start(binary, ["node", "--config", `${node.datadir}/node.toml`], "ignore").pid;
+  node.pid = restartMember(node).pid;
   await ready(node.rpc);
   await moreEvents();
 }
