@@ -106,7 +106,9 @@ async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
 async fn member_without_a_leader_does_not_acknowledge_a_reverted_or_dropped_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
-    let [leader_id, stale_id, third_id] = [2, 0, 1].map(|offset| (net.leader + offset) % 3 + 1);
+    let leader_id = net.leader;
+    let stale_id = leader_id % 3 + 1;
+    let third_id = stale_id % 3 + 1;
     let leader = net.node(leader_id).client();
     let stale = http_client_with_timeout(&net.node(stale_id).url, WAIT_TIMEOUT);
     let send = |raw: &String| rpc_call(&stale, "eth_sendRawTransaction", vec![json!(raw)]);

@@ -2,8 +2,11 @@
 //! members' side.
 
 use super::abandoned_polls::AbandonedPolls;
-use crate::context::proxy_retry::idempotency_key::{
-    ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
+use crate::{
+    context::proxy_retry::idempotency_key::{
+        ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
+    },
+    dispatch::idempotent_requests::polled_filter_ids,
 };
 use alloy_primitives::B64;
 use blockraft_api::{ProcessClockTime, RemoteClockReading};
@@ -20,8 +23,6 @@ use std::{
 /// The maximum number of request deadlines that one health probe extends, oldest first. More would
 /// exceed the size of a request's head.
 const DEADLINES_PER_PROBE_MAX: usize = 16 * 1024;
-/// The method that consumes the events of a filter.
-const FILTER_POLL_METHOD: &[u8] = b"eth_getFilterChanges";
 
 /// Issues the ids and deadlines that the forwarding proxy attaches to requests.
 pub(super) struct RequestIdDeadlineIssuer {
@@ -132,7 +133,7 @@ impl RequestIdDeadlineIssuer {
     /// Records that a request may have run, and that its client will not get the response. Filters
     /// then stop assuming that their last events were delivered.
     pub(super) fn record_lost_response(&self, body: &[u8]) {
-        if body.windows(FILTER_POLL_METHOD.len()).any(|window| window == FILTER_POLL_METHOD) {
+        if !polled_filter_ids(body).is_empty() {
             self.lost_poll_count.fetch_add(1, Relaxed);
         }
     }

@@ -104,7 +104,9 @@ async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events()
     };
     for owner_returns in [true, false] {
         let mut net = start_devnet(&dir.path().join(owner_returns.to_string()), &library);
-        let [leader_id, owner_id, lagging_id] = [2, 0, 1].map(|step| (net.leader + step) % 3 + 1);
+        let leader_id = net.leader;
+        let owner_id = leader_id % 3 + 1;
+        let lagging_id = owner_id % 3 + 1;
         let [leader_url, lagging_url] = [leader_id, lagging_id].map(|id| net.node(id).url.clone());
         let owner = net.node(owner_id).client();
         let filter = expect_result(&owner, "eth_newFilter", json!([{}])).await;
