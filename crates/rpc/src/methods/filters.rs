@@ -86,9 +86,16 @@ struct FilterCall {
     /// The id that the forwarding proxy gave the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     request: Option<ForwardedRequestId>,
-    /// The earlier polls that the forwarder has abandoned. Members before release 0.5.0 drop them.
+    /// The attempts whose responses are lost. Members before release 0.5.0 drop them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     abandoned_polls: Vec<AbandonedAttempt>,
+}
+
+impl FilterCall {
+    /// Records that a former owner may have served this call, so that the next repeats its events.
+    fn mark_response_lost(&mut self) {
+        self.abandoned_polls.extend(self.request.map(|it| (it.sequence, it.attempt)));
+    }
 }
 
 pub(crate) fn register(module: &mut MethodRegistry) {
@@ -255,9 +262,10 @@ impl LocalEthFilters {
     ) -> RpcResult<(FilterKind, EthFilterProgress)> {
         let FilterRecord { criteria, checkpoint, delivered, newest_polls, .. } = record;
         let log_filter = criteria.as_deref();
+        let deliveries = delivered.as_ref().map(|it| it.deliveries.clone()).unwrap_or_default();
         let mut progress = if let (Some(delivered), Some(request)) = (delivered, request)
-            && delivered.deliveries.is_tracked_by(request)
-            && delivered.deliveries.first_block_of(request).is_none()
+            && deliveries.is_tracked_by(request)
+            && deliveries.response_to(request).is_none()
             && let Some(progress) = EthFilterProgress::resume_after_delivery(
                 api,
                 delivered,
@@ -271,6 +279,7 @@ impl LocalEthFilters {
             EthFilterProgress::resume_from_checkpoint(
                 api,
                 checkpoint,
+                deliveries,
                 unwind_count,
                 log_filter,
                 cancel,

@@ -1,6 +1,7 @@
 //! Tests of the cluster address, and of filters when the member that holds them fails.
 
 mod deadlines;
+mod filter_polls;
 mod late_members;
 mod websockets;
 

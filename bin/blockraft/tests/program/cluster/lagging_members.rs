@@ -13,7 +13,7 @@ use jsonrpsee::{
     rpc_params,
 };
 use serde_json::{Value, json};
-use std::path::Path;
+use std::{path::Path, time::Duration};
 use tempfile::NamedTempFile;
 
 pub(super) const HANGING_DISK_SOURCE: &str =
@@ -54,6 +54,12 @@ pub(super) fn hang_state_disk(node: &DevnetNode) -> NamedTempFile {
     tempfile::Builder::new().prefix("hang").rand_bytes(0).tempfile_in(&node.datadir).unwrap()
 }
 
+/// Mines empty blocks. On a busy machine, an unoptimised program needs more than the usual timeout.
+pub(super) async fn mine_blocks(node: &DevnetNode, count: usize) {
+    let client = http_client_with_timeout(&node.url, Duration::from_secs(300));
+    rpc_call(&client, "anvil_mine", vec![json!(count)]).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
     let dir = tempfile::tempdir().unwrap();
@@ -79,7 +85,7 @@ async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
     // The transfer's block is the last one that the follower applies.
     let hang_file = hang_state_disk(net.node(net.leader % 3 + 1));
     rpc_call(&leader, "anvil_setBalance", vec![json!(RECEIVER), json!("0x1")]).await.unwrap();
-    rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX - 1)]).await.unwrap();
+    mine_blocks(net.node(net.leader), UNPERSISTED_BLOCK_COUNT_MAX - 1).await;
     let raw = revert_and_resend(0).await;
 
     // A healthy follower would apply this block before it responds to a known transaction.
@@ -169,7 +175,7 @@ async fn send_while_leader_lags(library: &Path, field: &AccountField, sends_to_l
 
     let hang_file = hang_state_disk(net.node(net.leader));
     set(field.invalid).await.unwrap();
-    rpc_call(&leader, "anvil_mine", vec![json!(UNPERSISTED_BLOCK_COUNT_MAX)]).await.unwrap();
+    mine_blocks(net.node(net.leader), UNPERSISTED_BLOCK_COUNT_MAX).await;
     let follower_shows = async |value: &str| {
         let is_shown = async || (get(&follower).await.unwrap() == value).then_some(());
         eventually("the change at the follower", WAIT_TIMEOUT, is_shown).await;

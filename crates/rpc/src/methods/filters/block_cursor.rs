@@ -80,10 +80,11 @@ impl EthFilterProgress {
     }
 
     /// Resumes a filter from another member's checkpoint, which was on this member's chain after
-    /// `unwind_count` unwinds.
+    /// `unwind_count` unwinds. A later poll may show that one of its `deliveries` was lost.
     pub(super) fn resume_from_checkpoint(
         api: &RpcApi,
         checkpoint: FilterCheckpoint,
+        mut deliveries: PollDeliveryTracker,
         unwind_count: usize,
         log_filter: Option<&LogFilter>,
         cancel: &CancelToken,
@@ -103,8 +104,11 @@ impl EthFilterProgress {
                 progress.read_logs(api, log_filter, next - 1, cancel)?;
             }
         }
+
+        deliveries.unwind(progress.next_block);
         Ok(Self {
             first_block: checkpoint.first_block.min(next),
+            deliveries,
             unwind_count: current_count,
             ..progress
         })
@@ -121,7 +125,7 @@ impl EthFilterProgress {
         log_filter: Option<&LogFilter>,
         cancel: &CancelToken,
     ) -> RpcResult<Option<Self>> {
-        let PollDeliveryRecord { mut end, cursor: head_cursor, mut deliveries } = record;
+        let PollDeliveryRecord { mut end, cursor: head_cursor, deliveries } = record;
         let current_count = api.store.unwind_count();
         // `unwind_count` is too low if the record arrived before this member had applied an earlier
         // unwind.
@@ -134,10 +138,10 @@ impl EthFilterProgress {
         } else if parent_hash(api, end.next_block) != end.parent {
             return Ok(None);
         }
-        let progress = Self::resume_from_checkpoint(api, end, current_count, log_filter, cancel)?;
-        deliveries.unwind(progress.next_block);
+        let progress =
+            Self::resume_from_checkpoint(api, end, deliveries, current_count, log_filter, cancel)?;
         let unconfirmed_block = unconfirmed_block.min(progress.next_block);
-        Ok(Some(Self { unconfirmed_block, deliveries, head_cursor, ..progress }))
+        Ok(Some(Self { unconfirmed_block, head_cursor, ..progress }))
     }
 
     /// Returns the position from which another member resumes the filter if the last poll response
@@ -181,7 +185,6 @@ impl EthFilterProgress {
             (FilterPollDeliveryStatus::Continue, _) => false,
         };
         if order == FilterPollOrder::AfterLostResponse {
-            self.deliveries = PollDeliveryTracker::default();
             // Several abandoned polls may have arrived, and any of them may have had events.
             let lost = self.recent_first_blocks.iter().rev().take(lost_count);
             self.unconfirmed_block = lost.copied().fold(self.unconfirmed_block, u64::min);
@@ -204,8 +207,10 @@ impl EthFilterProgress {
             );
         }
         // The polls of one batch share a response.
-        if let Some(first_block) = request.and_then(|it| self.deliveries.first_block_of(it)) {
+        if let Some((first_block, removed)) = request.and_then(|it| self.deliveries.response_to(it))
+        {
             self.unconfirmed_block = first_block;
+            self.unconfirmed_removed_logs = removed.to_vec();
         }
 
         if self.recent_first_blocks.len() == REPEATABLE_POLL_COUNT_MAX {

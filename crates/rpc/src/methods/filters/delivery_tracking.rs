@@ -22,17 +22,27 @@ const DELIVERY_COUNT_MAX: usize = 8;
 const EARLIER_REMOVED_LOG_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of forwarders whose newest poll is remembered for one filter.
 const FORWARDER_COUNT_MAX: usize = 4;
+/// How often polls may return to a known forwarder before the client is assumed to use several in
+/// turn. Until then, the poll in between may have come from a forwarder that has since stopped.
+const FORWARDER_RETURN_COUNT_MAX: usize = 4;
 
 /// The newest poll of a filter from each forwarder, whether or not it had events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct NewestFilterPolls(Vec<ForwardedRequestId>);
+#[serde(transparent)]
+pub(super) struct NewestFilterPolls {
+    /// In order of arrival.
+    polls: Vec<ForwardedRequestId>,
+    /// How often polls have returned to a known forwarder since the last new one appeared.
+    #[serde(skip)]
+    return_count: usize,
+}
 
 /// The position of a poll among those that a filter has received through forwarders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FilterPollOrder {
     /// The poll follows the earlier ones.
     Next,
-    /// The forwarder has given up on a poll or has restarted since the last one, whose response may
+    /// The forwarder has given up on a poll or has changed since the last one, whose response may
     /// therefore be lost.
     AfterLostResponse,
     /// A later request or attempt has arrived first, so the forwarder may have abandoned this one.
@@ -41,36 +51,42 @@ pub(super) enum FilterPollOrder {
 
 impl NewestFilterPolls {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.polls.is_empty()
     }
 
     /// Returns the number of polls that the forwarder of `request` has given up on since its last
     /// recorded one.
     pub(super) fn lost_poll_count_before(&self, request: ForwardedRequestId) -> usize {
-        let newest = self.0.iter().find(|it| it.forwarder == request.forwarder);
+        let newest = self.polls.iter().find(|it| it.forwarder == request.forwarder);
         newest.map_or(0, |it| request.lost_poll_count.saturating_sub(it.lost_poll_count) as usize)
     }
 
     /// Records a poll, and returns its position.
     pub(super) fn record(&mut self, request: ForwardedRequestId) -> FilterPollOrder {
-        let Some(newest) = self.0.iter_mut().find(|it| it.forwarder == request.forwarder) else {
-            let is_first = self.0.is_empty();
-            if self.0.len() == FORWARDER_COUNT_MAX {
-                self.0.remove(0);
+        let is_change = self.polls.last().is_some_and(|it| it.forwarder != request.forwarder);
+        let mut has_given_up = false;
+        if let Some(index) = self.polls.iter().position(|it| it.forwarder == request.forwarder) {
+            let newest = self.polls[index];
+            if (request.sequence, request.attempt) < (newest.sequence, newest.attempt) {
+                return FilterPollOrder::Overtaken;
             }
-            self.0.push(request);
-            return if is_first {
-                FilterPollOrder::Next
-            } else {
-                FilterPollOrder::AfterLostResponse
-            };
-        };
-        if (request.sequence, request.attempt) < (newest.sequence, newest.attempt) {
-            return FilterPollOrder::Overtaken;
+            has_given_up = request.lost_poll_count > newest.lost_poll_count;
+            self.return_count += usize::from(is_change);
+            self.polls.remove(index);
+        } else {
+            self.return_count = 0;
         }
-        let has_lost_response = request.lost_poll_count > newest.lost_poll_count;
-        *newest = request;
-        if has_lost_response { FilterPollOrder::AfterLostResponse } else { FilterPollOrder::Next }
+
+        if self.polls.len() == FORWARDER_COUNT_MAX {
+            self.polls.remove(0);
+        }
+        self.polls.push(request);
+
+        if has_given_up || (is_change && self.return_count <= FORWARDER_RETURN_COUNT_MAX) {
+            FilterPollOrder::AfterLostResponse
+        } else {
+            FilterPollOrder::Next
+        }
     }
 }
 
@@ -88,6 +104,9 @@ struct TrackedPollResponse {
     /// keeps them.
     #[serde(skip)]
     removed: Vec<Log>,
+    /// Whether the filter's current owner has produced the response.
+    #[serde(skip)]
+    is_local: bool,
 }
 
 /// The part of a filter's replicated record that lets another member take the filter over without
@@ -146,10 +165,14 @@ impl PollDeliveryTracker {
             return FilterPollDeliveryStatus::Superseded;
         }
 
-        let is_lost = |served: ForwardedRequestId| {
-            is_retry_of(request, served) || abandoned.contains(&(served.sequence, served.attempt))
+        // A call that names itself as abandoned has lost only the response of a former owner.
+        let is_lost = |response: &TrackedPollResponse| {
+            let served = response.request;
+            let is_abandoned = abandoned.contains(&(served.sequence, served.attempt));
+            let is_same_batch = response.is_local && served == request;
+            is_retry_of(request, served) || (is_abandoned && !is_same_batch)
         };
-        let Some(index) = self.0.iter().position(|it| is_lost(it.request)) else {
+        let Some(index) = self.0.iter().position(is_lost) else {
             return if self.is_tracked_by(request) {
                 FilterPollDeliveryStatus::Continue
             } else {
@@ -171,9 +194,7 @@ impl PollDeliveryTracker {
         removed: &[Log],
     ) {
         let Some(request) = request else { return self.0.clear() };
-        if !self.is_tracked_by(request) {
-            self.0.clear();
-        }
+        self.0.retain(|it| it.request.forwarder == request.forwarder);
         if let Some(last) = self.0.last_mut() {
             if last.request == request {
                 return last.removed.extend_from_slice(removed);
@@ -186,12 +207,19 @@ impl PollDeliveryTracker {
         if self.0.len() == DELIVERY_COUNT_MAX {
             self.0.remove(0);
         }
-        self.0.push(TrackedPollResponse { request, first_block, removed: removed.to_vec() });
+        self.0.push(TrackedPollResponse {
+            request,
+            first_block,
+            removed: removed.to_vec(),
+            is_local: true,
+        });
     }
 
-    /// Returns the first block of the filter's last poll response, if that belongs to `request`.
-    pub(super) fn first_block_of(&self, request: ForwardedRequestId) -> Option<u64> {
-        self.0.last().filter(|last| last.request == request).map(|last| last.first_block)
+    /// Returns the first block and the removed logs of the filter's last poll response, if that
+    /// belongs to `request`.
+    pub(super) fn response_to(&self, request: ForwardedRequestId) -> Option<(u64, &[Log])> {
+        let last = self.0.last().filter(|last| last.request == request)?;
+        Some((last.first_block, &last.removed))
     }
 
     /// Records that the blocks from `number` on were unwound.
@@ -208,7 +236,11 @@ impl PollDeliveryTracker {
         cursor: Option<HeadHistoryCursor>,
         end: impl FnOnce() -> FilterCheckpoint,
     ) -> Option<PollDeliveryRecord> {
-        let copy = |it: &TrackedPollResponse| TrackedPollResponse { removed: Vec::new(), ..*it };
+        let copy = |it: &TrackedPollResponse| TrackedPollResponse {
+            removed: Vec::new(),
+            is_local: false,
+            ..*it
+        };
         let deliveries = Self(self.0.iter().map(copy).collect());
         (!self.0.is_empty()).then(|| PollDeliveryRecord { end: end(), cursor, deliveries })
     }
@@ -232,8 +264,12 @@ mod tests {
             ("the request that it gave up on", (7, 8, 3, 0), Overtaken),
             ("the request after that", (7, 10, 0, 1), Next),
             ("a restarted forwarder", (8, 0, 0, 0), AfterLostResponse),
-            ("two forwarders in turn", (7, 11, 0, 1), Next),
-            ("two forwarders in turn", (8, 1, 0, 0), Next),
+            ("a late poll from before the restart", (7, 11, 0, 1), AfterLostResponse),
+            ("the poll after it", (8, 1, 0, 0), AfterLostResponse),
+            ("a late retry from before the restart", (7, 11, 1, 1), AfterLostResponse),
+            ("the poll after it", (8, 2, 0, 0), AfterLostResponse),
+            ("two forwarders in turn", (7, 12, 0, 1), Next),
+            ("two forwarders in turn", (8, 3, 0, 0), Next),
         ] {
             let request = ForwardedRequestId { forwarder, sequence, attempt, lost_poll_count };
             assert_eq!(polls.record(request), expected, "{claim}");

@@ -208,7 +208,7 @@ impl ReplicatedEthFilters {
         // The forwarder cannot track a response that a proxy in front of it has lost.
         let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
         let abandoned_polls = current_abandoned_polls();
-        let call =
+        let mut call =
             FilterCall { id, method, gateway: local_process, is_retry, request, abandoned_polls };
         let mut has_tried_to_catch_up = false;
 
@@ -217,9 +217,13 @@ impl ReplicatedEthFilters {
             if !is_retry && self.may_be_abandoned(method) {
                 return to_raw_json(&[(); 0]);
             }
-            if let Some(result) = self.serve_if_owner(call.clone()).await {
-                return result;
+            if self.local.contains(id) {
+                match self.serve_if_owner(call.clone()).await {
+                    Some(result) => return result,
+                    None => call.mark_response_lost(),
+                }
             }
+
             if self.record(id).is_none() {
                 self.broadcast(&FilterPeerMessage::Find(id), None, PEER_TIMEOUT).await;
             }
@@ -235,6 +239,8 @@ impl ReplicatedEthFilters {
                     None => None,
                 }
             };
+            call.mark_response_lost();
+
             let failed_member = responder.is_none().then_some(owner.member);
             self.broadcast(&FilterPeerMessage::Find(id), failed_member, PEER_TIMEOUT).await;
             let Some(record) = self.record(id).filter(|it| (it.owner, it.epoch) == (owner, epoch))

@@ -1,22 +1,15 @@
 //! Tests of the cluster address with members that are slow or cut off, and not dead.
 
 use super::{
-    ALICE, OPERATION_TIMEOUT, deadlines::post_json, emit_log, expect_result, json_rpc_request,
+    ALICE, OPERATION_TIMEOUT, deadlines::post_json, expect_result, json_rpc_request,
     raw_post_request, send_raw_http, serving_member_id, start_forwarder, wait_until_ready,
     websockets::WebSocketClient,
 };
-use crate::cluster::{
-    harness::{
-        Devnet, compile_preload_library, eventually, http_client_with_timeout, send_signal,
-        signed_transfer,
-    },
-    lagging_members::{HANGING_DISK_SOURCE, hang_state_disk, start_devnet},
+use crate::cluster::harness::{
+    Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer,
 };
 use alloy_primitives::Address;
-use blockraft_primitives::limits::UNPERSISTED_BLOCK_COUNT_MAX;
-use blockraft_test_support::report_skipped_test;
 use serde_json::{Value, json};
-use std::{pin::pin, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -77,110 +70,6 @@ async fn relay(
 
 fn numbered_request(id: u64, method: &str, params: Value) -> Value {
     json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params })
-}
-
-/// Polls a filter as a forwarder does, and returns the number of events.
-async fn poll_filter(
-    url: &str,
-    filter: &Value,
-    [forwarder, sequence, attempt, lost]: [u64; 4],
-    abandoned: &[(u64, u32)],
-) -> usize {
-    let id = json!({
-        "forwarder": forwarder, "sequence": sequence, "attempt": attempt, "lost_poll_count": lost
-    });
-    let retry = if attempt > 0 { "x-blockraft-retry: 1\r\n" } else { "" };
-    let stamp = json!({ "id": id, "abandoned_polls": abandoned });
-    let headers = format!("x-blockraft-stamp: {stamp}\r\n{retry}");
-    let request = json_rpc_request("eth_getFilterChanges", json!([filter]));
-    post_json(url, &headers, &request).await["result"].as_array().unwrap().len()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn poll_that_is_abandoned_while_its_member_catches_up_consumes_no_events() {
-    let dir = tempfile::tempdir().unwrap();
-    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else {
-        return report_skipped_test("`cc` on Linux with glibc", None);
-    };
-    for owner_returns in [true, false] {
-        let mut net = start_devnet(&dir.path().join(owner_returns.to_string()), &library);
-        let leader_id = net.leader;
-        let owner_id = leader_id % 3 + 1;
-        let lagging_id = owner_id % 3 + 1;
-        let [leader_url, lagging_url] = [leader_id, lagging_id].map(|id| net.node(id).url.clone());
-        let owner = net.node(owner_id).client();
-        let filter = expect_result(&owner, "eth_newFilter", json!([{}])).await;
-
-        let hang_file = hang_state_disk(net.node(lagging_id));
-        expect_result(&owner, "anvil_setBalance", json!([Address::ZERO, "0x1"])).await;
-        expect_result(&owner, "anvil_mine", json!([UNPERSISTED_BLOCK_COUNT_MAX])).await;
-        emit_log(&owner).await;
-        // The leader gets only retries, which it serves even right after a pause of the machine.
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 1, 1, 0], &[]).await, 1);
-
-        // The lagging member gives up on the owner after 650 ms, and then waits for its own disk.
-        send_signal(net.node(owner_id).pid, "STOP");
-        let mut abandoned = pin!(poll_filter(&lagging_url, &filter, [1, 2, 0, 0], &[]));
-        tokio::time::timeout(Duration::from_secs(1), &mut abandoned).await.unwrap_err();
-        let next_owner = if owner_returns {
-            send_signal(net.node(owner_id).pid, "CONT");
-            owner
-        } else {
-            net.node(owner_id).kill();
-            net.node(leader_id).client()
-        };
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 2, 1, 0], &[]).await, 0);
-
-        emit_log(&next_owner).await;
-        hang_file.close().unwrap();
-        assert_eq!(abandoned.await, 0, "the owner returns: {owner_returns}");
-        assert_eq!(poll_filter(&leader_url, &filter, [1, 3, 1, 0], &[]).await, 1);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn owner_that_has_missed_a_retry_repeats_the_events_of_the_abandoned_attempt() {
-    let dir = tempfile::tempdir().unwrap();
-    let net = Devnet::start(dir.path(), &["--block-time", "0"]);
-    let owner = net.nodes[0].client();
-    for (method, params) in [("eth_newFilter", json!([{}])), ("eth_newBlockFilter", json!([]))] {
-        for gateway in &net.nodes[..2] {
-            let filter = expect_result(&owner, method, params.clone()).await;
-            let poll = |id| poll_filter(&gateway.url, &filter, id, &[(1, 1)]);
-            emit_log(&owner).await;
-            assert_eq!(poll_filter(&gateway.url, &filter, [1, 1, 1, 0], &[]).await, 1);
-            assert_eq!(poll([1, 2, 1, 0]).await, 1, "{method}");
-            assert_eq!(poll([1, 3, 1, 0]).await, 0, "{method}");
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn abandoned_poll_consumes_no_events_and_a_lost_response_is_repeated() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
-    let urls: Vec<_> = net.nodes.iter().map(|node| node.url.clone()).collect();
-    let owner = net.leader as usize % 3;
-    let other = (owner + 1) % 3;
-    let filter = expect_result(&net.nodes[owner].client(), "eth_newFilter", json!([{}])).await;
-    let poll = async |member: usize, id| poll_filter(&urls[member], &filter, id, &[]).await;
-
-    assert_eq!(poll(other, [1, 5, 1, 0]).await, 0);
-    emit_log(&net.nodes[owner].client()).await;
-    assert_eq!(poll(owner, [1, 5, 0, 0]).await, 0, "the abandoned attempt of an empty retry");
-    assert_eq!(poll(owner, [1, 6, 1, 0]).await, 1);
-    assert_eq!(poll(owner, [1, 7, 0, 1]).await, 1, "the forwarder gave up on the last poll");
-    assert_eq!(poll(owner, [2, 0, 0, 0]).await, 1, "the forwarder has restarted");
-    emit_log(&net.nodes[owner].client()).await;
-    assert_eq!(poll(owner, [2, 1, 0, 0]).await, 1);
-    assert_eq!(poll(owner, [2, 2, 0, 0]).await, 0);
-    assert_eq!(poll(owner, [2, 3, 0, 2]).await, 1, "the forwarder gave up on the last two polls");
-    assert_eq!(poll(owner, [2, 4, 1, 2]).await, 0);
-
-    net.nodes[owner].kill();
-    emit_log(&net.nodes[other].client()).await;
-    assert_eq!(poll(other, [2, 4, 0, 2]).await, 0, "an abandoned attempt at the next owner");
-    assert_eq!(poll(other, [2, 5, 0, 2]).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
