@@ -89,13 +89,9 @@ struct FilterCall {
     /// The attempts whose responses are lost. Members before release 0.5.0 drop them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     abandoned_polls: Vec<AbandonedAttempt>,
-}
-
-impl FilterCall {
-    /// Records that a former owner may have served this call, so that the next repeats its events.
-    fn mark_response_lost(&mut self) {
-        self.abandoned_polls.extend(self.request.map(|it| (it.sequence, it.attempt)));
-    }
+    /// Tells apart the polls of this filter in a batch. Members before release 0.5.0 drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    poll_number: Option<u32>,
 }
 
 pub(crate) fn register(module: &mut MethodRegistry) {
@@ -251,8 +247,7 @@ impl LocalEthFilters {
     }
 
     /// Rebuilds a filter whose owning member has failed. It continues after the last response if
-    /// the forwarder of `request` has tracked that, unless it was the response to `request` itself,
-    /// which the owner has not relayed.
+    /// the forwarder of `request` has tracked that.
     fn rebuild_from_record(
         api: &RpcApi,
         record: FilterRecord,
@@ -265,7 +260,6 @@ impl LocalEthFilters {
         let deliveries = delivered.as_ref().map(|it| it.deliveries.clone()).unwrap_or_default();
         let mut progress = if let (Some(delivered), Some(request)) = (delivered, request)
             && deliveries.is_tracked_by(request)
-            && deliveries.response_to(request).is_none()
             && let Some(progress) = EthFilterProgress::resume_after_delivery(
                 api,
                 delivered,
@@ -352,7 +346,7 @@ impl LocalEthFilters {
     fn poll_changes(
         &self,
         api: &RpcApi,
-        FilterCall { id, gateway, request, abandoned_polls, .. }: FilterCall,
+        FilterCall { id, gateway, request, abandoned_polls, poll_number, .. }: FilterCall,
         may_be_lost: bool,
         cancel: &CancelToken,
     ) -> RpcResult<(Box<RawValue>, FilterProgressSnapshot)> {
@@ -360,7 +354,7 @@ impl LocalEthFilters {
         let mut filter = cancel.lock(&filter)?;
         filter.last_used_at = Instant::now();
         let InstalledFilter { kind, progress, .. } = &mut *filter;
-        if !progress.start_poll(api, request, &abandoned_polls, may_be_lost)? {
+        if !progress.start_poll(api, request, poll_number, &abandoned_polls, may_be_lost)? {
             return Ok((to_raw_json(&[(); 0])?, filter.take_snapshot(api)));
         }
         let response = match kind {
@@ -376,7 +370,7 @@ impl LocalEthFilters {
             }
         };
         let has_events = has_events(&response);
-        progress.finish_poll(request, has_events);
+        progress.finish_poll(request, poll_number, has_events);
         let position = filter.take_snapshot(api);
         drop(filter);
         if let Some(slot) = self.installed.lock().get_mut(&id) {

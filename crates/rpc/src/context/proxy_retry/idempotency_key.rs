@@ -4,14 +4,18 @@
 //! probe for as long as it waits for the response, so a slow attempt succeeds, and an abandoned one
 //! soon becomes unable to write.
 
+use alloy_primitives::U128;
 use blockraft_api::{ProcessClockTime, RequestDeadline};
 use blockraft_primitives::{ClusterVersion, limits::RPC_FORWARDER_DEADLINE_MS};
 use blockraft_storage::Store;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::{collections::BTreeMap, time::Duration};
-use tokio::time::{Instant, sleep};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::{Mutex as AsyncMutex, OwnedMutexGuard},
+    time::{Instant, sleep},
+};
 
 /// The HTTP header in which a forwarder sends a request's id and deadline, as a [`RequestStamp`].
 pub(crate) const STAMP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-stamp");
@@ -81,6 +85,8 @@ struct RunningRequest {
     id: ForwardedRequestId,
     abandoned_polls: Vec<AbandonedAttempt>,
     has_enforced_deadline: bool,
+    /// The number of polls that the request has started, by filter id.
+    poll_counts: Mutex<BTreeMap<U128, Arc<AsyncMutex<u32>>>>,
 }
 
 /// The deadlines of a port's running requests, by forwarder, sequence number and attempt.
@@ -104,8 +110,9 @@ impl RequestDeadlines {
     ) -> Option<T> {
         let RequestStamp { id, deadline, abandoned_polls } = stamp;
         let has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
-        let calls =
-            REQUEST.scope(RunningRequest { id, abandoned_polls, has_enforced_deadline }, calls);
+        let poll_counts = Mutex::default();
+        let request = RunningRequest { id, abandoned_polls, has_enforced_deadline, poll_counts };
+        let calls = REQUEST.scope(request, calls);
         let Some(deadline) = deadline.map(RequestDeadline::expiring_at) else {
             return Some(calls.await);
         };
@@ -147,6 +154,16 @@ pub(crate) fn forwarded_request_id() -> Option<ForwardedRequestId> {
 /// Returns [`RequestStamp::abandoned_polls`] of the running request.
 pub(crate) fn current_abandoned_polls() -> Vec<AbandonedAttempt> {
     REQUEST.try_with(|request| request.abandoned_polls.clone()).unwrap_or_default()
+}
+
+/// Waits for the running request's earlier polls of a filter, and returns the number of this one,
+/// from 1. The next poll waits for the guard. Returns `None` if the request was not forwarded.
+pub(crate) async fn acquire_poll_number(filter: U128) -> Option<OwnedMutexGuard<u32>> {
+    let count =
+        REQUEST.try_with(|request| request.poll_counts.lock().entry(filter).or_default().clone());
+    let mut number = count.ok()?.lock_owned().await;
+    *number += 1;
+    Some(number)
 }
 
 /// Returns whether every member that can become the leader checks the deadlines of forwarded

@@ -101,7 +101,14 @@ impl EthFilterProgress {
         {
             progress.mark_unreported_from(oldest.max(checkpoint.first_block).min(next));
             while progress.next_block < next {
-                progress.read_logs(api, log_filter, next - 1, cancel)?;
+                if let Err(error) = progress.read_logs(api, log_filter, next - 1, cancel) {
+                    // Pruned blocks cannot be unwound. Pruning may advance during the read.
+                    let first_available = api.store.first_available_block()?;
+                    if first_available <= progress.next_block {
+                        return Err(error);
+                    }
+                    progress.next_block = first_available.min(next);
+                }
             }
         }
 
@@ -163,13 +170,14 @@ impl EthFilterProgress {
         &mut self,
         api: &RpcApi,
         request: Option<ForwardedRequestId>,
+        poll_number: Option<u32>,
         abandoned: &[AbandonedAttempt],
         may_be_lost: bool,
     ) -> RpcResult<bool> {
         let lost_count = request.map_or(0, |it| self.newest_polls.lost_poll_count_before(it));
         let order = request.map_or(FilterPollOrder::Next, |it| self.newest_polls.record(it));
         let status = request.map_or(FilterPollDeliveryStatus::Untracked, |it| {
-            self.deliveries.classify_poll(it, abandoned)
+            self.deliveries.classify_poll(it, poll_number, abandoned)
         });
 
         let mut must_repeat = match (status, order) {
@@ -198,10 +206,16 @@ impl EthFilterProgress {
     }
 
     /// Records the response to a poll of the filter, so that it can be repeated if it is lost.
-    pub(super) fn finish_poll(&mut self, request: Option<ForwardedRequestId>, has_events: bool) {
+    pub(super) fn finish_poll(
+        &mut self,
+        request: Option<ForwardedRequestId>,
+        poll_number: Option<u32>,
+        has_events: bool,
+    ) {
         if has_events {
             self.deliveries.record_response(
                 request,
+                poll_number,
                 self.unconfirmed_block,
                 &self.unconfirmed_removed_logs,
             );

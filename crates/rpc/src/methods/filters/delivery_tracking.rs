@@ -7,6 +7,9 @@
 //! An abandoned attempt may still arrive, long after its retry. [`NewestFilterPolls`] recognises it
 //! by its id, and it then consumes no events. An owner that has missed the retry serves the
 //! attempt, and repeats its events when a later poll names it as abandoned.
+//!
+//! A member that loses the owner's response sends the same attempt to the next owner. The polls of
+//! a filter in one batch are numbered and run one at a time, so only the last can be lost that way.
 
 use super::failover_checkpoint::FilterCheckpoint;
 use crate::context::proxy_retry::idempotency_key::{AbandonedAttempt, ForwardedRequestId};
@@ -104,9 +107,16 @@ struct TrackedPollResponse {
     /// keeps them.
     #[serde(skip)]
     removed: Vec<Log>,
-    /// Whether the filter's current owner has produced the response.
-    #[serde(skip)]
-    is_local: bool,
+    /// The request's last poll with events. Members before release 0.5.0 drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_poll: Option<BatchPoll>,
+}
+
+/// One of the polls of a filter that share a request and its response.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct BatchPoll {
+    number: u32,
+    first_block: u64,
 }
 
 /// The part of a filter's replicated record that lets another member take the filter over without
@@ -129,8 +139,8 @@ pub(super) enum FilterPollDeliveryStatus {
     Untracked,
     /// All earlier poll responses of the filter were delivered.
     Continue,
-    /// The response to an abandoned attempt, of this poll or another, was lost. It began with these
-    /// removed logs, and at this block.
+    /// An earlier response, to this poll or another, was lost. It began with these removed logs,
+    /// and at this block.
     Repeat { first_block: u64, removed: Vec<Log> },
     /// A later attempt of this poll has already been served, so this response will be discarded.
     Superseded,
@@ -151,6 +161,7 @@ impl PollDeliveryTracker {
     pub(super) fn classify_poll(
         &mut self,
         request: ForwardedRequestId,
+        poll_number: Option<u32>,
         abandoned: &[AbandonedAttempt],
     ) -> FilterPollDeliveryStatus {
         if self.0.last().is_none_or(|last| last.request.forwarder != request.forwarder) {
@@ -165,12 +176,16 @@ impl PollDeliveryTracker {
             return FilterPollDeliveryStatus::Superseded;
         }
 
-        // A call that names itself as abandoned has lost only the response of a former owner.
         let is_lost = |response: &TrackedPollResponse| {
             let served = response.request;
-            let is_abandoned = abandoned.contains(&(served.sequence, served.attempt));
-            let is_same_batch = response.is_local && served == request;
-            is_retry_of(request, served) || (is_abandoned && !is_same_batch)
+            if served == request {
+                // A former owner of an earlier release does not say which poll it has served.
+                poll_number
+                    .is_some_and(|number| response.last_poll.is_none_or(|it| it.number == number))
+            } else {
+                is_retry_of(request, served)
+                    || abandoned.contains(&(served.sequence, served.attempt))
+            }
         };
         let Some(index) = self.0.iter().position(is_lost) else {
             return if self.is_tracked_by(request) {
@@ -179,10 +194,15 @@ impl PollDeliveryTracker {
                 FilterPollDeliveryStatus::Untracked
             };
         };
-        FilterPollDeliveryStatus::Repeat {
-            first_block: self.0[index].first_block,
-            removed: self.0.drain(index..).flat_map(|lost| lost.removed).collect(),
-        }
+
+        let lost = &self.0[index];
+        let (first_block, kept_count) = match lost.last_poll {
+            // The batch's earlier polls stay tracked, because its response may still be lost.
+            Some(poll) if lost.request == request => (poll.first_block, index + 1),
+            _ => (lost.first_block, index),
+        };
+        let removed = self.0.drain(kept_count..).flat_map(|it| it.removed).collect();
+        FilterPollDeliveryStatus::Repeat { first_block, removed }
     }
 
     /// Records a filter's poll response that has events. `request` is `None` if it was not
@@ -190,13 +210,16 @@ impl PollDeliveryTracker {
     pub(super) fn record_response(
         &mut self,
         request: Option<ForwardedRequestId>,
+        poll_number: Option<u32>,
         first_block: u64,
         removed: &[Log],
     ) {
         let Some(request) = request else { return self.0.clear() };
+        let last_poll = poll_number.map(|number| BatchPoll { number, first_block });
         self.0.retain(|it| it.request.forwarder == request.forwarder);
         if let Some(last) = self.0.last_mut() {
             if last.request == request {
+                last.last_poll = last_poll;
                 return last.removed.extend_from_slice(removed);
             }
             let log_bytes = |log: &Log| size_of::<Log>() + event_log_memory_bytes(&log.inner);
@@ -211,7 +234,7 @@ impl PollDeliveryTracker {
             request,
             first_block,
             removed: removed.to_vec(),
-            is_local: true,
+            last_poll,
         });
     }
 
@@ -226,6 +249,9 @@ impl PollDeliveryTracker {
     pub(super) fn unwind(&mut self, number: u64) {
         for delivery in &mut self.0 {
             delivery.first_block = delivery.first_block.min(number);
+            if let Some(poll) = &mut delivery.last_poll {
+                poll.first_block = poll.first_block.min(number);
+            }
         }
     }
 
@@ -236,11 +262,7 @@ impl PollDeliveryTracker {
         cursor: Option<HeadHistoryCursor>,
         end: impl FnOnce() -> FilterCheckpoint,
     ) -> Option<PollDeliveryRecord> {
-        let copy = |it: &TrackedPollResponse| TrackedPollResponse {
-            removed: Vec::new(),
-            is_local: false,
-            ..*it
-        };
+        let copy = |it: &TrackedPollResponse| TrackedPollResponse { removed: Vec::new(), ..*it };
         let deliveries = Self(self.0.iter().map(copy).collect());
         (!self.0.is_empty()).then(|| PollDeliveryRecord { end: end(), cursor, deliveries })
     }
@@ -289,12 +311,13 @@ mod tests {
                 let mut deliveries = PollDeliveryTracker::default();
                 deliveries.record_response(
                     Some(id(1, 0)),
+                    None,
                     10,
                     &vec![Log::default(); removed_count],
                 );
-                deliveries.record_response(Some(id(2, 0)), 20, &[]);
+                deliveries.record_response(Some(id(2, 0)), None, 20, &[]);
 
-                let status = deliveries.classify_poll(id(3, lost_poll_count), &[(1, 0)]);
+                let status = deliveries.classify_poll(id(3, lost_poll_count), None, &[(1, 0)]);
                 let removed = vec![Log::default(); kept_count];
                 assert_eq!(status, Repeat { first_block: 10, removed });
             }
@@ -310,10 +333,10 @@ mod tests {
             lost_poll_count: 0,
         };
         let mut deliveries = PollDeliveryTracker::default();
-        assert_eq!(deliveries.classify_poll(id(1, 0), &[]), Untracked);
+        assert_eq!(deliveries.classify_poll(id(1, 0), None, &[]), Untracked);
         // The second request is a batch with two polls.
         for (request, first_block) in [(id(1, 0), 10), (id(2, 1), 20), (id(2, 1), 25)] {
-            deliveries.record_response(Some(request), first_block, &[]);
+            deliveries.record_response(Some(request), None, first_block, &[]);
         }
         let repeat = |first_block| Repeat { first_block, removed: Vec::new() };
         for (claim, request, expected) in [
@@ -330,7 +353,7 @@ mod tests {
                 Untracked,
             ),
         ] {
-            assert_eq!(deliveries.clone().classify_poll(request, &[]), expected, "{claim}");
+            assert_eq!(deliveries.clone().classify_poll(request, None, &[]), expected, "{claim}");
         }
         for (abandoned, expected) in [
             (vec![(0, 0), (2, 0)], Continue),
@@ -338,13 +361,44 @@ mod tests {
             (vec![(2, 1), (1, 0)], repeat(10)),
         ] {
             let mut deliveries = deliveries.clone();
-            assert_eq!(deliveries.classify_poll(id(3, 0), &abandoned), expected, "{abandoned:?}");
-            deliveries.record_response(Some(id(3, 0)), 30, &[]);
-            assert_eq!(deliveries.classify_poll(id(4, 0), &abandoned), Continue, "{abandoned:?}");
+            assert_eq!(
+                deliveries.classify_poll(id(3, 0), None, &abandoned),
+                expected,
+                "{abandoned:?}"
+            );
+            deliveries.record_response(Some(id(3, 0)), None, 30, &[]);
+            assert_eq!(
+                deliveries.classify_poll(id(4, 0), None, &abandoned),
+                Continue,
+                "{abandoned:?}"
+            );
         }
         deliveries.unwind(15);
-        assert_eq!(deliveries.classify_poll(id(2, 2), &[]), repeat(15));
-        deliveries.record_response(None, 30, &[]);
-        assert_eq!(deliveries.classify_poll(id(3, 0), &[]), Untracked);
+        assert_eq!(deliveries.classify_poll(id(2, 2), None, &[]), repeat(15));
+        deliveries.record_response(None, None, 30, &[]);
+        assert_eq!(deliveries.classify_poll(id(3, 0), None, &[]), Untracked);
+    }
+
+    #[test]
+    fn next_owner_repeats_a_relayed_poll_that_the_former_owner_may_have_served() {
+        let request =
+            ForwardedRequestId { forwarder: 7, sequence: 1, attempt: 0, lost_poll_count: 0 };
+        let repeat = |first_block| Repeat { first_block, removed: Vec::new() };
+        for (claim, served, poll_number, unwound_from, expected) in [
+            ("the last poll", [Some(1), Some(2)], Some(2), 30, repeat(20)),
+            ("the last poll after an unwind", [Some(1), Some(2)], Some(2), 15, repeat(15)),
+            ("the next poll", [Some(1), Some(2)], Some(3), 30, Continue),
+            ("a former owner of release 0.4.0", [None, None], Some(2), 30, repeat(10)),
+            ("a relaying member of release 0.4.0", [None, None], None, 30, Continue),
+        ] {
+            let mut deliveries = PollDeliveryTracker::default();
+            deliveries.record_response(Some(request), served[0], 10, &[]);
+            deliveries.record_response(Some(request), served[1], 20, &[]);
+            let record = serde_json::to_string(&deliveries).unwrap();
+
+            let mut deliveries: PollDeliveryTracker = serde_json::from_str(&record).unwrap();
+            deliveries.unwind(unwound_from);
+            assert_eq!(deliveries.classify_poll(request, poll_number, &[]), expected, "{claim}");
+        }
     }
 }

@@ -15,7 +15,10 @@ use crate::{
     context::{
         cancel_on_disconnect::cancel_if_abandoned,
         proxy_retry::{
-            idempotency_key::{ForwardedRequestId, current_abandoned_polls, forwarded_request_id},
+            idempotency_key::{
+                ForwardedRequestId, acquire_poll_number, current_abandoned_polls,
+                forwarded_request_id,
+            },
             is_retried_request,
         },
         shared_state::RpcApi,
@@ -40,8 +43,10 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(600);
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The interval between pings of a filter's owning member while it executes a relayed call.
 const PING_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum time between two replications of an unchanged filter's record to the other members.
+/// The time without events after which a filter's record is replicated again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of blocks without events after which a filter's record is replicated again.
+const REFRESH_BLOCK_COUNT_MAX: u64 = 64;
 /// The interval between removals of idle filters in a cluster. The same ticks also detect stalls.
 const CLUSTER_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between removals of idle filters on a standalone node.
@@ -207,21 +212,26 @@ impl ReplicatedEthFilters {
         let is_retry = is_retried_request();
         // The forwarder cannot track a response that a proxy in front of it has lost.
         let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
-        let abandoned_polls = current_abandoned_polls();
-        let mut call =
-            FilterCall { id, method, gateway: local_process, is_retry, request, abandoned_polls };
-        let mut has_tried_to_catch_up = false;
+        let poll_guard =
+            if method == FilterMethod::Changes { acquire_poll_number(id).await } else { None };
+        let call = FilterCall {
+            id,
+            method,
+            gateway: local_process,
+            is_retry,
+            request,
+            abandoned_polls: current_abandoned_polls(),
+            poll_number: poll_guard.as_deref().copied(),
+        };
 
+        let mut has_tried_to_catch_up = false;
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
             // A retry must return the events that its earlier attempt has consumed.
             if !is_retry && self.may_be_abandoned(method) {
                 return to_raw_json(&[(); 0]);
             }
-            if self.local.contains(id) {
-                match self.serve_if_owner(call.clone()).await {
-                    Some(result) => return result,
-                    None => call.mark_response_lost(),
-                }
+            if let Some(result) = self.serve_if_owner(call.clone()).await {
+                return result;
             }
 
             if self.record(id).is_none() {
@@ -239,7 +249,6 @@ impl ReplicatedEthFilters {
                     None => None,
                 }
             };
-            call.mark_response_lost();
 
             let failed_member = responder.is_none().then_some(owner.member);
             self.broadcast(&FilterPeerMessage::Find(id), failed_member, PEER_TIMEOUT).await;
@@ -318,7 +327,7 @@ impl ReplicatedEthFilters {
     async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_changed: bool) {
         let FilterProgressSnapshot { sequence, checkpoint, delivered, newest_polls } = position;
         if let Some(record) = self.record(id).filter(|record| record.owner == self.local_process())
-            && (has_changed || Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL)
+            && (has_changed || self.is_stale(&record, checkpoint.next_block))
         {
             self.publish_record(FilterRecord {
                 sequence,
@@ -330,6 +339,14 @@ impl ReplicatedEthFilters {
             })
             .await;
         }
+    }
+
+    /// Returns whether the record of a filter that has reached `next_block` must be renewed before
+    /// it expires, or before its position is pruned.
+    fn is_stale(&self, record: &FilterRecord, next_block: u64) -> bool {
+        let lag_max = (self.api.store.retained_block_count() / 4).clamp(1, REFRESH_BLOCK_COUNT_MAX);
+        Duration::from_millis(record.age_ms) >= REFRESH_INTERVAL
+            || next_block.saturating_sub(record.checkpoint.next_block) >= lag_max
     }
 
     /// Returns whether the filter's owner has reported blocks that this member has not applied.

@@ -1,8 +1,10 @@
 //! Tests of filter polls that arrive late, or whose responses are lost, with a forwarder's stamps.
 
-use super::{deadlines::post_json, emit_log, expect_result, json_rpc_request};
+use super::{
+    ALICE, OPERATION_TIMEOUT, deadlines::post_json, emit_log, expect_result, json_rpc_request,
+};
 use crate::cluster::{
-    harness::{Devnet, compile_preload_library, send_signal},
+    harness::{Devnet, compile_preload_library, eventually, send_signal},
     lagging_members::{HANGING_DISK_SOURCE, hang_state_disk, mine_blocks, start_devnet},
 };
 use alloy_primitives::Address;
@@ -11,21 +13,39 @@ use blockraft_test_support::report_skipped_test;
 use serde_json::{Value, json};
 use std::{pin::pin, time::Duration};
 
+fn poll_request(filter: &Value) -> Value {
+    json_rpc_request("eth_getFilterChanges", json!([filter]))
+}
+
 /// Polls a filter as a forwarder does, and returns the number of events.
-async fn poll_filter(
+async fn poll_filter(url: &str, filter: &Value, id: [u64; 4], abandoned: &[(u64, u32)]) -> usize {
+    let response = post_json(url, &stamp_headers(id, abandoned), &poll_request(filter)).await;
+    response["result"].as_array().unwrap_or_else(|| panic!("{response}")).len()
+}
+
+/// Sends a batch as a forwarder does, and returns the number of events of each poll in it.
+async fn send_batch(
     url: &str,
-    filter: &Value,
+    calls: Vec<Value>,
+    id: [u64; 4],
+    abandoned: &[(u64, u32)],
+) -> Vec<usize> {
+    let responses = post_json(url, &stamp_headers(id, abandoned), &calls.into()).await;
+    let responses = responses.as_array().unwrap();
+    assert!(responses.iter().all(|response| response["error"].is_null()), "{responses:?}");
+    responses.iter().filter_map(|response| response["result"].as_array()).map(Vec::len).collect()
+}
+
+fn stamp_headers(
     [forwarder, sequence, attempt, lost]: [u64; 4],
     abandoned: &[(u64, u32)],
-) -> usize {
+) -> String {
     let id = json!({
         "forwarder": forwarder, "sequence": sequence, "attempt": attempt, "lost_poll_count": lost
     });
     let retry = if attempt > 0 { "x-blockraft-retry: 1\r\n" } else { "" };
     let stamp = json!({ "id": id, "abandoned_polls": abandoned });
-    let headers = format!("x-blockraft-stamp: {stamp}\r\n{retry}");
-    let request = json_rpc_request("eth_getFilterChanges", json!([filter]));
-    post_json(url, &headers, &request).await["result"].as_array().unwrap().len()
+    format!("x-blockraft-stamp: {stamp}\r\n{retry}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,12 +155,10 @@ async fn lost_response_is_repeated_after_any_overlapping_polls_by_its_owner_or_t
     ] {
         for (method, params) in [("eth_newFilter", json!([{}])), ("eth_newBlockFilter", json!([]))]
         {
-            for overlap_count in 0..=2 {
-                for lost_count in [0, 1] {
-                    let filter = expect_result(&owner, method, params.clone()).await;
-                    let overlaps = [[1, 2, 1, 0], [1, 3, 1, lost_count]][..overlap_count].to_vec();
-                    cases.push((filter, overlaps, owner_dies, id, abandoned));
-                }
+            for (overlap_count, lost_count) in [(0, 0), (1, 0), (2, 0), (2, 1)] {
+                let filter = expect_result(&owner, method, params.clone()).await;
+                let overlaps = [[1, 2, 1, 0], [1, 3, 1, lost_count]][..overlap_count].to_vec();
+                cases.push((filter, overlaps, owner_dies, id, abandoned));
             }
         }
     }
@@ -165,11 +183,10 @@ async fn lost_response_is_repeated_after_any_overlapping_polls_by_its_owner_or_t
             if *owner_dies != is_dead {
                 continue;
             }
-            // The polls of a batch share an id, and only one of them may report the events.
-            let poll = || poll_filter(&url, filter, *id, abandoned.as_slice());
-            let (first, second) = tokio::join!(poll(), poll());
-            if first + second != 2 {
-                failures.push(case);
+            let batch = vec![poll_request(filter); 2];
+            let event_counts = send_batch(&url, batch, *id, abandoned.as_slice()).await;
+            if event_counts != [2, 0] {
+                failures.push((case, event_counts));
             }
         }
     }
@@ -215,9 +232,88 @@ async fn removed_logs_of_a_lost_batch_are_repeated_after_a_restart_of_the_forwar
         assert_eq!(poll([1, 0, 0, 0]).await, 1);
         expect_result(&client, "evm_revert", json!([snapshot])).await;
 
-        for index in 0..poll_count {
-            assert_eq!(poll([1, 1, 0, 0]).await, usize::from(index == 0));
-        }
+        let batch = vec![poll_request(&filter); poll_count];
+        let event_counts = send_batch(&net.nodes[0].url, batch, [1, 1, 0, 0], &[]).await;
+        assert_eq!(event_counts, [1, 0, 0][..poll_count]);
         assert_eq!(poll([2, 0, 0, 0]).await, 1, "a batch of {poll_count} polls");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_within_a_batch_repeats_only_the_poll_whose_response_is_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let owner_id = net.leader % 3 + 1;
+    let owner = net.node(owner_id).client();
+    let [owner_url, url] = [owner_id, net.leader].map(|id| net.node(id).url.clone());
+
+    // Which of the batch's three polls follow an event. Each filter has a topic of its own.
+    let mut cases = Vec::new();
+    for pattern in 0..8 {
+        let event_counts = [0, 1, 2].map(|index| (pattern >> index) & 1);
+        let criteria = json!([{ "topics": [format!("{pattern:#066x}")] }]);
+        let filter = expect_result(&owner, "eth_newFilter", criteria).await;
+        let transaction = json!([{ "from": ALICE, "data": format!("0x60{pattern:02x}5f5fa1") }]);
+
+        let mut batch = Vec::new();
+        for count in event_counts {
+            batch.extend(vec![json_rpc_request("eth_sendTransaction", transaction.clone()); count]);
+            batch.push(poll_request(&filter));
+        }
+        assert_eq!(send_batch(&owner_url, batch, [1, 1, 1, 0], &[]).await, event_counts);
+        cases.push((filter, event_counts));
+    }
+
+    net.node(owner_id).kill();
+    for (filter, event_counts) in cases {
+        let poll = |id| send_batch(&url, vec![poll_request(&filter); 3], id, &[]);
+
+        // Under the same id, each poll arrives as if a relaying member had lost its response.
+        let last = event_counts.iter().rposition(|count| *count > 0);
+        let expected = [0, 1, 2].map(|index| usize::from(last == Some(index)));
+        assert_eq!(poll([1, 1, 1, 0]).await, expected, "{event_counts:?}");
+
+        let total = event_counts.iter().sum();
+        assert_eq!(poll([1, 1, 2, 0]).await, [total, 0, 0], "a retry of {event_counts:?}");
+        assert_eq!(poll([1, 2, 1, 0]).await, [0; 3], "after {event_counts:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_filter_that_is_older_than_the_retained_blocks_survives_a_failover() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--blocks", "8"]);
+    let owner_id = net.leader % 3 + 1;
+    let [owner, leader] = [owner_id, net.leader].map(|id| net.node(id).client());
+    let [owner_url, url] = [owner_id, net.leader].map(|id| net.node(id).url.clone());
+    let blocks = expect_result(&owner, "eth_newBlockFilter", json!([])).await;
+
+    // The owner publishes the position after each retry, but not after each other empty poll.
+    let mut filters = Vec::new();
+    for attempt in [1, 0] {
+        filters.push((expect_result(&owner, "eth_newFilter", json!([{}])).await, attempt));
+    }
+    let mut sequence = 0;
+    eventually("the first blocks are pruned", Duration::from_secs(120), async || {
+        sequence += 1;
+        expect_result(&owner, "evm_mine", json!([])).await;
+        eventually("the owner serves polls", OPERATION_TIMEOUT, async || {
+            let hashes = expect_result(&owner, "eth_getFilterChanges", json!([blocks])).await;
+            (hashes != json!([])).then_some(())
+        })
+        .await;
+        for (filter, attempt) in &filters {
+            assert_eq!(poll_filter(&owner_url, filter, [1, sequence, *attempt, 0], &[]).await, 0);
+        }
+        let first =
+            expect_result(&leader, "eth_getBlockByNumber", json!(["earliest", false])).await;
+        (first["number"] != "0x0").then_some(())
+    })
+    .await;
+
+    net.node(owner_id).kill();
+    emit_log(&leader).await;
+    for (filter, _) in &filters {
+        assert_eq!(poll_filter(&url, filter, [1, sequence + 1, 1, 0], &[]).await, 1);
     }
 }
