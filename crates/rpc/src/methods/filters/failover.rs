@@ -284,7 +284,7 @@ impl ReplicatedEthFilters {
 
     /// Executes a filter call locally; `None` unless this member owns the filter.
     async fn serve_if_owner(&self, call: FilterCall) -> Option<RpcResult<Box<RawValue>>> {
-        let FilterCall { id, method, gateway, is_retry, .. } = call;
+        let FilterCall { id, method, gateway, is_retry, poll_number, .. } = call;
         let last_gateway = self.local.last_gateway(id)?;
         if method == FilterMethod::Uninstall {
             self.remove(id);
@@ -312,8 +312,9 @@ impl ReplicatedEthFilters {
         let result = match result {
             Ok((response, position)) => {
                 // After a retry, the next owner must recognise the abandoned attempt too.
+                let starts_retry = is_retry && poll_number.is_none_or(|number| number == 1);
                 let has_changed =
-                    last_gateway.is_some() || (is_poll && (is_retry || has_events(&response)));
+                    last_gateway.is_some() || (is_poll && (starts_retry || has_events(&response)));
                 self.refresh_record(id, position, has_changed).await;
                 Ok(response)
             }
