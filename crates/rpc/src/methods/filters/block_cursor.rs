@@ -26,9 +26,6 @@ use blockraft_primitives::{
 };
 use std::{collections::VecDeque, mem::take, ops::RangeInclusive};
 
-/// The number of poll responses that can be repeated after a forwarder has given up on them.
-const REPEATABLE_POLL_COUNT_MAX: usize = 16;
-
 /// Tracks which blocks a block or log filter has reported to its client.
 #[derive(Debug, Default)]
 pub(super) struct EthFilterProgress {
@@ -39,8 +36,6 @@ pub(super) struct EthFilterProgress {
     /// The logs that the last poll response reported as removed, which the client may not have
     /// received.
     unconfirmed_removed_logs: Vec<Log>,
-    /// The first blocks of the last poll responses, oldest first.
-    recent_first_blocks: VecDeque<u64>,
     deliveries: PollDeliveryTracker,
     pub(super) newest_polls: NewestFilterPolls,
     next_block: u64,
@@ -174,13 +169,12 @@ impl EthFilterProgress {
         abandoned: &[AbandonedAttempt],
         may_be_lost: bool,
     ) -> RpcResult<bool> {
-        let lost_count = request.map_or(0, |it| self.newest_polls.lost_poll_count_before(it));
         let order = request.map_or(FilterPollOrder::Next, |it| self.newest_polls.record(it));
         let status = request.map_or(FilterPollDeliveryStatus::Untracked, |it| {
             self.deliveries.classify_poll(it, poll_number, abandoned)
         });
 
-        let mut must_repeat = match (status, order) {
+        let must_repeat = match (status, order) {
             (FilterPollDeliveryStatus::Repeat { first_block, removed }, _) => {
                 self.unconfirmed_block = first_block;
                 self.unconfirmed_removed_logs = removed;
@@ -192,14 +186,7 @@ impl EthFilterProgress {
             (FilterPollDeliveryStatus::Untracked, _) => may_be_lost,
             (FilterPollDeliveryStatus::Continue, _) => false,
         };
-        if order == FilterPollOrder::AfterLostResponse {
-            // Several abandoned polls may have arrived, and any of them may have had events.
-            let lost = self.recent_first_blocks.iter().rev().take(lost_count);
-            self.unconfirmed_block = lost.copied().fold(self.unconfirmed_block, u64::min);
-            must_repeat = true;
-        }
-
-        if must_repeat {
+        if must_repeat || order == FilterPollOrder::AfterLostResponse {
             self.repeat_last_response(api)?;
         }
         Ok(true)
@@ -226,11 +213,6 @@ impl EthFilterProgress {
             self.unconfirmed_block = first_block;
             self.unconfirmed_removed_logs = removed.to_vec();
         }
-
-        if self.recent_first_blocks.len() == REPEATABLE_POLL_COUNT_MAX {
-            self.recent_first_blocks.pop_front();
-        }
-        self.recent_first_blocks.push_back(self.unconfirmed_block);
     }
 
     fn checkpoint_at(&self, api: &RpcApi, next_block: u64) -> FilterCheckpoint {

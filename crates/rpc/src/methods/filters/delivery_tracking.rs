@@ -57,13 +57,6 @@ impl NewestFilterPolls {
         self.polls.is_empty()
     }
 
-    /// Returns the number of polls that the forwarder of `request` has given up on since its last
-    /// recorded one.
-    pub(super) fn lost_poll_count_before(&self, request: ForwardedRequestId) -> usize {
-        let newest = self.polls.iter().find(|it| it.forwarder == request.forwarder);
-        newest.map_or(0, |it| request.lost_poll_count.saturating_sub(it.lost_poll_count) as usize)
-    }
-
     /// Records a poll, and returns its position.
     pub(super) fn record(&mut self, request: ForwardedRequestId) -> FilterPollOrder {
         let is_change = self.polls.last().is_some_and(|it| it.forwarder != request.forwarder);

@@ -170,7 +170,7 @@ impl HttpRelay {
                         break;
                     }
                     if attempts.is_retry() || response.status().is_server_error() {
-                        issuer.record_lost_response(request.body());
+                        attempts.discard_response(issuer, request.body());
                     }
                     return response;
                 }
@@ -256,7 +256,7 @@ impl HttpRelay {
             {
                 return None;
             }
-            self.read_response(member, connection, request.body(), response).await
+            self.read_response(member, connection, request.body(), attempts, response).await
         };
         let replaced =
             self.members.wait_for_routing(|routing| routing.must_abandon(member, may_repeat));
@@ -305,6 +305,7 @@ impl HttpRelay {
         member: usize,
         connection: MemberHttpConnection,
         request: &[u8],
+        attempts: &RequestAttempts,
         response: Response<Incoming>,
     ) -> Option<HttpResponse> {
         let (mut head, body) = response.into_parts();
@@ -326,7 +327,7 @@ impl HttpRelay {
             HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(reservation) = self.client.reserve_response(length as usize).await else {
-                self.members.stamp_issuer.record_lost_response(request);
+                attempts.discard_response(&self.members.stamp_issuer, request);
                 return Some(allow_any_origin(response_dropped_error(request)));
             };
             HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)

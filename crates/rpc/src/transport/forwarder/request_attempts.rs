@@ -103,6 +103,12 @@ impl RequestAttempts {
         }
     }
 
+    /// Records that the last attempt may have run, and that its client gets an error instead.
+    pub(super) fn discard_response(&self, issuer: &RequestIdDeadlineIssuer, body: &[u8]) {
+        issuer.abandoned_polls.record(self.id, body);
+        issuer.record_lost_response(body);
+    }
+
     /// Abandons the running attempt. Returns the client's response if the request must not be
     /// repeated.
     pub(super) fn abandon(
@@ -167,12 +173,14 @@ mod tests {
         abandon(&poll("0xb"), 1);
         abandon(&call("eth_getFilterLogs", "0xc"), 1);
         abandon(&poll("0xd"), 20);
+        RequestAttempts::new(&issuer, Read).discard_response(&issuer, poll("0xe").as_bytes());
 
         for (body, expected) in [
             (poll("0x0A"), vec![(0, 1), (0, 0)]),
             (batch, vec![(1, 0), (0, 1), (0, 0)]),
             (poll("0xc"), vec![]),
             (poll("0xd"), (4..20).rev().map(|attempt| (3, attempt)).collect()),
+            (poll("0xe"), vec![(4, 0)]),
             (poll("no id"), vec![]),
             (call("eth_getFilterLogs", "0xa"), vec![]),
             (String::new(), vec![]),

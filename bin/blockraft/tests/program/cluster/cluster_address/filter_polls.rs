@@ -126,7 +126,8 @@ async fn abandoned_poll_consumes_no_events_and_a_lost_response_is_repeated() {
     emit_log(&net.nodes[owner].client()).await;
     assert_eq!(poll(owner, [2, 1, 0, 0]).await, 1);
     assert_eq!(poll(owner, [2, 2, 0, 0]).await, 0);
-    assert_eq!(poll(owner, [2, 3, 0, 2]).await, 1, "the forwarder gave up on the last two polls");
+    let event_count = poll_filter(&urls[owner], &filter, [2, 3, 0, 2], &[(2, 0), (1, 0)]).await;
+    assert_eq!(event_count, 1, "the forwarder gave up on the last two polls");
     assert_eq!(poll(owner, [2, 4, 1, 2]).await, 0);
 
     net.nodes[owner].kill();
@@ -315,5 +316,23 @@ async fn log_filter_that_is_older_than_the_retained_blocks_survives_a_failover()
     emit_log(&leader).await;
     for (filter, _) in &filters {
         assert_eq!(poll_filter(&url, filter, [1, sequence + 1, 1, 0], &[]).await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_polls_of_other_filters_repeat_only_the_last_response() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0", "--blocks", "4"], &[]);
+    let client = net.nodes[0].client();
+    for (method, params) in [("eth_newFilter", json!([{}])), ("eth_newBlockFilter", json!([]))] {
+        for lost_count in [1, 2, 20] {
+            let filter = expect_result(&client, method, params.clone()).await;
+            let poll = |id| poll_filter(&net.nodes[0].url, &filter, id, &[]);
+            for sequence in 0..6 {
+                emit_log(&client).await;
+                assert_eq!(poll([1, sequence, 0, 0]).await, 1);
+            }
+            assert_eq!(poll([1, 30, 0, lost_count]).await, 1, "{method}, {lost_count} lost");
+        }
     }
 }
