@@ -51,6 +51,7 @@ pub(crate) struct ForwardedRequestId {
 }
 
 /// The sequence number and attempt of a [`ForwardedRequestId`] whose response is never delivered.
+/// It also stands for the request's earlier attempts.
 pub(crate) type AbandonedAttempt = (u64, u32);
 
 /// The id and deadline that a forwarder (the proxy in front of the members) attaches to a request.

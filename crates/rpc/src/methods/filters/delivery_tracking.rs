@@ -177,7 +177,9 @@ impl PollDeliveryTracker {
                     .is_some_and(|number| response.last_poll.is_none_or(|it| it.number == number))
             } else {
                 is_retry_of(request, served)
-                    || abandoned.contains(&(served.sequence, served.attempt))
+                    || abandoned.iter().any(|&(sequence, attempt)| {
+                        sequence == served.sequence && attempt >= served.attempt
+                    })
             }
         };
         let Some(index) = self.0.iter().position(is_lost) else {
@@ -351,6 +353,7 @@ mod tests {
         for (abandoned, expected) in [
             (vec![(0, 0), (2, 0)], Continue),
             (vec![(2, 1)], repeat(20)),
+            (vec![(2, 19)], repeat(20)),
             (vec![(2, 1), (1, 0)], repeat(10)),
         ] {
             let mut deliveries = deliveries.clone();

@@ -10,7 +10,10 @@ use crate::{
 use alloy_primitives::U128;
 use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS};
 use parking_lot::Mutex;
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// The maximum number of attempts that one request names. They fit into a WebSocket's control line.
@@ -45,7 +48,8 @@ impl AbandonedPolls {
         }
     }
 
-    /// Returns the last abandoned attempts that have polled the same filters as a request's body.
+    /// Returns the last abandoned attempt of each recent request that has polled the same filters
+    /// as `body`.
     pub(super) fn attempts_for(&self, body: &[u8]) -> Vec<AbandonedAttempt> {
         if self.0.lock().back().is_none_or(AbandonedPoll::is_expired) {
             return Vec::new();
@@ -59,11 +63,15 @@ impl AbandonedPolls {
         let expired_count = polls.partition_point(AbandonedPoll::is_expired);
         polls.drain(..expired_count);
 
-        let matching = polls.iter().rev().filter(|poll| filters.contains(&poll.filter));
-        let mut attempts: Vec<_> = matching.map(|poll| poll.attempt).collect();
-        attempts.dedup();
-        attempts.truncate(ATTEMPTS_PER_REQUEST_MAX);
-        attempts
+        let mut sequences = BTreeSet::new();
+        polls
+            .iter()
+            .rev()
+            .filter(|poll| filters.contains(&poll.filter))
+            .map(|poll| poll.attempt)
+            .filter(|(sequence, _)| sequences.insert(*sequence))
+            .take(ATTEMPTS_PER_REQUEST_MAX)
+            .collect()
     }
 }
 

@@ -174,13 +174,17 @@ mod tests {
         abandon(&call("eth_getFilterLogs", "0xc"), 1);
         abandon(&poll("0xd"), 20);
         RequestAttempts::new(&issuer, Read).discard_response(&issuer, poll("0xe").as_bytes());
+        for _ in 0..20 {
+            abandon(&poll("0xf"), 2);
+        }
 
         for (body, expected) in [
-            (poll("0x0A"), vec![(0, 1), (0, 0)]),
-            (batch, vec![(1, 0), (0, 1), (0, 0)]),
+            (poll("0x0A"), vec![(0, 1)]),
+            (batch, vec![(1, 0), (0, 1)]),
             (poll("0xc"), vec![]),
-            (poll("0xd"), (4..20).rev().map(|attempt| (3, attempt)).collect()),
+            (poll("0xd"), vec![(3, 19)]),
             (poll("0xe"), vec![(4, 0)]),
+            (poll("0xf"), (9..25).rev().map(|sequence| (sequence, 1)).collect()),
             (poll("no id"), vec![]),
             (call("eth_getFilterLogs", "0xa"), vec![]),
             (String::new(), vec![]),
