@@ -68,20 +68,6 @@ pub enum TxLocalExecutionReason {
     Unknown,
 }
 
-impl From<blockraft_scheduler::LocalExecutionReason> for TxLocalExecutionReason {
-    fn from(reason: blockraft_scheduler::LocalExecutionReason) -> Self {
-        use blockraft_scheduler::LocalExecutionReason as PlannerReason;
-        match reason {
-            PlannerReason::DistributionOff => Self::Off,
-            PlannerReason::NoPeerAvailable => Self::Alone,
-            PlannerReason::TooLittleWork => Self::Light,
-            PlannerReason::NoSpeedup => Self::NoGain,
-            PlannerReason::NotLeader => Self::Deposed,
-            PlannerReason::AllPartitionsLocal => Self::OwnPartition,
-        }
-    }
-}
-
 impl fmt::Display for TxLocalExecutionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -17,7 +17,8 @@ use blockraft_raft::TaskSpawner;
 use blockraft_scheduler::{
     BlockExecutionFeedback, BlockToExecute, ExecutionDistributionPolicy, ExecutionJobEvent,
     ExecutionJobId, ExecutionJobTracker, ExecutionMismatchEvidence, ExecutionTime,
-    LocalExecutionPlan, MeasuredBlockTime, ObservedStateWrite, PartitionOwnerMap,
+    LocalExecutionPlan, LocalExecutionReason, MeasuredBlockTime, ObservedStateWrite,
+    PartitionOwnerMap,
 };
 use parking_lot::Mutex;
 use rayon::{
@@ -230,7 +231,7 @@ impl ExecutionDistributor {
         if let Some(reason) = self.runner.with_tracker(|tracker| tracker.local_execution_reason()) {
             return (
                 SpeculativeTxOutcomes::default(),
-                BlockExecutionRecord::local(builder_id, reason.into()),
+                BlockExecutionRecord::local(builder_id, reported_reason(reason)),
             );
         }
         self.apply_deferred_feedback();
@@ -247,7 +248,7 @@ impl ExecutionDistributor {
             commands
         });
         planning.record_stage("plan");
-        dispatch.local_reason = job.err().map(Into::into);
+        dispatch.local_reason = job.err().map(reported_reason);
         let Ok(job) = job else { return (SpeculativeTxOutcomes::default(), dispatch) };
 
         let outcomes;
@@ -320,7 +321,7 @@ impl ExecutionDistributor {
     pub(crate) fn small_block_reason(&self) -> TxLocalExecutionReason {
         self.runner
             .with_tracker(|tracker| tracker.local_execution_reason())
-            .map_or(TxLocalExecutionReason::Light, Into::into)
+            .map_or(TxLocalExecutionReason::Light, reported_reason)
     }
 
     /// Waits for a share to execute or a result to decode, and returns `false` once the job is
@@ -454,5 +455,17 @@ fn disagreement_from_evidence(evidence: &ExecutionMismatchEvidence) -> Execution
         parent_hash: fencing_token.parent,
         transactions: tx_hashes.clone(),
         answers: results.iter().map(to_result).collect(),
+    }
+}
+
+/// Converts the planner's reason for local execution to that of `blockraft_txTimeline`.
+fn reported_reason(reason: LocalExecutionReason) -> TxLocalExecutionReason {
+    match reason {
+        LocalExecutionReason::DistributionOff => TxLocalExecutionReason::Off,
+        LocalExecutionReason::NoPeerAvailable => TxLocalExecutionReason::Alone,
+        LocalExecutionReason::TooLittleWork => TxLocalExecutionReason::Light,
+        LocalExecutionReason::NoSpeedup => TxLocalExecutionReason::NoGain,
+        LocalExecutionReason::NotLeader => TxLocalExecutionReason::Deposed,
+        LocalExecutionReason::AllPartitionsLocal => TxLocalExecutionReason::OwnPartition,
     }
 }
