@@ -26,7 +26,7 @@ quick *args:
 
 # Write the pages of docs/reference/ from the code.
 reference:
-    BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --bin blockraft reference
+    BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --lib reference::
 
 # Write rpc-spec/openrpc.json from rpc-spec/blockraft.yaml; a checkout of execution-apis updates Ethereum's part.
 rpc-spec *checkout:

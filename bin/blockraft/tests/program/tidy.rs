@@ -93,9 +93,9 @@ const DIALECT_HOMES: [&str; 7] = [
     "crates/primitives/src/genesis.rs",
     "crates/primitives/src/lib.rs",
     "crates/rpc/src/methods/anvil",
-    "bin/blockraft/src/cli/anvil.rs",
-    "bin/blockraft/src/development/anvil.rs",
-    "bin/blockraft/src/development/anvil/",
+    "bin/cli/src/cli/anvil.rs",
+    "bin/cli/src/development/anvil.rs",
+    "bin/cli/src/development/anvil/",
 ];
 
 #[test]

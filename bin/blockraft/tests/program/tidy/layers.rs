@@ -4,7 +4,7 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 22] = [
+const ORDER: [&str; 23] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -24,6 +24,7 @@ const ORDER: [&str; 22] = [
     "blockraft-rpc",
     "blockraft-launch",
     "blockraft-sim",
+    "blockraft-cli",
     "blockraft",
     "blockraft-bench",
     // Last, so that it can only be a development dependency.
@@ -47,6 +48,7 @@ const HOMES: [(&str, &[&str]); 6] = [
             "blockraft-rpc",
             "blockraft-node",
             "blockraft-launch",
+            "blockraft-cli",
             "blockraft",
             "blockraft-bench",
             "blockraft-test-support",
@@ -122,7 +124,7 @@ const FOLDERS: [(&str, &[&str]); 5] = [
             "services",
         ],
     ),
-    ("bin/blockraft", &["system", "cli", "commands", "development", "conformance", "reference"]),
+    ("bin/cli", &["system", "cli", "commands", "development", "conformance", "reference"]),
 ];
 
 /// Files that such a crate may have beside its folders.

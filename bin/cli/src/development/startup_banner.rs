@@ -211,7 +211,7 @@ fn write_banner(
     writeln!(
         out,
         "\nBlockRaFT {}: one chain, {} node(s)\n",
-        crate::version::VERSION,
+        crate::version::full_version(),
         banner.nodes.len()
     )?;
     if let Some(cluster) = cluster {

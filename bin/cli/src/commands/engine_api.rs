@@ -41,7 +41,7 @@ pub(crate) fn load_engine_api_config(
         listen: engine_api_address(args),
         secret,
         virtual_hosts: args.vhosts.clone().unwrap_or_default(),
-        git_commit: format!("0x{:0<8}", env!("BLOCKRAFT_COMMIT")),
+        git_commit: format!("0x{:0<8}", crate::version::git_commit()),
     }))
 }
 

@@ -343,7 +343,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         rpc: RpcOptions {
             listen: rpc_addr,
             client_version: version::client_version(args.client_name.as_deref()),
-            git_commit: version::GIT_COMMIT.to_owned(),
+            git_commit: version::git_commit().to_owned(),
             serves_ui: args.ui.unwrap_or(false),
             cors_domains: args.http_corsdomain.unwrap_or_default(),
             virtual_hosts: args.http_vhosts.unwrap_or_default(),

@@ -361,7 +361,7 @@ fn banner_text(args: &AnvilArgs, node: &DevNodeConfig, address: SocketAddr) -> S
         ("Gas Limit", header.gas_limit.to_string()),
         ("Genesis Timestamp", header.timestamp.to_string()),
     ];
-    let mut text = format!("\nBlockRaFT {}, with anvil's flags\n", version::VERSION);
+    let mut text = format!("\nBlockRaFT {}, with anvil's flags\n", version::full_version());
     let fork = node
         .fork_backend
         .as_ref()

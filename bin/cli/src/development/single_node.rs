@@ -254,7 +254,7 @@ impl DevNodeConfig {
                 ..RaftOptions::new(raft_addr, vec![(1, member)])
             },
             rpc: RpcOptions {
-                git_commit: version::GIT_COMMIT.to_owned(),
+                git_commit: version::git_commit().to_owned(),
                 serves_ui: true,
                 signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 test_method_key: self.test_key,

@@ -91,7 +91,7 @@ pub(super) fn render_html_report(
     };
     let about = format!(
         "blockraft {} on {}, {}. The engine ran {}.",
-        env!("BLOCKRAFT_VERSION"),
+        crate::version::full_version(),
         environment.machine_description,
         format_utc(environment.finished_at_unix_seconds),
         environment.engine_location

@@ -11,7 +11,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 /// `blockraft anvil`
 #[derive(Debug, Args)]
-#[command(version = crate::version::VERSION, display_name = "anvil")]
+#[command(version = crate::version::full_version(), display_name = "anvil")]
 pub(crate) struct AnvilArgs {
     /// RPC port (HTTP and WebSocket).
     #[arg(short, long, default_value_t = 8545)]

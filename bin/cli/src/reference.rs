@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
 const REGENERATE_COMMAND: &str =
-    "BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --bin blockraft reference";
+    "BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --lib reference::";
 
 #[test]
 fn generated_reference_pages_are_up_to_date() {
@@ -63,7 +63,7 @@ fn commands_page() -> String {
     command.build();
     let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document.\n\
         Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 no leader or not ready (`status`).";
-    let mut text = page_header("Commands", "`bin/blockraft/src/cli/`", introduction);
+    let mut text = page_header("Commands", "`bin/cli/src/cli/`", introduction);
     write_commands(&mut text, &command, "blockraft");
     text
 }
@@ -154,7 +154,7 @@ fn config_page(example: &str) -> String {
     );
     let mut text = page_header(
         "Configuration file",
-        "`bin/blockraft/src/cli/node.rs` and `etc/package/node.toml`",
+        "`bin/cli/src/cli/node.rs` and `etc/package/node.toml`",
         &introduction,
     );
     let mut command = Cli::command();

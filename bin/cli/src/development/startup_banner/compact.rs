@@ -3,7 +3,7 @@
 use super::{
     DevnetStartupBanner, StartupBanner, account_lines, describe_block_source, suggested_transfer,
 };
-use crate::{accounts::DEV_MNEMONIC, system::terminal_output::shell_quote, version::VERSION};
+use crate::{accounts::DEV_MNEMONIC, system::terminal_output::shell_quote, version::full_version};
 
 const SHOWN_ACCOUNT_COUNT_MAX: usize = 3;
 const NODE_LINE_COUNT_MAX: usize = 5;
@@ -16,7 +16,11 @@ pub(super) fn format_for_terminal(
     let url = cluster.map_or(first_url, |cluster| &cluster.rpc);
     let plural = if banner.nodes.len() == 1 { "" } else { "s" };
     let sections = [
-        vec![format!("BlockRaFT {VERSION}: one chain, {} node{plural}", banner.nodes.len())],
+        vec![format!(
+            "BlockRaFT {}: one chain, {} node{plural}",
+            full_version(),
+            banner.nodes.len()
+        )],
         chain_section(banner, cluster, url),
         accounts_section(banner),
         cluster.map(|_| nodes_section(banner)).unwrap_or_default(),

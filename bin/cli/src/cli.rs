@@ -67,7 +67,7 @@ use std::{
 
 /// One logical Ethereum node made of several machines.
 #[derive(Debug, Parser)]
-#[command(name = "blockraft", version = crate::version::VERSION, propagate_version = true)]
+#[command(name = "blockraft", version = crate::version::full_version(), propagate_version = true)]
 pub(crate) struct Cli {
     /// Output format.
     #[arg(short, long, value_enum, default_value = "text", global = true)]
