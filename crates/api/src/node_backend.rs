@@ -54,6 +54,12 @@ pub trait RpcBackend: Send + Sync {
     /// block.
     fn next_block_options(&self) -> ClusterOptions;
 
+    /// Returns the lowest fee cap that a development chain admits, in wei per gas. `None` on other
+    /// chains, which queue any cap above zero, and before London.
+    fn minimum_admission_fee(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns the wall-clock time in seconds since 1970.
     fn unix_seconds(&self) -> u64;
 

@@ -81,6 +81,10 @@ impl RpcBackend for NodeRpcBackend {
         self.chain.next_block_context().cluster_options
     }
 
+    fn minimum_admission_fee(&self) -> Option<u64> {
+        blockraft_replica::minimum_admission_fee(&*self.chain)
+    }
+
     fn unix_seconds(&self) -> u64 {
         crate::clock::unix_now_seconds()
     }

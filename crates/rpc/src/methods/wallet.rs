@@ -24,7 +24,7 @@ use crate::{
 };
 use alloy_consensus::{SignableTransaction, Transaction as _, TxEnvelope};
 use alloy_dyn_abi::TypedData;
-use alloy_eips::eip2718::Encodable2718;
+use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip2718::Encodable2718};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
@@ -302,15 +302,24 @@ fn fill_geth_defaults(
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
     }
     if request.gas_price.is_none() {
-        let tip = api.suggested_tip()?;
-        match api.next_base_fee() {
-            Some(base_fee) => {
-                let tip = *request.max_priority_fee_per_gas.get_or_insert(tip);
-                let fee_cap = tip.saturating_add(2 * u128::from(base_fee));
-                request.max_fee_per_gas.get_or_insert(fee_cap);
-            }
-            None => request.gas_price = Some(tip),
-        }
+        fill_fees(api, &mut request)?;
     }
     Ok(request)
+}
+
+/// Fills in the fees of a request without `gasPrice`. A default never contradicts a given field.
+fn fill_fees(api: &RpcApi, request: &mut TransactionRequest) -> RpcResult<()> {
+    let suggested_tip = api.suggested_tip()?;
+    let Some(base_fee) = api.next_base_fee() else {
+        request.gas_price = Some(suggested_tip);
+        return Ok(());
+    };
+
+    let default_tip = suggested_tip.min(request.max_fee_per_gas.unwrap_or(u128::MAX));
+    let tip = *request.max_priority_fee_per_gas.get_or_insert(default_tip);
+
+    let fee_cap_min = if api.admits_zero_gas_price() { 0 } else { MIN_PROTOCOL_BASE_FEE };
+    let fee_cap = tip.saturating_add(2 * u128::from(base_fee)).max(fee_cap_min.into());
+    request.max_fee_per_gas.get_or_insert(fee_cap);
+    Ok(())
 }

@@ -20,8 +20,8 @@ async fn gas_price_combines_next_base_fee_and_recent_tips() {
         let params = alloy_eips::eip1559::BaseFeeParams::ethereum();
         node.store.head().next_block_base_fee(params).unwrap()
     };
-    assert_eq!(client.call("eth_maxPriorityFeePerGas", json!([])).await, "0xf4240");
-    let price = json!(format!("{:#x}", next + 1_000_000));
+    assert_eq!(client.call("eth_maxPriorityFeePerGas", json!([])).await, "0xa");
+    let price = json!(format!("{:#x}", next + 10));
     assert_eq!(client.call("eth_gasPrice", json!([])).await, price);
     assert_eq!(client.call("eth_baseFee", json!([])).await, format!("{next:#x}"));
     assert_eq!(client.call("eth_blobBaseFee", json!([])).await, "0x1");
@@ -187,7 +187,10 @@ async fn tip_suggestion_ignores_a_single_outlier() {
     let with_consensus_client = |config: &mut RpcConfig| {
         config.finality_hashes = Some(watch::channel(Default::default()).1);
     };
-    for node in [start_node().await, start_node_with_config(with_consensus_client).await] {
+    for (node, tip) in [
+        (start_node().await, "0xa"),
+        (start_node_with_config(with_consensus_client).await, "0xf4240"),
+    ] {
         let tx = TxEip1559 {
             chain_id: node.store.settings().spec().chain_id,
             gas_limit: 21_000,
@@ -200,7 +203,7 @@ async fn tip_suggestion_ignores_a_single_outlier() {
         let sender = alice().address();
         let tx = Recovered::new_unchecked(TxEnvelope::from(signed), sender);
         assert_eq!(node.append_block(&[tx.into()]).transactions.len(), 1);
-        assert_eq!(node.client.call("eth_maxPriorityFeePerGas", json!([])).await, "0xf4240");
+        assert_eq!(node.client.call("eth_maxPriorityFeePerGas", json!([])).await, tip);
     }
 }
 

@@ -17,7 +17,8 @@ use crate::{
     },
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
-use alloy_eips::BlockNumberOrTag;
+use alloy_eips::{BlockNumberOrTag, eip1559::INITIAL_BASE_FEE};
+use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::FeeHistory;
 use blockraft_api::Quantity;
@@ -34,8 +35,10 @@ const GAS_ORACLE_BLOCK_COUNT: u64 = 20;
 const GAS_ORACLE_TIPS_PER_BLOCK: usize = 3;
 /// The percentile of the sampled tips that the gas price oracle suggests (geth: 60 %).
 const GAS_ORACLE_PERCENTILE: usize = 60;
-/// The suggested tip in wei when a higher tip would bring no advantage (geth: 1,000,000). Clients
-/// replace a transaction with a tenth more, rounded down, which must be a rise.
+/// The suggested tip in wei where blocks take transactions by age. Clients replace a transaction
+/// with a tenth more, rounded down, and this is the lowest tip for which that is a rise.
+const AGE_ORDER_TIP_WEI: u128 = 10;
+/// The lowest suggested tip in wei where other nodes build the blocks (geth: 1,000,000).
 const DEFAULT_TIP_WEI: u128 = 1_000_000;
 /// Maximum number of blocks in an `eth_feeHistory` request that is cheap enough to run as a short
 /// read.
@@ -99,12 +102,12 @@ impl RpcApi {
     pub(crate) fn suggested_tip(&self) -> RpcResult<u128> {
         // Where gas is free, senders may have no ether at all.
         let tip_min = self.next_block_options().min_priority_fee;
-        if tip_min == 0 && self.next_base_fee().unwrap_or(0) == 0 {
+        if tip_min == 0 && self.admits_zero_gas_price() {
             return Ok(0);
         }
         let head = self.store.head_arc();
         if self.finality().is_none() {
-            return Ok(DEFAULT_TIP_WEI.max(tip_min.into()));
+            return Ok(AGE_ORDER_TIP_WEI.max(tip_min.into()));
         }
         // Cache the result: wallets request it before every transaction, and scanning large blocks
         // is slow.
@@ -118,6 +121,17 @@ impl RpcApi {
             }
         };
         Ok(tip.max(DEFAULT_TIP_WEI).max(tip_min.into()))
+    }
+
+    /// Returns whether the base fee lets the pool admit a transaction that pays nothing. A base fee
+    /// that merely is zero now rises with the first busy block and never returns to zero, so only a
+    /// development chain accepts that.
+    pub(crate) fn admits_zero_gas_price(&self) -> bool {
+        match self.next_base_fee() {
+            None => true,
+            Some(0) => self.is_gasless() || self.backend.minimum_admission_fee() == Some(0),
+            Some(_) => false,
+        }
     }
 
     fn tip_from_recent_blocks(&self, head: u64) -> RpcResult<u128> {
@@ -149,10 +163,12 @@ impl RpcApi {
         if base_fee_override.is_some() {
             return base_fee_override;
         }
-        if self.is_gasless() {
-            return head.base_fee_per_gas.map(|_| 0);
-        }
-        self.chain_spec().next_base_fee(&head)
+
+        let spec = self.chain_spec();
+        let base_fee = spec.next_base_fee(&head).or_else(|| {
+            spec.is_london_active_at_block(head.number + 1).then_some(INITIAL_BASE_FEE)
+        })?;
+        Some(if self.is_gasless() { 0 } else { base_fee })
     }
 
     /// Returns the next block's blob base fee in wei, or 0 before Cancun.
