@@ -26,7 +26,9 @@ use blockraft_membership::AppliedHeadHistory;
 use blockraft_primitives::{
     AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
 };
-use blockraft_replica::{LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore};
+use blockraft_replica::{
+    BaseFeeHistory, LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore,
+};
 use blockraft_scheduler::AccountPartitionId;
 use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
 use blockraft_txpool::{PrecheckedTxBatch, TransactionPool};
@@ -76,6 +78,8 @@ pub(crate) struct ReplicatedChain {
     /// The chain head after each of the most recent log entries. No other lock is acquired while
     /// this one is held.
     pub(crate) head_journal: Mutex<AppliedHeadHistory>,
+    /// The levels of the base fee after recent blocks.
+    base_fee_history: Mutex<BaseFeeHistory>,
     pub(crate) trie: HeadStateTrie,
     pub(crate) divergence: StateDivergenceReporter,
     pub(crate) audit: ExecutionAudit,
@@ -113,6 +117,7 @@ pub(crate) fn open_chain(
         proposed_entries: ProposedEntryCache::default(),
         pending_writes: InFlightLeaderWrites::default(),
         head_journal: Mutex::default(),
+        base_fee_history: Mutex::default(),
         trie,
         divergence: StateDivergenceReporter::new(store.clone()),
         audit: ExecutionAudit::default(),
@@ -123,6 +128,7 @@ pub(crate) fn open_chain(
         store,
     });
     *chain.pool.write() = chain.load_stored_pool()?;
+    chain.restart_base_fee_history();
     let builder = Arc::new(BlockBuilder::new(chain.clone(), workers));
     Ok((chain, builder))
 }
@@ -175,6 +181,12 @@ impl ReplicatedChain {
         blockraft_replica::are_transactions_known(self, transactions)
     }
 
+    /// Starts the history of the base fee at the head, whose ancestors it has not recorded.
+    fn restart_base_fee_history(&self) {
+        let history = BaseFeeHistory::starting_at_head(self);
+        *self.base_fee_history.lock() = history;
+    }
+
     /// Loads the transaction pool as it was stored at the last applied log entry.
     fn load_stored_pool(&self) -> Result<TransactionPool, NodeError> {
         Ok(blockraft_replica::restore_pool_from_records(self, self.store.pool_records()?)?)
@@ -225,6 +237,7 @@ impl ReplicatedChain {
         let mut pool = self.pool.write();
         let from = self.store.head().number;
         self.install_store_and_fork_backend(staged)?;
+        self.restart_base_fee_history();
         self.finality.send_replace(self.store.finality());
         self.trie.reopen(&mut trie)?;
         let before = std::mem::replace(&mut *pool, self.load_stored_pool()?);

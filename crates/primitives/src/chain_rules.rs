@@ -35,7 +35,8 @@ pub struct ChainRules {
     /// suits short-lived nodes.
     pub preloads_trusted_setup: bool,
     /// Whether the leader builds empty blocks while they bring a waiting transaction closer to
-    /// inclusion.
+    /// inclusion, or lower a base fee that load has raised far. Otherwise a fee cap below the next
+    /// base fee is refused.
     pub mines_empty_blocks_for_waiting_txs: bool,
     /// Whether the second block has the base fee of the first, and a base fee of zero stays zero.
     pub holds_initial_base_fee: bool,

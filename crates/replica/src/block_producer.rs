@@ -16,7 +16,8 @@ use crate::{
     AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProposal, BlockProposer, ChainView,
     ClockReading, DevChainTip, LeaderCommand, LeaderStateMachine, LocalBlockOptions,
     NextBlockOptions, ParentBlockRef, ProposalFailure, TxBatchProposalId, TxSubmissionId,
-    UnappliedBlock, chain_view::applied_index_or_zero, next_block_options::next_base_fee,
+    UnappliedBlock, base_fee_history::with_base_fee_recovery, chain_view::applied_index_or_zero,
+    next_block_options::next_base_fee,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
@@ -393,7 +394,8 @@ impl<C> BlockProducer<C> {
     /// leader.
     fn report_chain_changes<V: ChainView>(&mut self, cx: &mut BlockProducerStepContext<'_, V, C>) {
         let tip = DevChainTip::read(cx.chain);
-        let mut timing = NextBlockOptions::read(cx.chain, &self.local_options).block_timing();
+        let timing = NextBlockOptions::read(cx.chain, &self.local_options).block_timing();
+        let mut timing = with_base_fee_recovery(cx.chain, timing);
         let needs_hardfork_block = self.hardfork_timestamp > Some(tip.header.timestamp);
         let head = parent_ref_of(&tip.header);
         let mut requested_block_count = tip.blocks_to_mine.max(needs_hardfork_block.into());

@@ -1,5 +1,6 @@
 //! Read access to a member's chain.
 
+use crate::BaseFeeLevels;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
@@ -83,6 +84,11 @@ pub trait ChainView {
     /// Returns the threads that apply an entry with this number of transactions to the pool, or
     /// `None` for the calling thread.
     fn pool_workers(&self, _tx_count: usize) -> Option<&dyn PoolTaskRunner> {
+        None
+    }
+
+    /// Returns the levels of the base fee after the head, or `None` if they are unknown.
+    fn base_fee_levels(&self) -> Option<BaseFeeLevels> {
         None
     }
 

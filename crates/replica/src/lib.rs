@@ -37,6 +37,7 @@
 //! passed the *barrier* of its term once it has applied all entries that were committed before. An
 //! *instant block* shares one log entry with its transactions, which never enter the pool.
 
+mod base_fee_history;
 mod block_audit;
 mod block_entry_validation;
 mod block_planning;
@@ -62,6 +63,7 @@ mod tx_admission;
 mod tx_batch_forwarding;
 mod unapplied_blocks;
 
+pub use base_fee_history::{BaseFeeHistory, BaseFeeLevels, minimum_admission_fee};
 pub use block_audit::{BlockAudit, BlockAuditVerdict, ExecutionDifference};
 pub use block_planning::{
     BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
@@ -97,7 +99,7 @@ pub use log_entry_application::PendingLogEntrySteps;
 pub use log_entry_result::{AppliedEntryResult, ChainEvent, InvalidBlockReason, LogEntryRejection};
 pub use next_block_options::{
     BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
-    current_tx_admission_rules, minimum_admission_fee,
+    current_tx_admission_rules,
 };
 pub use peer_message::{
     PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,

@@ -115,16 +115,6 @@ pub fn current_tx_admission_rules(chain: &impl ChainView) -> TxAdmissionRules {
     rules
 }
 
-/// Returns the next block's base fee on a development chain, which refuses transactions that offer
-/// less. Other chains keep such transactions in the pool, and return `None`.
-pub fn minimum_admission_fee(chain: &impl ChainView) -> Option<u64> {
-    chain
-        .settings()
-        .is_development_in_local_view()
-        .then(|| next_base_fee(chain, &chain.head()))
-        .flatten()
-}
-
 /// Returns the base fee of a block on `parent`, or `None` before London.
 pub(crate) fn next_base_fee(chain: &impl ChainView, parent: &Sealed<Header>) -> Option<u64> {
     let settings = chain.settings();

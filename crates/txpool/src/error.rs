@@ -235,7 +235,7 @@ pub enum PoolError {
     BelowBaseFee {
         /// The transaction's fee cap, in wei per gas.
         fee_cap: u128,
-        /// The next block's base fee, in wei per gas.
+        /// The next block's base fee, or the lower one from before load raised it, in wei per gas.
         base_fee: u64,
     },
     /// The sender's own authorization (EIP-7702) has the nonce of one of its pooled transactions.
@@ -275,6 +275,7 @@ impl PoolError {
                 | Self::FloorGas { .. }
                 | Self::Blob(_)
                 | Self::Underpriced
+                | Self::BelowBaseFee { .. }
                 | Self::PriorityFee { .. }
         )
     }

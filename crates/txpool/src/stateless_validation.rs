@@ -53,8 +53,8 @@ pub struct TxAdmissionRules {
     pub submission_rules: LocalTxSubmissionRules,
     /// The minimum priority fee, in wei per gas.
     pub min_priority_fee: u128,
-    /// The next block's base fee in wei per gas, if transactions that offer less are rejected
-    /// immediately. If `None`, they wait in the pool.
+    /// The base fee in wei per gas below which a fee cap is rejected immediately. If `None`, any
+    /// cap above zero may wait in the pool.
     pub base_fee: Option<u64>,
     /// The chain's transaction rules that do not depend on the hardfork.
     pub chain_rules: ChainRules,

@@ -102,6 +102,10 @@ impl ReplicatedChain {
             let (event, result) = self.run_step(position.index, step)?;
             if unwinds {
                 let head = self.store.head_arc();
+                let is_genesis = head.number == self.store.genesis().header.number;
+                if is_genesis || self.base_fee_history.lock().levels_after(head.number).is_none() {
+                    self.restart_base_fee_history();
+                }
                 unwound_to = Some(BlockNumHash::new(head.number, head.hash()));
             }
 
@@ -211,6 +215,7 @@ impl ReplicatedChain {
         let appended = storage_changes.block.as_ref().expect("the step appends a block");
         let block = appended.block.clone();
         self.offer_block_for_audit(appended, source);
+        self.base_fee_history.lock().record_block(self, &block.header);
         self.store.apply(storage_changes);
         drop((pool, trie));
 

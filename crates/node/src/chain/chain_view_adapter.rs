@@ -8,7 +8,7 @@ use blockraft_primitives::{
     AppliedLogPosition, ClusterGenesis, DevelopmentChainState, ReplicatedSettings, SealedBlock,
     StateDiffIndex, StateReadError,
 };
-use blockraft_replica::{ChainView, TxPoolLockStage};
+use blockraft_replica::{BaseFeeLevels, ChainView, TxPoolLockStage};
 use blockraft_storage::{StateView, StorageError};
 use blockraft_txpool::{PoolTaskRunner, TransactionPool};
 use std::{ops::Deref, sync::Arc};
@@ -70,6 +70,11 @@ impl ChainView for ReplicatedChain {
 
     fn pool_workers(&self, tx_count: usize) -> Option<&dyn PoolTaskRunner> {
         self.pool_threads.as_ref()?.for_entry(tx_count)
+    }
+
+    fn base_fee_levels(&self) -> Option<BaseFeeLevels> {
+        let head = self.store.head_number();
+        self.base_fee_history.lock().levels_after(head)
     }
 
     fn is_forked_chain(&self) -> bool {

@@ -46,6 +46,8 @@ pub(crate) fn estimate_gas(
     cancel: &CancelToken,
 ) -> RpcResult<U64> {
     let request = request.into_call_request()?;
+    let is_for_next_block =
+        block.is_none_or(|id| id.is_latest() || id.is_pending()) && block_overrides.is_none();
     let overrides = (state_overrides, block_overrides);
     let mut simulation = match block.unwrap_or_default() {
         id if !id.is_latest() => CallSimulation::at_block(api, id, overrides, cancel)?,
@@ -65,6 +67,16 @@ pub(crate) fn estimate_gas(
             CallSimulation::with_overrides(api, head.view, &header, overrides, cancel)?
         }
     };
+
+    // A development chain queues a fee cap that load has overtaken, until the base fee is that low.
+    let fee_cap: u64 = request_fee_cap(&request).saturating_to();
+    if is_for_next_block
+        && (1..simulation.env.block_env.basefee).contains(&fee_cap)
+        && api.backend.minimum_admission_fee().is_some_and(|minimum| fee_cap >= minimum)
+    {
+        simulation.env.block_env.basefee = fee_cap;
+    }
+
     let is_amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
     let gas_min = if is_amsterdam { TX_GAS_MIN_AMSTERDAM } else { VALUE_TRANSFER_GAS };
     let mut high = match request.gas {

@@ -95,7 +95,10 @@ impl RpcApi {
         loop {
             progress.mark_unchanged();
             {
-                let fees = self.next_base_fees();
+                // Empty blocks lower the base fee at once for any fee cap that the chain admits.
+                let (base_fee, blob_fee) = self.next_base_fees();
+                let base_fee = self.backend.minimum_admission_fee().map_or(base_fee, u128::from);
+                let fees = (base_fee, blob_fee);
                 let pool = self.pool.read();
                 admitted
                     .retain(|hash| pooled_tx_status(&pool, hash, fees) == Some(TxStatus::Pending));
