@@ -11,7 +11,7 @@
 //!
 //! A transaction that is invalid under the rules of this node's head is refused only after the node
 //! has caught up with its leader: a hardfork or setting that it has not applied yet may allow the
-//! transaction.
+//! transaction. One that is then pooled or in a block gets its hash, whatever rule has changed.
 
 use crate::{
     blocks::producer::BlockProducerHandle,
@@ -29,9 +29,12 @@ use blockraft_primitives::{
 };
 use blockraft_raft::RaftStatus;
 use blockraft_replica::{
-    TxForwardingRetryState, TxSubmissionFailure, current_tx_admission_rules, minimum_admission_fee,
+    TxForwardingRetryState, TxSubmissionFailure, current_tx_admission_rules, is_transaction_known,
+    minimum_admission_fee,
 };
-use blockraft_txpool::{LocalTxSubmissionRules, PoolError, TxAdmissionRules, TxBatchRefusal};
+use blockraft_txpool::{
+    LocalTxSubmissionRules, PoolError, TxAdmissionRules, TxBatchRefusal, raw_transaction_hash,
+};
 use futures::{
     future::{BoxFuture, FutureExt, join_all},
     stream::{FuturesOrdered, FuturesUnordered, StreamExt},
@@ -253,7 +256,7 @@ impl TransactionGateway {
         let (results, recovered_by) =
             self.sender_recovery.decode_and_recover(raw_transactions, rules.clone(), permit).await;
 
-        let (decoded, deferred) = refuse_invalid_transactions(batch, results);
+        let (decoded, deferred) = refuse_invalid_transactions(&self.chain, batch, results);
         self.chain.timelines.record_arrival(&decoded.transactions, received_at, recovered_by);
 
         if deferred.is_empty() {
@@ -290,13 +293,22 @@ impl TransactionGateway {
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
         let rules = self.stateless_admission_rules();
 
-        let (raw_transactions, refused): (Vec<_>, Vec<_>) = deferred
-            .transactions
-            .into_iter()
-            .map(|(raw, error, responder)| (raw, (error, responder)))
-            .unzip();
+        let mut raw_transactions = Vec::new();
+        let mut refused = Vec::new();
+        for (raw, error, responder) in deferred.transactions {
+            let hash = raw_transaction_hash(&raw);
+            if responder.needs_unused_nonce || !is_transaction_known(&*self.chain, &hash) {
+                raw_transactions.push(raw);
+                refused.push((error, responder));
+            } else if is_current {
+                responder.send(Ok(hash));
+            } else {
+                responder.send(Err(TxSubmitError::OutcomeUnknown { hash }));
+            }
+        }
+
         let mut results: Vec<_> = Vec::new();
-        if rules != deferred.rules {
+        if rules != deferred.rules && !raw_transactions.is_empty() {
             let permit = self.sender_recovery.acquire_core_permit().await;
             (results, _) =
                 self.sender_recovery.decode_and_recover(raw_transactions, rules, permit).await;
@@ -585,8 +597,9 @@ fn drain_queued_submissions(
 }
 
 /// Responds to permanently invalid transactions. Returns the valid ones and, with their errors,
-/// those that may become valid after a later block.
+/// those that may become valid after a later block or may have been admitted before.
 fn refuse_invalid_transactions(
+    chain: &ReplicatedChain,
     batch: Vec<TxSubmission>,
     results: TransactionDecodeResults,
 ) -> (DecodedTransactionBatch, Vec<(Bytes, PoolError, TransactionResponder)>) {
@@ -607,11 +620,20 @@ fn refuse_invalid_transactions(
     for ((raw, responder), result) in all.zip(results) {
         match result {
             Ok(tx) => decoded.push(tx, responder),
-            Err(error) if error.may_become_valid() => deferred.push((raw, error, responder)),
+            Err(error) if error.may_become_valid() || may_be_admitted(chain, &raw, &error) => {
+                deferred.push((raw, error, responder))
+            }
             Err(error) => responder.send(Err(error.into())),
         }
     }
     (decoded, deferred)
+}
+
+/// Returns whether a transaction that this member refuses may be pooled or in a block nevertheless.
+/// Another member, with other flags, may have admitted it in an entry that is not applied here yet.
+fn may_be_admitted(chain: &ReplicatedChain, raw: &[u8], error: &PoolError) -> bool {
+    matches!(error, PoolError::FeeCap { .. } | PoolError::Unprotected)
+        || is_transaction_known(chain, &raw_transaction_hash(raw))
 }
 
 /// Splits a batch into parts that each fit one `Admit` entry. A transaction whose nonce the node

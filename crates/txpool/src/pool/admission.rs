@@ -51,9 +51,9 @@ impl PrecheckedTxBatch {
     }
 
     /// Merges the pool's results for the proposed transactions with the refusals that the leader
-    /// made before proposing. A "nonce too low" error becomes "already known" if the transaction
-    /// itself is in the chain, because resending it is not an error. Only the leader can detect
-    /// this, because other nodes may not have applied that block yet.
+    /// made before proposing. A refusal becomes "already known" if the transaction itself is pooled
+    /// or in the chain, because resending it is not an error. Only the leader can detect this,
+    /// because other nodes may not have applied that block yet.
     pub fn merge_verdicts(
         self,
         passed: Vec<Result<(), PoolError>>,
@@ -66,7 +66,7 @@ impl PrecheckedTxBatch {
                 None => passed.next().expect("as many verdicts as transactions passed"),
             };
             match verdict {
-                Err(PoolError::NonceTooLow { .. }) if is_known(&hash) => {
+                Err(error) if may_refuse_known_transaction(&error) && is_known(&hash) => {
                     Err(PoolError::AlreadyKnown)
                 }
                 verdict => verdict,
@@ -228,6 +228,18 @@ impl TransactionPool {
             || self.size_bytes + bytes > self.capacity.bytes;
         if full { Err(PoolError::PoolFull) } else { Ok(()) }
     }
+}
+
+/// Returns whether a pooled or included transaction can get this error when it is sent again. The
+/// checks of funds and capacity follow those of the hash and the nonce.
+const fn may_refuse_known_transaction(error: &PoolError) -> bool {
+    error.may_become_valid()
+        || matches!(
+            error,
+            PoolError::NonceTooLow { .. }
+                | PoolError::SenderNotAuthorized
+                | PoolError::DeploymentNotAllowed
+        )
 }
 
 /// Checks a transaction against its sender's account and other pooled transactions.
