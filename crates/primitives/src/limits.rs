@@ -524,9 +524,9 @@ pub const RPC_TRACE_STATE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum size of the analysed contract code that is cached between blocks, and separately between
 /// calls, in bytes. At the limit: evicts.
 pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Default timeout of `eth_sendRawTransactionSync` (EIP-7966), in milliseconds. At the limit:
-/// refuses.
-pub const RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT: u64 = 2_000;
+/// Default timeout of `eth_sendRawTransactionSync` (EIP-7966), in milliseconds (geth: 20 s). At the
+/// limit: refuses.
+pub const RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT: u64 = 20_000;
 /// Maximum timeout of `eth_sendRawTransactionSync`, in milliseconds. At the limit: clamps.
 pub const RPC_SEND_SYNC_TIMEOUT_MS_MAX: u64 = 30_000;
 /// Maximum number of clients that receive the events of one node's live status web page. At the
