@@ -91,6 +91,9 @@ pub struct RpcOptions {
     pub js_tracer_program: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
+    /// The most gas of a call or an estimate; 0 lifts the cap. The default depends on the kind of
+    /// chain.
+    pub gas_cap: Option<u64>,
     /// How long `/readyz` reports that the node is stopping, before it stops.
     pub shutdown_drain: ShutdownDrainPolicy,
     /// Receives a line for each transaction and block, for the terminal.
@@ -132,6 +135,7 @@ impl RpcOptions {
             certificate: None,
             js_tracer_program: None,
             trace_timeout: None,
+            gas_cap: None,
             shutdown_drain: ShutdownDrainPolicy::Fixed(Duration::ZERO),
             runtime: RpcRuntime::Shared,
         }

@@ -42,6 +42,7 @@ pub(crate) async fn start_rpc_servers(
         builds_test_blocks: config.development.is_some(),
         js_tracer_program: config.rpc.js_tracer_program.clone(),
         trace_timeout: config.rpc.trace_timeout,
+        gas_cap: config.rpc.gas_cap,
         console_line_sender: config.rpc.activity_log.clone(),
         dev_chain: config.rpc.dev_chain.clone(),
         delays_serving: config.development.is_some(),

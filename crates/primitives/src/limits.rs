@@ -316,8 +316,8 @@ pub const DEVELOPMENT_IN_FLIGHT_BLOCK_COUNT_MAX: usize = 32;
 pub const DEVELOPMENT_STATE_DUMP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Maximum size of a request or a response of `blockraft anvil`, in bytes. At the limit: refuses.
 pub const DEVELOPMENT_RPC_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
-/// Maximum gas of a call on `blockraft anvil`. It pays for less than 1 GiB of memory. At the limit:
-/// clamps.
+/// Maximum gas of a call on `blockraft anvil`, and with any `--rpc.gascap`. It pays for less than
+/// 1 GiB of memory. At the limit: clamps.
 pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
 /// Maximum total size of the blobs that `blockraft anvil` retains, in bytes; the oldest are evicted
 /// first. At the limit: evicts.
@@ -443,9 +443,12 @@ pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
 /// Maximum number of blocks skipped by a state transfer that a subscription still reports one by
 /// one. At the limit: closes.
 pub const RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX: u64 = 1024;
-/// Gas cap of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may raise it to the
-/// block gas limit. At the limit: clamps.
+/// Gas cap of a call or an estimate without `--rpc.gascap` (geth: 50 million). From Amsterdam on,
+/// state gas may raise it to the block gas limit. At the limit: clamps.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
+/// Gas cap of a call or an estimate on a development chain without `--rpc.gascap`: the gas of its
+/// default block. At the limit: clamps.
+pub const RPC_DEVELOPMENT_GAS_CAP: u64 = 100_000_000;
 /// Maximum number of started EVM calls over RPC that take turns on the worker threads, of which
 /// half may be `debug_trace*`; reads have the same limit. At the limit: waits.
 pub const RPC_CONCURRENT_CALL_COUNT_MAX: usize = 64;

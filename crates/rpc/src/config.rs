@@ -73,6 +73,9 @@ pub struct RpcConfig {
     pub js_tracer_program: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub trace_timeout: Option<Duration>,
+    /// The most gas of a call or an estimate; 0 lifts the cap. The default depends on the kind of
+    /// chain.
+    pub gas_cap: Option<u64>,
     /// Receives a line for each transaction and block, see
     /// [`RpcServerHandle::report_activity`](crate::RpcServerHandle::report_activity).
     pub console_line_sender: Option<mpsc::Sender<DevConsoleLine>>,
@@ -116,6 +119,7 @@ impl RpcConfig {
             admin: None,
             js_tracer_program: None,
             trace_timeout: None,
+            gas_cap: None,
             console_line_sender: None,
             dev_chain: DevChainRpcOptions::default(),
             delays_serving: false,

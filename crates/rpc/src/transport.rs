@@ -104,7 +104,7 @@ impl RpcServer {
         let cors = build_cors_layer(&config.cors_origins)?;
         let tls =
             config.certificate.clone().map(ReloadingTlsAcceptor::new).transpose()?.map(Arc::new);
-        let rules = anvil::rpc_rules_for_chain(&context.store);
+        let rules = anvil::rpc_rules_for_chain(&context.store, config.gas_cap);
         let api = Arc::new(RpcApi::new(&config, context, rules));
         let filters = Arc::new(ReplicatedEthFilters::new(api.clone()));
         let drain_state = Arc::new(DrainState::default());

@@ -1,5 +1,5 @@
-//! Arguments for a development chain that a team shares: contract artifacts, the faucet and empty
-//! blocks.
+//! Arguments for a development chain that a team shares: contract artifacts, the faucet, empty
+//! blocks and the gas of calls.
 
 use super::{BlockTimeMs, parse_block_time, parse_ether_as_wei};
 use alloy_primitives::U256;
@@ -33,6 +33,10 @@ pub(crate) struct TeamArgs {
     #[arg(long, env = "BLOCKRAFT_EMPTY_BLOCK_TIME", value_name = "SECONDS")]
     #[arg(value_parser = parse_block_time)]
     pub(crate) empty_block_time: Option<BlockTimeMs>,
+    /// Maximum gas of `eth_call`, `eth_estimateGas` and other simulated calls; 0 lifts the cap.
+    /// Defaults to 50000000, or to 100000000 on a development chain.
+    #[arg(long = "rpc.gascap", env = "BLOCKRAFT_RPC_GASCAP", value_name = "GAS")]
+    pub(crate) rpc_gascap: Option<u64>,
 }
 
 impl TeamArgs {
@@ -46,6 +50,7 @@ impl TeamArgs {
             artifacts: self.artifacts.or(file.artifacts),
             faucet: self.faucet.or(file.faucet),
             empty_block_time: self.empty_block_time.or(file.empty_block_time),
+            rpc_gascap: self.rpc_gascap.or(file.rpc_gascap),
         }
     }
 }

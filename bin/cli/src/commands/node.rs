@@ -356,6 +356,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
                 args.http_tls_key,
             )?,
             js_tracer_program: js_tracer_host::script_host_executable(),
+            gas_cap: args.team.rpc_gascap,
             trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
             shutdown_drain: args
                 .drain

@@ -111,6 +111,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         },
         history_blocks: BlockRetention::Full.block_count(),
         retained_blocks: None,
+        rpc_gas_cap: None,
         audit: args.audit.unwrap_or_default().into(),
         is_temporary: true,
         cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },

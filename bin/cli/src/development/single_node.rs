@@ -110,6 +110,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         rpc_options,
         history_blocks: history.block_count(),
         retained_blocks: args.chain.blocks.map(BlockRetention::block_count),
+        rpc_gas_cap: args.team.rpc_gascap,
         audit: args.audit.unwrap_or_default().into(),
         is_temporary: false,
         cors_domains: vec!["*".to_owned()],
@@ -189,6 +190,7 @@ pub(crate) struct DevNodeConfig {
     pub(crate) rpc_options: DevChainRpcOptions,
     pub(crate) history_blocks: u64,
     pub(crate) retained_blocks: Option<u64>,
+    pub(crate) rpc_gas_cap: Option<u64>,
     pub(crate) audit: ExecutionAuditMode,
     /// Whether the chain is discarded when the process exits.
     pub(crate) is_temporary: bool,
@@ -256,6 +258,7 @@ impl DevNodeConfig {
             rpc: RpcOptions {
                 git_commit: version::git_commit().to_owned(),
                 serves_ui: true,
+                gas_cap: self.rpc_gas_cap,
                 signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 test_method_key: self.test_key,
                 admin_key: self.admin_key,

@@ -157,7 +157,8 @@ impl DevnetLaunchPlan {
         // An inherited variable would override the flag, which is in the nodes' files.
         let hosts = args.http_vhosts.as_ref().map(|hosts| hosts.join(","));
         env_vars.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
-        // Earlier releases would refuse this key in `node.toml`.
+        // Earlier releases would refuse these keys in `node.toml`.
+        env_vars.extend(args.team.rpc_gascap.map(|gas| ("BLOCKRAFT_RPC_GASCAP", gas.to_string())));
         let audit = args.audit.and_then(|mode| mode.to_possible_value());
         env_vars.extend(audit.map(|mode| ("BLOCKRAFT_AUDIT", mode.get_name().to_owned())));
         let followed_hosts =

@@ -4,7 +4,9 @@ use super::{param_rewrites, wallet};
 use crate::context::rpc_rules::{EthCallRules, RpcRules};
 use blockraft_primitives::{
     AnvilOptions, RpcDialect,
-    limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_RPC_MESSAGE_BYTES_MAX},
+    limits::{
+        DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, RPC_DEVELOPMENT_GAS_CAP,
+    },
 };
 use blockraft_storage::Store;
 
@@ -44,7 +46,16 @@ pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
     }
 }
 
-/// Returns the RPC rules of the client that the chain emulates: anvil or geth.
-pub(crate) fn rpc_rules_for_chain(store: &Store) -> RpcRules {
-    anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES)
+/// Returns the RPC rules of the client that the chain emulates: anvil or geth. For `gas_cap`, see
+/// [`RpcConfig::gas_cap`](crate::RpcConfig::gas_cap).
+pub(crate) fn rpc_rules_for_chain(store: &Store, gas_cap: Option<u64>) -> RpcRules {
+    let mut rules = anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES);
+    let is_development = store.settings().is_development_in_local_view();
+    rules.calls.gas_max = match gas_cap {
+        Some(0) => DEVELOPMENT_CALL_GAS_MAX,
+        Some(gas) => gas.min(DEVELOPMENT_CALL_GAS_MAX),
+        None if is_development => rules.calls.gas_max.max(RPC_DEVELOPMENT_GAS_CAP),
+        None => rules.calls.gas_max,
+    };
+    rules
 }
