@@ -221,10 +221,14 @@ methods:
     params:
       - name: Kind
         required: true
-        schema: {type: string, enum: [newHeads, logs, newPendingTransactions, syncing]}
+        schema: {type: string, enum: [newHeads, logs, transactionReceipts, newPendingTransactions, syncing]}
       - name: Options
-        description: A filter for logs; true for whole transactions instead of hashes.
-        schema: {oneOf: [{$ref: '#/components/schemas/Filter'}, {type: boolean}]}
+        description: A filter for logs or receipts; true for whole transactions instead of hashes.
+        schema:
+          anyOf:
+            - {$ref: '#/components/schemas/Filter'}
+            - {type: object, properties: {transactionHashes: {type: array, items: {$ref: '#/components/schemas/hash32'}}}}
+            - {type: boolean}
     result: {name: Subscription, schema: {$ref: '#/components/schemas/SubscriptionId'}}
   - name: eth_unsubscribe
     summary: Ends a subscription.

@@ -170,3 +170,14 @@ pub fn receipts_root(transactions: &[Transaction], receipts: &[Receipt]) -> B256
         .collect();
     calculate_receipt_root(&envelopes)
 }
+
+/// Returns an upper bound of the size of a receipt in JSON-RPC, in bytes.
+pub fn receipt_json_bytes_max(receipt: &Receipt) -> usize {
+    const RECEIPT_BYTES: usize = 1_200;
+    const LOG_BYTES: usize = 400;
+    const TOPIC_BYTES: usize = 69;
+    let logs = receipt.logs.iter();
+    let logs =
+        logs.map(|log| LOG_BYTES + TOPIC_BYTES * log.topics().len() + 2 * log.data.data.len());
+    RECEIPT_BYTES + logs.sum::<usize>()
+}

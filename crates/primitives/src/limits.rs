@@ -440,6 +440,9 @@ pub const RPC_WEBSOCKET_MESSAGE_COUNT_MAX: usize = 1024;
 pub const RPC_WEBSOCKET_READ_COUNT_MAX: usize = 8;
 /// Maximum number of subscriptions on one connection. At the limit: refuses.
 pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
+/// Maximum number of hashes in a `transactionReceipts` subscription (geth: 200). At the limit:
+/// refuses.
+pub const RPC_SUBSCRIPTION_TX_HASH_COUNT_MAX: usize = 200;
 /// Maximum number of blocks skipped by a state transfer that a subscription still reports one by
 /// one. At the limit: closes.
 pub const RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX: u64 = 1024;

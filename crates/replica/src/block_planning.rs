@@ -16,14 +16,13 @@ use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{B256, Bytes};
 use blockraft_execution::{BlockAttributes, BlockBuildInput, BuiltBlock, next_block_header};
 use blockraft_primitives::{
-    BlockLogEntry, DevelopmentControls, DroppedTransaction, PoolAdmissionId, Receipt,
-    ReplicatedSettings, StateDiff, StateReadError, StateReader, Transaction, TransactionDropReason,
-    encode_state_diff,
+    BlockLogEntry, DevelopmentControls, DroppedTransaction, PoolAdmissionId, ReplicatedSettings,
+    StateDiff, StateReadError, StateReader, Transaction, TransactionDropReason, encode_state_diff,
     limits::{
         BLOCK_ENTRY_BYTES_MAX, BLOCK_EVENT_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX,
         RPC_BLOCK_RESPONSE_BYTES_MAX,
     },
-    undo_empty_account_clearing, without_blob_sidecar,
+    receipt_json_bytes_max, undo_empty_account_clearing, without_blob_sidecar,
 };
 use blockraft_txpool::{CandidateTxOrder, InFlightNonces, TxAdmissionRules};
 use std::{
@@ -380,10 +379,11 @@ impl BlockSizeLimits {
         let BlockLogEntry { receipts, transactions, .. } = &*proposal.block_entry;
         let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
         let log_bytes = logs.map(|log| log.data.data.len() + 32 * log.data.topics().len());
+        let receipts_bytes: usize = receipts.iter().map(receipt_json_bytes_max).sum();
         let fits = self.fits_entry(chain, proposal.encoded_entry.len())
             && log_bytes.sum::<usize>() <= BLOCK_EVENT_LOG_BYTES_MAX
             // A transaction is never dropped only because its receipt is large.
-            && (receipts.len() <= 1 || receipts_json_bytes_max(receipts) <= self.receipts_bytes_max);
+            && (receipts.len() <= 1 || receipts_bytes <= self.receipts_bytes_max);
         match transactions[..] {
             _ if fits => None,
             [] => None,
@@ -404,15 +404,4 @@ impl BlockSizeLimits {
                 },
             )
     }
-}
-
-/// Returns an upper bound of the response to `eth_getBlockReceipts`, in bytes.
-fn receipts_json_bytes_max(receipts: &[Receipt]) -> usize {
-    const RECEIPT_BYTES: usize = 1_200;
-    const LOG_BYTES: usize = 400;
-    const TOPIC_BYTES: usize = 69;
-    let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
-    let logs =
-        logs.map(|log| LOG_BYTES + TOPIC_BYTES * log.topics().len() + 2 * log.data.data.len());
-    RECEIPT_BYTES * receipts.len() + logs.sum::<usize>()
 }

@@ -1,6 +1,7 @@
 //! `eth_subscribe` over WebSocket. Each subscription has a task. If a client does not keep up, its
 //! subscription is ended instead of being buffered.
 
+mod receipts;
 mod resumable;
 
 pub(crate) use resumable::resume_subscription;
@@ -28,6 +29,7 @@ use blockraft_api::HeadChange;
 use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX};
 use futures::{FutureExt, future::BoxFuture};
 use jsonrpsee::{MethodCallback, types::Params};
+use receipts::{ReceiptQuery, ReceiptSubscription};
 use serde::Serialize;
 use std::{convert::Infallible, sync::Arc};
 use tokio::sync::{mpsc, watch};
@@ -70,8 +72,7 @@ fn add_websocket_method<T: Serialize + 'static>(
 
 /// The kinds of `eth_subscribe` subscriptions.
 enum SubscriptionKind {
-    NewHeads,
-    Logs(Box<LogFilter>),
+    Blocks(Arc<BlockSubscription>),
     NewPendingTransactions { full: bool },
     Syncing,
 }
@@ -81,11 +82,19 @@ impl SubscriptionKind {
     fn parse(api: &RpcApi, params: &Params<'_>) -> RpcResult<Self> {
         let (name, _): (String, IgnoredParam) = params::parse_strict(params)?;
         match name.as_str() {
-            "newHeads" => Ok(Self::NewHeads),
+            "newHeads" => Ok(Self::Blocks(Arc::new(BlockSubscription::Heads))),
             "logs" => {
                 let (_, filter): (IgnoredParam, Option<LogFilter>) =
                     params::parse_with_server_rules(api, params)?;
-                Ok(Self::Logs(Box::new(filter.unwrap_or_default().validated()?)))
+                let filter = Box::new(filter.unwrap_or_default().validated()?);
+                let allowed_values = filter.allowed_values();
+                Ok(Self::Blocks(Arc::new(BlockSubscription::Logs { filter, allowed_values })))
+            }
+            "transactionReceipts" => {
+                let (_, query): (IgnoredParam, Option<ReceiptQuery>) =
+                    params::parse_with_server_rules(api, params)?;
+                let receipts = ReceiptSubscription::new(query.unwrap_or_default())?;
+                Ok(Self::Blocks(Arc::new(BlockSubscription::Receipts(receipts))))
             }
             "newPendingTransactions" => {
                 let (_, full): (IgnoredParam, Option<bool>) = params::parse_strict(params)?;
@@ -108,14 +117,10 @@ fn subscription_task(
     kind: SubscriptionKind,
 ) -> BoxFuture<'static, ()> {
     let source = match kind {
-        SubscriptionKind::NewHeads => {
-            SubscriptionReceiver::Heads(api.head_relay.subscribe(|_| true), None)
-        }
-        SubscriptionKind::Logs(filter) => {
-            let logs = LogSubscription::new(*filter);
-            let subscription = logs.clone();
+        SubscriptionKind::Blocks(content) => {
+            let subscription = content.clone();
             let events = api.head_relay.subscribe(move |event| subscription.may_match(event));
-            SubscriptionReceiver::Heads(events, Some(logs))
+            SubscriptionReceiver::Heads(events, content)
         }
         SubscriptionKind::NewPendingTransactions { full } => {
             SubscriptionReceiver::PendingTransactions {
@@ -129,8 +134,8 @@ fn subscription_task(
     };
     async move {
         let result = match source {
-            SubscriptionReceiver::Heads(heads, logs) => {
-                stream_head_changes(&api, &subscriber, heads, logs.as_deref()).await
+            SubscriptionReceiver::Heads(heads, content) => {
+                stream_head_changes(&api, &subscriber, heads, &content).await
             }
             SubscriptionReceiver::PendingTransactions { arrivals, full } => {
                 stream_pending_transactions(&subscriber, arrivals, full).await
@@ -156,40 +161,37 @@ fn subscription_task(
 /// The one channel that a subscription reads. A receiver that is not read would keep every message
 /// of its channel in memory.
 enum SubscriptionReceiver {
-    Heads(mpsc::Receiver<Arc<HeadEvent>>, Option<Arc<LogSubscription>>),
+    Heads(mpsc::Receiver<Arc<HeadEvent>>, Arc<BlockSubscription>),
     PendingTransactions { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
     ClusterStatus(watch::Receiver<()>),
 }
 
-/// The filter of a subscription to logs.
-struct LogSubscription {
-    filter: LogFilter,
-    allowed_values: LogFilterValues,
+/// The content that a subscription sends for each block.
+enum BlockSubscription {
+    Heads,
+    Logs { filter: Box<LogFilter>, allowed_values: LogFilterValues },
+    Receipts(ReceiptSubscription),
 }
 
-impl LogSubscription {
-    fn new(filter: LogFilter) -> Arc<Self> {
-        Arc::new(Self { allowed_values: filter.allowed_values(), filter })
-    }
-
-    /// Returns `false` only for an added block that has no matching log.
+impl BlockSubscription {
+    /// Returns `false` only for a subscription to logs, and an added block without a matching one.
     fn may_match(&self, event: &HeadEvent) -> bool {
-        event.candidate_logs(&self.allowed_values).is_none_or(|lists| !lists.is_empty())
+        let Self::Logs { allowed_values, .. } = self else { return true };
+        event.candidate_logs(allowed_values).is_none_or(|lists| !lists.is_empty())
     }
 }
 
-/// Sends the header or the matching logs of every new block, including those that came with a state
-/// transfer.
+/// Sends the notifications of every new block, including those that came with a state transfer.
 async fn stream_head_changes(
     api: &Arc<RpcApi>,
     subscriber: &SubscriptionSender,
     mut heads: mpsc::Receiver<Arc<HeadEvent>>,
-    logs: Option<&LogSubscription>,
+    content: &BlockSubscription,
 ) -> Result<Infallible, SubscriptionEndReason> {
     loop {
         let event = next_message(subscriber, &mut heads).await?;
         let HeadChange::StateTransferred { from, to } = event.change else {
-            notify_head_change(api, subscriber, logs, &event).await?;
+            notify_head_change(api, subscriber, content, &event).await?;
             continue;
         };
         if to - from > RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX {
@@ -202,7 +204,7 @@ async fn stream_head_changes(
             notify_head_change(
                 api,
                 subscriber,
-                logs,
+                content,
                 &HeadEvent::new(HeadChange::BlockAdded(block)),
             )
             .await?;
@@ -215,15 +217,18 @@ async fn stream_head_changes(
 async fn notify_head_change(
     api: &RpcApi,
     subscriber: &SubscriptionSender,
-    logs: Option<&LogSubscription>,
+    content: &BlockSubscription,
     event: &HeadEvent,
 ) -> Result<(), SubscriptionEndReason> {
-    match (logs, &event.change) {
-        (None, HeadChange::BlockAdded(block)) => {
+    match (content, &event.change) {
+        (BlockSubscription::Receipts(receipts), HeadChange::BlockAdded(block)) => {
+            receipts.notify(api, subscriber, block).await
+        }
+        (BlockSubscription::Heads, HeadChange::BlockAdded(block)) => {
             let json = event.header_json.get_or_init(|| new_head_json(api, block));
             subscriber.notify(NOTIFICATION_OVERHEAD_BYTES + json.len(), || json.clone()).await
         }
-        (Some(LogSubscription { filter, allowed_values }), HeadChange::BlockAdded(block)) => {
+        (BlockSubscription::Logs { filter, allowed_values }, HeadChange::BlockAdded(block)) => {
             let Some(mut positions) =
                 event.candidate_logs(allowed_values).map(|lists| lists.concat())
             else {
@@ -241,7 +246,7 @@ async fn notify_head_change(
             Ok(())
         }
         // Removed logs are sent newest first.
-        (Some(LogSubscription { filter, .. }), HeadChange::BlocksUnwound(blocks)) => {
+        (BlockSubscription::Logs { filter, .. }, HeadChange::BlocksUnwound(blocks)) => {
             for block in blocks.iter().rev() {
                 let removed: Vec<Log> = filter.matching_logs(block).collect();
                 for log in removed.into_iter().rev() {
@@ -250,7 +255,7 @@ async fn notify_head_change(
             }
             Ok(())
         }
-        (None, HeadChange::BlocksUnwound(_)) | (_, HeadChange::StateTransferred { .. }) => Ok(()),
+        (_, HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred { .. }) => Ok(()),
     }
 }
 

@@ -54,6 +54,33 @@ async fn log_subscription_delivers_only_matching_logs() {
 }
 
 #[tokio::test]
+async fn receipt_subscription_delivers_the_selected_receipts_of_each_block() {
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
+    let client = connect_websocket_client(&node).await;
+    let calls = [contract_call(1, store, &[5; 32]), contract_call(2, store, &[6; 32])];
+    let naming = |count| json!({"transactionHashes": vec![calls[1].tx_hash(); count]});
+
+    let mut subscriptions = Vec::new();
+    for (query, first) in [(Value::Null, 0), (json!({}), 0), (naming(0), 0), (naming(200), 1)] {
+        subscriptions
+            .push((subscribe(&client, vec![json!("transactionReceipts"), query]).await, first));
+    }
+    node.append_block(&[]);
+    node.append_block(&calls);
+
+    let receipts = node.client.call("eth_getBlockReceipts", json!(["latest"])).await;
+    for (mut subscription, first) in subscriptions {
+        let expected = json!(receipts.as_array().unwrap()[first..]);
+        assert_eq!(next_notification(&mut subscription).await, expected);
+    }
+
+    let too_many = rpc_params!["transactionReceipts", naming(201)];
+    let error = client.request::<Value, _>("eth_subscribe", too_many).await.unwrap_err();
+    assert!(error.to_string().contains("exceed max number of transaction hashes"), "{error}");
+}
+
+#[tokio::test]
 async fn reorged_logs_are_redelivered_as_removed() {
     let node = start_node().await;
     let store = node.deploy(0, STORE_CODE);

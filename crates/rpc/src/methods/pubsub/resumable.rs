@@ -1,11 +1,11 @@
 //! Subscriptions on a [resumable](crate::context::websocket_session::resumption) WebSocket, which
 //! can continue on another member.
 //!
-//! A subscription to heads or logs has a cursor in the member's [`HeadHistory`]. It first sends the
-//! changes after that cursor, and then follows new ones. Other kinds of subscriptions start afresh.
+//! A subscription to heads, logs or receipts has a cursor in the member's [`HeadHistory`]. It first
+//! sends the changes after that cursor, and then follows new ones. Other kinds start afresh.
 
 use super::{
-    LogSubscription, SubscriptionKind, TOO_SLOW_MESSAGE, notify_head_change, subscription_task,
+    BlockSubscription, SubscriptionKind, TOO_SLOW_MESSAGE, notify_head_change, subscription_task,
 };
 use crate::{
     context::{
@@ -47,7 +47,7 @@ pub(super) fn subscribe(
     params: &Params<'_>,
 ) -> RpcResult<U128> {
     let kind = SubscriptionKind::parse(api, params)?;
-    let follows_head = matches!(kind, SubscriptionKind::NewHeads | SubscriptionKind::Logs(_));
+    let follows_head = matches!(kind, SubscriptionKind::Blocks(_));
     let cursor =
         api.backend.head_history().filter(|_| follows_head).map(HeadHistory::latest_cursor);
     let id = message.subscribe(|subscriber| {
@@ -81,15 +81,12 @@ fn resumable_subscription_task(
     kind: SubscriptionKind,
     cursor: Option<HeadHistoryCursor>,
 ) -> BoxFuture<'static, ()> {
-    let (logs, cursor) = match (kind, cursor) {
-        (SubscriptionKind::NewHeads, Some(cursor)) => (None, cursor),
-        (SubscriptionKind::Logs(filter), Some(cursor)) => {
-            (Some(LogSubscription::new(*filter)), cursor)
-        }
+    let (content, cursor) = match (kind, cursor) {
+        (SubscriptionKind::Blocks(content), Some(cursor)) => (content, cursor),
         (kind, _) => return subscription_task(api, subscriber, kind),
     };
     async move {
-        let mut subscription = ResumableHeadSubscription { api, subscriber, logs, cursor };
+        let mut subscription = ResumableHeadSubscription { api, subscriber, content, cursor };
         let Err(end_reason) = subscription.run().await;
         match end_reason {
             SubscriptionEndReason::ClientClosed => {}
@@ -104,24 +101,23 @@ fn resumable_subscription_task(
     .boxed()
 }
 
-/// A subscription to heads or logs that can be resumed on another member.
+/// A subscription to heads, logs or receipts that can be resumed on another member.
 struct ResumableHeadSubscription {
     api: Arc<RpcApi>,
     subscriber: SubscriptionSender,
-    /// The log filter; `None` for a subscription to heads.
-    logs: Option<Arc<LogSubscription>>,
+    content: Arc<BlockSubscription>,
     cursor: HeadHistoryCursor,
 }
 
 impl ResumableHeadSubscription {
     async fn run(&mut self) -> Result<Infallible, SubscriptionEndReason> {
         loop {
-            let logs = self.logs.clone();
+            let content = self.content.clone();
             let relay =
                 self.subscriber.cursor_relay().ok_or(SubscriptionEndReason::MissedEvents)?;
             let mut updates = relay.subscribe(move |update| {
                 update.cursor.head.number % CHECKPOINT_BLOCK_INTERVAL == 0
-                    || logs.as_ref().is_none_or(|logs| logs.may_match(&update.event))
+                    || content.may_match(&update.event)
             });
             self.catch_up().await?;
             // An overflow of the queue or a state transfer ends this loop, and the history fills
@@ -173,7 +169,7 @@ impl ResumableHeadSubscription {
         event: &HeadEvent,
         cursor: HeadHistoryCursor,
     ) -> Result<(), SubscriptionEndReason> {
-        notify_head_change(&self.api, &self.subscriber, self.logs.as_deref(), event).await?;
+        notify_head_change(&self.api, &self.subscriber, &self.content, event).await?;
         self.cursor = cursor;
         self.subscriber.send_checkpoint(cursor).await
     }

@@ -47,7 +47,9 @@ impl WebSocketClient {
         let message: Value = serde_json::from_slice(&bytes).unwrap();
         if let Some(result) = message["params"].get("result") {
             let id = message["params"]["subscription"].as_str().unwrap();
-            self.events.entry(id.to_owned()).or_default().push(result.clone());
+            // A list of receipts counts as one event for each.
+            let events = result.as_array().cloned().unwrap_or_else(|| vec![result.clone()]);
+            self.events.entry(id.to_owned()).or_default().extend(events);
         }
         Ok(message)
     }
@@ -149,7 +151,9 @@ async fn subscriptions_and_filters_get_each_event_once_when_the_chain_unwinds_du
     let mut unauthenticated = WebSocketClient::connect(&url, "/").await;
     let mut direct = WebSocketClient::connect(stable_url, "/").await;
     let mut pairs = Vec::new();
-    for (kind, field) in [("newHeads", "hash"), ("logs", "blockHash")] {
+    for (kind, field) in
+        [("newHeads", "hash"), ("logs", "blockHash"), ("transactionReceipts", "blockHash")]
+    {
         let ids = [socket.subscribe(json!([kind])).await, direct.subscribe(json!([kind])).await];
         pairs.push((ids, field));
     }
