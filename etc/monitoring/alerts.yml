@@ -136,6 +136,29 @@ groups:
           summary: "{{ $labels.instance }} found a committed block that differs from serial execution."
           action: Save its evidence before a restart. docs/operate/failures.md
 
+      - alert: BlockraftPoolFilling
+        expr: max by (job) (blockraft_txpool_usage_ratio) > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The transaction pool is more than 80 % full.
+          action: Reduce the load, or raise the gas limit. docs/use/fees.md
+
+      - alert: BlockraftPoolEvicting
+        expr: max by (job) (increase(blockraft_txpool_evicted_transactions_total[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The pool has evicted acknowledged transactions.
+          action: Look for senders with nonce gaps, or reduce the load. docs/use/fees.md
+
+      - alert: BlockraftBaseFeeHigh
+        expr: max by (job) (blockraft_block_base_fee_wei) > 100e9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The base fee is above 100 gwei.
+          action: Reduce the load, or raise the gas limit. docs/use/fees.md
+
       - alert: BlockraftLeaderChanges
         expr: max by (job) (increase(blockraft_raft_leader_changes_seen_total[15m])) > 5
         labels: { severity: warning }

@@ -196,3 +196,35 @@ tests:
             exp_annotations:
               summary: "node1:8545 found a committed block that differs from serial execution."
               action: Save its evidence before a restart. docs/operate/failures.md
+
+  # Overload begins after a minute.
+  - interval: 5s
+    input_series:
+      - { series: 'blockraft_txpool_usage_ratio{job="blockraft", instance="node1:8545"}', values: "0.1x12 0.9x120" }
+      - { series: 'blockraft_txpool_evicted_transactions_total{job="blockraft", instance="node1:8545"}', values: "0x12 6250x120" }
+      - { series: 'blockraft_block_base_fee_wei{job="blockraft", instance="node1:8545"}', values: "7x12 200000000000x120" }
+    alert_rule_test:
+      - { eval_time: 55s, alertname: BlockraftPoolFilling }
+      - eval_time: 8m
+        alertname: BlockraftPoolFilling
+        exp_alerts:
+          - exp_labels: { job: blockraft, severity: warning }
+            exp_annotations:
+              summary: The transaction pool is more than 80 % full.
+              action: Reduce the load, or raise the gas limit. docs/use/fees.md
+      - { eval_time: 55s, alertname: BlockraftPoolEvicting }
+      - eval_time: 8m
+        alertname: BlockraftPoolEvicting
+        exp_alerts:
+          - exp_labels: { job: blockraft, severity: warning }
+            exp_annotations:
+              summary: The pool has evicted acknowledged transactions.
+              action: Look for senders with nonce gaps, or reduce the load. docs/use/fees.md
+      - { eval_time: 55s, alertname: BlockraftBaseFeeHigh }
+      - eval_time: 8m
+        alertname: BlockraftBaseFeeHigh
+        exp_alerts:
+          - exp_labels: { job: blockraft, severity: warning }
+            exp_annotations:
+              summary: The base fee is above 100 gwei.
+              action: Reduce the load, or raise the gas limit. docs/use/fees.md

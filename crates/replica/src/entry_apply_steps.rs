@@ -15,8 +15,8 @@ use blockraft_primitives::{
     DevelopmentChainState, DevelopmentCommandOutcome, DevelopmentCommandResponse,
     ExecutedPayloadLogEntry, FinalityHashes, ForkBaseValue, InstantBlockLogEntry,
     PayloadBuildRequest, PoolAdmissionId, RaftLogPosition, SealedBlock, StateDiff,
-    StateMachineUpdate, StateReadError, StoredClusterSettings, SubmittedPayload, Transaction,
-    TxAdmissionBatch,
+    StateMachineUpdate, StateReadError, StoredClusterSettings, StoredPoolChange, SubmittedPayload,
+    Transaction, TxAdmissionBatch,
 };
 use blockraft_txpool::{TransactionPool, TxAdmissionRules};
 use std::sync::Arc;
@@ -151,7 +151,9 @@ impl NonBlockUpdateStep {
             }
             TxPoolUpdate::Evict { pool_index } => {
                 let changes = pool.evict_to_low_watermark(index, pool_index);
-                chain_event = Some(ChainEvent::TransactionsEvicted(changes.len()));
+                // The other changes delete the records of transactions that have left before.
+                let evicted = changes.iter().filter(|it| matches!(it, StoredPoolChange::Put(_)));
+                chain_event = Some(ChainEvent::TransactionsEvicted(evicted.count()));
                 changes
             }
             TxPoolUpdate::Expire { below } => pool.expire_nonce_gapped(index, below),

@@ -138,7 +138,7 @@ pub enum ChainEvent {
         /// closed.
         executable: Vec<Transaction>,
     },
-    /// An `EvictTransactions` entry marked or removed this number of pooled transactions.
+    /// An `EvictTransactions` entry evicted this number of pooled transactions.
     TransactionsEvicted(usize),
     /// A block became the head.
     BlockAdded(Arc<SealedBlock>),

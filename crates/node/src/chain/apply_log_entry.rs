@@ -273,9 +273,12 @@ impl ReplicatedChain {
                     let _ = self.pending_transactions.send(executable.into());
                 }
             }
-            ChainEvent::TransactionsEvicted(changes) => {
+            ChainEvent::TransactionsEvicted(0) => {}
+            ChainEvent::TransactionsEvicted(count) => {
+                metrics::counter!("blockraft_txpool_evicted_transactions_total")
+                    .increment(count as u64);
                 tracing::warn!(
-                    changes,
+                    count,
                     "evicting transactions because the transaction pool is nearly full; check for \
                      senders with nonce gaps or reduce the load"
                 );
@@ -324,7 +327,9 @@ impl ReplicatedChain {
     }
 
     fn record_pool_metrics(&self) {
-        let (pending, queued) = self.pool.read().executable_and_queued_counts();
+        let pool = self.pool.read();
+        let (pending, queued) = pool.executable_and_queued_counts();
+        metrics::gauge!("blockraft_txpool_usage_ratio").set(pool.usage_ratio());
         metrics::gauge!("blockraft_txpool_pending_transactions").set(pending as f64);
         metrics::gauge!("blockraft_txpool_queued_transactions").set(queued as f64);
     }

@@ -27,6 +27,7 @@ blockraft_audit_differences_total Audited blocks that differ from serial executi
 blockraft_audit_pending_blocks Blocks that wait for the execution audit or are being audited.
 blockraft_audit_skipped_blocks_total Blocks that the execution audit selected and could not execute, by reason.
 blockraft_block_age_seconds Time since the timestamp of the last block, by this member's clock.
+blockraft_block_base_fee_wei Base fee per gas of the last block; 0 before London.
 blockraft_block_dropped_txs_total Transactions that left the pool because no block could include them, by reason.
 blockraft_block_gas_used Gas of the last block.
 blockraft_block_gas_used_total Gas of all blocks applied since the start.
@@ -121,8 +122,10 @@ blockraft_trie_memory_bytes Memory of the state trie when it was last measured.
 blockraft_trie_reads_total Accounts, slots and records that the state trie has read from disk.
 blockraft_trie_reopens_total Times that the running node opened its state trie again from disk.
 blockraft_trie_repairs_total Partitions of the state trie's table that the scrub has rebuilt.
+blockraft_txpool_evicted_transactions_total Acknowledged transactions that a nearly full pool has evicted.
 blockraft_txpool_pending_transactions Transactions in the pool that could go into the next block.
 blockraft_txpool_queued_transactions Transactions in the pool that wait for an earlier nonce.
+blockraft_txpool_usage_ratio Used share of the pool's limit in transactions or in bytes, whichever is higher.
 process_cpu_seconds_total Total user and system CPU time spent in seconds.
 process_max_fds Maximum number of open file descriptors.
 process_open_fds Number of open file descriptors.
@@ -153,6 +156,8 @@ pub(crate) fn install_metrics_recorder() -> Result<PrometheusHandle, NodeError> 
         metrics::describe_gauge!(name, help);
     }
     metrics::gauge!("blockraft_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    // An alert sees the first increase only if the counter was exported before.
+    metrics::counter!("blockraft_txpool_evicted_transactions_total").increment(0);
     Ok(PROMETHEUS_HANDLE.get().cloned().unwrap_or(handle))
 }
 
@@ -190,6 +195,8 @@ pub(crate) fn render_metrics_page(
     }
     let age = clock::unix_now_seconds().saturating_sub(store.head().timestamp);
     metrics::gauge!("blockraft_block_age_seconds").set(age as f64);
+    let base_fee = store.head().base_fee_per_gas.unwrap_or(0);
+    metrics::gauge!("blockraft_block_base_fee_wei").set(base_fee as f64);
     match store.free_disk_bytes() {
         Ok(disks) => disks.into_iter().for_each(|(part, bytes)| {
             metrics::gauge!("blockraft_storage_free_bytes", "part" => part).set(bytes as f64);

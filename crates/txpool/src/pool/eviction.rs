@@ -49,6 +49,12 @@ impl TransactionPool {
         Self { capacity: PoolCapacity { count, gapped: count / 4, ..self.capacity }, ..self }
     }
 
+    /// Returns the used share of the pool's limit in transactions or in bytes, whichever is higher.
+    pub fn usage_ratio(&self) -> f64 {
+        let by_count = self.records.len() as f64 / self.capacity.count as f64;
+        by_count.max(self.size_bytes as f64 / self.capacity.bytes as f64)
+    }
+
     /// Returns whether the pool is so full that the leader should propose an `EvictTransactions`
     /// entry.
     pub fn needs_eviction(&self) -> bool {
