@@ -2,8 +2,9 @@
 //! [generated workload](super::synthetic_workload) at a steady rate.
 //!
 //! The senders are random accounts, so their nonces never collide with a user's or with another
-//! load's. If the chain refuses or loses their transactions, the generator starts again with new
-//! accounts.
+//! load's. An overloaded chain slows the generator down. If the chain loses its transactions, or
+//! refuses them for another reason, it starts again with new accounts. It never offers a higher base
+//! fee than at its start, so it cannot drive that fee up without end.
 
 mod funded_session;
 mod round_robin_client;
@@ -99,23 +100,29 @@ impl LoadGenerator {
         super::synthetic_workload::check_hardfork_supports_workload(
             funded_session::detect_hardfork(&mut self.client).await,
         )?;
+        let base_fee_max = funded_session::choose_base_fee_max(&mut self.client).await?;
         let mut attempts = 0;
         loop {
             terminal_output::print_progress("load: funding accounts and deploying contracts ...");
             attempts += 1;
-            let error = match LoadGeneratorSession::start(&mut self.client, self.funder_key).await {
-                Ok(session) => {
-                    attempts = 0;
-                    terminal_output::print_progress(&format!(
-                        "load: sending {} transactions a second",
-                        self.tps
-                    ));
-                    let Err(error) = self.send_at_target_rate(session).await else { return Ok(()) };
-                    error
-                }
-                Err(error) if attempts >= SESSION_START_ATTEMPTS_MAX => return Err(error),
-                Err(error) => error,
-            };
+            let error =
+                match LoadGeneratorSession::start(&mut self.client, self.funder_key, base_fee_max)
+                    .await
+                {
+                    Ok(session) => {
+                        attempts = 0;
+                        terminal_output::print_progress(&format!(
+                            "load: sending {} transactions a second",
+                            self.tps
+                        ));
+                        let Err(error) = self.send_at_target_rate(session).await else {
+                            return Ok(());
+                        };
+                        error
+                    }
+                    Err(error) if attempts >= SESSION_START_ATTEMPTS_MAX => return Err(error),
+                    Err(error) => error,
+                };
             terminal_output::print_progress(&format!(
                 "load: {}; starting again",
                 escape_for_terminal(&error.to_string())

@@ -54,10 +54,11 @@ impl LoadGeneratorSession {
     pub(super) async fn start(
         client: &mut RoundRobinClient,
         funder: Option<B256>,
+        base_fee_max: u128,
     ) -> anyhow::Result<Self> {
         let user_keys = (0..USER_COUNT).map(|_| accounts::parse_signing_key(B256::random()));
         let user_keys = user_keys.collect::<anyhow::Result<Vec<_>>>()?;
-        let chain_params = ChainTxParams::fetch(client).await?;
+        let chain_params = ChainTxParams::fetch(client, base_fee_max).await?;
         let users = user_keys.iter().map(Address::from_private_key).collect();
         let workload =
             WorkloadGenerator::new(users, SWAP_POOL_COUNT, detect_hardfork(client).await)?;
@@ -177,7 +178,7 @@ impl LoadGeneratorSession {
 }
 
 impl ChainTxParams {
-    async fn fetch(client: &mut RoundRobinClient) -> anyhow::Result<Self> {
+    async fn fetch(client: &mut RoundRobinClient, base_fee_max: u128) -> anyhow::Result<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct LatestBlockFields {
@@ -186,12 +187,11 @@ impl ChainTxParams {
         let chain_id: U64 = client.call("eth_chainId", rpc_params![]).await?;
         let block: LatestBlockFields =
             client.call("eth_getBlockByNumber", ("latest", false)).await?;
-        let price: U128 = client.call("eth_gasPrice", rpc_params![]).await?;
         let tip: U128 = client.call("eth_maxPriorityFeePerGas", rpc_params![]).await?;
         Ok(Self {
             chain_id: chain_id.to(),
             block_gas_limit: block.gas_limit.to(),
-            max_fee_per_gas: price.to::<u128>().saturating_mul(2).max(10 * GWEI),
+            max_fee_per_gas: base_fee_max.saturating_add(tip.to()),
             max_priority_fee_per_gas: tip.to(),
         })
     }
@@ -208,6 +208,12 @@ impl ChainTxParams {
         let signature = Signature::from(key.sign_prehash_recoverable(&tx.signature_hash()[..])?);
         Ok(TxEnvelope::from(tx.into_signed(signature)).encoded_2718().into())
     }
+}
+
+/// Returns the highest base fee that the load pays, in wei per gas.
+pub(super) async fn choose_base_fee_max(client: &mut RoundRobinClient) -> anyhow::Result<u128> {
+    let price: U128 = client.call("eth_gasPrice", rpc_params![]).await?;
+    Ok(price.to::<u128>().saturating_mul(2).max(10 * GWEI))
 }
 
 /// Detects the newest active hardfork that affects the workload, by calling an opcode that each one

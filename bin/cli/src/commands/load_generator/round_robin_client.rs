@@ -1,7 +1,10 @@
 //! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive
 //! ones.
 
-use crate::system::rpc_client::{RpcEndpoint, with_connection_advice};
+use crate::system::{
+    rpc_client::{RpcEndpoint, with_connection_advice},
+    terminal_output::{self, escape_for_terminal},
+};
 use alloy_primitives::{B256, Bytes};
 use anyhow::anyhow;
 use jsonrpsee::{
@@ -25,6 +28,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const BATCH_LEN_MAX: usize = 100;
 /// The JSON-RPC error code after which a request may be repeated, such as `no leader`.
 const UNAVAILABLE_ERROR_CODE: i32 = -32002;
+/// Parts of geth's messages for the refusals that end once blocks have drained the pool.
+const OVERLOAD_MESSAGES: [&str; 4] =
+    ["txpool is full", "account limit exceeded", "less than block base fee", "queued cost"];
+/// Delay before transactions that an overloaded chain has refused are sent again.
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A JSON-RPC client that rotates through a cluster's members, and fails over between them.
 pub(crate) struct RoundRobinClient {
@@ -75,28 +83,54 @@ impl RoundRobinClient {
         }
     }
 
-    /// Sends signed transactions in order, and returns once all are acknowledged. Fails if one is
-    /// refused.
+    /// Sends signed transactions in order, and returns once all are acknowledged. Waits while the
+    /// chain is overloaded, and fails if one is refused for another reason.
     pub(super) async fn send_transactions(&mut self, transactions: &[Bytes]) -> anyhow::Result<()> {
-        const METHOD: &str = "eth_sendRawTransaction";
-        for transactions in transactions.chunks(BATCH_LEN_MAX) {
-            let mut batch = BatchRequestBuilder::new();
-            for raw in transactions {
-                batch.insert(METHOD, [raw])?;
-            }
-            // A transaction that is sent twice is acknowledged twice.
-            loop {
-                let client = &self.clients[self.current_index].0;
-                let response = client.batch_request::<B256>(batch.clone()).await.and_then(|all| {
-                    let refusal = all.into_iter().find_map(Result::err);
-                    refusal.map_or(Ok(()), |error| Err(ClientError::Call(error.into_owned())))
-                });
-                if self.handle_response(METHOD, response).await?.is_some() {
-                    break;
+        let mut is_reported = false;
+        for batch in transactions.chunks(BATCH_LEN_MAX) {
+            let mut unsent = batch.to_vec();
+            while let Some(reason) = self.send_batch(&mut unsent).await? {
+                if !std::mem::replace(&mut is_reported, true) {
+                    terminal_output::print_progress(&format!(
+                        "load: paused until the chain accepts more: {}",
+                        escape_for_terminal(&reason)
+                    ));
                 }
+                tokio::time::sleep(OVERLOAD_RETRY_DELAY).await;
             }
         }
         Ok(())
+    }
+
+    /// Sends one batch, and removes the acknowledged transactions from it. Returns the node's
+    /// message if it has refused the others because of overload.
+    async fn send_batch(&mut self, unsent: &mut Vec<Bytes>) -> anyhow::Result<Option<String>> {
+        const METHOD: &str = "eth_sendRawTransaction";
+        // A transaction that is sent twice is acknowledged twice.
+        loop {
+            let mut batch = BatchRequestBuilder::new();
+            for raw in &*unsent {
+                batch.insert(METHOD, [raw])?;
+            }
+
+            let client = &self.clients[self.current_index].0;
+            let response = client.batch_request::<B256>(batch).await.and_then(|all| {
+                let mut is_refused = all.iter().map(Result::is_err);
+                unsent.retain(|_| is_refused.next().unwrap_or(true));
+
+                let Some(error) = all.iter().find_map(|it| it.as_ref().err()) else {
+                    return Ok(None);
+                };
+                if OVERLOAD_MESSAGES.iter().any(|part| error.message().contains(part)) {
+                    Ok(Some(error.message().to_owned()))
+                } else {
+                    Err(ClientError::Call(error.clone().into_owned()))
+                }
+            });
+            if let Some(overload) = self.handle_response(METHOD, response).await? {
+                return Ok(overload);
+            }
+        }
     }
 
     /// Returns the result of a request, or rotates to another member and returns `None` if the
