@@ -2,13 +2,13 @@
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
 # Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners team decoding hardhat
-# suite anvil providers follow.
+# suite anvil providers follow fees overload.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
 # UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said; ANVIL_SEEDS="FIRST COUNT"
 # runs other seeds of the differential test, and PROVIDER_SEEDS those of the test with faulty providers. FOLLOW_TESTS names tests
-# or measurements of follow/follow.py, such as `lag` and `catch_up`.
+# or measurements of follow/follow.py, such as `lag` and `catch_up`. OVERLOAD=full overloads each kind of chain for a minute.
 # `run.sh --packages` only installs the packages, and prints their folder.
 set -euo pipefail
 
@@ -19,7 +19,7 @@ binary="${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}"
 shift
 steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team decoding hardhat suite anvil providers follow)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team decoding hardhat suite anvil providers follow fees overload)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -337,6 +337,15 @@ if wants providers; then
     else
         failed+=("the test with faulty providers")
     fi
+fi
+
+if wants fees; then
+    run_alone fees env PYTHONPATH="$root/tests" "$python" "$work/tests/fees/fees.py" "$binary"
+fi
+
+if wants overload; then
+    run_alone overload env PYTHONPATH="$root/tests" "$python" "$work/tests/fees/overload.py" "$binary" \
+        "$packages"/node_modules/@foundry-rs/cast-*/bin/cast
 fi
 
 if wants follow; then

@@ -54,6 +54,16 @@ fn listeners_at_the_cluster_address_get_each_event_once_while_members_fail() {
 }
 
 #[test]
+fn suggested_fees_are_mined_on_every_kind_of_chain() {
+    run_client_test_steps(&["fees"]);
+}
+
+#[test]
+fn overload_only_delays_acknowledged_transactions() {
+    run_client_test_steps(&["overload"]);
+}
+
+#[test]
 fn responses_match_anvil_on_local_and_forked_chains() {
     run_client_test_steps(&["anvil", "providers"]);
 }
