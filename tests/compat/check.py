@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -76,6 +77,13 @@ def options(program, command):
     return names | {f"value {value}" for value in re.findall(r"(?m)^\s+- ([\w-]+):", text)} if result.returncode == 0 else None
 
 
+def check_commands(program: Path, file: Path) -> Iterator[tuple[str, bool]]:
+    """Yields a description and a verdict for each option of the commands that a release's file lists."""
+    for command, names in json.loads(file.read_text())["commands"].items():
+        present = options(program, command) or set()
+        yield from ((f"{file.parent.name}: `{program.name} {command}` lacks {name}", name in present) for name in names)
+
+
 def check_interface(program, files):
     """Yields a description and a verdict for each command, option, method and metric of the releases."""
     with tempfile.TemporaryDirectory() as directory, serving(program, directory, ["dev", "--port", "{port}", "--datadir", "{dir}/data"]) as client:
@@ -83,9 +91,7 @@ def check_interface(program, files):
         documented = {method["name"] for method in call(client, "rpc.discover", [])["methods"]}
         for file in files:
             release, surface = file.parent.name, json.loads(file.read_text())
-            for command, names in surface["commands"].items():
-                present = options(program, command) or set()
-                yield from ((f"{release}: `blockraft {command}` lacks {name}", name in present) for name in names)
+            yield from check_commands(program, file)
             yield from ((f"{release}: metric {name} is gone", name in metrics) for name in surface["metrics"])
             for name in surface["methods"]:
                 # The parameters are invalid, so the method has no effect.
@@ -94,9 +100,14 @@ def check_interface(program, files):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", type=Path, help="the blockraft binary")
+    parser.add_argument("program", type=Path, help="the blockraft binary, with blockraft-bench beside it")
     program = parser.parse_args().program.resolve()
+    bench = program.with_name("blockraft-bench")
+    if not bench.is_file():
+        sys.exit(f"{bench} does not exist: run `cargo build --release --workspace`")
     results = list(check_interface(program, sorted(HERE.glob("*/surface.json"))))
+    for file in sorted(HERE.glob("*/bench-surface.json")):
+        results += check_commands(bench, file)
     for archive in sorted(HERE.glob("*/*.tar.zst")):
         print(f"compat: {archive.relative_to(HERE)}", flush=True)
         results += check_data(program, archive)

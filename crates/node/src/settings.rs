@@ -248,10 +248,10 @@ impl SettingsService {
     }
 
     /// Returns a settings entry for each cluster version that the cluster lacks, oldest first.
-    /// Every member that takes part supports version 4.
+    /// Every member that takes part supports version 5.
     fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
         let current = self.chain.store.settings().cluster_version();
-        let versions = [ClusterVersion::V4, ClusterVersion::V5, ClusterVersion::V6];
+        let versions = [ClusterVersion::V5, ClusterVersion::V6];
         let missing = versions.into_iter().filter(|version| *version > current);
         missing.map(SettingsEntryContent::Version).collect()
     }

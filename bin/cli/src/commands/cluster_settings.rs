@@ -181,10 +181,9 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         let id = member.id;
         match member.release {
             ReleaseCompatibility::Current => {}
-            ReleaseCompatibility::Older => writeln!(
-                out,
-                "Node {id} runs a release before 0.3.0 (507ed04) and is refused: upgrade it"
-            )?,
+            ReleaseCompatibility::Older => {
+                writeln!(out, "Node {id} runs a release before 0.4.0 and is refused: upgrade it")?
+            }
             ReleaseCompatibility::Unknown => {
                 writeln!(out, "Node {id} does not respond: check that it is running this release")?
             }

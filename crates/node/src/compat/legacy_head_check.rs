@@ -1,6 +1,5 @@
 //! Compares a member's head with a pulled chain. A state transfer relies on this comparison if the
-//! member's position predates the recording of leaderships, which a cluster cannot start while it
-//! has a member of an earlier release.
+//! member's position predates the recording of leaderships, which begins with cluster version 5.
 
 use blockraft_membership::TransferredChainContinuity;
 use blockraft_storage::{StorageError, Store};

@@ -7,7 +7,7 @@ use crate::cluster::{
         CHAIN_ID, Devnet, latest_block_number, parse_quantity, rpc_call, run_on_datadir,
         sign_transaction, signed_transfer, wait_for_receipt,
     },
-    upgrade::{PREVIOUS_RELEASE, release_binary},
+    upgrade::release_binary,
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, TxKind, U256, hex};
@@ -145,8 +145,8 @@ fn oversized_fee_transfer(key: &PrivateKeySigner, nonce: u64, value: u64) -> (B2
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_fees_in_blocks_of_the_previous_release_open_trace_and_import() {
-    let Some(previous) = release_binary(PREVIOUS_RELEASE) else { return };
+async fn oversized_fees_in_blocks_of_release_0_4_0_open_trace_and_import() {
+    let Some(previous) = release_binary("c066b0ac") else { return };
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("devnet");
     let flags = ["--block-time", "0", "--balance", &format!("1{}", "0".repeat(32))];

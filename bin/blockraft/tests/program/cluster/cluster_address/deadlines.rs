@@ -122,13 +122,12 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_and_a_leader_without_deadlines_work_behind_the_cluster_address() {
+async fn members_of_the_oldest_supported_release_work_behind_the_cluster_address() {
     let Some(previous) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_program(&previous, 3, dir.path(), &["--block-time", "0"], &[]);
     let upgraded = net.leader % 3 + 1;
     net.node(upgraded).restart_gracefully().await;
-    assert_eq!(clock_report(&net.node(upgraded).url).await["are_deadlines_enforced"], false);
     for first in [upgraded, net.leader] {
         wait_until_ready(&net.node(first).url).await;
         let mut urls: Vec<_> = net.nodes.iter().map(|node| node.url.as_str()).collect();

@@ -291,7 +291,7 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_upgraded_members_share_execution_with_the_previous_release_mixed_in() {
+async fn all_members_share_execution_with_the_previous_release_mixed_in() {
     check_work_sharing_during_upgrade(PREVIOUS_RELEASE).await;
 }
 
@@ -300,8 +300,8 @@ async fn only_upgraded_members_share_execution_with_the_oldest_supported_release
     check_work_sharing_during_upgrade(OLDEST_SUPPORTED_RELEASE).await;
 }
 
-/// Lets an old and a new member lead a mixed cluster, in which members execute only for a leader of
-/// their own release. Once all are upgraded, the payments of one sender are spread over them.
+/// Lets an old and a new member lead a mixed cluster, in which members of 0.4.0 share execution
+/// only with each other. Once all are upgraded, the payments of one sender are spread over them.
 async fn check_work_sharing_during_upgrade(commit: &str) {
     let Some(program) = release_binary(commit) else { return };
     let dir = tempfile::tempdir().unwrap();
@@ -310,12 +310,20 @@ async fn check_work_sharing_during_upgrade(commit: &str) {
         Devnet::start_program(&program, 3, dir.path(), &["--block-time", "0.1"], &variables);
     let mut nonces = vec![0; net.keys.len()];
     net.node(2).restart_gracefully().await;
-    pay_until_members_execute(&net, 1, &[1, 3], &mut nonces, 3).await;
-    assert_eq!(read_metric(&net.node(2).url, "blockraft_execution_unit_txs_total"), 0);
+    if commit == OLDEST_SUPPORTED_RELEASE {
+        pay_until_members_execute(&net, 1, &[1, 3], &mut nonces, 3).await;
+        assert_eq!(read_metric(&net.node(2).url, "blockraft_execution_unit_txs_total"), 0);
+    } else {
+        pay_until_members_execute(&net, 1, &[1, 2, 3], &mut nonces, 3).await;
+    }
 
     net.node(1).restart_gracefully().await;
-    pay_until_members_execute(&net, 2, &[1, 2], &mut nonces, 3).await;
-    assert_eq!(read_metric(&net.node(2).url, &kept_outcomes_metric(3)), 0);
+    if commit == OLDEST_SUPPORTED_RELEASE {
+        pay_until_members_execute(&net, 2, &[1, 2], &mut nonces, 3).await;
+        assert_eq!(read_metric(&net.node(2).url, &kept_outcomes_metric(3)), 0);
+    } else {
+        pay_until_members_execute(&net, 2, &[1, 2, 3], &mut nonces, 3).await;
+    }
 
     net.node(3).restart_gracefully().await;
     pay_until_members_execute(&net, 3, &[1, 2, 3], &mut nonces[..1], 30).await;
