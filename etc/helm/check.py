@@ -51,6 +51,8 @@ for kind, at in (("Service", ("selector",)), ("PodDisruptionBudget", ("selector"
     for key in at:
         selector = selector[key]
     assert selector.items() <= stateful["template"]["metadata"]["labels"].items(), kind
+assert plain["Service", "test"]["spec"]["sessionAffinity"] == "ClientIP"
+assert render({"service": {"sessionAffinity": "None"}})["Service", "test"]["spec"]["sessionAffinity"] == "None"
 
 hook = plain["Job", "test-all-ready"]
 assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"

@@ -47,7 +47,7 @@ def refuses_connections(url):
         return probe.connect_ex(("127.0.0.1", int(url.rsplit(":", 1)[1]))) != 0
 
 
-def check(proxy, nodes):
+def check(proxy, nodes, log):
     def post(path, body, token=None):
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         status, text = proxy.request(path, data, token and {"Authorization": f"Bearer {token}"})
@@ -75,9 +75,12 @@ def check(proxy, nodes):
     assert any(post(wallet, b"{")[0] == 429 for _ in range(2000)), "the wallet is not limited"
     assert all(post(indexer, chain_id)[0] == 200 for _ in range(100)), "the indexer shares the wallet's limit"
 
-    os.kill(nodes[0]["pid"], signal.SIGKILL)
+    served = {line.split()[-1] for line in log.read_text().splitlines() if " indexer 200 " in line}
+    assert len(served) == 1, f"one client is served by {served}"
+    member = next(node for node in nodes if node["rpc"].removeprefix("http://") in served)
+    os.kill(member["pid"], signal.SIGKILL)
     # nginx does not resend a request that has reached the dying member.
-    until("the member to exit", lambda: refuses_connections(nodes[0]["rpc"]))
+    until("the member to exit", lambda: refuses_connections(member["rpc"]))
     assert all(post(indexer, chain_id)[0] == 200 for _ in range(6)), "a lost member is noticed by clients"
 
 
@@ -88,7 +91,7 @@ def main():
         with start_devnet(sys.argv[1], work, port) as devnet, start_nginx(work, port):
             nodes = devnet.read_banner()["nodes"]
             until("nginx to start", lambda: proxy.request("/"))
-            check(proxy, nodes)
+            check(proxy, nodes, work / "rpc.log")
             assert WALLET not in (work / "rpc.log").read_text()
     print("proxy: keys, methods, rates and failover work")
 

@@ -20,13 +20,14 @@ from support import Process, RpcClient, free_ports, until
 
 BALANCERS = Path(__file__).resolve().parents[2] / "etc/balancers"
 REASONS = {"ready": [], "draining": ["this node is stopping"], "unready": ["no leader"]}
+CLIENTS = [f"127.0.0.{number}" for number in range(2, 42)]
 # The headers of both sides of the handshake in RFC 6455.
 UPGRADE = "Connection: Upgrade\r\nUpgrade: websocket\r\n"
 UPGRADE += "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers probes by the member's state. Any other response names the member and the path, and stays open."""
+    """Answers probes by the member's state. Any other response names the member and the path; that of /held stays open."""
 
     protocol_version = "HTTP/1.1"
 
@@ -42,9 +43,12 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(f"HTTP/1.1 {503 if reasons else 200} -\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
             member.probe_count += 1
         else:
-            head = f"101 -\r\n{UPGRADE}" if self.headers["Upgrade"] else "200 -\r\nContent-Length: 1\r\n"
+            head = f"101 -\r\n{UPGRADE}" if self.headers["Upgrade"] else "200 -\r\nContent-Length: 1\r\nConnection: close\r\n"
             self.wfile.write(f"HTTP/1.1 {head}X-Served: {member.server_port} {self.path} \r\n\r\n".encode())
-            self.rfile.read(1)
+            if self.path == "/held":
+                self.rfile.read(1)
+            else:
+                self.wfile.write(b"-")
 
 
 class Member(ThreadingHTTPServer):
@@ -61,7 +65,7 @@ class Member(ThreadingHTTPServer):
     def enter(self, state):
         """Changes the state, and waits until every backend has probed it more than twice."""
         self.state, self.probe_count = state, 0
-        until(f"probes of a member that is {state}", lambda: self.probe_count >= 16)
+        until(f"probes of a member that is {state}", lambda: self.probe_count >= 20)
 
 
 def configure(name, port):
@@ -71,9 +75,9 @@ def configure(name, port):
     return text
 
 
-def open_request(port, headers, path="/held"):
+def open_request(port, headers, path="/held", source="127.0.0.1"):
     """Returns the connection of a running request, and the port and path at which it is served."""
-    client = socket.create_connection(("127.0.0.1", port + 3), timeout=10)
+    client = socket.create_connection(("127.0.0.1", port + 3), timeout=10, source_address=(source, 0))
     client.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n".encode())
     head = b""
     while not head.endswith(b"\r\n\r\n"):
@@ -85,19 +89,42 @@ def open_request(port, headers, path="/held"):
     return client, int(member), served_path
 
 
+def assignments(port: int, clients: list[str] = CLIENTS) -> dict[str, int]:
+    """Returns the port of each client's member, which must serve all of its requests and WebSockets."""
+    found = {}
+    for source in clients:
+        served = {open_request(port, headers, "/", source)[1] for headers in ["", UPGRADE]}
+        assert len(served) == 1, f"{source} is served by {served}"
+        found[source] = served.pop()
+    return found
+
+
+def check_failover(before: dict[str, int], after: dict[str, int], failed: int) -> None:
+    """Checks that all members had clients, and that exactly those of the failed one have moved."""
+    assert len(set(before.values())) == 3, before
+    assert all((after[source] != member) == (member == failed) for source, member in before.items()), (before, after)
+
+
 def check_haproxy(members, port):
-    for state, expected_cuts in [("draining", [False, False]), ("unready", [False, True]), ("hung", [True, True])]:
-        members[0].enter("ready")
-        requests = [open_request(port, headers) for headers in ["", UPGRADE] for _ in members]
-        held = [client for client, member, _ in requests if member == port]
+    members[0].enter("ready")
+    for subnet, state, expected_cuts in [(1, "draining", [False, False]), (2, "unready", [False, True]), (3, "hung", [True, True])]:
+        clients = [source.replace("127.0.0", f"127.0.{subnet}") for source in CLIENTS]
+        before = assignments(port, clients)
+        source = next(source for source in clients if before[source] == port)
+        held = [open_request(port, headers, source=source)[0] for headers in ["", UPGRADE]]
         members[0].enter(state)
         assert [bool(select.select([client], [], [], 0)[0]) for client in held] == expected_cuts, state
-        assert all(open_request(port, headers)[1] != port for headers in ["", UPGRADE] for _ in members), state
+        after = assignments(port, clients)
+        check_failover(before, after, port)
+        members[0].enter("ready")
+        assert assignments(port, clients) == after, f"clients return to a member that was {state}"
 
-    # Without a majority, the live members still serve.
-    members[1].state = "unready"
+    # Without a majority, the live members still serve their clients.
+    members[0].state = members[1].state = "unready"
     members[2].enter("unready")
-    assert {open_request(port, "")[1] for _ in range(4)} == {port + 1, port + 2}
+    assert assignments(port, clients) == after
+    members[1].enter("hung")
+    assert set(assignments(port, clients).values()) == {port, port + 2}
 
 
 def main():
@@ -112,11 +139,16 @@ def main():
             until("nginx serves", lambda: RpcClient(port + 3).request("/livez"))
             for path in ["/", "/a-key", "/a%20key?query=1"]:
                 assert open_request(port, UPGRADE, path)[2] == path
+            before = assignments(port)
+            members[0].shutdown()
+            members[0].server_close()
+            check_failover(before, assignments(port), port)
+            members[0] = Member(port)
 
         (work / "haproxy.cfg").write_text(configure("haproxy.cfg", port).replace("inter 500ms", "inter 100ms"))
         with Process(["haproxy", "-db", "-q", "-n", "200", "-f", work / "haproxy.cfg"], stdout=subprocess.DEVNULL):
             check_haproxy(members, port)
-    print("ok: the balancers keep paths, and cut only what a member cannot finish")
+    print("ok: the balancers keep paths and clients, and cut only what a member cannot finish")
 
 
 if __name__ == "__main__":

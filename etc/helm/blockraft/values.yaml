@@ -51,6 +51,8 @@ resources:
 service:
   type: ClusterIP
   port: 8545
+  # ClientIP keeps a client at one member, so its reads do not go back. None spreads its connections over the members.
+  sessionAffinity: ClientIP
 
 podAnnotations:
   prometheus.io/scrape: "true"
