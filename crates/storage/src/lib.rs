@@ -55,6 +55,7 @@ pub use datadir::durable_write::{
 };
 pub use datadir::file_removal::remove_file_if_exists;
 pub use datadir::marker_file::MarkerFile;
+pub use datadir::open_file_limit::raise_open_file_limit;
 pub use datadir::retired_generations::{
     RetiredDataKind, RetiredGenerationCopy, RetiredGenerationInfo, RetiredGenerationOrFile,
 };

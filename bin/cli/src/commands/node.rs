@@ -7,8 +7,8 @@ use crate::{
         genesis_check_cache, init, js_tracer_host,
     },
     system::{
-        datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging,
-        open_file_limit, ports, signals, terminal_output, thread_count, tls_certificate,
+        datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging, ports,
+        signals, terminal_output, thread_count, tls_certificate,
     },
     version,
 };
@@ -223,7 +223,7 @@ fn build_named_runtime(
     thread_name: &str,
     keep_alive: Duration,
 ) -> anyhow::Result<Runtime> {
-    open_file_limit::raise_open_file_limit();
+    blockraft_storage::raise_open_file_limit();
     builder.enable_all().thread_name(thread_name).thread_stack_size(RUNTIME_THREAD_STACK_BYTES);
     builder.thread_keep_alive(keep_alive);
     builder.build().context("cannot start the async runtime")

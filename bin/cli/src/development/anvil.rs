@@ -24,6 +24,7 @@ use crate::{
         output_file,
         ports::{self, locally_reachable_address},
         signals,
+        startup_notes::StartupNoteLabels,
         terminal_output::{self, OutputFormat},
     },
     version,
@@ -53,6 +54,7 @@ use std::{
 const TEMP_DATADIR_LABEL: &str = "anvil";
 
 pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let note_labels = StartupNoteLabels::enable();
     start_quiet_logging();
     for note in args.other.check_supported()? {
         terminal_output::print_progress(&note);
@@ -160,6 +162,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             }
             OutputFormat::Json => terminal_output::print_json(&config_json(&args, &node)),
         }
+        drop(note_labels);
         let result = serve_until_stopped(&mut running, relays, stop, &args, dump_path).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
@@ -263,6 +266,8 @@ async fn serve_until_stopped(
 struct TemporaryDatadir {
     path: PathBuf,
     _unflushed: UnflushedDirectory,
+    /// A lock on the directory itself, which also covers the times at which no store is open.
+    _lock: File,
 }
 
 impl TemporaryDatadir {
@@ -275,15 +280,21 @@ impl TemporaryDatadir {
             let pid = name.to_str().and_then(|name| name.strip_prefix(&prefix)?.split('-').next());
             let pid = pid.and_then(|pid| pid.parse::<i32>().ok());
             // Another container may share the folder: its processes are not visible here, but its
-            // locks are.
-            if pid.is_some_and(|pid| !is_process_running(pid)) && !is_datadir_locked(&entry.path())
+            // locks are. Process ids are reused, so they count only until the lock file exists.
+            let lock_file = entry.path().join("LOCK");
+            if pid.is_some_and(|pid| lock_file.exists() || !is_process_running(pid))
+                && !is_locked(&entry.path())
+                && !is_locked(&lock_file)
             {
                 // It may belong to another user.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
         let path = create_temp_datadir(folder, TEMP_DATADIR_LABEL)?;
-        Ok(Self { _unflushed: UnflushedDirectory::new(&path), path })
+        let lock = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        // Some network file systems cannot lock a directory.
+        let _ = lock.lock();
+        Ok(Self { _unflushed: UnflushedDirectory::new(&path), _lock: lock, path })
     }
 }
 
@@ -298,9 +309,9 @@ impl Drop for TemporaryDatadir {
     }
 }
 
-/// Returns whether a running node holds the lock of a data directory.
-fn is_datadir_locked(datadir: &Path) -> bool {
-    let lock = File::open(datadir.join("LOCK"));
+/// Returns whether a running node holds the lock of a file or a directory.
+fn is_locked(path: &Path) -> bool {
+    let lock = File::open(path);
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
@@ -384,18 +395,22 @@ mod tests {
     #[test]
     fn stale_temporary_directories_are_removed_unless_in_use() {
         let folder = tempfile::tempdir().unwrap();
-        // No process has this number.
-        let stale = [0, 1].map(|n| {
-            folder.path().join(format!("blockraft-{TEMP_DATADIR_LABEL}-{}-{n}", i32::MAX))
+        // No process has the first id, and a restarted container has its predecessor's.
+        let pids = [i32::MAX as u32, std::process::id()];
+        let stale = [0, 1, 2, 3].map(|n| {
+            folder.path().join(format!("blockraft-{TEMP_DATADIR_LABEL}-{}-{n}", pids[n / 2]))
         });
         let locks = stale.each_ref().map(|datadir| {
             fs::create_dir(datadir).unwrap();
             File::create(datadir.join("LOCK")).unwrap()
         });
         locks[1].lock().unwrap();
+        locks[3].lock().unwrap();
         let chain = TemporaryDatadir::new(folder.path()).unwrap();
-        assert_eq!(stale.each_ref().map(|datadir| datadir.exists()), [false, true]);
+        assert_eq!(stale.each_ref().map(|datadir| datadir.exists()), [false, true, false, true]);
         let created = chain.path.clone();
+        File::create(created.join("LOCK")).unwrap();
+        TemporaryDatadir::new(folder.path()).unwrap();
         assert!(created.exists());
         drop(chain);
         assert!(!created.exists());

@@ -1,5 +1,6 @@
 //! Sets up the log on standard error.
 
+use super::startup_notes::LabellingStderr;
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 /// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a
@@ -33,7 +34,7 @@ fn init_tracing_subscriber(default: &str, json: bool) {
     let filter = configured
         .and_then(|directives| EnvFilter::try_new(expand_log_target_aliases(&directives)).ok())
         .unwrap_or_else(|| EnvFilter::new(default));
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| LabellingStderr);
     // A second call (a test, say) keeps the first subscriber.
     let _ = if json {
         lines.json().finish().with(filter_fn(is_safe_to_log)).try_init()

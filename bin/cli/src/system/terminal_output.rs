@@ -2,6 +2,7 @@
 
 pub(crate) use blockraft_primitives::escape_for_terminal;
 
+use super::startup_notes::LabellingStderr;
 use clap::ValueEnum;
 use nix::{
     errno::Errno,
@@ -85,7 +86,7 @@ pub(crate) fn error_style(style: ContentStyle) -> ContentStyle {
 
 /// Prints progress to standard error, apart from results. Failures to print are ignored.
 pub(crate) fn print_progress(text: &str) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = LabellingStderr.write_all(format!("{text}\n").as_bytes());
 }
 
 /// Prints a warning to standard error.

@@ -134,6 +134,7 @@ impl MdbxEnv {
         sync_mode: SyncMode,
         map_bytes_max: usize,
     ) -> Result<Self, StorageError> {
+        crate::raise_open_file_limit();
         let sync_mode = if is_unflushed(path) { SyncMode::UtterlyNoSync } else { sync_mode };
         let flushes_drive = MDBX_LEAVES_DRIVE_CACHE && sync_mode != SyncMode::UtterlyNoSync;
         Self::open_with_drive_flush(path, tables, sync_mode, map_bytes_max, flushes_drive)

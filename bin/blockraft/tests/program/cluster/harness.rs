@@ -61,6 +61,8 @@ pub(crate) fn blockraft_command(args: &[&str]) -> Command {
 }
 
 fn command_with_clean_env(program: &Path) -> Command {
+    // The pipes and connections of parallel tests add up.
+    blockraft_storage::raise_open_file_limit();
     let mut command = Command::new(program);
     command.env_clear().env("PATH", std::env::var("PATH").unwrap_or_default());
     command
