@@ -55,6 +55,7 @@ async fn settings_replicate_to_all_members_and_survive_restart() {
     let block = block.await.unwrap();
     assert_eq!(block["miner"], recipient);
     assert!(parse_quantity(&block["gasLimit"]) > 100_000_000, "{block}");
+    wait_for_receipt(&clients[0], hash).await;
     let tip = rpc_call(&clients[0], "eth_maxPriorityFeePerGas", vec![]).await.unwrap();
     assert!(parse_quantity(&tip) >= 1000, "{tip}");
 
@@ -162,7 +163,7 @@ async fn running_chain_activates_a_scheduled_hardfork() {
     let fresh = Address::repeat_byte(0x77);
     let request = json!({ "from": payer.address(), "to": fresh, "value": "0x1" });
     let gas =
-        parse_quantity(&rpc_call(&clients[1], "eth_estimateGas", vec![request]).await.unwrap());
+        parse_quantity(&rpc_call(&clients[2], "eth_estimateGas", vec![request]).await.unwrap());
     assert_eq!(gas, 204_600);
     let paid =
         sign_transaction(&payer, unsigned_transaction(0, TxKind::Call(fresh), gas, Bytes::new()));
@@ -184,7 +185,7 @@ async fn running_chain_activates_a_scheduled_hardfork() {
     )
     .await;
     let next = send_transaction(&clients[0], signed_transfer(&late, 1, payer.address())).await;
-    let number = wait_for_receipt(&clients[0], next).await["blockNumber"].clone();
+    let number = wait_for_receipt(&clients[2], next).await["blockNumber"].clone();
     let list = rpc_call(&clients[2], "eth_getBlockAccessList", vec![number]).await.unwrap();
     let is_listed = |account: &Value| account["address"] == json!(late.address());
     assert!(list.as_array().unwrap().iter().any(is_listed), "{list}");
