@@ -10,13 +10,17 @@ COPY rpc-spec rpc-spec
 COPY genesis/dev.json genesis/dev.json
 # For --version: .git is not among the files that are copied.
 ARG BLOCKRAFT_COMMIT
-# A target is named so that the flags do not reach build scripts and procedural macros. etc/package.sh explains the one for ARM64.
+# A target is named so that the flags do not reach build scripts and procedural macros. etc/package.sh explains those of each processor.
 RUN target="$(rustc -vV | sed -n 's/^host: //p')" \
     && flags="-C target-feature=+crt-static" \
+    && if [ "$target" = x86_64-unknown-linux-gnu ]; then flags="$flags -C target-cpu=x86-64"; fi \
     && if [ "$target" = aarch64-unknown-linux-gnu ]; then flags="$flags -C relocation-model=static"; fi \
     && RUSTFLAGS="$flags" cargo build --release --locked --target "$target" --bin blockraft \
     && mkdir -p /rootfs/data && mkdir -m 1777 /rootfs/tmp \
     && cp "target/$target/release/blockraft" /rootfs/blockraft
+COPY LICENSE-* /rootfs/licenses/
+COPY etc/third-party-licenses.py etc/
+RUN etc/third-party-licenses.py >/rootfs/licenses/THIRD-PARTY-LICENSES
 
 # A member of a cluster. etc/image.sh builds this stage around a program that is there already.
 FROM scratch AS node

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The container image around a program that is built already. The Dockerfile compiles it first; this takes the rest of it.
 #
-# Usage: image.sh BLOCKRAFT TAG. A program that is not static brings the few shared libraries that it names.
+# Usage: image.sh BLOCKRAFT TAG. A program that is not static brings the few shared libraries that it names. Needs cargo and python3.
 set -euo pipefail
 binary="$(realpath "${1:?usage: image.sh BLOCKRAFT TAG}")"
 tag="${2:?usage: image.sh BLOCKRAFT TAG}"
@@ -10,9 +10,11 @@ cd "$(dirname "$0")/.."
 context="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-image-XXXXXX")"
 trap 'rm -rf "$context"' EXIT
 root="$context/rootfs"
-mkdir -p "$root/data" "$context/genesis"
+mkdir -p "$root/data" "$root/licenses" "$context/genesis"
 mkdir -m 1777 "$root/tmp"
 cp "$binary" "$root/blockraft"
+cp LICENSE-* "$root/licenses/"
+etc/third-party-licenses.py >"$root/licenses/THIRD-PARTY-LICENSES"
 cp genesis/*.json "$context/genesis/"
 for library in $(ldd "$binary" 2>/dev/null | grep -oE '/[^ ]+\.so[^ ]*' || true); do
     mkdir -p "$root$(dirname "$library")"

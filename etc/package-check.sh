@@ -80,6 +80,7 @@ tar -C "$work/tar" --strip-components=1 -xzf "$packages"/blockraft-*-"$system"-*
 for file in README.md docs/README.md genesis/devnet-3.json node.toml LICENSE-MIT; do
     [ -s "$work/tar/$file" ] || fail "the tarball has no $file"
 done
+grep -q libmdbx/NOTICE "$work/tar/THIRD-PARTY-LICENSES" || fail "the tarball lacks the notice of libmdbx"
 links_lead_somewhere "$work/tar"
 cd "$work/tar"
 check_devnet ./blockraft

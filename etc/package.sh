@@ -3,7 +3,7 @@
 # container image. SHA256SUMS has their checksums.
 #
 # Usage: package.sh [--binary BLOCKRAFT] [--out FOLDER] [--no-image]
-# Without --binary it compiles the program first, statically on Linux. Needs tar; dpkg-deb for the Debian package.
+# Without --binary it compiles the program first, statically on Linux. Needs cargo, python3 and tar; dpkg-deb for the Debian package.
 # GZIP_LEVEL is 9 unless it is set.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -53,8 +53,10 @@ cp -r genesis etc/monitoring etc/balancers "$share/"
 rm "$share/monitoring/check.sh"
 cp "$binary" "$work/blockraft"
 strip "$work/blockraft" 2>/dev/null || true
+etc/third-party-licenses.py >"$work/THIRD-PARTY-LICENSES"
 pages() { # folder
     mkdir -p "$1"
+    cp "$work/THIRD-PARTY-LICENSES" "$1/"
     # With everything that they link to, in the same places.
     tar -cf - --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
         etc/package/node.toml tests/suites/README.md tests/suites/manifest.toml tests/compat/README.md \
@@ -89,7 +91,7 @@ if [ $system = linux ] && command -v dpkg-deb >/dev/null; then
     cp -r "$share" "$root/usr/share/blockraft"
     rm "$root/usr/share/blockraft/genesis/README.md"
     pages "$root/usr/share/doc/blockraft"
-    cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/blockraft/copyright"
+    cat LICENSE-MIT LICENSE-APACHE "$work/THIRD-PARTY-LICENSES" >"$root/usr/share/doc/blockraft/copyright"
     install -m 755 etc/package/postinst etc/package/prerm "$root/DEBIAN/"
     echo /etc/blockraft/node.toml >"$root/DEBIAN/conffiles"
     libraries=""

@@ -22,10 +22,14 @@ jobs:
       image: rust:1.95-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: actions/cache@v4
+      # Debian 12's Node is too old for the client tests.
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/cache@v5
         with:
           path: ~/.cache/blockraft
           key: ci-${{ matrix.stage }}-${{ hashFiles('Cargo.lock', 'tests/suites/manifest.toml') }}
@@ -39,7 +43,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - uses: helm/kind-action@v1
         with:
           cluster_name: test
@@ -57,7 +61,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: rustup default 1.95
       - run: cargo build --release
       - name: Start a devnet, and wait until it is ready

@@ -22,7 +22,7 @@ jobs:
     outputs:
       version: ${{ steps.read.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - id: read
         run: echo "version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)" >>"$GITHUB_OUTPUT"
       - name: Check that the tag, the chart, the RPC documents and the changelog have the program's version
@@ -54,7 +54,7 @@ jobs:
       VERSION: ${{ needs.version.outputs.version }}
       PLATFORM: ${{ matrix.platform }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: rustup default 1.95
       - name: Build the tarball, and on Linux the Debian package and the image
         run: etc/package.sh --out dist
@@ -71,7 +71,7 @@ jobs:
           DOCKER_HOST=unix:///var/run/docker.sock etc/compose-check.sh shipped/blockraft
           docker run --rm "blockraft:$VERSION" --version
           mv "dist/blockraft-$VERSION-image.tar.gz" "dist/blockraft-$VERSION-image-${PLATFORM#linux-}.tar.gz"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.platform }}
           path: dist/blockraft*
@@ -87,7 +87,7 @@ jobs:
     env:
       VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           pattern: linux-*
           merge-multiple: true
@@ -117,7 +117,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           merge-multiple: true
       - name: Attach the files and their checksums to a draft

@@ -49,7 +49,7 @@ trap 'exit 130' INT TERM
 
 skipped() { printf 'SKIPPED: %s\n' "$1" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}" >&2; }
 unavailable() {
-    skipped "the client tests need bash 5, GNU tools, node, npm, python3 and their package registries: $1"
+    skipped "the client tests need bash 5, GNU tools, Node 20 or later, npm, python3 and their package registries: $1"
     if [ "${CI:-}" = true ]; then
         echo "clients: a skip is a failure in CI" >&2
         exit 1
@@ -72,16 +72,23 @@ find_browser() {
     skipped "the test of the live page needs chromium"
 }
 
+# Foundry's programs are optional packages, which npm leaves out silently if it cannot install them.
+has_foundry() {
+    local tool
+    for tool in anvil cast forge; do compgen -G "$packages/node_modules/@foundry-rs/$tool-*/bin/$tool" >/dev/null || return 1; done
+}
+
 # Pinned packages, in a folder named after what pins them.
 install_packages() {
     local tool pins staging
     for tool in node npm python3 flock sha256sum timeout; do command -v $tool >/dev/null || unavailable "no $tool"; done
+    [ "$(node -p 'parseInt(process.versions.node)')" -ge 20 ] || unavailable "Node is version $(node --version)"
     pins="$(cat "$here/package-lock.json" "$here/requirements.txt" | sha256sum | cut -c1-16)"
     packages="${XDG_CACHE_HOME:-$HOME/.cache}/blockraft/clients/$pins"
     mkdir -p "$(dirname "$packages")"
     exec 9>"$packages.lock"
     flock 9
-    if [ ! -e "$packages/complete" ]; then
+    if [ ! -e "$packages/complete" ] || ! has_foundry; then
         echo "clients: installing packages"
         rm -rf "$packages"
         mkdir -p "$packages"
@@ -89,6 +96,7 @@ install_packages() {
         # Not `npm ci`: the lock knows one platform's binaries, and on others npm has to add theirs.
         (cd "$packages" && npm install --ignore-scripts --no-audit --no-fund --loglevel=error) >"$work/install.log" 2>&1 \
             || { tail -n 20 "$work/install.log" >&2; unavailable "npm install failed"; }
+        has_foundry || unavailable "npm has not installed Foundry for this platform"
         { python3 -m venv "$packages/venv" \
             && "$packages/venv/bin/pip" install --quiet --disable-pip-version-check -r "$here/requirements.txt"; } >"$work/install.log" 2>&1 \
             || { tail -n 20 "$work/install.log" >&2; unavailable "pip install failed"; }
