@@ -15,7 +15,8 @@ use crate::{
 };
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::Address;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use blockraft_storage::disk_space;
 use cgroup::{CgroupTree, CpuCgroup};
 use clap::Args;
 use serde::Serialize;
@@ -32,6 +33,10 @@ pub(crate) const SLOW_ELECTION_SETTINGS: &str =
     "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
 /// How long a cluster may take to agree on a leader, and a member to catch up.
 pub(crate) const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The free space that `/dev/shm` needs to be the default folder. A container's has 64 MiB.
+const MEMORY_DIR_BYTES_MIN: u64 = 2 << 30;
+/// The free space below which a scenario does not start: members wait while their disk is full.
+const DATA_DIR_BYTES_MIN: u64 = 512 << 20;
 
 /// Options of the scenarios whose nodes have a share of a core each.
 #[derive(Args, Clone, Debug)]
@@ -52,7 +57,7 @@ pub(crate) struct CpuQuotaArgs {
     #[arg(long, default_value_t = 21645)]
     port: u16,
     /// Folder in which to create the data directories, which are removed after a successful run.
-    /// The default is `/dev/shm` if it exists, and otherwise the temporary folder.
+    /// The default is `/dev/shm` if it has 2 GiB free, and otherwise the temporary folder.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Also write the report as JSON to this file.
@@ -61,6 +66,11 @@ pub(crate) struct CpuQuotaArgs {
 }
 
 impl CpuQuotaArgs {
+    /// Returns the path of the `blockraft` program.
+    pub(crate) fn binary(&self) -> anyhow::Result<PathBuf> {
+        blockraft_binary(self.bin.as_deref())
+    }
+
     /// Returns whether a `--setting` sets `distribution`, the policy for sharing execution among
     /// members.
     pub(crate) fn sets_distribution(&self) -> bool {
@@ -105,9 +115,18 @@ impl ScenarioRunner {
         let memory = Path::new("/dev/shm");
         let parent = match &args.dir {
             Some(dir) => dir.clone(),
-            None if memory.is_dir() => memory.to_owned(),
+            None if disk_space(memory).is_ok_and(|it| it.free_bytes >= MEMORY_DIR_BYTES_MIN) => {
+                memory.to_owned()
+            }
             None => std::env::temp_dir(),
         };
+        ensure!(
+            disk_space(&parent)?.free_bytes >= DATA_DIR_BYTES_MIN,
+            "{} has less than {} MiB free: choose another folder with --dir",
+            parent.display(),
+            DATA_DIR_BYTES_MIN >> 20
+        );
+
         let dir = parent.join(format!("blockraft-{name}-{}", std::process::id()));
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         Ok(Self { dir, is_temporary: true, report_path: args.report.clone(), format })
@@ -229,7 +248,7 @@ impl ScenarioCluster {
         let mut settings = format!("{SLOW_ELECTION_SETTINGS}block-time = {:?}\n", args.block_time);
         args.setting.iter().for_each(|line| settings.extend([line.as_str(), "\n"]));
         let cluster = LocalCluster::start(&LocalClusterConfig {
-            binary: &blockraft_binary(args.bin.as_deref())?,
+            binary: &args.binary()?,
             genesis: &genesis,
             dir: &dir,
             voter_count,

@@ -39,6 +39,7 @@ mod stdout;
 mod steady_load;
 mod straggler;
 mod text_table;
+mod wallet_traffic;
 mod workload_file;
 mod workload_generator;
 mod workload_sender;
@@ -87,6 +88,8 @@ enum BenchCommand {
     Floors(cpu_cost_baselines::MinimumCostBenchArgs),
     /// Compare the throughput of cluster sizes, with the same CPU quota for every node.
     Scale(cluster_scaling::ClusterScalingBenchArgs),
+    /// Measure the payments a second, latency and stale reads of many independent wallets.
+    Wallets(wallet_traffic::WalletTrafficArgs),
     /// Measure the non-parallel processing time per transaction, and compare CPU time, latency and
     /// cold reads with another `blockraft` program and with anvil.
     Speed(speed_comparison::SpeedBenchArgs),
@@ -165,6 +168,7 @@ fn run(cli: &BenchCli) -> anyhow::Result<bool> {
         BenchCommand::CatchUp(args) => block_on(replica_catch_up::run(args, cli.output)),
         BenchCommand::Floors(args) => cpu_cost_baselines::run(args, cli.output).map(|()| true),
         BenchCommand::Scale(args) => block_on(cluster_scaling::run(args, cli.output)),
+        BenchCommand::Wallets(args) => block_on(wallet_traffic::run(args, cli.output)),
         BenchCommand::Speed(args) => block_on(speed_comparison::run(args, cli.output)),
         BenchCommand::Reads(args) => block_on(rpc_reads::run(args, cli.output)),
         BenchCommand::Isolation(args) => {

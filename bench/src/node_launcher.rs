@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use std::{
     fs,
+    ops::Range,
     path::Path,
     process::Command,
     time::{Duration, Instant},
@@ -71,6 +72,15 @@ impl NodeLauncher {
     /// Creates a launcher for a command whose arguments make it listen on `port` of loopback.
     pub(crate) fn new(command: Command, port: u16) -> Self {
         Self { command, port, node_count: 1, probe: ReadinessProbe::new("eth_chainId") }
+    }
+
+    /// Creates a launcher for `blockraft forward`, which listens on the port after its members'.
+    pub(crate) fn forwarder(binary: &Path, member_ports: Range<u16>) -> Self {
+        let port = member_ports.end;
+        let mut command = Command::new(binary);
+        command.args(["forward", "--cluster-port", &port.to_string()]);
+        command.args(member_ports.map(|port| format!("127.0.0.1:{port}")));
+        Self::new(command, port)
     }
 
     /// Sets the number of nodes that the command starts, on consecutive ports.

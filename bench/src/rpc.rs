@@ -84,7 +84,16 @@ impl JsonRpcClient {
         method: &str,
         params: Vec<Value>,
     ) -> anyhow::Result<Vec<T>> {
-        self.send(method, params, parse_results).await
+        let calls: Vec<_> = params.into_iter().map(|params| (method, params)).collect();
+        self.call_methods(&calls).await
+    }
+
+    /// Makes calls of any methods in one request. Fails if any of them fails.
+    pub(crate) async fn call_methods<T: DeserializeOwned>(
+        &mut self,
+        calls: &[(&str, Value)],
+    ) -> anyhow::Result<Vec<T>> {
+        self.send(calls, parse_results).await
     }
 
     /// Calls one method with many parameter lists in one request, and returns each result or error
@@ -94,21 +103,21 @@ impl JsonRpcClient {
         method: &str,
         params: Vec<Value>,
     ) -> anyhow::Result<Vec<Result<Value, JsonRpcError>>> {
-        self.send(method, params, parse_results_or_errors).await
+        let calls: Vec<_> = params.into_iter().map(|params| (method, params)).collect();
+        self.send(&calls, parse_results_or_errors).await
     }
 
     async fn send<T>(
         &mut self,
-        method: &str,
-        params: Vec<Value>,
+        calls: &[(&str, Value)],
         parse: fn(&[u8], usize) -> anyhow::Result<Vec<T>>,
     ) -> anyhow::Result<Vec<T>> {
-        let count = params.len();
-        let calls = params.into_iter().enumerate().map(|(id, params)| {
+        let Some(&(method, _)) = calls.first() else { return Ok(Vec::new()) };
+        let count = calls.len();
+        let calls = calls.iter().enumerate().map(|(id, (method, params))| {
             json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params })
         });
         let body = match count {
-            0 => return Ok(Vec::new()),
             1 => calls.map(|call| call.to_string()).collect(),
             _ => Value::from_iter(calls).to_string(),
         };

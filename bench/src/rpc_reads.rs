@@ -18,7 +18,6 @@ use crate::{
 use anyhow::Context;
 use clap::{Args, value_parser};
 use measured_node::ReadBenchNode;
-use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
 use report::ReadCostReport;
 use rpc_cases::{ADDRESS_WITHOUT_LOGS, RANGE_QUERY_BLOCKS, RARE_LOG_EMITTER};
 use serde_json::json;
@@ -66,8 +65,7 @@ pub(crate) async fn run(
     format: BenchOutputFormat,
 ) -> anyhow::Result<bool> {
     let tested = blockraft_binary(args.bin.as_deref())?;
-    let (soft, hard) = getrlimit(RLIMIT_NOFILE)?;
-    setrlimit(RLIMIT_NOFILE, soft.max(4 * u64::from(args.subscribers)).min(hard), hard)?;
+    blockraft_storage::raise_open_file_limit();
     let scenario = ScenarioRunner {
         dir: create_scratch_dir("reads")?,
         is_temporary: true,

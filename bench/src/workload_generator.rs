@@ -22,6 +22,7 @@ use clap::{Args, ValueEnum};
 use conflict_patterns::{TransferConflictParams, TxConflictStatistics, holder_count};
 use rayon::prelude::*;
 use serde::Serialize;
+use serde_json::{Value, json};
 use std::{fmt, path::PathBuf};
 use wallet_voting_calls::{ConflictWorkloadContract, HASHES_PER_CALL_MAX, WorkloadContractVariant};
 
@@ -254,7 +255,7 @@ pub(crate) fn generate_workload(args: &GenerateWorkloadArgs) -> anyhow::Result<S
             let senders = funded_accounts::workload_senders(args.accounts);
             let calls = match args.workload {
                 WorkloadKind::Transfer => transfer_calls(args),
-                WorkloadKind::Erc20 => token_calls(args, &senders),
+                WorkloadKind::Erc20 => token_calls(args, &senders, args.count),
                 _ => hashing_contract_calls(args, &senders),
             };
             (senders, calls)
@@ -286,16 +287,37 @@ pub(crate) fn sign_calls(
 }
 
 /// A transaction that has no nonce and no signature yet.
+#[derive(Clone)]
 pub(crate) struct UnsignedCall {
-    sender_index: usize,
+    pub(crate) sender_index: usize,
     to: TxKind,
     value: U256,
     input: Bytes,
     pub(crate) gas_limit: u64,
-    phase: Option<WorkloadPhase>,
+    pub(crate) phase: Option<WorkloadPhase>,
 }
 
-fn transfer_calls(args: &GenerateWorkloadArgs) -> Vec<UnsignedCall> {
+impl UnsignedCall {
+    /// Creates a transfer from the first sender, which is part of the setup.
+    pub(crate) fn funding(to: Address, value: U256) -> Self {
+        Self {
+            sender_index: 0,
+            to: TxKind::Call(to),
+            value,
+            input: Bytes::new(),
+            gas_limit: VALUE_TRANSFER_GAS,
+            phase: Some(WorkloadPhase::Setup),
+        }
+    }
+
+    /// Returns the call as a parameter of `eth_estimateGas` or `eth_fillTransaction`.
+    pub(crate) fn to_rpc_request(&self, from: Address) -> Value {
+        json!({ "from": from, "to": self.to, "data": self.input, "value": self.value })
+    }
+}
+
+/// Returns the calls of the transfer workload.
+pub(crate) fn transfer_calls(args: &GenerateWorkloadArgs) -> Vec<UnsignedCall> {
     let call = |index: u64| UnsignedCall {
         sender_index: (index % args.accounts as u64) as usize,
         to: TxKind::Call(recipient_address(args.seed, index)),
@@ -308,8 +330,12 @@ fn transfer_calls(args: &GenerateWorkloadArgs) -> Vec<UnsignedCall> {
 }
 
 /// Returns the calls of the ERC-20 workload. The first sender both deploys and mints, so its nonces
-/// order the deployment before the mints.
-fn token_calls(args: &GenerateWorkloadArgs, senders: &[PrivateKeySigner]) -> Vec<UnsignedCall> {
+/// order the deployment before the mints. Each sender gets `balance` units.
+pub(crate) fn token_calls(
+    args: &GenerateWorkloadArgs,
+    senders: &[PrivateKeySigner],
+    balance: u64,
+) -> Vec<UnsignedCall> {
     let token = senders[0].address().create(args.nonce);
     let setup = |to, input: Vec<u8>, gas_limit| UnsignedCall {
         sender_index: 0,
@@ -322,7 +348,7 @@ fn token_calls(args: &GenerateWorkloadArgs, senders: &[PrivateKeySigner]) -> Vec
     let creation = hex::decode(TOKEN_CREATION_CODE.trim()).expect("the committed file is hex");
     let mut calls = vec![setup(TxKind::Create, creation, DEPLOY_GAS_LIMIT)];
     calls.extend(senders.iter().map(|sender| {
-        let input = mintCall { to: sender.address(), value: U256::from(args.count) }.abi_encode();
+        let input = mintCall { to: sender.address(), value: U256::from(balance) }.abi_encode();
         setup(TxKind::Call(token), input, MINT_GAS_LIMIT)
     }));
     calls.extend((0..args.count).map(|index| {
@@ -342,7 +368,7 @@ fn token_calls(args: &GenerateWorkloadArgs, senders: &[PrivateKeySigner]) -> Vec
 /// Returns the hashing contract calls of the `heavy` (independent) and `hot` (conflicting)
 /// workloads. The first sender deploys the hashing contracts. In the heavy workload, each sender
 /// uses one of them, and its own slots there.
-fn hashing_contract_calls(
+pub(crate) fn hashing_contract_calls(
     args: &GenerateWorkloadArgs,
     senders: &[PrivateKeySigner],
 ) -> Vec<UnsignedCall> {
@@ -438,7 +464,12 @@ pub(crate) fn recipient_address(seed: u64, index: u64) -> Address {
 
 /// Signs a transaction with k256. Signatures are RFC 6979: the same key and transaction give the
 /// same bytes.
-fn sign_call(signer: &PrivateKeySigner, chain_id: u64, nonce: u64, call: UnsignedCall) -> SignedTx {
+pub(crate) fn sign_call(
+    signer: &PrivateKeySigner,
+    chain_id: u64,
+    nonce: u64,
+    call: UnsignedCall,
+) -> SignedTx {
     let tx = TxEip1559 {
         chain_id,
         nonce,

@@ -18,18 +18,25 @@ pub(crate) struct MetricsSnapshot {
 
 /// Fetches a node's Prometheus metrics.
 pub(crate) async fn fetch_metrics(endpoint: &HttpEndpoint) -> anyhow::Result<MetricsSnapshot> {
+    Ok(MetricsSnapshot { text: fetch_page(endpoint, "/metrics").await? })
+}
+
+/// Returns the response to a GET request, with its headers.
+pub(crate) async fn fetch_page(endpoint: &HttpEndpoint, path: &str) -> anyhow::Result<String> {
     let request = async {
         let mut stream = TcpStream::connect(endpoint.host_and_port()).await?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await?;
+        stream
+            .write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())
+            .await?;
         let mut text = String::new();
         stream.read_to_string(&mut text).await?;
-        anyhow::Ok(MetricsSnapshot { text })
+        anyhow::Ok(text)
     };
     tokio::time::timeout(METRICS_REQUEST_TIMEOUT, request)
         .await
-        .context("the metrics request timed out")
+        .context("the request timed out")
         .flatten()
-        .with_context(|| format!("cannot fetch metrics from {endpoint}"))
+        .with_context(|| format!("cannot fetch {path} from {endpoint}"))
 }
 
 impl MetricsSnapshot {

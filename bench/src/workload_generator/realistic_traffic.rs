@@ -39,7 +39,7 @@ const LARGE_POOL_COUNT: usize = 64;
 const SAFE_COUNT: usize = 60;
 /// Number of ERC-4337 bundlers. They are the first senders, so there are at least this many
 /// senders.
-const BUNDLER_COUNT: usize = 4;
+pub(crate) const BUNDLER_COUNT: usize = 4;
 
 /// A kind of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -98,22 +98,31 @@ impl TxTrafficKind {
         accounts: usize,
         format: BenchOutputFormat,
     ) -> anyhow::Result<GeneratedTraffic> {
+        let senders = funded_accounts::workload_senders(accounts.max(BUNDLER_COUNT));
+        let (calls, contracts) = self.generate_calls(count, &senders, format)?;
+        let signed = sign_calls(&senders, &mut vec![0; senders.len()], CHAIN_ID, calls);
+        Ok(GeneratedTraffic { workload: SignedWorkload::new(signed)?, contracts })
+    }
+
+    /// Returns `count` calls of at least [`BUNDLER_COUNT`] senders, and the contracts that the
+    /// genesis must have for them.
+    pub(crate) fn generate_calls(
+        self,
+        count: u64,
+        senders: &[PrivateKeySigner],
+        format: BenchOutputFormat,
+    ) -> anyhow::Result<(Vec<UnsignedCall>, BTreeMap<Address, GenesisAccount>)> {
         let mut generator = TrafficGenerator {
             rng: SmallRng::seed_from_u64(1),
             deployment: ContractDeployment::new(format)?,
-            senders: funded_accounts::workload_senders(accounts.max(BUNDLER_COUNT)),
+            senders: senders.to_vec(),
             safes: BTreeMap::new(),
             smart_accounts: BTreeMap::new(),
             lending_market: None,
             lending_actions: LendingActionGenerator::default(),
         };
         let calls = (0..count).map(|_| generator.next_call(self)).collect::<anyhow::Result<_>>()?;
-        let TrafficGenerator { deployment, senders, .. } = generator;
-        let signed = sign_calls(&senders, &mut vec![0; senders.len()], CHAIN_ID, calls);
-        Ok(GeneratedTraffic {
-            workload: SignedWorkload::new(signed)?,
-            contracts: deployment.into_genesis_alloc(),
-        })
+        Ok((calls, generator.deployment.into_genesis_alloc()))
     }
 }
 

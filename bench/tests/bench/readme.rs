@@ -35,6 +35,14 @@ const COMMANDS: &[(&str, ReadmeCommandMode)] = &[
         ReadmeCommandMode::Run("--port $BLOCKRAFT_PORT --quota 0 --count 100 --repeats 1 --dir ."),
     ),
     (
+        "sudo target/release/blockraft-bench wallets ",
+        ReadmeCommandMode::Parse("needs the network; the stage `load` of CI runs it"),
+    ),
+    (
+        "blockraft-bench wallets ",
+        ReadmeCommandMode::Run("--wallets 24 --count 24 --warm-up 0 --seconds 3"),
+    ),
+    (
         "blockraft-bench paper --only ",
         ReadmeCommandMode::Run("--port $BLOCKRAFT_PORT --quota 0 --workloads wallet --weight 0"),
     ),
