@@ -454,12 +454,14 @@ impl Store {
 
     /// Returns the header of a block, or `None` above the head.
     pub fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
-        self.database().header(number)
+        let database = self.database();
+        if database.is_visible(number) { database.header(number) } else { Ok(None) }
     }
 
     /// Returns the number of the block with this hash.
     pub fn block_number_by_hash(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
-        self.database().block_number_by_hash(hash)
+        let database = self.database();
+        Ok(database.block_number_by_hash(hash)?.filter(|number| database.is_visible(*number)))
     }
 
     /// Returns a block with its transactions and receipts, or `None` above the head.
@@ -467,14 +469,16 @@ impl Store {
     /// # Errors
     /// [`StorageError::BlockPruned`] below [`Self::first_available_block`].
     pub fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
-        self.database().block(number)
+        let database = self.database();
+        if database.is_visible(number) { database.block(number) } else { Ok(None) }
     }
 
     /// Returns the RLP-encoded block access list (EIP-7928) of a block. Returns `None` before
     /// Amsterdam, for a block that was imported without one, and for a block more than
     /// [`blockraft_primitives::limits::BAL_RETENTION_BLOCK_COUNT`] blocks below the head.
     pub fn block_access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
-        self.database().block_access_list(number)
+        let database = self.database();
+        if database.is_visible(number) { database.block_access_list(number) } else { Ok(None) }
     }
 
     /// Returns the block number and index of the transaction with this hash.
@@ -482,7 +486,8 @@ impl Store {
         &self,
         hash: &B256,
     ) -> Result<Option<TransactionLocation>, StorageError> {
-        self.database().transaction_location(hash)
+        let database = self.database();
+        Ok(database.transaction_location(hash)?.filter(|found| database.is_visible(found.block)))
     }
 
     /// Returns the values at block `number` of all keys that changed after it. Applied to the

@@ -55,6 +55,9 @@ impl Store {
     ) -> Result<Option<PartialBlock>, StorageError> {
         let database = self.database();
         database.ensure_block_retained(number)?;
+        if !database.is_visible(number) {
+            return Ok(None);
+        }
         let recent = database.recent_blocks.read().block(number).cloned();
         match recent {
             Some(block) => Ok(Some(PartialBlock::from_block(&block, selector))),
@@ -73,6 +76,9 @@ impl Store {
     ) -> Result<Option<MatchingBlockLogs>, StorageError> {
         let database = self.database();
         database.ensure_block_retained(number)?;
+        if !database.is_visible(number) {
+            return Ok(None);
+        }
         let recent = database.recent_blocks.read().block(number).cloned();
         match recent {
             Some(block) => Ok(Some(matcher.logs_in_block(&block))),
@@ -102,7 +108,9 @@ impl Store {
         let database = self.database();
         let recent = database.recent_blocks.read();
         let location = recent.transaction_location(hash)?;
-        Some((recent.block(location.block)?.clone(), location.index))
+        let block = recent.block(location.block)?.clone();
+        drop(recent);
+        database.is_visible(location.block).then_some((block, location.index))
     }
 
     /// Returns whether the applied data that is not on disk yet consists only of empty blocks, of

@@ -306,6 +306,12 @@ impl GenerationDatabase {
         self.oldest_state_block.load(Ordering::Acquire)
     }
 
+    /// Returns whether a block is at or below the head. A block is stored before the head moves to
+    /// it and removed after the head has left it, so every read for clients checks this.
+    pub(crate) fn is_visible(&self, number: u64) -> bool {
+        number <= self.live_state.read().head.number
+    }
+
     /// Fails unless the state at this block is available.
     pub(crate) fn ensure_state_available(&self, number: u64) -> Result<(), StateReadError> {
         if number > self.live_state.read().head.number {

@@ -3,7 +3,8 @@
 use crate::common::{ModelChain, addresses, options, slots};
 use alloy_primitives::U256;
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
+    Account, AccountChange, AccountDiff, SealedBlock, SlotChange, StateDiff, StateReadError,
+    StateReader,
 };
 use blockraft_storage::{MaintenanceStore, StateMachineUpdate, Store};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -315,4 +316,39 @@ fn concurrent_readers_never_see_a_partly_applied_block() {
         }
     });
     chain.check_store(&store, store.oldest_state_block());
+}
+
+#[test]
+fn no_reader_finds_a_block_before_it_is_the_head() {
+    let mut chain = ModelChain::new(6, 1);
+    for _ in 0..200 {
+        chain.extend();
+    }
+    let blocks = chain.steps.iter().filter_map(|step| step.block.as_ref()).map(|it| &it.block);
+    let blocks: Vec<_> = blocks.filter(|block| !block.transactions.is_empty()).collect();
+    assert!(blocks.len() > 50);
+
+    let readers: [fn(&Store, &SealedBlock) -> bool; 5] = [
+        |store, block| store.header(block.number()).unwrap().is_some(),
+        |store, block| store.block(block.number()).unwrap().is_some(),
+        |store, block| store.block_number_by_hash(&block.hash()).unwrap().is_some(),
+        |store, block| store.recent_transaction(block.transactions[0].tx_hash()).is_some(),
+        |store, block| {
+            store.transaction_location(block.transactions[0].tx_hash()).unwrap().is_some()
+        },
+    ];
+    for (index, finds) in readers.into_iter().enumerate() {
+        let dir = TempDir::new().unwrap();
+        chain.init(dir.path());
+        let store = Store::open_with_options(dir.path(), options(40)).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| chain.steps.iter().for_each(|step| store.apply(step.clone())));
+            for block in &blocks {
+                while !finds(&store, block) {
+                    std::hint::spin_loop();
+                }
+                assert!(store.head_number() >= block.number(), "reader {index}");
+            }
+        });
+    }
 }
