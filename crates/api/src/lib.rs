@@ -26,6 +26,7 @@ mod tx_status;
 mod tx_submission;
 mod tx_timeline;
 mod upstream_following;
+mod visible_position;
 
 pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
@@ -63,3 +64,4 @@ pub use tx_status::{TxDropReason, TxQueuedReason, TxStatus};
 pub use tx_submission::{TxSubmission, TxSubmitError, TxSubmitResult};
 pub use tx_timeline::{TxLocalExecutionReason, TxStageTimes, TxTimeline};
 pub use upstream_following::{ChainFollowBackend, ChainFollowStatus};
+pub use visible_position::VisibleLogPosition;

@@ -3,7 +3,7 @@
 use crate::{
     BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus, DevelopmentBackend,
     ExecutionEvidence, HeadChange, HeadHistory, RpcBackendError, TxSubmission, TxTimeline,
-    async_trait,
+    VisibleLogPosition, async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
@@ -14,7 +14,10 @@ use blockraft_txpool::TransactionPool;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt, sync::Arc};
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::{
+    sync::{broadcast, mpsc, watch},
+    time::Instant,
+};
 
 /// The node's shared state and channels that the RPC server uses, and its [`RpcBackend`] for
 /// everything that needs the node's own code.
@@ -113,6 +116,25 @@ pub trait RpcBackend: Send + Sync {
     /// unique to one cluster.
     fn raft_members(&self) -> Vec<(NodeId, String)> {
         Vec::new()
+    }
+
+    /// Returns the node number and RPC address of the members that take part in replication now.
+    /// The leader lists all that respond to it, and a follower lists its leader. An address from
+    /// before a move is never listed, because the original of a copied cluster may run there.
+    fn replicating_members(&self) -> Vec<(u64, String)> {
+        Vec::new()
+    }
+
+    /// Returns the position that covers everything that this node has shown so far; `None` if it
+    /// has no Raft log.
+    fn visible_position(&self) -> Option<VisibleLogPosition> {
+        None
+    }
+
+    /// Waits until this node has applied the entry at `index`, or has passed a read barrier that
+    /// began after the call. Returns `false` if neither happens before the deadline.
+    async fn catch_up_to(&self, _index: u64, _deadline: Instant) -> bool {
+        true
     }
 
     /// Collects the status reports of all members, for `blockraft_clusterReport`.

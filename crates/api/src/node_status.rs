@@ -123,6 +123,11 @@ impl ClusterStatus {
         self.members.iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
+    /// Returns the ids of the other members.
+    pub fn peers(&self) -> BTreeSet<NodeId> {
+        self.members.iter().map(|member| member.id).filter(|id| *id != self.node_id).collect()
+    }
+
     /// Returns the status that is still valid at `now` on a node whose head is `block`. A paused
     /// process resumes with a stale status.
     pub fn still_valid_at(&self, now: Instant, block: u64) -> Self {

@@ -4,9 +4,10 @@ use crate::{EngineApiConfig, NodeConfig, RpcRuntime};
 use blockraft_node::{NodeError, NodeServices, unix_now_seconds};
 use blockraft_primitives::limits::RPC_CONNECTION_COUNT_MAX;
 use blockraft_rpc::{
-    EngineApiServerConfig, PermissioningApiConfig, RpcConfig, RpcServer, RpcServerHandle,
+    ComparedFlags, EngineApiServerConfig, PermissioningApiConfig, RpcConfig, RpcServer,
+    RpcServerHandle,
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::runtime::Handle;
 
 /// Starts the servers on top of the member's services.
@@ -49,6 +50,7 @@ pub(crate) async fn start_rpc_servers(
         metrics: Some(Arc::new(services.metrics_renderer())),
         finality_hashes: services.subscribe_finality(),
         engine,
+        compared_flags: compared_flags(config),
         ..RpcConfig::new(config.rpc.listen)
     };
     let start = RpcServer::start(rpc_config, services.rpc_context());
@@ -72,6 +74,26 @@ pub(crate) async fn start_rpc_servers(
         tracing::info!(%address, "Engine API server started");
     }
     Ok(rpc)
+}
+
+/// Returns the flags that decide which requests this member serves, and how.
+fn compared_flags(config: &NodeConfig) -> ComparedFlags {
+    let unordered = |list: &[String]| format!("{:?}", BTreeSet::from_iter(list));
+    let rpc = &config.rpc;
+    let submission = config.block_production.submission_rules;
+    ComparedFlags {
+        access: vec![
+            ("--http.api", unordered(&rpc.namespaces)),
+            ("--http.corsdomain", unordered(&rpc.cors_domains)),
+            ("--http.vhosts", unordered(&rpc.virtual_hosts)),
+            ("--rpc.allow-unprotected-txs", submission.allows_unprotected.to_string()),
+            ("--rpc.txfeecap", format!("{:?}", submission.fee_cap)),
+        ],
+        limits: vec![
+            ("--rpc.gascap", format!("{:?}", rpc.gas_cap)),
+            ("--rpc.trace-timeout", format!("{:?}", rpc.trace_timeout)),
+        ],
+    }
 }
 
 /// Returns the maximum number of client connections. Clients get half of the files that this

@@ -21,7 +21,7 @@ use crate::{
     peers::request_deadline::InFlightLeaderWrites,
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_api::{BadBlockCache, HeadChange, HeadHistory, TxTimeline};
+use blockraft_api::{BadBlockCache, HeadChange, HeadHistory, TxTimeline, VisibleLogPosition};
 use blockraft_membership::AppliedHeadHistory;
 use blockraft_primitives::{
     AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
@@ -59,6 +59,8 @@ pub(crate) struct ReplicatedChain {
     pub(crate) head_changes: broadcast::Sender<HeadChange>,
     /// The recent changes of the head, for subscriptions that continue here after a failover.
     pub(crate) head_history: HeadHistory,
+    /// The entries that clients may have seen. It advances before an entry changes anything.
+    pub(crate) visible_position: Mutex<VisibleLogPosition>,
     /// Broadcasts the pool's transactions that became executable with an `Admit` entry.
     pub(crate) pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
     /// The safe and finalized blocks of the last forkchoice update.
@@ -108,6 +110,7 @@ pub(crate) fn open_chain(
         local_options: options.local,
         head_changes: broadcast::channel(1024).0,
         head_history: HeadHistory::new(&store),
+        visible_position: Mutex::new(VisibleLogPosition::at(store.applied_index().unwrap_or(0))),
         pending_transactions: broadcast::channel(16 * 1024).0,
         shared_work: WorkForPeersTotals::default(),
         finality: watch::Sender::new(store.finality()),
@@ -236,6 +239,8 @@ impl ReplicatedChain {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let from = self.store.head().number;
+        *self.visible_position.lock() =
+            VisibleLogPosition::at(staged.store().applied_index().unwrap_or(0));
         self.install_store_and_fork_backend(staged)?;
         self.restart_base_fee_history();
         self.finality.send_replace(self.store.finality());

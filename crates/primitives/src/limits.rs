@@ -547,6 +547,9 @@ pub const RPC_FORWARDER_RETRY_TIMEOUT_MS: u64 = 10_000;
 /// How long a request can still enter the Raft log after the cluster's forwarding RPC endpoint has
 /// given up on it, in milliseconds. At the limit: refuses.
 pub const RPC_FORWARDER_DEADLINE_MS: u64 = 3_000;
+/// Maximum number of members that the cluster's forwarding RPC endpoint uses in addition to those
+/// that it was given. At the limit: clamps.
+pub const RPC_FORWARDER_DISCOVERED_COUNT_MAX: usize = 64;
 /// Maximum number of retained head changes from which a subscription at the cluster's forwarding
 /// RPC endpoint can resume; the oldest are evicted first. At the limit: evicts.
 pub const HEAD_HISTORY_LEN_MAX: usize = 4096;

@@ -86,6 +86,8 @@ pub struct RpcConfig {
     pub delays_serving: bool,
     /// The configuration of the Engine API, which has a separate port; `None` disables it.
     pub engine: Option<EngineApiServerConfig>,
+    /// The flags by which the cluster address compares this member with the others.
+    pub compared_flags: ComparedFlags,
 }
 
 impl fmt::Debug for RpcConfig {
@@ -124,6 +126,7 @@ impl RpcConfig {
             dev_chain: DevChainRpcOptions::default(),
             delays_serving: false,
             engine: None,
+            compared_flags: ComparedFlags::default(),
         }
     }
 }
@@ -137,6 +140,16 @@ pub struct DevChainRpcOptions {
     pub faucet_balance: Option<U256>,
     /// Whether the terminal gets the call tree of each transaction.
     pub prints_traces: bool,
+}
+
+/// The names and values of the flags in which members must agree to share the requests of a cluster
+/// address. Hashes of the values are public, so they must not be secrets.
+#[derive(Clone, Debug, Default)]
+pub struct ComparedFlags {
+    /// The access rules. A discovered member that differs in one is not used at all.
+    pub access: Vec<(&'static str, String)>,
+    /// The limits of requests. A member that differs in one is used only after a failover.
+    pub limits: Vec<(&'static str, String)>,
 }
 
 /// The configuration of the `perm_` methods, which manage the sender allowlist.

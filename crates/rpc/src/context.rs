@@ -12,6 +12,8 @@ pub(crate) mod dev_method_auth;
 pub(crate) mod forked_state_reads;
 pub(crate) mod head_event;
 pub(crate) mod json_conversion;
+pub(crate) mod key_label;
+pub(crate) mod member_profile;
 pub(crate) mod pending_block;
 pub(crate) mod proxy_retry;
 pub(crate) mod rpc_rules;

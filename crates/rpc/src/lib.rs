@@ -26,8 +26,8 @@ mod pages;
 mod transport;
 
 pub use config::{
-    DevChainRpcOptions, EngineApiServerConfig, MetricsSource, PermissioningApiConfig, RpcConfig,
-    RpcTimeouts, UnixClock,
+    ComparedFlags, DevChainRpcOptions, EngineApiServerConfig, MetricsSource,
+    PermissioningApiConfig, RpcConfig, RpcTimeouts, UnixClock,
 };
 pub use context::{
     admin_api_key::AdminKey,
@@ -42,7 +42,7 @@ pub use methods::{
     DeclaredRpcMethod, declared_rpc_methods,
     development::{state_dump_index::IndexedStateDump, state_files::StateDumpHandle},
     method_metadata::{
-        BlockParamLocation, BlockRangeQuery, ForkRpcRouting, OtterscanBlockQuery,
+        BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MemberAffinity, OtterscanBlockQuery,
         OtterscanSearchDirection, OtterscanTraceQuery, PoolReadCondition, ResponseSizeLimit,
         RpcMethodCredential, RpcMethodProperties, RpcMethodSideEffect, UpstreamRpcRouting,
     },
@@ -51,6 +51,6 @@ pub use methods::{
 };
 pub use pages::connection_draining::ShutdownDrainPolicy;
 pub use transport::{
-    CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcServer, RpcServerError,
-    RpcServerHandle, TlsCertificate, run_rpc_forwarder,
+    CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcForwarderConfig, RpcServer,
+    RpcServerError, RpcServerHandle, TlsCertificate, run_rpc_forwarder,
 };

@@ -192,6 +192,34 @@ mod tests {
     }
 
     #[test]
+    fn only_reads_of_the_chain_and_signed_transactions_are_balanced() {
+        for name in [
+            "eth_blockNumber",
+            "eth_call",
+            "eth_chainId",
+            "eth_estimateGas",
+            "eth_feeHistory",
+            "eth_fillTransaction",
+            "eth_gasPrice",
+            "eth_getBlockByNumber",
+            "eth_getLogs",
+            "eth_getTransactionCount",
+            "eth_getTransactionReceipt",
+            "eth_maxPriorityFeePerGas",
+            "eth_sendRawTransaction",
+        ] {
+            assert!(ALL_METHODS.get(name).unwrap().declaration.is_balanced(), "{name}");
+        }
+
+        let local = "admin_ anvil_ blockraft_ engine_ evm_ hardhat_ perm_ testing_ eth_accounts \
+                     eth_sendTransaction eth_sign eth_syncing subscribe Filter BadBlock";
+        let balanced = declared_rpc_methods().filter(|method| method.declaration.is_balanced());
+        let mut names: Vec<_> = balanced.map(|method| method.name).collect();
+        names.retain(|name| local.split(' ').any(|part| name.contains(part)));
+        assert_eq!(names, [""; 0]);
+    }
+
+    #[test]
     fn standard_methods_are_public_and_repeatable() {
         let mut module = MethodRegistry::default();
         register_standard_methods(&mut module);

@@ -15,7 +15,7 @@ mod tokio_runtime_selection;
 mod websocket;
 mod websocket_frames;
 
-pub use forwarder::run_rpc_forwarder;
+pub use forwarder::{RpcForwarderConfig, run_rpc_forwarder};
 pub use jwt::{JwtSecret, JwtSecretError};
 pub use tls::{CertificateError, CertificateSource, TlsCertificate};
 
@@ -149,6 +149,7 @@ impl RpcServer {
             public.tasks.spawn(public.shutdown.run_critical(blobs.run()));
         }
         public.tasks.spawn(public.shutdown.run_critical(api.clone().run_relays()));
+        public.tasks.spawn(public.shutdown.run_critical(api.clone().run_key_exchange()));
         let relay = cursor_relay.clone();
         public.tasks.spawn(public.shutdown.run_critical(async move { relay.run().await }));
         let Some(config) = config.engine else {

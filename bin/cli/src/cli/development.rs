@@ -137,6 +137,10 @@ pub(crate) struct DevnetArgs {
     /// reused at later starts.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_PORT")]
     pub(crate) cluster_port: Option<u16>,
+    /// Send all requests at the cluster address to one member. By default, reads and signed
+    /// transactions are divided among the members under load.
+    #[arg(long, env = "BLOCKRAFT_NO_BALANCE", value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) no_balance: bool,
     /// RPC port of node 1; each further node uses the next port. Defaults to 8545; 0 selects free
     /// ports.
     #[arg(short, long, env = "BLOCKRAFT_PORT")]
@@ -233,6 +237,21 @@ pub(crate) struct RpcForwarderArgs {
     /// Port on which the proxy serves HTTP, WebSocket and the live page (a web dashboard).
     #[arg(short = 'p', long, visible_alias = "port", env = "BLOCKRAFT_CLUSTER_PORT", default_value_t = CLUSTER_PORT_DEFAULT)]
     pub(crate) cluster_port: u16,
+    /// Send all requests at the cluster address to one member. By default, reads and signed
+    /// transactions are divided among the members under load.
+    #[arg(long, env = "BLOCKRAFT_NO_BALANCE", value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) no_balance: bool,
+    /// Also use the cluster's other members and replicas, including those that are added later, if
+    /// they have the same keys and access rules as the given ones.
+    #[arg(long, env = "BLOCKRAFT_DISCOVER", value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) discover: bool,
+    /// PEM file with the certificate chain for serving HTTPS. The file is reloaded when it changes,
+    /// without a restart.
+    #[arg(long = "http.tls-cert", env = "BLOCKRAFT_HTTP_TLS_CERT", value_name = "FILE")]
+    pub(crate) http_tls_cert: Option<PathBuf>,
+    /// PEM file with the private key for `--http.tls-cert`.
+    #[arg(long = "http.tls-key", env = "BLOCKRAFT_HTTP_TLS_KEY", value_name = "FILE")]
+    pub(crate) http_tls_key: Option<PathBuf>,
 }
 
 fn parse_member_address(text: &str) -> Result<String, &'static str> {

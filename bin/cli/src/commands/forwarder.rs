@@ -8,9 +8,11 @@ use crate::{
         logging::start_logging,
         ports::{explain_bind_error, locally_reachable_address},
         signals,
+        tls_certificate::certificate_source_from_files,
     },
 };
-use anyhow::ensure;
+use anyhow::{Context, ensure};
+use blockraft_rpc::{RpcForwarderConfig, run_rpc_forwarder};
 use std::{net::SocketAddr, process::ExitCode};
 use tokio::net::TcpListener;
 
@@ -23,18 +25,28 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
         !args.members.iter().any(|member| local_addresses.contains(member)),
         "{address} is both the cluster address and a member's address; choose another port with --cluster-port"
     );
+    let config = RpcForwarderConfig {
+        members: args.members.clone(),
+        balances: !args.no_balance,
+        discovers: args.discover,
+        certificate: certificate_source_from_files(args.http_tls_cert, args.http_tls_key)?,
+    };
+
     create_standalone_runtime()?.block_on(async {
         let stop = signals::wait_for_stop_signal(false);
         let listener = TcpListener::bind(address).await;
         let listener =
             listener.map_err(|error| explain_bind_error(error, address, "--cluster-port"))?;
+        let address = listener.local_addr()?;
+        let forwarder = run_rpc_forwarder(listener, config)
+            .context("cannot set up TLS: check --http.tls-cert and --http.tls-key")?;
         tracing::info!(
-            address = %listener.local_addr()?, members = ?args.members,
+            %address, members = ?args.members,
             "forwarding JSON-RPC requests from the cluster address to the members"
         );
         tokio::select! {
             stop = stop => stop?,
-            never = blockraft_rpc::run_rpc_forwarder(listener, args.members) => match never {},
+            never = forwarder => match never {},
         }
         Ok(ExitCode::SUCCESS)
     })

@@ -153,7 +153,13 @@ async fn supervise(
         plan.nodes.iter().map(|node| locally_reachable_address(node.rpc_addr).to_string());
     // The forwarder has its own task, so that `--load` does not delay new connections.
     let mut forwarder = JoinSet::new();
-    forwarder.spawn(blockraft_rpc::run_rpc_forwarder(listener, members.collect()));
+    let config = blockraft_rpc::RpcForwarderConfig {
+        members: members.collect(),
+        balances: plan.balances,
+        discovers: true,
+        certificate: None,
+    };
+    forwarder.spawn(blockraft_rpc::run_rpc_forwarder(listener, config)?);
     let banner = StartupBanner {
         chain_id: plan.genesis.spec.chain_id,
         hardfork: startup_banner::genesis_hardfork_name(&plan.genesis),

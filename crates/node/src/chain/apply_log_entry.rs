@@ -7,9 +7,10 @@
 use super::{ReplicatedChain, state_divergence::FailedLogEntry, trie::TrieBlockUpdate};
 use crate::{clock::Stopwatch, error::NodeError, observe::pool_lock_timing::TimedLockGuard};
 use alloy_eips::BlockNumHash;
-use blockraft_api::HeadChange;
+use blockraft_api::{HeadChange, VisibleLogPosition};
 use blockraft_primitives::{
     AppliedLogPosition, LogEntry, RaftLogPosition, SealedBlock, StateMachineUpdate,
+    is_tx_admission_entry,
 };
 use blockraft_replica::{
     AppendBlockStep, AppliedEntryResult, ChainEvent, LogEntryApplyStep, LogEntryRejection,
@@ -99,6 +100,13 @@ impl ReplicatedChain {
             );
             let unwinds =
                 matches!(step, LogEntryApplyStep::Unwind(_) | LogEntryApplyStep::ReplaceChain(_));
+            // A block advances the position later, so that reads do not wait for its state root.
+            if is_tx_admission_entry(bytes) {
+                self.visible_position.lock().pool = position.index;
+            } else if !appends {
+                *self.visible_position.lock() = VisibleLogPosition::at(position.index);
+            }
+
             let (event, result) = self.run_step(position.index, step)?;
             if unwinds {
                 let head = self.store.head_arc();
@@ -195,7 +203,9 @@ impl ReplicatedChain {
         self.read_ahead.prefetch_changed_keys(diff);
         let committed = self.timelines.record_commit(index, diff);
 
-        let trie = match self.trie.apply_block(TrieBlockUpdate { hash, header, diff }) {
+        let updated = self.trie.apply_block(TrieBlockUpdate { hash, header, diff });
+        *self.visible_position.lock() = VisibleLogPosition::at(index);
+        let trie = match updated {
             // The trie has verified the parent's root. The block's builder has applied it without
             // this check, and is repaired once the members have compared their chains.
             Err(error @ NodeError::StateRootMismatch { number, got, .. })

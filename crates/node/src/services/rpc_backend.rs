@@ -13,7 +13,7 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
     ExecutionEvidence, ExecutionWitness, ForkOpener, HeadHistory, ProofError, RpcBackend,
-    RpcBackendError, RpcContext, TxTimeline, async_trait,
+    RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
@@ -23,8 +23,8 @@ use blockraft_storage::StorageError;
 use blockraft_upstream::ForkBackend;
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
+    sync::{Mutex as AsyncMutex, watch},
+    time::{Instant, sleep, timeout_at},
 };
 
 /// How long a linearizable read waits for the read barrier: about one election.
@@ -32,6 +32,8 @@ const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a read of the pool waits for the entries in this member's log. After that it is served
 /// from the current pool.
 const LOGGED_ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for replication to bring its position, before the leader is queried.
+const CATCH_UP_BARRIER_DELAY: Duration = Duration::from_millis(1);
 
 /// Returns everything that the RPC server needs of this node.
 pub(super) fn build_rpc_context(
@@ -61,6 +63,7 @@ pub(super) fn build_rpc_context(
             reporter: tasks.reporter.clone(),
             peers: tasks.peers.clone(),
             follow: tasks.follow.clone(),
+            catch_up_barrier: AsyncMutex::default(),
         }),
         dev_chain_backend: tasks.development.clone().map(development),
     }
@@ -73,6 +76,9 @@ struct NodeRpcBackend {
     reporter: Arc<ClusterReporter>,
     peers: PeerClient,
     follow: Arc<FollowService>,
+    /// The start time of the last read barrier that `catch_up_to` has passed. The lock is held
+    /// during a barrier, so that waiting requests share the next one.
+    catch_up_barrier: AsyncMutex<Option<Instant>>,
 }
 
 #[async_trait]
@@ -148,6 +154,59 @@ impl RpcBackend for NodeRpcBackend {
         let status = self.peers.raft.status();
         let status = status.borrow();
         status.members.iter().map(|it| (it.id, it.addresses.raft_addr.clone())).collect()
+    }
+
+    fn replicating_members(&self) -> Vec<(u64, String)> {
+        let policy = self.peers.transport.dial_policy();
+        if policy.only.is_some() {
+            return Vec::new();
+        }
+
+        let status = self.peers.raft.status();
+        let status = status.borrow();
+        let mut members = Vec::new();
+        for member in &status.members {
+            let is_replicated =
+                member.is_responsive == Some(true) && member.matched_index.is_some();
+            if (is_replicated || status.leader == Some(member.id))
+                && policy.permits(&member.addresses.raft_addr)
+            {
+                members
+                    .push((node_number_from_raft_id(member.id), member.addresses.rpc_addr.clone()));
+            }
+        }
+        members
+    }
+
+    fn visible_position(&self) -> Option<VisibleLogPosition> {
+        // Entries without application data advance only the applied index.
+        let mut position =
+            VisibleLogPosition { chain: 0, pool: *self.peers.applied_index.borrow() };
+        position.raise_to(*self.chain.visible_position.lock());
+        Some(position)
+    }
+
+    async fn catch_up_to(&self, index: u64, deadline: Instant) -> bool {
+        if *self.peers.applied_index.borrow() >= index {
+            return true;
+        }
+
+        let called_at = Instant::now();
+        let barrier = async {
+            sleep(CATCH_UP_BARRIER_DELAY).await;
+            let mut last_started_at = self.catch_up_barrier.lock().await;
+            if *last_started_at <= Some(called_at) {
+                let started_at = Instant::now();
+                self.peers.read_barrier(deadline).await.ok()?;
+                *last_started_at = Some(started_at);
+            }
+            Some(())
+        };
+        tokio::select! {
+            biased;
+            applied = self.peers.wait_for_index(index, deadline) => applied.is_ok(),
+            Some(()) = Box::pin(barrier) => true,
+        }
     }
 
     async fn cluster_report(&self) -> Arc<ClusterReport> {

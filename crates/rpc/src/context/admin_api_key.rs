@@ -10,7 +10,7 @@ tokio::task_local! {
 /// The secret that the `perm_` methods require. It has the form of a [`TestMethodApiKey`], and
 /// clients send it in the same way.
 #[derive(Clone, Copy, Debug)]
-pub struct AdminKey(TestMethodApiKey);
+pub struct AdminKey(pub(super) TestMethodApiKey);
 
 impl FromStr for AdminKey {
     type Err = String;

@@ -77,6 +77,8 @@ pub(crate) struct ClientConnection {
     /// Whether the WebSocket handshake has agreed that subscriptions can be resumed on another
     /// member; see [`super::websocket_session::resumption`].
     pub(crate) is_resumable: AtomicBool,
+    /// Whether that handshake has also agreed on log positions.
+    pub(crate) knows_positions: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
 }
@@ -138,6 +140,7 @@ impl RpcPortConnections {
             has_test_key: AtomicBool::new(false),
             has_admin_key: AtomicBool::new(false),
             is_resumable: AtomicBool::new(false),
+            knows_positions: AtomicBool::new(false),
             upgrade: Mutex::default(),
         });
         open.by_id.insert(id, connection.clone());

@@ -16,7 +16,7 @@ tokio::task_local! {
 /// The secret that test methods require. Only its hash is stored, so comparison timing does not
 /// leak it.
 #[derive(Clone, Copy)]
-pub struct TestMethodApiKey(B256);
+pub struct TestMethodApiKey(pub(super) B256);
 
 impl FromStr for TestMethodApiKey {
     type Err = String;

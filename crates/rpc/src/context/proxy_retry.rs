@@ -1,6 +1,7 @@
 //! Marks the calls of a request that a proxy sends again because it lost the response.
 
 pub(crate) mod idempotency_key;
+pub(crate) mod min_position;
 
 use http::HeaderName;
 

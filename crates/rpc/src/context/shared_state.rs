@@ -1,11 +1,12 @@
 //! The state that all RPC methods share.
 
 use crate::{
-    config::{DevChainRpcOptions, RpcConfig},
+    config::{ComparedFlags, DevChainRpcOptions, RpcConfig},
     context::{
         caches::RpcCaches,
         dev_account_keys::DevelopmentWallet,
         head_event::HeadEvent,
+        key_label::KeyLabelExchange,
         pending_block::PendingBlock,
         rpc_rules::RpcRules,
         subscription_events::{SubscriptionEventRelay, WatchChannelNotifier},
@@ -48,6 +49,9 @@ pub(crate) struct RpcApi {
     pub(crate) wallet: DevelopmentWallet,
     /// Namespaces that are served; all when empty.
     pub(crate) namespaces: Vec<String>,
+    pub(crate) compared_flags: ComparedFlags,
+    /// Compares this member's keys with those of the others; `None` if it has no key.
+    pub(crate) key_exchange: Option<KeyLabelExchange>,
     pub(crate) client_version: String,
     /// The program that runs JavaScript tracers.
     pub(crate) script_host: Option<PathBuf>,
@@ -104,6 +108,8 @@ impl RpcApi {
                 PENDING_TX_QUEUE_LEN_MAX,
             ),
             status_relay: WatchChannelNotifier::new(node.cluster_status.clone()),
+            key_exchange: KeyLabelExchange::new(config, node.backend.unix_seconds()),
+            compared_flags: config.compared_flags.clone(),
             node,
             rules,
             submission_permits: Semaphore::new(TX_SUBMISSION_QUEUE_LEN_MAX),
@@ -126,6 +132,14 @@ impl RpcApi {
     /// Passes the node's events to subscribers, for as long as it is polled.
     pub(crate) async fn run_relays(self: Arc<Self>) {
         tokio::join!(self.head_relay.run(), self.pending_tx_relay.run(), self.status_relay.run());
+    }
+
+    /// Compares this member's keys with those of the others, for as long as it is polled.
+    pub(crate) async fn run_key_exchange(self: Arc<Self>) {
+        match &self.key_exchange {
+            Some(exchange) => exchange.run(&self.node).await,
+            None => std::future::pending().await,
+        }
     }
 
     pub(crate) fn chain_spec(&self) -> Arc<ChainSpec> {

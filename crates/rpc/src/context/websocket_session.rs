@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS_CODE};
 use alloy_primitives::{B128, U128};
-use blockraft_api::HeadHistoryCursor;
+use blockraft_api::{HeadHistoryCursor, RpcBackend};
 use blockraft_primitives::limits::{RPC_SUBSCRIPTION_COUNT_MAX, RPC_WEBSOCKET_READ_COUNT_MAX};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -16,9 +16,14 @@ use resumption::{
     CONTROL_LINE_BYTES_MAX, MemberControlLine, ResumableSubscription, SubscriptionChanges,
     prepend_control_line,
 };
-use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    mem::take,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 use tokio::{
-    sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::{Mutex as AsyncMutex, OnceCell, OwnedSemaphorePermit, Semaphore, mpsc},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -46,6 +51,10 @@ pub(crate) struct WebSocketSession {
     /// The source of head changes for subscriptions if the client is a forwarding proxy, with which
     /// the member speaks the protocol of [`resumption`].
     cursor_relay: Option<Arc<ResumableHeadRelay>>,
+    /// The source of the notifications' log positions, if the forwarding proxy knows them.
+    position_source: Option<Arc<dyn RpcBackend>>,
+    /// Held while a request waits for its log position, so that later requests do not overtake it.
+    pub(crate) position_wait: AsyncMutex<()>,
     /// One permit for each WebSocket message that may run a read method at the same time. A message
     /// keeps it until its response is queued.
     read_permits: Arc<Semaphore>,
@@ -92,6 +101,8 @@ impl WebSocketSession {
             connection,
             queue,
             cursor_relay: None,
+            position_source: None,
+            position_wait: AsyncMutex::default(),
             read_permits,
             subscriptions: Mutex::default(),
         }
@@ -99,8 +110,14 @@ impl WebSocketSession {
 
     /// Marks the client as a forwarding proxy, whose subscriptions can be resumed on another
     /// member.
-    pub(crate) fn into_resumable(self, relay: Arc<ResumableHeadRelay>) -> Self {
-        Self { cursor_relay: Some(relay), ..self }
+    pub(crate) fn into_resumable(
+        self,
+        relay: Arc<ResumableHeadRelay>,
+        backend: &Arc<dyn RpcBackend>,
+    ) -> Self {
+        let position_source =
+            self.connection.knows_positions.load(Relaxed).then(|| backend.clone());
+        Self { cursor_relay: Some(relay), position_source, ..self }
     }
 
     /// Queues a response. Without memory for it the connection is closed, or the client would wait
@@ -228,7 +245,12 @@ impl SubscriptionSender {
         let reservation = self.reserve(bytes).await?;
         let mut text = self.encode_notification("result", &result());
         if self.session.cursor_relay.is_some() {
-            text = prepend_control_line(&MemberControlLine::Notification(self.id), text);
+            let source = self.session.position_source.as_ref();
+            let line = match source.and_then(|backend| backend.visible_position()) {
+                Some(position) => MemberControlLine::NotificationAt(self.id, position),
+                None => MemberControlLine::Notification(self.id),
+            };
+            text = prepend_control_line(&line, text);
         }
         self.send(text, reservation).await
     }

@@ -1,16 +1,19 @@
-//! Decides which requests the forwarder may send twice. It uses the members' parser and
-//! declarations, so both see the same methods.
+//! Decides which requests the forwarder may send twice, and to which members. It uses the members'
+//! parser and declarations, so both see the same methods.
 
 use super::{
     invalid_request_response,
     request_ids::into_response_text,
     request_parser::{ParsedRequest, parse_request},
+    txpool_read_barrier::may_name_pending_block,
 };
 use crate::{
     error::{RpcError, UNAVAILABLE_CODE},
     methods::{
         ALL_METHODS,
-        method_metadata::{RpcMethodSideEffect, UpstreamRpcRouting},
+        method_metadata::{
+            PoolReadCondition, RpcMethodProperties, RpcMethodSideEffect, UpstreamRpcRouting,
+        },
     },
 };
 use alloy_primitives::U128;
@@ -29,23 +32,50 @@ pub(crate) enum RequestEffect {
     Command,
 }
 
-impl RequestEffect {
-    /// Returns the effect of a request's text.
-    pub(crate) fn of_request(text: &[u8]) -> Self {
-        let request = parse_request(text, None);
-        let entries = request.entries().iter().flatten();
-        entries.map(|entry| Self::of_method(entry.method_name())).max().unwrap_or(Self::Read)
-    }
+/// The properties of a request's calls that decide how the forwarder routes it.
+#[derive(Debug)]
+pub(crate) struct RequestClass {
+    pub(crate) effect: RequestEffect,
+    /// Whether any member can serve all calls.
+    pub(crate) is_balanced: bool,
+    /// Whether a call may depend on the transaction pool.
+    pub(crate) reads_pool: bool,
+}
 
+impl RequestClass {
+    /// The class of a request without calls: a page, a probe or a handshake.
+    pub(crate) const PAGE: Self =
+        Self { effect: RequestEffect::Read, is_balanced: false, reads_pool: false };
+
+    /// Classifies the text of a request.
+    pub(crate) fn of_request(text: &[u8]) -> Self {
+        let mut class = Self { is_balanced: true, ..Self::PAGE };
+        for entry in parse_request(text, None).entries().iter().flatten() {
+            let method = ALL_METHODS.get(entry.method_name()).map(|method| &method.declaration);
+            class.effect =
+                class.effect.max(method.map_or(RequestEffect::Command, RequestEffect::of_method));
+
+            let balanced = method.filter(|method| method.is_balanced());
+            class.is_balanced &= balanced.is_some();
+            class.reads_pool |= match balanced.map(|method| method.pool_read_condition) {
+                Some(PoolReadCondition::Never) => false,
+                Some(PoolReadCondition::IfPendingBlock) => may_name_pending_block(entry),
+                Some(PoolReadCondition::IfUnknownHash | PoolReadCondition::Always) | None => true,
+            };
+        }
+        class
+    }
+}
+
+impl RequestEffect {
     /// Returns whether executing the request twice changes the chain no more than executing it
     /// once.
     pub(crate) fn is_repeatable(self) -> bool {
         self <= Self::SignedTransaction
     }
 
-    fn of_method(name: &str) -> Self {
-        let Some(method) = ALL_METHODS.get(name) else { return Self::Command };
-        match (method.declaration.effect, method.declaration.follower_route) {
+    fn of_method(method: &RpcMethodProperties) -> Self {
+        match (method.effect, method.follower_route) {
             (RpcMethodSideEffect::Read, _) => Self::Read,
             (RpcMethodSideEffect::SubmitTransaction, _) => Self::SignedTransaction,
             (RpcMethodSideEffect::ChangeChain, UpstreamRpcRouting::Submission) => {
@@ -109,7 +139,7 @@ mod tests {
             let notification = call.replace(r#""id":1,"#, "");
             let batch = format!(r#"[{{"jsonrpc":"2.0","id":2,"method":"eth_chainId"}},7,{call}]"#);
             for text in [call, notification, batch] {
-                assert_eq!(RequestEffect::of_request(text.as_bytes()), expected, "{text}");
+                assert_eq!(RequestClass::of_request(text.as_bytes()).effect, expected, "{text}");
             }
         }
     }

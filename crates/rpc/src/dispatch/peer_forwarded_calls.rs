@@ -37,6 +37,12 @@ impl ForwardedRpcHandler {
             // The caller runs beside Raft's tasks, and a response may hold the logs of many blocks.
             let dispatcher = self.0.upgrade()?;
             let filters = self.1.upgrade()?;
+            if let Some(exchange) = &dispatcher.api.key_exchange
+                && let Some(response) = exchange.handle_peer_message(request)
+            {
+                return Some(response);
+            }
+
             let runtime = dispatcher.api.workers.runtime.clone();
             let request = request.to_owned();
             let task = runtime.spawn(async move {

@@ -29,13 +29,16 @@ fn reads_pool(api: &RpcApi, routes: &MethodRoutes, entry: &BatchEntry<'_>) -> bo
     let params = entry.params().map(|params| params.get());
     match route.declaration.pool_read_condition {
         PoolReadCondition::Never => false,
-        PoolReadCondition::IfPendingBlock => {
-            params.is_some_and(|params| params.contains("\"pending\""))
-        }
+        PoolReadCondition::IfPendingBlock => may_name_pending_block(entry),
         PoolReadCondition::IfUnknownHash => params::parse_first(&Params::new(params))
             .is_ok_and(|hash| is_unknown_transaction(api, &hash)),
         PoolReadCondition::Always => true,
     }
+}
+
+/// Returns whether a call's parameters contain the tag `pending`.
+pub(super) fn may_name_pending_block(entry: &BatchEntry<'_>) -> bool {
+    entry.params().is_some_and(|params| params.get().contains("\"pending\""))
 }
 
 /// Returns whether a transaction is neither pooled nor in a recent block. It consults only memory:

@@ -22,8 +22,8 @@ use crate::{
     methods::{
         eth::logs::LogFilter,
         method_metadata::{
-            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, LOCAL_READ, ResponseSizeLimit,
-            RpcMethodProperties, read_with_block_param,
+            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, LOCAL_READ, MemberAffinity,
+            ResponseSizeLimit, RpcMethodProperties, read_with_block_param,
         },
         registry::{MethodRegistry, to_raw_json},
     },
@@ -102,7 +102,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     );
     module.add_async_with_service(
         "eth_newFilter",
-        new_filter,
+        RpcMethodProperties { affinity: MemberAffinity::Primary, ..new_filter },
         |_, filters: SharedEthFilters, (filter,): (LogFilter,)| async move {
             filters.install(FilterKind::Logs(Arc::new(filter.validated()?))).await
         },

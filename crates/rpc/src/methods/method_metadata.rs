@@ -13,6 +13,8 @@ pub struct RpcMethodProperties {
     pub access: RpcMethodCredential,
     /// The effect of a call on the chain.
     pub effect: RpcMethodSideEffect,
+    /// Which members the cluster address may send a call to.
+    pub affinity: MemberAffinity,
     /// The position of the parameter that selects a block.
     pub block_param: BlockParamLocation,
     /// Which calls a fork of another chain sends to its upstream node.
@@ -32,6 +34,23 @@ impl RpcMethodProperties {
     pub fn is_idempotent(&self) -> bool {
         self.effect != RpcMethodSideEffect::ChangeChain
     }
+
+    /// Returns whether the cluster address divides the calls among the members. A method that needs
+    /// a key, or that cannot be repeated, stays at the primary whatever it reads.
+    pub fn is_balanced(&self) -> bool {
+        self.affinity == MemberAffinity::Any
+            && self.access == RpcMethodCredential::Public
+            && self.is_idempotent()
+    }
+}
+
+/// The members behind a cluster address that can serve a method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberAffinity {
+    /// The result depends only on the replicated chain and pool.
+    Any,
+    /// The result depends on the member, so all calls go to the primary.
+    Primary,
 }
 
 /// The credential that a method requires.
@@ -207,10 +226,11 @@ pub enum ResponseSizeLimit {
     WholeBlock,
 }
 
-/// Declares a public read that names no block, and that every node serves from its own data.
+/// Declares a public read that names no block, and whose result may depend on the member.
 pub(crate) const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
     access: RpcMethodCredential::Public,
     effect: RpcMethodSideEffect::Read,
+    affinity: MemberAffinity::Primary,
     block_param: BlockParamLocation::None,
     fork_route: ForkRpcRouting::Local,
     follower_route: UpstreamRpcRouting::Local,
@@ -219,19 +239,23 @@ pub(crate) const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
     param_list_limits: &[],
 };
 
+/// Declares a public read of the replicated chain that names no block.
+pub(crate) const CHAIN_READ: RpcMethodProperties =
+    RpcMethodProperties { affinity: MemberAffinity::Any, ..LOCAL_READ };
+
 /// Declares a public RPC method that reads the transaction pool.
 pub(crate) const POOL_READ: RpcMethodProperties =
-    RpcMethodProperties { pool_read_condition: PoolReadCondition::Always, ..LOCAL_READ };
+    RpcMethodProperties { pool_read_condition: PoolReadCondition::Always, ..CHAIN_READ };
 
 /// Declares a public read of a mined transaction, whose hash is the first parameter.
 pub(crate) const MINED_TX_READ: RpcMethodProperties =
-    RpcMethodProperties { fork_route: ForkRpcRouting::Transaction, ..LOCAL_READ };
+    RpcMethodProperties { fork_route: ForkRpcRouting::Transaction, ..CHAIN_READ };
 
 /// Declares the submission of a signed transaction.
 pub(crate) const TX_SUBMISSION: RpcMethodProperties = RpcMethodProperties {
     effect: RpcMethodSideEffect::SubmitTransaction,
     follower_route: UpstreamRpcRouting::Submission,
-    ..LOCAL_READ
+    ..CHAIN_READ
 };
 
 /// Declares the submission of a transaction that the node fills in and signs, each time with the
@@ -268,7 +292,7 @@ pub(crate) const fn read_with_block_param(
         block_param,
         fork_route,
         pool_read_condition: PoolReadCondition::IfPendingBlock,
-        ..LOCAL_READ
+        ..CHAIN_READ
     }
 }
 

@@ -1,7 +1,7 @@
 //! The `net`, `web3` and `rpc` namespaces.
 
 use crate::methods::{
-    method_metadata::LOCAL_READ,
+    method_metadata::{CHAIN_READ, LOCAL_READ},
     registry::{MethodRegistry, RpcMethodThreadPolicy},
 };
 use alloy_primitives::{Bytes, U64, keccak256};
@@ -27,7 +27,7 @@ const NAMESPACES: [&str; 11] = [
 ];
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(RpcMethodThreadPolicy::Inline, "net_version", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "net_version", CHAIN_READ, |api, ()| {
         Ok(api.chain_spec().chain_id.to_string())
     });
     module.add(RpcMethodThreadPolicy::Inline, "net_listening", LOCAL_READ, |_, ()| Ok(true));

@@ -1,6 +1,6 @@
-//! The forwarder: an HTTP and WebSocket proxy that sends all traffic to one member, and fails over
-//! to another when that member fails. It serves the cluster address of `devnet` and Compose
-//! (decision 0030).
+//! The forwarder: the HTTP and WebSocket proxy behind the cluster address. It sends traffic to one
+//! member, the primary, and fails over when that member fails (decision 0030). Under load it divides
+//! reads and signed transactions among the members (decision 0033).
 //!
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
 //! buffers requests and responses in order to retry, within the limits of a member's port.
@@ -16,13 +16,16 @@ mod proxy_headers;
 mod request_attempts;
 mod routing;
 mod subscriptions;
+mod telemetry;
 mod websocket_bridge;
 
 pub(super) use cluster_identity::{MEMBERSHIP_HEADER, membership_header};
+pub(super) use telemetry::FORWARDER_STATUS_PATH;
 
 use super::{
-    client_stream::{ClientStream, MaybeTlsSocket},
+    client_stream::ClientStream,
     listener::{ACCEPT_ERROR_BACKOFF, CONNECTION_LIMIT_RESPONSE},
+    tls::{CertificateError, CertificateSource, ReloadingTlsAcceptor, accept_optional_tls},
 };
 use crate::{
     config::RpcTimeouts,
@@ -46,37 +49,65 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_millis(RPC_FORWARDER_RETRY_TIM
 /// The error message for a client when no member has responded within [`FAILOVER_TIMEOUT`].
 const NO_MEMBER_MESSAGE: &str = "no member of the cluster is available";
 /// The open files that one client may need: its own socket, two handles of its connection to a
-/// member, and one of a connection to a former member.
+/// member, and its part of the connections to other members.
 const FILES_PER_CLIENT: u64 = 4;
 /// The open files that are left to the rest of the process, and to health probes.
 const RESERVED_FILE_COUNT: u64 = 64;
 
-/// Forwards the clients of `listener` to the members at `addresses` (`host:port`), until the future
-/// is dropped.
+/// The configuration of a forwarder.
+#[derive(Clone, Debug)]
+pub struct RpcForwarderConfig {
+    /// The RPC addresses of the members, as `host:port`.
+    pub members: Vec<String>,
+    /// Whether requests are divided among the members under load.
+    pub balances: bool,
+    /// Whether other members of the replicated membership are used too.
+    pub discovers: bool,
+    /// The certificate for TLS; without it the forwarder speaks plain HTTP.
+    pub certificate: Option<CertificateSource>,
+}
+
+impl RpcForwarderConfig {
+    /// Returns the default configuration, which balances plain HTTP among the given members.
+    pub fn new(members: Vec<String>) -> Self {
+        Self { members, balances: true, discovers: false, certificate: None }
+    }
+}
+
+/// Returns a future that forwards the clients of `listener` to the members, until it is dropped.
 ///
 /// # Panics
 ///
-/// If `addresses` is empty.
+/// If the configuration has no member.
 pub fn run_rpc_forwarder(
     listener: TcpListener,
-    addresses: Vec<String>,
-) -> BoxFuture<'static, Infallible> {
-    assert!(!addresses.is_empty(), "a forwarder needs a member");
-    Box::pin(async move {
+    config: RpcForwarderConfig,
+) -> Result<BoxFuture<'static, Infallible>, CertificateError> {
+    assert!(!config.members.is_empty(), "a forwarder needs a member");
+    let tls = config.certificate.clone().map(ReloadingTlsAcceptor::new).transpose()?.map(Arc::new);
+    Ok(Box::pin(async move {
         let stopped = CancellationToken::new();
         let _stop = stopped.drop_guard_ref();
-        let members = RpcForwarderBackends::start(addresses, &stopped);
         let file_count_max = getrlimit(RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
-        let connections =
-            RpcPortConnections::new(client_count_max(file_count_max), stopped.clone());
+        let client_count_max = client_count_max(file_count_max);
+        let members = RpcForwarderBackends::start(&config, client_count_max, &stopped);
+        let connections = RpcPortConnections::new(client_count_max, stopped.clone());
+        if let Some(tls) = tls.clone() {
+            members
+                .tasks
+                .spawn(stopped.clone().run_until_cancelled_owned(tls.reload_periodically()));
+        }
+
         loop {
             match listener.accept().await {
                 Ok((socket, _)) => match connections.register() {
                     Some(permit) => {
                         let close_token = permit.0.close_token.clone();
-                        let client = serve_forwarder_client(members.clone(), socket, permit);
+                        let client =
+                            serve_forwarder_client(members.clone(), tls.clone(), socket, permit);
                         members.tasks.spawn(close_token.run_until_cancelled_owned(client));
                     }
+                    None if tls.is_some() => {}
                     None => drop(socket.try_write(CONNECTION_LIMIT_RESPONSE)),
                 },
                 Err(error) => {
@@ -86,7 +117,7 @@ pub fn run_rpc_forwarder(
                 }
             }
         }
-    })
+    }))
 }
 
 /// Returns the number of clients that a process with this limit on open files can serve.
@@ -98,15 +129,16 @@ fn client_count_max(file_count_max: u64) -> usize {
 /// Serves the requests of one client, and then its WebSocket if it opens one.
 async fn serve_forwarder_client(
     members: Arc<RpcForwarderBackends>,
+    tls: Option<Arc<ReloadingTlsAcceptor>>,
     socket: TcpStream,
     permit: ConnectionPermit,
 ) {
     if socket.set_nodelay(true).is_err() {
         return;
     }
+    let Some(socket) = accept_optional_tls(tls.as_deref(), socket).await else { return };
     let timeouts = RpcTimeouts::default();
-    let stream =
-        ClientStream::new(MaybeTlsSocket::Left(socket), permit.0.clone(), timeouts.write_stall);
+    let stream = ClientStream::new(socket, permit.0.clone(), timeouts.write_stall);
     let relay = &HttpRelay::new(members, permit.0.clone());
     let service =
         service_fn(move |request| relay.respond(request).map(Ok::<_, Infallible>).boxed());

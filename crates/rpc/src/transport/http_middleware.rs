@@ -3,16 +3,18 @@
 
 use super::{
     allowed_hosts::{is_allowed_host, is_allowed_origin, is_same_host},
-    forwarder::{MEMBERSHIP_HEADER, membership_header},
+    forwarder::{FORWARDER_STATUS_PATH, MEMBERSHIP_HEADER, membership_header},
 };
 use crate::{
     config::MetricsSource,
     context::{
         head_event::ResumableHeadRelay,
+        member_profile::{MemberProfile, PROFILE_HEADER},
         proxy_retry::idempotency_key::{
             CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, RequestDeadlines,
             are_deadlines_enforced, from_json_header, to_json_header,
         },
+        proxy_retry::min_position::POSITION_HEADER,
         shared_state::RpcApi,
     },
     pages::{
@@ -114,6 +116,11 @@ impl HttpAccessMiddleware {
                 self.serve_forwarder_probe(request.headers(), response.headers_mut());
                 Some(response)
             }
+            // The live page requests this wherever it is served.
+            FORWARDER_STATUS_PATH => {
+                let status = r#"{"balancing":false,"members":[]}"#;
+                Some(new_http_response(StatusCode::OK, "application/json", status))
+            }
             "/metrics" => {
                 let render = self.metrics.as_ref()?;
                 self.api.caches.record_sizes();
@@ -139,6 +146,14 @@ impl HttpAccessMiddleware {
         let are_deadlines_enforced = are_deadlines_enforced(&self.api.store);
         let clock = ClockReport { now: ProcessClockTime::now(), are_deadlines_enforced };
         response.insert(CLOCK_HEADER, to_json_header(&clock));
+
+        if let Some(position) = self.api.backend.visible_position() {
+            response.insert(POSITION_HEADER, to_json_header(&position));
+            if request.contains_key(PROFILE_HEADER) {
+                response
+                    .insert(PROFILE_HEADER, to_json_header(&MemberProfile::of_member(&self.api)));
+            }
+        }
     }
 
     /// Returns the refusal of a request whose host is not allowed. Browsers do not apply CORS to
@@ -178,7 +193,7 @@ impl HttpAccessMiddleware {
         }
     }
 
-    /// Adds the headers with the head's number, the Raft term and this member's role.
+    /// Adds the headers with the head's number, the Raft term, and this member's role and position.
     pub(crate) fn add_state_headers(&self, response: &mut HttpResponse) {
         let head_number = self.api.store.stable_head_number();
         let (term, role) = {
@@ -189,5 +204,8 @@ impl HttpAccessMiddleware {
         headers.insert(HEAD_BLOCK_HEADER, HeaderValue::from(head_number));
         headers.insert(RAFT_TERM_HEADER, HeaderValue::from(term));
         headers.insert(RAFT_ROLE_HEADER, HeaderValue::from_static(role.name()));
+        if let Some(position) = self.api.backend.visible_position() {
+            headers.insert(POSITION_HEADER, to_json_header(&position));
+        }
     }
 }

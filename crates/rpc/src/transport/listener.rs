@@ -1,12 +1,12 @@
 //! Serves one RPC port: accepts connections and responds to their HTTP requests.
 
 use super::{
-    client_stream::{ClientStream, MaybeTlsSocket},
+    client_stream::ClientStream,
     engine_auth::EngineJwtAuth,
     http_middleware::HttpAccessMiddleware,
     min_block_headers::ReadFreshnessRequirement,
     request_body::{BodyReadError, HttpRequest, RequestBuffer},
-    tls::ReloadingTlsAcceptor,
+    tls::{ReloadingTlsAcceptor, accept_optional_tls},
     tokio_runtime_selection::{SocketWithRuntime, TokioRuntimeSelector},
     websocket,
 };
@@ -20,6 +20,7 @@ use crate::{
         proxy_retry::{
             RETRY_HEADER,
             idempotency_key::{STAMP_HEADER, from_json_header},
+            min_position::{BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition},
             run_as_retry,
         },
         websocket_session::WebSocketMessageContext,
@@ -27,7 +28,7 @@ use crate::{
     },
     dispatch::{
         RpcDispatcher,
-        idempotent_requests::{RequestEffect, fail_all_calls},
+        idempotent_requests::{RequestClass, fail_all_calls},
         null_id_error_response,
     },
     error::{PARSE_ERROR_CODE, RpcError, UNAVAILABLE_CODE},
@@ -211,15 +212,7 @@ impl RpcPort {
         socket: TcpStream,
         connection: &Arc<ClientConnection>,
     ) {
-        let socket = match &self.tls {
-            None => MaybeTlsSocket::Left(socket),
-            Some(tls) => match tls.accept(socket).await {
-                Ok(socket) => MaybeTlsSocket::Right(Box::new(socket)),
-                Err(error) => {
-                    return tracing::debug!(%error, "TLS handshake with an RPC client failed");
-                }
-            },
-        };
+        let Some(socket) = accept_optional_tls(self.tls.as_deref(), socket).await else { return };
         let port = &*self;
         let service = service_fn(move |request| async move {
             Ok::<_, Infallible>(port.handle_http_request(request, connection).await)
@@ -355,6 +348,7 @@ async fn handle_rpc_request(
     }
     let is_retry = request.headers().contains_key(RETRY_HEADER);
     let stamp = from_json_header(request.headers(), STAMP_HEADER);
+    let min_position = from_json_header::<MinPosition>(request.headers(), MIN_POSITION_HEADER);
     let compresses = port.compresses_responses && accepts_gzip(request.headers());
     let mut text = match RequestBuffer::read(
         request,
@@ -377,6 +371,14 @@ async fn handle_rpc_request(
         );
     }
     let _busy = connection.start_call();
+    if let Some(min) = min_position
+        && !port.filter.api.backend.catch_up_to(min.index, min.deadline()).await
+    {
+        let mut response = new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", "");
+        response.headers_mut().insert(BEHIND_HEADER, HeaderValue::from_static("1"));
+        return response;
+    }
+
     let respond = || match stamp {
         Some(stamp) => {
             port.respond_stamped(stamp, &text.bytes, connection, None).boxed().left_future()
@@ -493,7 +495,7 @@ fn memory_exhausted_response() -> HttpResponse {
 pub(super) fn response_dropped_error(request: &[u8]) -> HttpResponse {
     let cause = "the request ran, but its response was dropped because the memory limit for slow \
                  clients is reached";
-    if RequestEffect::of_request(request).is_repeatable() {
+    if RequestClass::of_request(request).effect.is_repeatable() {
         let error =
             RpcError::new(UNAVAILABLE_CODE, format!("{cause}; send the same request again"));
         return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error);

@@ -55,6 +55,19 @@ pub(super) fn accept_forwarder_message(
         Some(ForwarderControlLine::Request(stamp)) => {
             respond_to_forwarded_request(port, session, stamp, text).boxed()
         }
+        Some(ForwarderControlLine::RequestAt(stamp, min)) => async move {
+            let deadline = min.deadline();
+            let turn = session.position_wait.lock().await;
+            let has_caught_up = port.filter.api.backend.catch_up_to(min.index, deadline).await;
+            drop(turn);
+            if has_caught_up {
+                respond_to_forwarded_request(port, session, stamp, text).await;
+            } else {
+                let line = MemberControlLine::Behind { sequence: stamp.id.sequence };
+                session.send(prepend_control_line(&line, String::new())).await;
+            }
+        }
+        .boxed(),
         Some(ForwarderControlLine::Resume { id, cursor }) => {
             let params = String::from_utf8(take(&mut text.bytes)).unwrap_or_default();
             let message = WebSocketMessageContext::new(session.clone());
@@ -112,6 +125,7 @@ async fn respond_to_forwarded_request(
     let line = MemberControlLine::Response {
         sequence: id.sequence,
         changes: message.take_subscription_changes(),
+        position: port.filter.api.backend.visible_position(),
     };
     session.send(prepend_control_line(&line, response.unwrap_or_default())).await;
     for subscription in message.take_subscription_tasks() {

@@ -1,6 +1,7 @@
 //! TLS for the RPC port. The certificate is reloaded periodically, so that a renewed one
 //! needs no restart.
 
+use super::client_stream::MaybeTlsSocket;
 use parking_lot::RwLock;
 use std::{fmt, io, sync::Arc, time::Duration};
 use tokio::{net::TcpStream, time::MissedTickBehavior};
@@ -82,7 +83,7 @@ impl ReloadingTlsAcceptor {
     }
 
     /// Performs the TLS handshake, with a time limit.
-    pub(crate) async fn accept(&self, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    async fn accept(&self, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let acceptor = self.current.read().1.clone();
         tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(socket)).await?
     }
@@ -129,6 +130,21 @@ impl ReloadingTlsAcceptor {
         let acceptor = build_tls_acceptor(&certificate)?;
         *self.current.write() = (certificate, acceptor);
         Ok(true)
+    }
+}
+
+/// Performs the TLS handshake if the port has a certificate; `None` if the handshake fails.
+pub(super) async fn accept_optional_tls(
+    tls: Option<&ReloadingTlsAcceptor>,
+    socket: TcpStream,
+) -> Option<MaybeTlsSocket> {
+    let Some(tls) = tls else { return Some(MaybeTlsSocket::Left(socket)) };
+    match tls.accept(socket).await {
+        Ok(socket) => Some(MaybeTlsSocket::Right(Box::new(socket))),
+        Err(error) => {
+            tracing::debug!(%error, "TLS handshake with an RPC client failed");
+            None
+        }
     }
 }
 

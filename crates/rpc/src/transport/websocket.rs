@@ -12,7 +12,7 @@ use crate::{
         connections::ClientConnection,
         websocket_session::{
             CAPACITY_POLL_INTERVAL, OutgoingFrame, WebSocketMessageContext, WebSocketSession,
-            resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER},
+            resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS},
         },
     },
     dispatch::null_id_error_response,
@@ -77,9 +77,12 @@ pub(crate) fn upgrade_to_websocket(
 ) -> HttpResponse {
     match soketto::handshake::http::Server::new().receive_request(&request) {
         Ok(mut response) => {
-            if request.headers().contains_key(RESUMABLE_HEADER) {
+            if let Some(version) = request.headers().get(RESUMABLE_HEADER) {
+                connection.knows_positions.store(version == RESUMABLE_WITH_POSITIONS, Relaxed);
                 connection.is_resumable.store(true, Relaxed);
-                response.headers_mut().insert(RESUMABLE_HEADER, HeaderValue::from_static("1"));
+                response
+                    .headers_mut()
+                    .insert(RESUMABLE_HEADER, HeaderValue::from_static(RESUMABLE_WITH_POSITIONS));
             }
             *connection.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
             response.map(|()| HttpResponseBody::default())
@@ -101,7 +104,8 @@ pub(crate) async fn serve_websocket(
     let is_resumable = connection.is_resumable.load(Relaxed);
     let mut session = WebSocketSession::new(connection, queue);
     if is_resumable {
-        session = session.into_resumable(port.filter.cursor_relay.clone());
+        session =
+            session.into_resumable(port.filter.cursor_relay.clone(), &port.filter.api.backend);
     }
     let session = Arc::new(session);
     let bytes_max = port.request_bytes_max + if is_resumable { CONTROL_LINE_BYTES_MAX } else { 0 };

@@ -370,7 +370,8 @@ async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (Strin
 async fn direct_and_forwarded_addresses(node: &TestNode) -> [SocketAddr; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let addresses = [node.server.local_addr(), listener.local_addr().expect("an address")];
-    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, vec![addresses[0].to_string()]));
+    let config = blockraft_rpc::RpcForwarderConfig::new(vec![addresses[0].to_string()]);
+    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, config).expect("no certificate"));
     addresses
 }
 

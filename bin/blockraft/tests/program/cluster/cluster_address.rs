@@ -112,7 +112,8 @@ async fn start_forwarder(members: &[&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
-    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, addresses));
+    let config = blockraft_rpc::RpcForwarderConfig::new(addresses);
+    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, config).unwrap());
     url
 }
 

@@ -71,6 +71,8 @@ pub(super) struct DevnetLaunchPlan {
     pub(super) team: TeamArgs,
     pub(super) restarts_members: bool,
     pub(super) exit_with_parent: bool,
+    /// Whether the cluster address divides requests among the members.
+    pub(super) balances: bool,
 }
 
 pub(super) struct DevnetNodePlan {
@@ -218,6 +220,7 @@ impl DevnetLaunchPlan {
             team: args.team.clone(),
             restarts_members: args.restart_members,
             exit_with_parent: args.exit_with_parent,
+            balances: !args.no_balance,
         })
     }
 

@@ -196,10 +196,10 @@ pub(crate) fn current_unknown_outcome_advice() -> String {
     )
 }
 
-/// Encodes a stamp, deadline extension or clock report as a JSON header value.
+/// Encodes a message between forwarder and member as a JSON header value.
 pub(crate) fn to_json_header(value: &impl Serialize) -> HeaderValue {
     let json = serde_json::to_string(value).expect("plain fields serialise");
-    HeaderValue::try_from(json).expect("JSON without text is printable ASCII")
+    HeaderValue::try_from(json).expect("these messages have only printable ASCII")
 }
 
 /// Decodes the JSON value of a header; `None` if it is missing or malformed.

@@ -5,15 +5,18 @@
 //! then a control line of JSON, followed by a body. The lines carry the ids and cursors with which
 //! the forwarder continues on another member, so it never interprets a subscription.
 
-use crate::context::proxy_retry::idempotency_key::RequestStamp;
+use crate::context::proxy_retry::{idempotency_key::RequestStamp, min_position::MinPosition};
 use alloy_primitives::U128;
-use blockraft_api::HeadHistoryCursor;
+use blockraft_api::{HeadHistoryCursor, VisibleLogPosition};
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The handshake header that requests and confirms a WebSocket whose subscriptions can be resumed
 /// on another member. An incompatible change needs another name.
 pub(crate) const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-resumable");
+/// The value of [`RESUMABLE_HEADER`] with which each side says that it knows log positions.
+/// Releases before 0.6.0 send `1`, and ignore the value.
+pub(crate) const RESUMABLE_WITH_POSITIONS: &str = "2";
 /// An upper bound on the encoded size of a [`ForwarderControlLine`], in bytes.
 pub(crate) const CONTROL_LINE_BYTES_MAX: usize = 1024;
 
@@ -22,6 +25,8 @@ pub(crate) const CONTROL_LINE_BYTES_MAX: usize = 1024;
 pub(crate) enum ForwarderControlLine {
     /// The rest of the WebSocket message is a client's JSON-RPC request.
     Request(RequestStamp),
+    /// A request that the member serves only once it has applied a position.
+    RequestAt(RequestStamp, MinPosition),
     /// Continues a subscription of another member. The body holds the parameters of its
     /// `eth_subscribe`.
     Resume { id: U128, cursor: Option<HeadHistoryCursor> },
@@ -37,9 +42,16 @@ pub(crate) enum MemberControlLine {
     Response {
         sequence: u64,
         changes: SubscriptionChanges,
+        position: Option<VisibleLogPosition>,
+    },
+    /// The member has not reached the position of a request in time, and has run no call.
+    Behind {
+        sequence: u64,
     },
     /// The rest of the WebSocket message is a notification of this subscription.
     Notification(U128),
+    /// A notification with the member's position, for a forwarder that knows positions.
+    NotificationAt(U128, VisibleLogPosition),
     /// All notifications of a subscription up to this cursor have been sent.
     Checkpoint {
         id: U128,

@@ -4,7 +4,7 @@
 use crate::{
     context::shared_state::RpcApi,
     methods::{
-        method_metadata::LOCAL_READ,
+        method_metadata::{CHAIN_READ, LOCAL_READ},
         registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
@@ -14,10 +14,10 @@ use serde::Serialize;
 use serde_json::json;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(RpcMethodThreadPolicy::Inline, "eth_chainId", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_chainId", CHAIN_READ, |api, ()| {
         Ok(U64::from(api.chain_spec().chain_id))
     });
-    module.add(RpcMethodThreadPolicy::Inline, "eth_blockNumber", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_blockNumber", CHAIN_READ, |api, ()| {
         Ok(U64::from(api.store.stable_head_number()))
     });
     module.add(RpcMethodThreadPolicy::Inline, "eth_syncing", LOCAL_READ, |api, ()| {

@@ -8,7 +8,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::{
-            BlockParamLocation, BlockRangeQuery, ForkRpcRouting, LOCAL_READ, RpcMethodProperties,
+            BlockParamLocation, BlockRangeQuery, CHAIN_READ, ForkRpcRouting, RpcMethodProperties,
             UpstreamRpcRouting, read_with_block_param,
         },
         param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
@@ -61,7 +61,7 @@ const REWARD_PERCENTILE_LIMIT: ParamListLimit = ParamListLimit {
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let suggestion =
-        RpcMethodProperties { follower_route: UpstreamRpcRouting::FeeSuggestion, ..LOCAL_READ };
+        RpcMethodProperties { follower_route: UpstreamRpcRouting::FeeSuggestion, ..CHAIN_READ };
     let history = RpcMethodProperties {
         param_list_limits: &[REWARD_PERCENTILE_LIMIT],
         ..read_with_block_param(
@@ -81,10 +81,10 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     module.add(short_if_cached, "eth_maxPriorityFeePerGas", suggestion, |api, ()| {
         Ok(U256::from(api.suggested_tip()?))
     });
-    module.add(RpcMethodThreadPolicy::Inline, "eth_baseFee", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_baseFee", CHAIN_READ, |api, ()| {
         Ok(api.next_base_fee().map(U256::from))
     });
-    module.add(RpcMethodThreadPolicy::Inline, "eth_blobBaseFee", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_blobBaseFee", CHAIN_READ, |api, ()| {
         Ok(U256::from(api.blob_base_fee()))
     });
     module.add_cancellable(

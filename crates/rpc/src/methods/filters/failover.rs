@@ -525,8 +525,7 @@ impl ReplicatedEthFilters {
     }
 
     fn peers(&self) -> BTreeSet<u64> {
-        let cluster = self.api.cluster_status.borrow();
-        cluster.members.iter().map(|member| member.id).filter(|id| *id != cluster.node_id).collect()
+        self.api.cluster_status.borrow().peers()
     }
 }
 

@@ -6,7 +6,7 @@
 //! cluster id.
 
 use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_primitives::NodeId;
 use http::{HeaderName, HeaderValue};
 
 /// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
@@ -16,22 +16,17 @@ pub(in crate::transport) const MEMBERSHIP_HEADER: HeaderName =
 /// The cluster id and the members that a node reports to the forwarding proxy's health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MembershipReport {
-    /// The node number of the reporting process.
-    reporter_number: u64,
-    /// The cluster id; `None` if the process runs an earlier release.
-    cluster_id: Option<B256>,
+    cluster_id: B256,
     members: Vec<ReportedMember>,
 }
 
-/// A cluster member in a probed node's report, with the identifiers that the node's release
-/// provides.
+/// A cluster member in a probed node's report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReportedMember {
-    number: u64,
-    raft_id: Option<NodeId>,
+    raft_id: NodeId,
     /// The hash of the member's Raft address. It distinguishes the clusters of release 850412d,
     /// whose Raft ids are plain numbers.
-    address_hash: Option<u64>,
+    address_hash: u64,
 }
 
 /// Decides which cluster the forwarding proxy serves, from the memberships that the probed
@@ -60,64 +55,23 @@ pub(in crate::transport) fn membership_header(
 
 impl MembershipReport {
     /// Decodes the value of [`MEMBERSHIP_HEADER`].
-    pub(super) fn from_header(reporter_number: u64, value: &HeaderValue) -> Option<Self> {
+    pub(super) fn from_header(value: &HeaderValue) -> Option<Self> {
         let parse = |item: &str| {
             let (id, address) = item.split_once('-')?;
-            let raft_id = u64::from_str_radix(id, 16).ok()?;
-            let address_hash = Some(u64::from_str_radix(address, 16).ok()?);
             Some(ReportedMember {
-                number: node_number_from_raft_id(raft_id),
-                raft_id: Some(raft_id),
-                address_hash,
+                raft_id: u64::from_str_radix(id, 16).ok()?,
+                address_hash: u64::from_str_radix(address, 16).ok()?,
             })
         };
         let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
-        let cluster_id = cluster_id.parse::<B256>().ok()?;
         let members = items.split(',').map(parse).collect::<Option<_>>()?;
-        Some(Self { reporter_number, cluster_id: Some(cluster_id), members })
-    }
-
-    /// Returns the membership report of a node whose release is so old that reports no Raft ids,
-    /// from node numbers and any Raft addresses.
-    pub(super) fn without_raft_ids<'a>(
-        reporter_number: u64,
-        members: impl Iterator<Item = (u64, Option<&'a str>)>,
-    ) -> Option<Self> {
-        let mut list = Vec::new();
-        for (number, address) in members {
-            list.push(ReportedMember {
-                number,
-                raft_id: None,
-                address_hash: address.map(hash_raft_address),
-            });
-        }
-        (!list.is_empty()).then_some(Self { reporter_number, cluster_id: None, members: list })
-    }
-
-    fn has_raft_ids(&self) -> bool {
-        self.members.iter().all(|member| member.raft_id.is_some())
+        Some(Self { cluster_id: cluster_id.parse().ok()?, members })
     }
 
     /// Returns whether the reporting process belongs to the cluster with the membership `other`.
     fn belongs_to(&self, other: &Self) -> bool {
-        let is_shared = |candidate: &&ReportedMember| {
-            self.members.iter().any(|reported| reported.matches(candidate))
-        };
-        let shared: Vec<_> = other.members.iter().filter(is_shared).collect();
-        if self.has_raft_ids() && other.has_raft_ids() {
-            return self.cluster_id == other.cluster_id && !shared.is_empty();
-        }
-        2 * shared.len() > other.members.len()
-            && shared.iter().any(|member| member.number == self.reporter_number)
-    }
-}
-
-impl ReportedMember {
-    fn matches(&self, other: &Self) -> bool {
-        let agree = |a: Option<u64>, b: Option<u64>| a.is_none() || b.is_none() || a == b;
-        self.number == other.number
-            && agree(self.raft_id, other.raft_id)
-            && agree(self.address_hash, other.address_hash)
+        self.cluster_id == other.cluster_id
+            && self.members.iter().any(|member| other.members.contains(member))
     }
 }
 
@@ -148,7 +102,7 @@ impl ClusterIdentity {
             && let Some(report) = &self.reports[address]
             && report.belongs_to(known)
         {
-            if is_ready && (report.has_raft_ids() || !known.has_raft_ids()) {
+            if is_ready {
                 self.membership = Some(report.clone());
             }
             return;
@@ -156,7 +110,7 @@ impl ClusterIdentity {
         let reports = || self.reports.iter().flatten();
         let support =
             |it: &MembershipReport| reports().filter(|other| other.belongs_to(it)).count();
-        let best = reports().max_by_key(|it| (support(it), it.members.len(), it.has_raft_ids()));
+        let best = reports().max_by_key(|it| (support(it), it.members.len()));
         let Some(best) = best else { return };
         let has_majority = 2 * support(best) > self.reports.len();
         let is_chosen = match &self.membership {
@@ -167,6 +121,21 @@ impl ClusterIdentity {
             self.generation += u64::from(self.membership.is_some());
             self.membership = Some(best.clone());
         }
+    }
+
+    /// Returns whether a discovered process belongs to the cluster, and follows its membership if
+    /// it is ready. It has no part in the choice of a cluster.
+    pub(super) fn record_discovered(
+        &mut self,
+        report: Option<MembershipReport>,
+        is_ready: bool,
+    ) -> bool {
+        let (Some(report), Some(known)) = (report, &mut self.membership) else { return false };
+        let is_member = report.belongs_to(known);
+        if is_member && is_ready {
+            *known = report;
+        }
+        is_member
     }
 
     /// Returns whether the process at an address belongs to the cluster; `None` while that is
@@ -188,63 +157,39 @@ fn hash_raft_address(address: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_primitives::generate_raft_id;
+    use blockraft_primitives::{generate_raft_id, node_number_from_raft_id};
 
-    /// Returns the report of node `reporter` in a cluster whose node n has the n-th of these random
+    /// Returns the report of a member of a cluster whose node n has the n-th of these random
     /// parts in its Raft id.
-    fn current_release_report(reporter: u64, random: &[u64]) -> Option<MembershipReport> {
-        report_in_cluster(B256::ZERO, reporter, random)
+    fn report(random: &[u64]) -> Option<MembershipReport> {
+        report_in_cluster(B256::ZERO, random)
     }
 
-    fn report_in_cluster(
-        cluster_id: B256,
-        reporter: u64,
-        random: &[u64],
-    ) -> Option<MembershipReport> {
+    fn report_in_cluster(cluster_id: B256, random: &[u64]) -> Option<MembershipReport> {
         let ids =
             (1..).zip(random).map(|(number, random)| generate_raft_id(number, *random).unwrap());
         let members: Vec<_> =
             ids.map(|id| (id, format!("host:{}", node_number_from_raft_id(id)))).collect();
-        MembershipReport::from_header(reporter, &membership_header(cluster_id, &members))
-    }
-
-    fn earlier_release_report(
-        reporter: u64,
-        addresses: &[Option<&str>],
-    ) -> Option<MembershipReport> {
-        MembershipReport::without_raft_ids(reporter, (1..).zip(addresses.iter().copied()))
+        MembershipReport::from_header(&membership_header(cluster_id, &members))
     }
 
     fn bootstrapped_identity() -> ClusterIdentity {
         let mut identity = ClusterIdentity::new(3);
         for address in 0..3 {
-            identity.record(address, current_release_report(address as u64 + 1, &[1, 1, 1]), true);
+            identity.record(address, report(&[1, 1, 1]), true);
         }
         identity
     }
 
     #[test]
     fn process_on_a_members_port_is_recognized_only_if_it_belongs_to_the_cluster() {
-        let listed = [Some("host:1"), Some("host:2"), Some("host:3")];
         for (claim, report, expected) in [
-            ("the member", current_release_report(1, &[1, 1, 1]), true),
-            ("the member with a new log", current_release_report(1, &[2, 1, 1]), true),
-            ("a single node on the same ports", current_release_report(1, &[2]), false),
-            ("another cluster on the same ports", current_release_report(1, &[2, 2, 2]), false),
-            (
-                "the member after a recovery",
-                report_in_cluster(B256::repeat_byte(1), 1, &[1]),
-                false,
-            ),
+            ("the member", report(&[1, 1, 1]), true),
+            ("the member with a new log", report(&[2, 1, 1]), true),
+            ("a single node on the same ports", report(&[2]), false),
+            ("another cluster on the same ports", report(&[2, 2, 2]), false),
+            ("the member after a recovery", report_in_cluster(B256::repeat_byte(1), &[1]), false),
             ("no node", None, false),
-            ("the member on an earlier release", earlier_release_report(1, &listed), true),
-            ("the same without `blockraft_status`", earlier_release_report(1, &[None; 3]), true),
-            ("a single node of that release", earlier_release_report(1, &listed[..1]), false),
-            (
-                "another cluster of that release",
-                earlier_release_report(1, &[listed[0], Some("a"), Some("b")]),
-                false,
-            ),
         ] {
             let mut identity = bootstrapped_identity();
             identity.record(0, report, true);
@@ -262,10 +207,10 @@ mod tests {
     #[test]
     fn another_cluster_is_followed_once_a_majority_of_the_addresses_report_it() {
         let mut identity = bootstrapped_identity();
-        identity.record(0, current_release_report(1, &[2, 2, 2]), true);
-        identity.record(1, current_release_report(1, &[3]), true);
+        identity.record(0, report(&[2, 2, 2]), true);
+        identity.record(1, report(&[3]), true);
         assert_eq!([0, 1, 2].map(|it| identity.is_member(it)), [false, false, true].map(Some));
-        identity.record(1, current_release_report(2, &[2, 2, 2]), true);
+        identity.record(1, report(&[2, 2, 2]), true);
         assert_eq!([0, 1, 2].map(|it| identity.is_member(it)), [true, true, false].map(Some));
         assert_eq!(identity.generation, 1);
     }
@@ -274,7 +219,7 @@ mod tests {
     fn replacing_every_member_in_turn_keeps_the_cluster() {
         let mut identity = bootstrapped_identity();
         for (address, random) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].iter().enumerate() {
-            identity.record(address, current_release_report(address as u64 + 1, random), true);
+            identity.record(address, report(random), true);
             assert_eq!((identity.is_member(address), identity.generation), (Some(true), 0));
         }
     }
@@ -282,8 +227,8 @@ mod tests {
     #[test]
     fn start_without_a_majority_waits_for_all_probes_and_prefers_the_larger_cluster() {
         let mut identity = ClusterIdentity::new(3);
-        identity.record(0, current_release_report(1, &[2]), true);
-        identity.record(1, current_release_report(2, &[1, 1, 1]), false);
+        identity.record(0, report(&[2]), true);
+        identity.record(1, report(&[1, 1, 1]), false);
         assert_eq!(identity.is_member(0), None);
         identity.record(2, None, false);
         assert_eq!([0, 1].map(|it| identity.is_member(it)), [false, true].map(Some));

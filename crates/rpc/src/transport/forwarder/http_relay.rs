@@ -4,10 +4,11 @@ use super::{
     FAILOVER_BACKOFF,
     health_probes::PROBE_TIMEOUT,
     member_connections::{MemberHttpConnection, RpcForwarderBackends, has_connection_close},
-    member_websocket::MemberWebSocket,
+    member_websocket::{MemberWebSocket, knows_positions},
     proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
     request_attempts::RequestAttempts,
-    routing::ForwarderRouting,
+    routing::{ForwarderRouting, Placement, Route},
+    telemetry::{FORWARDER_METRICS_PATH, FORWARDER_STATUS_PATH},
     websocket_bridge,
 };
 use crate::{
@@ -17,11 +18,12 @@ use crate::{
         connections::{ClientConnection, LARGE_BUFFER_BYTES},
         proxy_retry::{
             RETRY_HEADER,
-            idempotency_key::{STAMP_HEADER, to_json_header},
+            idempotency_key::{STAMP_HEADER, from_json_header, to_json_header},
+            min_position::{BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition, POSITION_HEADER},
         },
         websocket_session::resumption::RESUMABLE_HEADER,
     },
-    dispatch::idempotent_requests::RequestEffect,
+    dispatch::idempotent_requests::RequestClass,
     error::{RpcError, UNAVAILABLE_CODE},
     pages::http_response::{
         HttpResponse, HttpResponseBody, new_http_response, with_connection_close,
@@ -30,20 +32,21 @@ use crate::{
         listener::{
             JSON_CONTENT_TYPE, body_error_response, http_error_response, response_dropped_error,
         },
+        min_block_headers::{CONSISTENCY_HEADER, MIN_BLOCK_HEADER},
         request_body::{HttpRequest, RequestBuffer},
     },
 };
 use bytes::Bytes;
 use futures::{StreamExt, future::ready};
 use http::{
-    HeaderValue, Method, Request, Response, StatusCode, header::ACCESS_CONTROL_ALLOW_ORIGIN,
+    HeaderValue, Method, Request, Response, StatusCode,
+    header::{ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_LENGTH},
 };
 use http_body_util::{BodyExt, Full};
 use hyper::{
     body::{Body, Incoming},
-    upgrade::{OnUpgrade, Upgraded},
+    upgrade::OnUpgrade,
 };
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use soketto::handshake::http::is_upgrade_request;
 use std::{
@@ -53,8 +56,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Forwards the HTTP requests of one client connection to the member that currently receives
-/// requests.
+/// Forwards the HTTP requests of one client connection to the members.
 pub(super) struct HttpRelay {
     members: Arc<RpcForwarderBackends>,
     client: Arc<ClientConnection>,
@@ -67,14 +69,16 @@ struct AcceptedWebSocketHandshake {
     member: usize,
     generation: Option<u64>,
     upgrade: OnUpgrade,
-    /// Whether subscriptions can be resumed on another member; `false` if the member runs an
-    /// earlier release.
-    is_resumable: bool,
+    knows_positions: bool,
 }
 
 /// Why an attempt to forward a request to a member produced no response.
 enum ForwardAttemptError {
     NotSent,
+    /// The member has not reached this position in time, and has run no call.
+    Behind(MinPosition),
+    /// A member other than the primary has refused the request, and has run no call.
+    Refused,
     /// The member has failed or was replaced, and may have executed the request.
     Lost,
     /// The member hangs, no other has taken its place in time, and it may execute the request.
@@ -89,6 +93,10 @@ impl HttpRelay {
     /// Reads a client's HTTP request, forwards it to a member, and returns that member's response.
     pub(super) async fn respond(&self, mut request: HttpRequest) -> HttpResponse {
         self.client.record_request();
+        if let Some(page) = self.own_page(&request) {
+            return page;
+        }
+
         let head = forwarded_request_head(&request);
         if is_upgrade_request(&request) {
             *self.client.upgrade.lock() = Some(hyper::upgrade::on(&mut request));
@@ -114,52 +122,64 @@ impl HttpRelay {
     pub(super) async fn serve_websocket(&self) {
         let upgrades = (self.client.upgrade.lock().take(), self.websocket.lock().take());
         let (Some(client), Some(accepted)) = upgrades else { return };
-        let AcceptedWebSocketHandshake { request, member, generation, upgrade, is_resumable } =
+        let AcceptedWebSocketHandshake { request, member, generation, upgrade, knows_positions } =
             accepted;
         let (Ok(client), Ok(socket)) = (client.await, upgrade.await) else { return };
-        if is_resumable {
-            let member_socket = MemberWebSocket { member, generation, socket };
-            websocket_bridge::bridge_websocket(
-                self.members.clone(),
-                self.client.clone(),
-                client,
-                request,
-                member_socket,
-            )
-            .await;
-        } else {
-            self.tunnel(member, client, socket).await;
-        }
+        let member_socket = MemberWebSocket { member, generation, knows_positions, socket };
+        websocket_bridge::bridge_websocket(
+            self.members.clone(),
+            self.client.clone(),
+            client,
+            request,
+            member_socket,
+        )
+        .await;
     }
 
-    /// Copies the bytes of a WebSocket to a member of an earlier release and back, until one side
-    /// closes or the member changes.
-    async fn tunnel(&self, member: usize, client: Upgraded, server: Upgraded) {
-        // Frames are not parsed, so any WebSocket may be a subscriber, which is evicted last.
-        self.client.set_has_subscriptions(true);
-        let mut client = TokioIo::new(client);
-        let mut server = TokioIo::new(server);
-        tokio::select! {
-            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
-            () = self.members.wait_for_routing(|routing| routing.current_member != member) => {}
-            () = self.members.wait_until_silent(member) => {}
+    /// Serves the forwarder's status and metrics, which need no member.
+    fn own_page(&self, request: &HttpRequest) -> Option<HttpResponse> {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return None;
         }
+        let RpcForwarderBackends { telemetry, routing, .. } = &*self.members;
+        let (content_type, page) = match request.uri().path() {
+            FORWARDER_STATUS_PATH => {
+                (JSON_CONTENT_TYPE, telemetry.render_status(&routing.borrow()))
+            }
+            FORWARDER_METRICS_PATH => {
+                ("text/plain; version=0.0.4", telemetry.render_metrics(&routing.borrow()))
+            }
+            _ => return None,
+        };
+        Some(new_http_response(StatusCode::OK, content_type, page))
     }
 
     async fn forward_with_retries(&self, mut request: Request<Bytes>) -> HttpResponse {
-        let issuer = &self.members.stamp_issuer;
+        let RpcForwarderBackends { stamp_issuer: issuer, telemetry, routing, .. } = &*self.members;
         let is_call = request.method() == Method::POST;
-        let effect =
-            if is_call { RequestEffect::of_request(request.body()) } else { RequestEffect::Read };
-        let mut attempts = RequestAttempts::new(issuer, effect);
+        let class =
+            if is_call { RequestClass::of_request(request.body()) } else { RequestClass::PAGE };
+        let mut attempts = RequestAttempts::new(issuer, class.effect);
+        // A member fails a request whose own freshness header it cannot meet.
+        let has_freshness_header = [MIN_BLOCK_HEADER, CONSISTENCY_HEADER]
+            .iter()
+            .any(|it| request.headers().contains_key(it));
+        let mut placement = if class.is_balanced && !has_freshness_header {
+            Placement::LeastBusy
+        } else {
+            Placement::Primary
+        };
+
         while Instant::now() < attempts.gives_up_at() {
             if attempts.is_held(issuer) {
                 sleep(FAILOVER_BACKOFF).await;
                 continue;
             }
 
-            let member = self.members.routing.borrow().current_member;
-            let error = match self.forward_once(member, &request, &mut attempts).await {
+            let route =
+                routing.borrow().route(placement, class.reads_pool, |it| telemetry.in_flight(it));
+            let member = route.member;
+            let error = match self.forward_once(route, &request, &mut attempts).await {
                 Ok(response) => {
                     attempts.finish(issuer, member);
                     if response.status() == StatusCode::OK {
@@ -174,11 +194,29 @@ impl HttpRelay {
                     }
                     return response;
                 }
+                Err(ForwardAttemptError::Behind(missed)) => {
+                    attempts.finish(issuer, member);
+                    self.members.record_behind(member, missed);
+                    if placement != Placement::Primary {
+                        placement = Placement::Freshest { except: member };
+                    }
+                    continue;
+                }
+                Err(ForwardAttemptError::Refused) => {
+                    attempts.finish(issuer, member);
+                    placement = Placement::Primary;
+                    continue;
+                }
                 Err(error) => error,
             };
 
             self.members.report_failure(member);
+            placement = Placement::Primary;
             if !matches!(error, ForwardAttemptError::NotSent) {
+                if attempts.is_write() {
+                    self.members.record_possible_write(member);
+                }
+                telemetry.report_abandoned(&self.members.address(member), attempts.may_repeat());
                 if let Some(errors) = attempts.abandon(issuer, member, request.body()) {
                     // The status is 200, because clients repeat a request after 502 or 503.
                     let response = new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, errors);
@@ -192,8 +230,12 @@ impl HttpRelay {
             {
                 break;
             }
-            let changed = self.members.wait_for_routing(|routing| routing.current_member != member);
+            let changed = self.members.wait_for_routing(|routing| routing.primary != member);
             let _elapsed = timeout(FAILOVER_BACKOFF, changed).await;
+        }
+
+        if is_call {
+            self.members.report_unserved(&attempts);
         }
         let error = RpcError::new(UNAVAILABLE_CODE, attempts.give_up(issuer, request.body()));
         allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
@@ -201,10 +243,12 @@ impl HttpRelay {
 
     async fn forward_once(
         &self,
-        member: usize,
+        route: Route,
         request: &Request<Bytes>,
         attempts: &mut RequestAttempts,
     ) -> Result<HttpResponse, ForwardAttemptError> {
+        let member = route.member;
+        let _in_flight = self.members.telemetry.start_attempt(member);
         let may_repeat = attempts.may_repeat();
         let mut silent = pin!(async {
             if request.method() == Method::POST {
@@ -216,8 +260,8 @@ impl HttpRelay {
         });
 
         let connect = async {
-            let mut connection = if request.method() == Method::POST || is_upgrade_request(request)
-            {
+            let reads_chain = request.method() == Method::POST || is_upgrade_request(request);
+            let mut connection = if reads_chain && !route.is_divided {
                 self.members.acquire_synced_connection(member).await?
             } else {
                 self.members.acquire_connection(member).await?
@@ -226,48 +270,90 @@ impl HttpRelay {
             // spent on a member that failed after its last probe.
             (may_repeat || connection.is_alive().await).then_some(connection)
         };
-        let mut connection = tokio::select! {
+        let connection = tokio::select! {
             biased;
             connection = connect => connection.ok_or(ForwardAttemptError::NotSent)?,
-            () = self.members.wait_for_routing(|routing| routing.current_member != member) => return Err(ForwardAttemptError::NotSent),
+            () = self.members.wait_for_routing(|routing| !routing.permits(route)) => return Err(ForwardAttemptError::NotSent),
             () = sleep_until(attempts.gives_up_at()) => return Err(ForwardAttemptError::NotSent),
             () = &mut silent => return Err(ForwardAttemptError::NotSent),
         };
+        // The probe of a new connection may have found a restarted member with other flags.
+        if !self.members.routing.borrow().permits(route) {
+            return Err(ForwardAttemptError::NotSent);
+        }
 
-        let stamp = attempts.start(&self.members.stamp_issuer, member, request.body());
-        let exchange = async {
-            let mut stamped = request.clone().map(Full::new);
-            if request.method() == Method::POST {
-                stamped.headers_mut().insert(STAMP_HEADER, to_json_header(&stamp));
-            }
-            let response =
-                connection.send(stamped, self.wait_for_input_closed(request.body())).await?;
-            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                return Some(self.accept_handshake(member, &connection, request, response));
-            }
-            // A stopping member fails the calls that wait for its cluster. A running one also
-            // closes the connection when it refuses a request without reading its body.
-            let may_be_stopping =
-                has_connection_close(response.headers()) && !response.status().is_client_error();
-            if may_be_stopping
-                && may_repeat
-                && request.method() == Method::POST
-                && !self.members.is_alive(member).await
-            {
-                return None;
-            }
-            self.read_response(member, connection, request.body(), attempts, response).await
-        };
         let replaced =
             self.members.wait_for_routing(|routing| routing.must_abandon(member, may_repeat));
-        let response = tokio::select! {
+        tokio::select! {
             biased;
-            response = exchange => response.ok_or(ForwardAttemptError::Lost),
+            response = self.exchange(route, connection, request, attempts) => response,
             () = replaced => Err(ForwardAttemptError::Lost),
             () = silent => Err(ForwardAttemptError::TimedOut),
-        };
-        self.members.record_possible_write(member);
-        response
+        }
+    }
+
+    /// Sends an attempt on a connection, and returns the response for the client.
+    async fn exchange(
+        &self,
+        Route { member, is_divided, min_position }: Route,
+        mut connection: MemberHttpConnection,
+        request: &Request<Bytes>,
+        attempts: &mut RequestAttempts,
+    ) -> Result<HttpResponse, ForwardAttemptError> {
+        let is_call = request.method() == Method::POST;
+        let mut stamped = request.clone().map(Full::new);
+        if is_call {
+            let stamp = attempts.start(&self.members.stamp_issuer, member, request.body());
+            stamped.headers_mut().insert(STAMP_HEADER, to_json_header(&stamp));
+            if let Some(min_position) = &min_position {
+                stamped.headers_mut().insert(MIN_POSITION_HEADER, to_json_header(min_position));
+            }
+        }
+        let response = connection.send(stamped, self.wait_for_input_closed(request.body())).await;
+        let response = response.ok_or(ForwardAttemptError::Lost)?;
+
+        let status = response.status();
+        if status == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(self.accept_handshake(member, &connection, request, response));
+        }
+        if let Some(missed) =
+            min_position.filter(|_| response.headers().contains_key(BEHIND_HEADER))
+        {
+            if !has_connection_close(response.headers()) {
+                self.members.release_connection(member, connection);
+            }
+            return Err(ForwardAttemptError::Behind(missed));
+        }
+        // Only the primary's refusals reach clients.
+        if is_divided && status.is_client_error() {
+            return Err(ForwardAttemptError::Refused);
+        }
+        if is_divided && status != StatusCode::OK {
+            return Err(ForwardAttemptError::Lost);
+        }
+        // A stopping member fails the calls that wait for its cluster. A running one also closes
+        // the connection when it refuses a request without reading its body.
+        let may_be_stopping = has_connection_close(response.headers()) && !status.is_client_error();
+        if may_be_stopping
+            && is_call
+            && attempts.may_repeat()
+            && !self.members.is_alive(member).await
+        {
+            return Err(ForwardAttemptError::Lost);
+        }
+
+        let generation = connection.generation;
+        let position = from_json_header(response.headers(), POSITION_HEADER);
+        let response = self.read_response(member, connection, request, attempts, response).await;
+        let mut response = response.ok_or(ForwardAttemptError::Lost)?;
+        response.headers_mut().remove(POSITION_HEADER);
+        if status == StatusCode::OK && is_call {
+            self.members.record_position(member, generation, position, min_position);
+            self.members.telemetry.count_request(member);
+        } else if status == StatusCode::OK && position.is_some() {
+            self.members.record_position(member, generation, position, None);
+        }
+        Ok(response)
     }
 
     /// Stores the member's side of a new WebSocket, and returns the response that completes the
@@ -279,12 +365,17 @@ impl HttpRelay {
         request: &Request<Bytes>,
         mut response: Response<Incoming>,
     ) -> HttpResponse {
+        let knows_positions = knows_positions(response.headers());
+        if response.headers_mut().remove(RESUMABLE_HEADER).is_none() {
+            let text = "WebSockets at the cluster address need members of release 0.4.0 or later\n";
+            return new_http_response(StatusCode::BAD_GATEWAY, "text/plain", text);
+        }
         *self.websocket.lock() = Some(AcceptedWebSocketHandshake {
             request: request.clone().map(drop),
             member,
             generation: connection.generation,
             upgrade: hyper::upgrade::on(&mut response),
-            is_resumable: response.headers_mut().remove(RESUMABLE_HEADER).is_some(),
+            knows_positions,
         });
         response.map(|_| HttpResponseBody::default())
     }
@@ -304,7 +395,7 @@ impl HttpRelay {
         &self,
         member: usize,
         connection: MemberHttpConnection,
-        request: &[u8],
+        request: &Request<Bytes>,
         attempts: &RequestAttempts,
         response: Response<Incoming>,
     ) -> Option<HttpResponse> {
@@ -314,21 +405,28 @@ impl HttpRelay {
         let Some(length) = body.size_hint().exact() else {
             // Only the live page's event stream has no length.
             let members = self.members.clone();
-            let changed = async move {
-                members.wait_for_routing(|routing| routing.current_member != member).await
-            };
+            let changed =
+                async move { members.wait_for_routing(|routing| routing.primary != member).await };
             let events = body.into_data_stream().scan(connection, |_, event| ready(event.ok()));
             return Some(Response::from_parts(
                 head,
                 HttpResponseBody::event_stream(events.take_until(changed)),
             ));
         };
-        let body = if length < LARGE_BUFFER_BYTES as u64 {
+        let is_metrics_page = request.method() == Method::GET
+            && request.uri().path() == "/metrics"
+            && head.status == StatusCode::OK;
+        let body = if is_metrics_page {
+            let of_member = body.collect().await.ok()?.to_bytes();
+            let own = self.members.telemetry.render_metrics(&self.members.routing.borrow());
+            head.headers.remove(CONTENT_LENGTH);
+            HttpResponseBody::unreserved([&of_member, own.as_bytes()].concat())
+        } else if length < LARGE_BUFFER_BYTES as u64 {
             HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(reservation) = self.client.reserve_response(length as usize).await else {
-                attempts.discard_response(&self.members.stamp_issuer, request);
-                return Some(allow_any_origin(response_dropped_error(request)));
+                attempts.discard_response(&self.members.stamp_issuer, request.body());
+                return Some(allow_any_origin(response_dropped_error(request.body())));
             };
             HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)
         };

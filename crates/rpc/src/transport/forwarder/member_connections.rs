@@ -1,10 +1,18 @@
 //! The forwarder's connections to the members.
 
 use super::{
-    FAILOVER_TIMEOUT, idempotency_keys::RequestIdDeadlineIssuer, routing::ForwarderRouting,
+    FAILOVER_TIMEOUT, RpcForwarderConfig, idempotency_keys::RequestIdDeadlineIssuer,
+    request_attempts::RequestAttempts, routing::ForwarderRouting, telemetry::ForwarderTelemetry,
 };
-use crate::transport::min_block_headers::CONSISTENCY_HEADER;
-use blockraft_primitives::limits::RPC_REQUEST_BYTES_MAX;
+use crate::{
+    context::proxy_retry::{
+        idempotency_key::from_json_header,
+        min_position::{MinPosition, POSITION_HEADER},
+    },
+    transport::min_block_headers::CONSISTENCY_HEADER,
+};
+use blockraft_api::VisibleLogPosition;
+use blockraft_primitives::limits::{RPC_FORWARDER_DISCOVERED_COUNT_MAX, RPC_REQUEST_BYTES_MAX};
 use bytes::Bytes;
 use http::{
     HeaderMap, Request, Response, StatusCode,
@@ -17,6 +25,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use std::{
     future::pending,
+    mem::take,
     net::Shutdown,
     pin::pin,
     sync::{
@@ -49,11 +58,13 @@ pub(super) struct RpcForwarderBackends {
     pub(super) request_bytes_max: AtomicU32,
     pub(super) routing: watch::Sender<ForwarderRouting>,
     pub(super) stamp_issuer: RequestIdDeadlineIssuer,
+    pub(super) telemetry: ForwarderTelemetry,
     pub(super) tasks: TaskTracker,
+    client_count_max: usize,
 }
 
+#[derive(Default)]
 pub(super) struct MemberEndpoint {
-    pub(super) address: String,
     idle_connections: Mutex<Vec<MemberHttpConnection>>,
     /// Notified after a failed request, so that the member's health is probed at once.
     pub(super) probe_requested: Notify,
@@ -61,6 +72,7 @@ pub(super) struct MemberEndpoint {
 
 /// An HTTP connection from the forwarder to a member.
 pub(super) struct MemberHttpConnection {
+    pub(super) address: Arc<str>,
     sender: http1::SendRequest<Full<Bytes>>,
     /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
     /// that side is closed.
@@ -77,16 +89,20 @@ pub(super) struct MemberHttpConnection {
 impl RpcForwarderBackends {
     /// Creates the member set, and starts tasks that probe the members until `stopped` is
     /// cancelled.
-    pub(super) fn start(addresses: Vec<String>, stopped: &CancellationToken) -> Arc<Self> {
-        let member = |address| MemberEndpoint {
-            address,
-            idle_connections: Mutex::default(),
-            probe_requested: Notify::new(),
-        };
+    pub(super) fn start(
+        config: &RpcForwarderConfig,
+        client_count_max: usize,
+        stopped: &CancellationToken,
+    ) -> Arc<Self> {
+        let discovered_count =
+            if config.discovers { RPC_FORWARDER_DISCOVERED_COUNT_MAX } else { 0 };
+        let count = config.members.len() + discovered_count;
         let this = Arc::new(Self {
-            routing: watch::Sender::new(ForwarderRouting::new(addresses.len(), Instant::now())),
-            stamp_issuer: RequestIdDeadlineIssuer::new(addresses.len()),
-            endpoints: addresses.into_iter().map(member).collect(),
+            routing: watch::Sender::new(ForwarderRouting::new(config, Instant::now())),
+            stamp_issuer: RequestIdDeadlineIssuer::new(count),
+            telemetry: ForwarderTelemetry::new(count),
+            endpoints: (0..count).map(|_| MemberEndpoint::default()).collect(),
+            client_count_max,
             request_bytes_max: AtomicU32::new(RPC_REQUEST_BYTES_MAX),
             tasks: TaskTracker::new(),
         });
@@ -97,7 +113,52 @@ impl RpcForwarderBackends {
         this
     }
 
-    /// Completes when the members' health and the choice of the current member meet a condition.
+    /// Returns the last address of a member.
+    pub(super) fn address(&self, member: usize) -> Arc<str> {
+        self.routing.borrow().members[member].address.clone()
+    }
+
+    /// Changes the routing, and logs its events. Waiting requests are woken if the epoch has
+    /// changed, or if `change` returns `true`.
+    pub(super) fn update_routing(&self, change: impl FnOnce(&mut ForwarderRouting) -> bool) {
+        let mut events = Vec::new();
+        self.routing.send_if_modified(|routing| {
+            let epoch = routing.epoch;
+            let changed = change(routing);
+            events = take(&mut routing.events);
+            changed || routing.epoch != epoch
+        });
+        for event in &events {
+            self.telemetry.report_routing(event);
+        }
+    }
+
+    /// Records the position of a message for a client, unless it comes from a former cluster.
+    pub(super) fn record_position(
+        &self,
+        member: usize,
+        generation: Option<u64>,
+        position: Option<VisibleLogPosition>,
+        required: Option<MinPosition>,
+    ) {
+        self.update_routing(|routing| {
+            if generation == Some(routing.identity.generation) {
+                routing.record_position(member, position, required.map(|it| it.index));
+            }
+            false
+        });
+    }
+
+    /// Records that a member has returned a request, because it has not reached its position.
+    pub(super) fn record_behind(&self, member: usize, missed: MinPosition) {
+        self.telemetry.report_behind(&self.address(member));
+        self.update_routing(|routing| {
+            routing.record_behind(member, missed, Instant::now());
+            false
+        });
+    }
+
+    /// Completes when the members' health and the choice of the primary meet a condition.
     pub(super) async fn wait_for_routing(
         &self,
         condition: impl FnMut(&ForwarderRouting) -> bool + Send,
@@ -131,36 +192,60 @@ impl RpcForwarderBackends {
     /// Returns an unused connection to a member, or opens one.
     pub(super) async fn acquire_connection(&self, member: usize) -> Option<MemberHttpConnection> {
         let generation = Some(self.routing.borrow().identity.generation);
+        let address = self.address(member);
         let idle = std::iter::from_fn(|| self.endpoints[member].idle_connections.lock().pop())
             .find(|connection| {
-                !connection.sender.is_closed() && connection.generation == generation
+                !connection.sender.is_closed()
+                    && connection.generation == generation
+                    && connection.address == address
             });
         if idle.is_some() { idle } else { self.connect_verified(member).await }
     }
 
     /// Returns a connection to the idle pool after its response has been read.
     pub(super) fn release_connection(&self, member: usize, connection: MemberHttpConnection) {
-        let is_current = self.routing.borrow().current_member == member;
+        let routing = self.routing.borrow();
         let mut idle = self.endpoints[member].idle_connections.lock();
-        if is_current && connection.socket.is_some() && idle.len() < IDLE_CONNECTION_COUNT_MAX {
+        if connection.socket.is_some() && idle.len() < self.idle_count_max(&routing, member) {
             idle.push(connection);
         }
     }
 
+    /// Counts and logs a request that no member has served.
+    pub(super) fn report_unserved(&self, attempts: &RequestAttempts) {
+        let receiver = attempts.unconfirmed_receiver().map(|member| self.address(member));
+        self.telemetry.report_unserved(receiver.as_deref());
+    }
+
     /// Discards a member's unused connections after a failure, and triggers a probe.
     pub(super) fn report_failure(&self, member: usize) {
-        self.close_idle_connections(member);
+        self.endpoints[member].idle_connections.lock().clear();
         self.endpoints[member].probe_requested.notify_one();
     }
 
-    pub(super) fn close_idle_connections(&self, member: usize) {
-        self.endpoints[member].idle_connections.lock().clear();
+    /// Closes the idle connections of members that get no requests.
+    pub(super) fn close_unused_connections(&self) {
+        let routing = self.routing.borrow();
+        for (member, endpoint) in self.endpoints.iter().enumerate().take(routing.members.len()) {
+            endpoint.idle_connections.lock().truncate(self.idle_count_max(&routing, member));
+        }
     }
 
-    /// Records that a member may have committed a write. If it is no longer the current member, the
-    /// current one's last read barrier may precede that write.
+    fn idle_count_max(&self, routing: &ForwarderRouting, member: usize) -> usize {
+        if member == routing.primary && routing.is_verified(member) {
+            IDLE_CONNECTION_COUNT_MAX
+        } else if routing.members[member].shares_load {
+            // Together these take one file for each client, and each connection has two.
+            IDLE_CONNECTION_COUNT_MAX.min(self.client_count_max / 2 / routing.members.len())
+        } else {
+            0
+        }
+    }
+
+    /// Records that a member may have committed a write without responding. Unless it is the
+    /// primary, the primary's last read barrier may precede that write.
     pub(super) fn record_possible_write(&self, member: usize) {
-        if self.routing.borrow().current_member != member {
+        if self.routing.borrow().primary != member {
             self.routing.send_modify(|routing| routing.epoch += 1);
         }
     }
@@ -171,9 +256,9 @@ impl RpcForwarderBackends {
         &self,
         member: usize,
     ) -> Option<MemberHttpConnection> {
-        let epoch = Some(self.routing.borrow().epoch);
+        let epoch = self.routing.borrow().epoch;
         let mut connection = self.acquire_connection(member).await?;
-        if connection.barrier_epoch == epoch || self.routing.borrow().is_leaderless {
+        if connection.barrier_epoch == Some(epoch) || self.routing.borrow().is_leaderless {
             return Some(connection);
         }
         let barrier = json_rpc_post().header(CONSISTENCY_HEADER, "linearizable");
@@ -181,8 +266,18 @@ impl RpcForwarderBackends {
             response = connection.fetch(barrier, READ_BARRIER_CALL) => response?,
             () = self.wait_for_routing(|routing| routing.is_leaderless) => return None,
         };
-        connection.barrier_epoch = epoch;
-        is_serving(&response).then_some(connection)
+        if !is_serving(&response) {
+            return None;
+        }
+
+        connection.barrier_epoch = Some(epoch);
+        if let Some(position) = from_json_header(response.headers(), POSITION_HEADER) {
+            self.update_routing(|routing| {
+                routing.record_barrier(epoch, position);
+                false
+            });
+        }
+        Some(connection)
     }
 
     /// Opens a connection, and verifies that it leads to a member of the cluster. Another process
@@ -194,13 +289,15 @@ impl RpcForwarderBackends {
 
     /// Opens a connection to whichever process has a member's address.
     pub(super) async fn connect_unverified(&self, member: usize) -> Option<MemberHttpConnection> {
-        let socket = TcpStream::connect(&self.endpoints[member].address).await.ok()?;
+        let address = self.routing.borrow().address(member)?.clone();
+        let socket = TcpStream::connect(&*address).await.ok()?;
         socket.set_nodelay(true).ok()?;
         let socket = socket.into_std().ok()?;
         let stream = TcpStream::from_std(socket.try_clone().ok()?).ok()?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         self.tasks.spawn(connection.with_upgrades());
         Some(MemberHttpConnection {
+            address,
             sender,
             socket: Some(socket),
             barrier_epoch: None,
@@ -247,7 +344,7 @@ impl MemberHttpConnection {
 }
 
 /// Returns the HTTP method and headers of one of the forwarder's own JSON-RPC calls.
-pub(super) fn json_rpc_post() -> Builder {
+fn json_rpc_post() -> Builder {
     Request::post("/").header(CONTENT_TYPE, "application/json")
 }
 

@@ -6,8 +6,8 @@ use crate::{
     context::{
         connections::ClientConnection,
         websocket_session::resumption::{
-            ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, prepend_control_line,
-            take_control_line,
+            ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS,
+            prepend_control_line, take_control_line,
         },
     },
     transport::{
@@ -17,7 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FutureExt};
-use http::{Request, StatusCode};
+use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -33,6 +33,8 @@ pub(super) struct MemberWebSocket {
     pub(super) member: usize,
     /// The forwarder's count of cluster switches when this WebSocket was opened.
     pub(super) generation: Option<u64>,
+    /// Whether the member waits for log positions, as it does from release 0.6.0 on.
+    pub(super) knows_positions: bool,
     pub(super) socket: Upgraded,
 }
 
@@ -42,13 +44,12 @@ pub(super) enum MemberHandshakeError {
     Unavailable,
     /// The member's access rules refuse the client.
     Refused(StatusCode),
-    /// The member runs an earlier release, which cannot resume subscriptions.
-    NotResumable,
 }
 
 /// Sends and receives the messages of a [`MemberWebSocket`].
 pub(super) struct MemberMessageStream {
     pub(super) member: usize,
+    pub(super) knows_positions: bool,
     reader: WebSocketReader<ReadHalf<TokioIo<Upgraded>>>,
     /// The queue of frames to write to the member. Their number is bounded by the requests and
     /// subscriptions, whose bytes they share.
@@ -82,14 +83,12 @@ impl MemberWebSocket {
             connection.send(handshake.clone().map(|()| Full::default()), pending()).await;
         let response = response.ok_or(MemberHandshakeError::Unavailable)?;
         match response.status() {
-            StatusCode::SWITCHING_PROTOCOLS
-                if response.headers().contains_key(RESUMABLE_HEADER) =>
-            {
+            StatusCode::SWITCHING_PROTOCOLS => {
+                let knows_positions = knows_positions(response.headers());
                 let socket = hyper::upgrade::on(response).await;
                 let socket = socket.map_err(|_| MemberHandshakeError::Unavailable)?;
-                Ok(Self { member, generation: connection.generation, socket })
+                Ok(Self { member, generation: connection.generation, knows_positions, socket })
             }
-            StatusCode::SWITCHING_PROTOCOLS => Err(MemberHandshakeError::NotResumable),
             status if status.is_client_error() => Err(MemberHandshakeError::Refused(status)),
             _ => Err(MemberHandshakeError::Unavailable),
         }
@@ -103,6 +102,7 @@ impl MemberMessageStream {
         let (frames, queued) = mpsc::unbounded_channel();
         Self {
             member: socket.member,
+            knows_positions: socket.knows_positions,
             reader: WebSocketReader::for_server_peer(reader, client),
             frames,
             writing: write_frames_to_member(BufWriter::new(writer), queued).boxed().fuse(),
@@ -155,6 +155,11 @@ impl MemberMessageStream {
             }
         }
     }
+}
+
+/// Returns whether the member that has accepted a handshake with these headers knows positions.
+pub(super) fn knows_positions(headers: &HeaderMap) -> bool {
+    headers.get(RESUMABLE_HEADER).is_some_and(|version| version == RESUMABLE_WITH_POSITIONS)
 }
 
 /// Returns the reason to end a WebSocket whose member has violated the protocol.

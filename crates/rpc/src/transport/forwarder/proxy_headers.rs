@@ -2,8 +2,12 @@
 //! 7.6.1).
 
 use crate::context::{
-    proxy_retry::idempotency_key::{DEADLINE_EXTENSION_HEADER, STAMP_HEADER},
-    websocket_session::resumption::RESUMABLE_HEADER,
+    member_profile::PROFILE_HEADER,
+    proxy_retry::{
+        idempotency_key::{DEADLINE_EXTENSION_HEADER, STAMP_HEADER},
+        min_position::MIN_POSITION_HEADER,
+    },
+    websocket_session::resumption::{RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS},
 };
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request,
@@ -19,14 +23,21 @@ pub(super) fn forwarded_request_head<B>(request: &Request<B>) -> Request<()> {
     let headers = head.headers_mut();
     headers.clone_from(request.headers());
     remove_hop_by_hop_headers(headers);
-    for name in [CONTENT_LENGTH, EXPECT, STAMP_HEADER, DEADLINE_EXTENSION_HEADER, RESUMABLE_HEADER]
-    {
+    for name in [
+        CONTENT_LENGTH,
+        EXPECT,
+        STAMP_HEADER,
+        DEADLINE_EXTENSION_HEADER,
+        RESUMABLE_HEADER,
+        MIN_POSITION_HEADER,
+        PROFILE_HEADER,
+    ] {
         headers.remove(name);
     }
     if is_upgrade_request(request) {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-        headers.insert(RESUMABLE_HEADER, HeaderValue::from_static("1"));
+        headers.insert(RESUMABLE_HEADER, HeaderValue::from_static(RESUMABLE_WITH_POSITIONS));
     }
     head
 }

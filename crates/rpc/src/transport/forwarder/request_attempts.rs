@@ -68,6 +68,11 @@ impl RequestAttempts {
         self.id.attempt > 0
     }
 
+    /// Returns the last member that may have executed an abandoned attempt of this write.
+    pub(super) fn unconfirmed_receiver(&self) -> Option<usize> {
+        self.abandoned_members.last().copied().filter(|_| self.is_write())
+    }
+
     /// Returns whether the request is a test method that must wait for an abandoned write.
     pub(super) fn is_held(&self, issuer: &RequestIdDeadlineIssuer) -> bool {
         self.effect == RequestEffect::Command && issuer.has_abandoned_write()

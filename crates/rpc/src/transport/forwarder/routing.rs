@@ -1,12 +1,25 @@
-//! Chooses the member that the forwarder sends requests to, from the results of probes. It reads no
-//! clock: callers pass the time.
+//! Chooses the members that the forwarder sends requests to, from the results of probes and
+//! requests. It reads no clock: callers pass the time. This file chooses the primary.
 
-use super::cluster_identity::{ClusterIdentity, MembershipReport};
-use std::time::Duration;
+mod balancing;
+mod discovery;
+mod positions;
+#[cfg(test)]
+mod tests;
+
+pub(super) use balancing::{Placement, Route};
+
+use super::{
+    RpcForwarderConfig,
+    cluster_identity::{ClusterIdentity, MembershipReport},
+};
+use crate::context::member_profile::MemberProfile;
+use blockraft_api::VisibleLogPosition;
+use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// How long the member that receives forwarded requests may fail `/readyz` before another takes its
-/// place. Every member is unready during an election.
+/// How long a member may fail `/readyz` before its requests go to another.
+/// Every member is unready during an election.
 const UNREADY_GRACE_PERIOD: Duration = Duration::from_millis(700);
 /// How long a running majority of the cluster may have no ready member before forwarded reads stop
 /// waiting for a leader.
@@ -24,162 +37,315 @@ pub(super) enum ProbedMemberHealth {
     Ready,
 }
 
-/// The forwarding proxy's record of the members' health, and of the member that receives requests.
-/// Members are identified by their index.
+/// The report of the process at an address, whether or not it is a member.
+#[derive(Clone, Debug)]
+pub(super) struct ProbeResult {
+    pub(super) health: ProbedMemberHealth,
+    pub(super) number: Option<u64>,
+    pub(super) is_leader: bool,
+    pub(super) membership: Option<MembershipReport>,
+    /// `None` for a release before 0.6.0, as is `position`.
+    pub(super) profile: Option<MemberProfile>,
+    pub(super) position: Option<VisibleLogPosition>,
+}
+
+impl ProbeResult {
+    /// The result of a probe without a response.
+    pub(super) const DOWN: Self = Self {
+        health: ProbedMemberHealth::Down,
+        number: None,
+        is_leader: false,
+        membership: None,
+        profile: None,
+        position: None,
+    };
+}
+
+/// A change of the routing that is logged.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RoutingEvent {
+    ClusterChanged,
+    PrimaryChanged { from: Arc<str>, to: Arc<str>, reason: &'static str },
+    Discovered(Arc<str>),
+    Forgotten(Arc<str>),
+    Excluded(Arc<str>, Exclusion),
+}
+
+/// The reason why a ready process gets no requests, or none while another member is the primary.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Exclusion {
+    #[error("its process is not a member of the cluster")]
+    Foreign,
+    #[error("it differs from the given members in {0}: start it with their keys and flags")]
+    OtherAccess(String),
+    #[error(
+        "it cannot be compared with the given members until they run 0.6.0 or later, and have the same keys and access rules"
+    )]
+    Incomparable,
+    #[error("it or the primary runs a release before 0.6.0: upgrade all members")]
+    EarlierRelease,
+    #[error("it differs from the primary in {0}: start both with the same keys and flags")]
+    OtherSettings(String),
+    #[error("it lacks older blocks or states that the primary has")]
+    LacksHistory,
+}
+
+/// The forwarder's record of the members, and of the log position that clients have seen.
 #[derive(Debug)]
 pub(super) struct ForwarderRouting {
-    pub(super) current_member: usize,
-    /// A counter that increases whenever the current member may lack a write that a client has seen
-    /// acknowledged, so that a read barrier is needed.
+    /// The given members, followed by the discovered ones. A member is identified by its index.
+    pub(super) members: Vec<RoutedMember>,
+    /// The member that gets WebSockets, and all requests that are not divided.
+    pub(super) primary: usize,
+    /// A counter that increases whenever a member may lack something that a client has seen and
+    /// that no position covers, so that a read barrier is needed.
     pub(super) epoch: u64,
     /// Whether the cluster has no leader and is not about to elect one, so that a read barrier
     /// cannot succeed.
     pub(super) is_leaderless: bool,
-    pub(super) health: Vec<ProbedMemberHealth>,
     pub(super) identity: ClusterIdentity,
-    /// The health that the process at each address reports, whether or not it is a member.
-    reported_health: Vec<Option<ProbedMemberHealth>>,
-    /// When each member was last ready; `None` if it has been down since.
-    last_ready_at: Vec<Option<Instant>>,
+    /// The changes that the caller has not logged yet.
+    pub(super) events: Vec<RoutingEvent>,
+    pub(super) balances: bool,
+    discovers: bool,
+    given_count: usize,
+    /// The profile that discovered members must match; `None` unless the given members agree.
+    given_profile: Option<MemberProfile>,
+    /// The highest position of a response or notification.
+    shown_position: VisibleLogPosition,
+    /// The last epoch in which `shown_position` has taken in the position of a read barrier.
+    barrier_epoch: Option<u64>,
     /// The time since which a majority has been running without a ready member.
     electing_since: Option<Instant>,
 }
 
+/// The forwarder's record of one address.
+#[derive(Debug)]
+pub(super) struct RoutedMember {
+    pub(super) address: Arc<str>,
+    /// The node number that the membership has for a discovered address, or the last one that a
+    /// given address has reported.
+    pub(super) number: Option<u64>,
+    /// Whether a discovered member has left, so that another may take its index.
+    pub(super) is_vacant: bool,
+    /// The probed health, or `Down` if the process must not be used.
+    pub(super) health: ProbedMemberHealth,
+    pub(super) exclusion: Option<Exclusion>,
+    /// Whether the member may get divided requests beside the primary.
+    pub(super) shares_load: bool,
+    probe: Option<ProbeResult>,
+    /// Whether the process belongs to the cluster; `None` while that is undecided.
+    is_member: Option<bool>,
+    /// When the member was last ready; `None` if it has been down since.
+    last_ready_at: Option<Instant>,
+    /// The log index in the member's last response.
+    reported_index: u64,
+    /// The last log index that the member has failed to reach in time.
+    missed_index: u64,
+}
+
 impl ForwarderRouting {
-    /// Creates the routing for `count` members, with requests going to the first.
-    pub(super) fn new(count: usize, now: Instant) -> Self {
+    /// Creates the routing, with the first member as the primary.
+    pub(super) fn new(config: &RpcForwarderConfig, now: Instant) -> Self {
+        let given = |address: &String| RoutedMember {
+            health: ProbedMemberHealth::Unready { block: 0 },
+            last_ready_at: Some(now),
+            ..RoutedMember::new(address, None)
+        };
         Self {
-            current_member: 0,
+            members: config.members.iter().map(given).collect(),
+            primary: 0,
             epoch: 0,
             is_leaderless: false,
-            health: vec![ProbedMemberHealth::Unready { block: 0 }; count],
-            identity: ClusterIdentity::new(count),
-            reported_health: vec![None; count],
-            last_ready_at: vec![Some(now); count],
+            identity: ClusterIdentity::new(config.members.len()),
+            events: Vec::new(),
+            balances: config.balances,
+            discovers: config.discovers,
+            given_count: config.members.len(),
+            given_profile: None,
+            shown_position: VisibleLogPosition::default(),
+            barrier_epoch: None,
             electing_since: None,
         }
     }
 
+    /// Returns the address of a member; `None` if no member has this index.
+    pub(super) fn address(&self, member: usize) -> Option<&Arc<str>> {
+        self.members.get(member).filter(|it| !it.is_vacant).map(|it| &it.address)
+    }
+
     /// Records the result of a member's health probe, and returns whether waiting requests must
     /// check the routing again.
-    pub(super) fn record_probe(
-        &mut self,
-        member: usize,
-        health: ProbedMemberHealth,
-        membership: Option<MembershipReport>,
-        now: Instant,
-    ) -> bool {
-        let generation = self.identity.generation;
-        self.reported_health[member] = Some(health);
-        self.identity.record(member, membership, health == ProbedMemberHealth::Ready);
-        let mut changed = self.identity.generation != generation;
-        // The choice of a cluster also decides on the processes that were probed earlier.
-        for index in 0..self.health.len() {
-            if let (Some(reported), Some(is_member)) =
-                (self.reported_health[index], self.identity.is_member(index))
-            {
-                let health = if is_member { reported } else { ProbedMemberHealth::Down };
-                if index == member || health != self.health[index] {
-                    changed |= self.record_health(index, health, now);
-                }
-            }
+    pub(super) fn record_probe(&mut self, member: usize, probe: ProbeResult, now: Instant) -> bool {
+        let awaited = |this: &Self| {
+            let members: Vec<_> =
+                this.members.iter().map(|it| (it.health, it.shares_load)).collect();
+            (this.epoch, this.is_leaderless, this.events.len(), members)
+        };
+        let before = awaited(self);
+
+        // An upgrade or a downgrade in place changes whether responses have positions.
+        if member == self.primary
+            && self.members[member].probe.is_some()
+            && probe.profile.is_some() != self.members[member].profile().is_some()
+        {
+            self.epoch += 1;
         }
-        changed
+        self.record_identity(member, &probe);
+        self.members[member].reported_index = probe.position.map_or(0, |position| position.pool);
+        self.members[member].probe = Some(probe);
+
+        // One probe can also decide on the processes that were probed earlier.
+        self.update_given_profile();
+        for index in 0..self.members.len() {
+            self.update_health(index, index == member, now);
+        }
+        self.discover_from(member);
+        self.fail_over_if_needed(now);
+        self.update_load_sharing(now);
+        self.update_leaderless(now);
+        before != awaited(self)
+    }
+
+    /// Returns whether the last probe has found a process that the forwarder may use.
+    pub(super) fn is_verified(&self, member: usize) -> bool {
+        self.members[member].is_member == Some(true) && !self.is_down(member)
     }
 
     /// Returns whether an attempt at `member` is abandoned, because another member has taken its
-    /// place. A former member that still runs may finish a request that cannot be repeated.
+    /// place. A former primary that still runs may finish a request that cannot be repeated.
     pub(super) fn must_abandon(&self, member: usize, may_repeat: bool) -> bool {
-        self.current_member != member && (may_repeat || self.is_down(member))
+        self.primary != member
+            && !self.members[member].shares_load
+            && (may_repeat || self.is_down(member))
     }
 
     pub(super) fn is_down(&self, member: usize) -> bool {
-        self.health[member] == ProbedMemberHealth::Down
+        self.members[member].health == ProbedMemberHealth::Down
     }
 
     /// Returns whether no member takes requests.
     pub(super) fn are_all_down(&self) -> bool {
-        self.health.iter().all(|health| *health <= ProbedMemberHealth::Stopping)
+        !self.members.iter().any(RoutedMember::is_running)
     }
 
-    /// Returns whether a process that is not a member claims to be ready at a member's address.
-    pub(super) fn is_foreign_process(&self, member: usize) -> bool {
-        self.reported_health[member] == Some(ProbedMemberHealth::Ready)
-            && self.health[member] == ProbedMemberHealth::Down
-    }
-
-    fn record_health(&mut self, member: usize, health: ProbedMemberHealth, now: Instant) -> bool {
-        let before = (self.epoch, self.is_leaderless, self.health[member]);
-        self.health[member] = health;
-        match health {
-            ProbedMemberHealth::Ready => self.last_ready_at[member] = Some(now),
-            ProbedMemberHealth::Down | ProbedMemberHealth::Stopping => {
-                self.last_ready_at[member] = None
-            }
-            ProbedMemberHealth::Unready { .. } => {}
+    fn record_identity(&mut self, member: usize, probe: &ProbeResult) {
+        let is_ready = probe.health == ProbedMemberHealth::Ready;
+        if member >= self.given_count {
+            let is_member = probe.number == self.members[member].number
+                && self.identity.record_discovered(probe.membership.clone(), is_ready);
+            self.members[member].is_member = Some(is_member);
+            return;
         }
-        let chosen = self.choose_member(now);
-        self.epoch += u64::from(chosen != self.current_member);
-        self.current_member = chosen;
 
-        let running =
-            self.health.iter().filter(|health| **health > ProbedMemberHealth::Stopping).count();
-        let has_ready = self.health.contains(&ProbedMemberHealth::Ready);
-        let is_electing = !has_ready && running > self.health.len() / 2;
+        let generation = self.identity.generation;
+        self.identity.record(member, probe.membership.clone(), is_ready);
+        for (index, given) in self.members[..self.given_count].iter_mut().enumerate() {
+            given.is_member = self.identity.is_member(index);
+        }
+        if self.members[member].is_member != Some(false) && probe.number.is_some() {
+            self.members[member].number = probe.number;
+        }
+
+        if self.identity.generation != generation {
+            self.events.push(RoutingEvent::ClusterChanged);
+            self.discard_position();
+            self.forget_discovered(|_| true);
+        }
+    }
+
+    fn update_health(&mut self, index: usize, is_probed_now: bool, now: Instant) {
+        let is_usable = self.check_usable(index).is_ok();
+        let member = &mut self.members[index];
+        let (Some(probe), Some(_)) = (&member.probe, member.is_member) else { return };
+        let health = if is_usable { probe.health } else { ProbedMemberHealth::Down };
+        if is_probed_now || health != member.health {
+            member.health = health;
+            match health {
+                ProbedMemberHealth::Ready => member.last_ready_at = Some(now),
+                ProbedMemberHealth::Down | ProbedMemberHealth::Stopping => {
+                    member.last_ready_at = None
+                }
+                ProbedMemberHealth::Unready { .. } => {}
+            }
+        }
+    }
+
+    fn fail_over_if_needed(&mut self, now: Instant) {
+        let candidates = self.members.iter().enumerate().filter(|(it, _)| self.may_be_primary(*it));
+        let (index, best) = candidates
+            .rev()
+            .max_by_key(|(_, member)| (member.was_ready(now), member.health))
+            .expect("a given member may be the primary");
+        let primary = &self.members[self.primary];
+        if (best.is_ready() && !primary.was_ready(now))
+            || (best.is_running() && !primary.is_running())
+        {
+            let reason = match primary.health {
+                ProbedMemberHealth::Down => "down",
+                ProbedMemberHealth::Stopping => "stopping",
+                ProbedMemberHealth::Unready { .. } | ProbedMemberHealth::Ready => "unready",
+            };
+            self.change_primary(index, reason);
+        }
+    }
+
+    fn change_primary(&mut self, member: usize, reason: &'static str) {
+        let [from, to] = [self.primary, member].map(|it| self.members[it].address.clone());
+        self.events.push(RoutingEvent::PrimaryChanged { from, to, reason });
+        self.primary = member;
+        self.epoch += 1;
+    }
+
+    fn update_leaderless(&mut self, now: Instant) {
+        let has_majority = |members: &[RoutedMember]| {
+            let running = members.iter().filter(|member| member.is_running()).count();
+            2 * running > members.iter().filter(|member| !member.is_vacant).count()
+        };
+        let has_ready = self.members.iter().any(RoutedMember::is_ready);
+        let is_electing = !has_ready
+            && (has_majority(&self.members[..self.given_count]) || has_majority(&self.members));
         self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
         self.is_leaderless =
             !has_ready && self.electing_since.is_none_or(|since| now - since >= LEADERLESS_TIMEOUT);
-        before != (self.epoch, self.is_leaderless, health)
-    }
-
-    fn choose_member(&self, now: Instant) -> usize {
-        let was_ready = |member: usize| {
-            self.health[member] == ProbedMemberHealth::Ready
-                || self.last_ready_at[member].is_some_and(|at| now - at < UNREADY_GRACE_PERIOD)
-        };
-        let members = (0..self.health.len()).rev();
-        let best = members.max_by_key(|member| (was_ready(*member), self.health[*member]));
-        let best = best.unwrap_or(self.current_member);
-        match (self.health[self.current_member], self.health[best]) {
-            (_, ProbedMemberHealth::Ready) if !was_ready(self.current_member) => best,
-            (
-                ProbedMemberHealth::Down | ProbedMemberHealth::Stopping,
-                ProbedMemberHealth::Unready { .. },
-            ) => best,
-            _ => self.current_member,
-        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{ProbedMemberHealth::*, *};
-
-    #[test]
-    fn forwarder_switches_to_another_member_only_on_failure() {
-        let start = Instant::now();
-        let mut routing = ForwarderRouting::new(3, start);
-        let [behind, ahead] = [5, 6].map(|block| Unready { block });
-        for (claim, ms, health, current, is_leaderless) in [
-            ("the start", 0, [Ready, Ready, Ready], 0, false),
-            ("an election", 300, [behind, Ready, Down], 0, false),
-            ("lasting unreadiness", 900, [behind, Ready, Ready], 1, false),
-            ("a recovered member", 1_000, [Ready, Ready, Ready], 1, false),
-            ("the leader's death", 1_100, [behind, Down, ahead], 2, false),
-            ("a majority that elects no leader", 7_000, [behind, Down, ahead], 2, true),
-            ("a minority", 7_100, [behind, Down, Down], 0, true),
-            ("a majority that returns", 20_000, [behind, ahead, Down], 0, false),
-            ("a stop", 20_100, [Stopping, Ready, Ready], 1, false),
-        ] {
-            for (member, health) in health.into_iter().enumerate() {
-                routing.record_health(member, health, start + Duration::from_millis(ms));
-            }
-            assert_eq!(
-                (routing.current_member, routing.is_leaderless),
-                (current, is_leaderless),
-                "{claim}"
-            );
+impl RoutedMember {
+    fn new(address: &str, number: Option<u64>) -> Self {
+        Self {
+            address: address.into(),
+            number,
+            is_vacant: false,
+            health: ProbedMemberHealth::Down,
+            exclusion: None,
+            shares_load: false,
+            probe: None,
+            is_member: None,
+            last_ready_at: None,
+            reported_index: 0,
+            missed_index: 0,
         }
-        assert_eq!(routing.epoch, 4);
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.health == ProbedMemberHealth::Ready
+    }
+
+    /// Returns whether the process reports that it is ready, whether or not it may be used.
+    fn reports_ready(&self) -> bool {
+        self.probe.as_ref().is_some_and(|probe| probe.health == ProbedMemberHealth::Ready)
+    }
+
+    fn was_ready(&self, now: Instant) -> bool {
+        self.is_ready() || self.last_ready_at.is_some_and(|at| now - at < UNREADY_GRACE_PERIOD)
+    }
+
+    fn is_running(&self) -> bool {
+        self.health > ProbedMemberHealth::Stopping
+    }
+
+    fn profile(&self) -> Option<&MemberProfile> {
+        self.probe.as_ref()?.profile.as_ref()
     }
 }

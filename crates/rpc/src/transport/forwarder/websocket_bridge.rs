@@ -1,6 +1,6 @@
 //! Keeps a client's WebSocket open while its member changes.
 //!
-//! The bridge sends the client's requests to the current member, and keeps each until its response
+//! The bridge sends the client's requests to the primary, and keeps each until its response
 //! arrives. After a failure it repeats the client's handshake at the next member, resumes the
 //! subscriptions, and retries requests by the same rules as over HTTP.
 //!
@@ -18,17 +18,19 @@ use super::{
         malformed_message,
     },
     request_attempts::RequestAttempts,
+    routing::{ForwarderRouting, Placement},
     subscriptions::SubscriptionTracker,
 };
 use crate::{
     context::{
         connections::{ClientConnection, RunningCallGuard},
+        proxy_retry::min_position::MinPosition,
         websocket_session::{
             CAPACITY_POLL_INTERVAL, WebSocketSession,
             resumption::{ForwarderControlLine, MemberControlLine, SubscriptionChanges},
         },
     },
-    dispatch::idempotent_requests::{RequestEffect, fail_all_calls},
+    dispatch::idempotent_requests::{RequestClass, fail_all_calls},
     transport::{
         min_block_headers::{CONSISTENCY_HEADER, MIN_BLOCK_HEADER},
         request_body::RequestBuffer,
@@ -38,6 +40,8 @@ use crate::{
         },
     },
 };
+use alloy_primitives::U128;
+use blockraft_api::VisibleLogPosition;
 use blockraft_primitives::limits::{
     RPC_CONNECTION_BUFFER_BYTES_MAX, RPC_FORWARDER_DEADLINE_MS, RPC_WEBSOCKET_MESSAGE_COUNT_MAX,
 };
@@ -96,8 +100,11 @@ pub(super) async fn bridge_websocket(
     let on_message = |mut text: RequestBuffer| {
         let (done_sender, done_receiver) = oneshot::channel();
         let body = Bytes::from(take(&mut text.bytes));
+        let class = RequestClass::of_request(&body);
         let _closing = requests.send(InFlightRequest {
-            attempts: RequestAttempts::new(&members.stamp_issuer, RequestEffect::of_request(&body)),
+            attempts: RequestAttempts::new(&members.stamp_issuer, class.effect),
+            reads_pool: class.reads_pool,
+            min_position: None,
             body,
             _memory: text,
             _busy: client.start_call(),
@@ -119,6 +126,9 @@ pub(super) async fn bridge_websocket(
 /// A client's message that has no response yet.
 struct InFlightRequest {
     attempts: RequestAttempts,
+    reads_pool: bool,
+    /// The position that the running attempt requires.
+    min_position: Option<MinPosition>,
     body: Bytes,
     _memory: RequestBuffer,
     _busy: RunningCallGuard,
@@ -141,7 +151,7 @@ struct WebSocketBridge {
     held_writes: VecDeque<InFlightRequest>,
     /// The deadline of the last write that was abandoned and is not repeated.
     writes_held_until: Instant,
-    /// The requests sent to the current member that await a response, by sequence number.
+    /// The requests sent to the primary that await a response, by sequence number.
     sent: BTreeMap<u64, InFlightRequest>,
     /// The requests that a former member is finishing, by sequence number. No write is sent while
     /// there are any, so they all have the same member.
@@ -149,7 +159,7 @@ struct WebSocketBridge {
     subscriptions: SubscriptionTracker,
 }
 
-/// The progress of the pings on the forwarder's WebSocket to the current member.
+/// The progress of the pings on the forwarder's WebSocket to the primary.
 #[derive(Default)]
 struct MemberPings {
     /// The value of `ForwarderRouting::epoch` at the last read barrier. If it is outdated, the
@@ -246,10 +256,10 @@ impl WebSocketBridge {
                 if Some(routing.identity.generation) != self.generation {
                     return close(CLOSE_SERVICE_RESTART, CLUSTER_CHANGED_MESSAGE);
                 }
-                if routing.current_member != member {
+                if routing.primary != member {
                     return routing.is_down(member).then_some(MemberSocketEndReason::Failover);
                 }
-                self.send_unsent(stream, &mut pings, routing.epoch, routing.is_leaderless);
+                self.send_unsent(stream, &mut pings, &routing);
                 former.as_ref().is_some_and(|it| routing.must_abandon(it.member, false))
             };
             if is_former_down {
@@ -293,9 +303,9 @@ impl WebSocketBridge {
         &mut self,
         stream: &MemberMessageStream,
         pings: &mut MemberPings,
-        epoch: u64,
-        is_leaderless: bool,
+        routing: &ForwarderRouting,
     ) {
+        let epoch = routing.epoch;
         while pings.pending.is_none()
             && let Some(mut request) = self.unsent.pop_front()
         {
@@ -307,7 +317,7 @@ impl WebSocketBridge {
             }
 
             let sequence = request.attempts.sequence();
-            let barrier = !is_leaderless && pings.barrier_epoch != Some(epoch);
+            let barrier = !routing.is_leaderless && pings.barrier_epoch != Some(epoch);
             let is_confirmed = Some(sequence) <= pings.confirmed_sequence;
             if barrier || !(request.attempts.may_repeat() || is_confirmed) {
                 self.unsent.push_front(request);
@@ -318,7 +328,13 @@ impl WebSocketBridge {
 
             let stamp =
                 request.attempts.start(&self.members.stamp_issuer, stream.member, &request.body);
-            stream.send(ForwarderControlLine::Request(stamp), request.body.clone());
+            let route = routing.route(Placement::Primary, request.reads_pool, |_| 0);
+            request.min_position = route.min_position.filter(|_| stream.knows_positions);
+            let line = match request.min_position {
+                Some(min_position) => ForwarderControlLine::RequestAt(stamp, min_position),
+                None => ForwarderControlLine::Request(stamp),
+            };
+            stream.send(line, request.body.clone());
             self.sent.insert(sequence, request);
         }
     }
@@ -367,14 +383,19 @@ impl WebSocketBridge {
         body: String,
     ) -> Result<(), MemberSocketEndReason> {
         match line {
-            MemberControlLine::Response { sequence, changes } => {
+            MemberControlLine::Response { sequence, changes, position } => {
                 let request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
-                self.on_response(member, request, changes, body).await?;
+                self.on_response(member, request, changes, position, body).await?;
+            }
+            MemberControlLine::Behind { sequence } => {
+                let request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
+                self.on_behind(member, request).await;
             }
             MemberControlLine::Notification(id) => {
-                if self.subscriptions.on_notification(id) {
-                    self.send_to_client(body).await;
-                }
+                self.on_notification(member, id, None, body).await
+            }
+            MemberControlLine::NotificationAt(id, position) => {
+                self.on_notification(member, id, Some(position), body).await;
             }
             MemberControlLine::Checkpoint { id, cursor } => {
                 self.subscriptions.on_checkpoint(id, cursor)
@@ -409,19 +430,52 @@ impl WebSocketBridge {
             self.abandon_former(former).await;
             return Ok(());
         };
-        if let MemberControlLine::Response { sequence, changes } = line
-            && let Some(request) = self.finishing.remove(&sequence)
-        {
-            if self.finishing.is_empty() {
-                *former = None;
-            }
-            for added in &changes.added {
-                let line = ForwarderControlLine::Resume { id: added.id, cursor: added.cursor };
-                current.send(line, added.params.clone().into());
-            }
-            self.on_response(member, request, changes, body).await?;
+        let (MemberControlLine::Response { sequence, .. } | MemberControlLine::Behind { sequence }) =
+            line
+        else {
+            return Ok(());
+        };
+        let Some(request) = self.finishing.remove(&sequence) else { return Ok(()) };
+        if self.finishing.is_empty() {
+            *former = None;
         }
-        Ok(())
+
+        let MemberControlLine::Response { changes, position, .. } = line else {
+            self.on_behind(member, request).await;
+            return Ok(());
+        };
+        for added in &changes.added {
+            let line = ForwarderControlLine::Resume { id: added.id, cursor: added.cursor };
+            current.send(line, added.params.clone().into());
+        }
+        self.on_response(member, request, changes, position, body).await
+    }
+
+    /// Queues a request again that a member has returned without running it.
+    async fn on_behind(&mut self, member: usize, mut request: InFlightRequest) {
+        request.attempts.finish(&self.members.stamp_issuer, member);
+        if let Some(missed) = request.min_position {
+            self.members.record_behind(member, missed);
+        }
+
+        self.release_held_writes();
+        let sequence = request.attempts.sequence();
+        let later = self.unsent.iter().position(|it| it.attempts.sequence() > sequence);
+        self.unsent.insert(later.unwrap_or(self.unsent.len()), request);
+        self.check_queues().await;
+    }
+
+    async fn on_notification(
+        &mut self,
+        member: usize,
+        id: U128,
+        position: Option<VisibleLogPosition>,
+        body: String,
+    ) {
+        if self.subscriptions.on_notification(id) {
+            self.members.record_position(member, self.generation, position, None);
+            self.send_to_client(body).await;
+        }
     }
 
     async fn on_response(
@@ -429,11 +483,13 @@ impl WebSocketBridge {
         member: usize,
         mut request: InFlightRequest,
         changes: SubscriptionChanges,
+        position: Option<VisibleLogPosition>,
         body: String,
     ) -> Result<(), MemberSocketEndReason> {
         self.subscriptions.apply(changes);
         self.session.connection.set_has_subscriptions(!self.subscriptions.is_empty());
-        self.members.record_possible_write(member);
+        self.members.record_position(member, self.generation, position, request.min_position);
+        self.members.telemetry.count_request(member);
         request.attempts.finish(&self.members.stamp_issuer, member);
         self.send_to_client(body).await;
         if self.subscriptions.params_bytes > RPC_CONNECTION_BUFFER_BYTES_MAX {
@@ -466,6 +522,9 @@ impl WebSocketBridge {
         let mut retries = VecDeque::new();
         let mut errors = Vec::new();
         for mut request in requests.into_values() {
+            self.members
+                .telemetry
+                .report_abandoned(&self.members.address(member), request.attempts.may_repeat());
             match request.attempts.abandon(&self.members.stamp_issuer, member, &request.body) {
                 Some(error) => errors.push((request, error)),
                 None => retries.push_back(request),
@@ -481,16 +540,16 @@ impl WebSocketBridge {
         self.check_queues().await;
     }
 
-    /// Opens a connection to the current member, after the one to `failed` has ended.
+    /// Opens a connection to the primary, after the one to `failed` has ended.
     async fn reconnect(&self, mut failed: usize) -> Result<MemberWebSocket, CloseFrame> {
         loop {
             self.members.report_failure(failed);
-            let changed = self.members.wait_for_routing(|routing| routing.current_member != failed);
+            let changed = self.members.wait_for_routing(|routing| routing.primary != failed);
             let _elapsed = timeout(FAILOVER_BACKOFF, changed).await;
-            let member = self.members.routing.borrow().current_member;
+            let member = self.members.routing.borrow().primary;
             let opened = tokio::select! {
                 opened = MemberWebSocket::open(&self.members, member, &self.handshake) => opened,
-                () = self.members.wait_for_routing(|routing| routing.current_member != member) => Err(MemberHandshakeError::Unavailable),
+                () = self.members.wait_for_routing(|routing| routing.primary != member) => Err(MemberHandshakeError::Unavailable),
             };
             match opened {
                 Ok(member_socket) if member_socket.generation == self.generation => {
@@ -506,17 +565,13 @@ impl WebSocketBridge {
                     );
                     return Err(CloseFrame::new(CLOSE_POLICY_VIOLATION, &reason));
                 }
-                Err(MemberHandshakeError::NotResumable) => {
-                    let reason = "failover failed, because the next member's release cannot resume \
-                                  this WebSocket: connect again";
-                    return Err(CloseFrame::new(CLOSE_SERVICE_RESTART, reason));
-                }
             }
         }
     }
 
     /// Sends the client an error for a request that no member has served.
     async fn fail_request(&self, request: InFlightRequest) {
+        self.members.report_unserved(&request.attempts);
         let message = request.attempts.give_up(&self.members.stamp_issuer, &request.body);
         self.send_to_client(fail_all_calls(&request.body, message)).await;
     }

@@ -1,0 +1,161 @@
+//! Divides reads and signed transactions among the members that would serve them as the primary
+//! does.
+
+use super::{Exclusion, ForwarderRouting, ProbedMemberHealth, RoutingEvent};
+use crate::context::proxy_retry::min_position::{MinPosition, POSITION_WAIT_MS_MAX};
+use tokio::time::Instant;
+
+/// The number of requests in flight at the primary from which further ones are divided.
+const PRIMARY_IN_FLIGHT_COUNT_MAX: usize = 4;
+/// How long a member may take to reach a position if another could serve the request.
+const SHORT_POSITION_WAIT_MS: u64 = 250;
+
+/// The rule that selects the member for the next attempt of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::transport::forwarder) enum Placement {
+    Primary,
+    /// The primary while it has little to do, and otherwise the member with the fewest requests.
+    LeastBusy,
+    /// The member with the highest position, other than one that has just been behind.
+    Freshest {
+        except: usize,
+    },
+}
+
+/// The member and the position for one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::transport::forwarder) struct Route {
+    pub(in crate::transport::forwarder) member: usize,
+    /// Whether the member is not the primary.
+    pub(in crate::transport::forwarder) is_divided: bool,
+    pub(in crate::transport::forwarder) min_position: Option<MinPosition>,
+}
+
+impl ForwarderRouting {
+    /// Chooses the route of an attempt. `in_flight` returns a member's number of running requests.
+    pub(in crate::transport::forwarder) fn route(
+        &self,
+        placement: Placement,
+        reads_pool: bool,
+        in_flight: impl Fn(usize) -> usize,
+    ) -> Route {
+        // Only the primary passes read barriers, so the others need its position after one.
+        let may_divide = self.barrier_epoch == Some(self.epoch);
+        let is_candidate = |index: &usize| {
+            let member = &self.members[*index];
+            may_divide
+                && member.shares_load
+                && member.is_ready()
+                && member.reported_index >= member.missed_index
+        };
+        let candidates = (0..self.members.len()).filter(is_candidate);
+
+        let chosen = match placement {
+            Placement::Primary => None,
+            Placement::LeastBusy => {
+                let primary = &self.members[self.primary];
+                let has_room = in_flight(self.primary) < PRIMARY_IN_FLIGHT_COUNT_MAX
+                    && primary.reported_index >= primary.missed_index;
+                if has_room { None } else { candidates.min_by_key(|it| in_flight(*it)) }
+            }
+            Placement::Freshest { except } => candidates
+                .filter(|it| *it != except)
+                .max_by_key(|it| self.members[*it].reported_index),
+        };
+        let member = chosen.unwrap_or(self.primary);
+        let wait_ms = if placement == Placement::LeastBusy {
+            SHORT_POSITION_WAIT_MS
+        } else {
+            POSITION_WAIT_MS_MAX
+        };
+        let min_position = self.min_index(reads_pool).map(|index| MinPosition { index, wait_ms });
+        Route { member, is_divided: member != self.primary, min_position }
+    }
+
+    /// Returns whether a route may still be taken, after a wait for a connection.
+    pub(in crate::transport::forwarder) fn permits(&self, route: Route) -> bool {
+        if route.is_divided {
+            self.members[route.member].shares_load
+        } else {
+            route.member == self.primary
+        }
+    }
+
+    /// Records that a member has not reached a position in time. It gets no divided request until
+    /// it has. After the longest wait, a member that has the position replaces the primary.
+    pub(in crate::transport::forwarder) fn record_behind(
+        &mut self,
+        member: usize,
+        missed: MinPosition,
+        now: Instant,
+    ) {
+        // The position may have been discarded during the wait.
+        if missed.index > self.shown_position.pool {
+            return;
+        }
+        self.members[member].missed_index = missed.index;
+
+        let can_replace = |index: &usize| {
+            let other = &self.members[*index];
+            *index != member
+                && other.is_ready()
+                && other.reported_index >= missed.index
+                && self.may_be_primary(*index)
+        };
+        if member == self.primary
+            && missed.wait_ms == POSITION_WAIT_MS_MAX
+            && let Some(next) = (0..self.members.len()).find(can_replace)
+        {
+            self.change_primary(next, "behind");
+            self.update_load_sharing(now);
+        }
+    }
+
+    pub(super) fn update_load_sharing(&mut self, now: Instant) {
+        let primary = &self.members[self.primary];
+        let divides = self.balances
+            && primary.probe.is_some()
+            && self.is_verified(self.primary)
+            && !primary.profile().is_some_and(|profile| profile.is_fork);
+
+        for index in 0..self.members.len() {
+            let mut exclusion = self.check_usable(index).err();
+            if divides && exclusion.is_none() && index != self.primary {
+                exclusion = self.compare_with_primary(index).err();
+            }
+
+            let member = &mut self.members[index];
+            member.shares_load = divides && exclusion.is_none() && member.was_ready(now);
+            // The reason is reported once, and not again after each election.
+            if member.reports_ready() && exclusion != member.exclusion {
+                let address = &member.address;
+                self.events.extend(
+                    exclusion.clone().map(|it| RoutingEvent::Excluded(address.clone(), it)),
+                );
+                member.exclusion = exclusion;
+            } else if member
+                .probe
+                .as_ref()
+                .is_none_or(|probe| probe.health == ProbedMemberHealth::Down)
+            {
+                member.exclusion = None;
+            }
+        }
+    }
+
+    /// Checks that a member serves exactly the divided requests that the primary would.
+    fn compare_with_primary(&self, index: usize) -> Result<(), Exclusion> {
+        let profiles = self.members[index].profile().zip(self.members[self.primary].profile());
+        let (own, primary) = profiles.ok_or(Exclusion::EarlierRelease)?;
+        let access = own.access.differences(&primary.access);
+        if let Some(names) = access.or_else(|| own.limits.differences(&primary.limits)) {
+            return Err(Exclusion::OtherSettings(names));
+        }
+        if own.lacks_blocks_below > primary.lacks_blocks_below
+            || own.lacks_states_below > primary.lacks_states_below
+        {
+            return Err(Exclusion::LacksHistory);
+        }
+        Ok(())
+    }
+}

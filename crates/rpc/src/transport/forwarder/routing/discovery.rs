@@ -1,0 +1,101 @@
+//! Follows the replicated membership, and decides whether a discovered member may be used.
+
+use super::{Exclusion, ForwarderRouting, RoutedMember, RoutingEvent};
+use blockraft_primitives::limits::RPC_FORWARDER_DISCOVERED_COUNT_MAX;
+
+impl ForwarderRouting {
+    /// Checks whether the process at an address may get any request. A discovered member without
+    /// the test key, for example, would let every client reset the chain.
+    pub(super) fn check_usable(&self, index: usize) -> Result<(), Exclusion> {
+        let member = &self.members[index];
+        if member.is_member == Some(false) {
+            return Err(Exclusion::Foreign);
+        }
+        if index < self.given_count {
+            return Ok(());
+        }
+
+        let own = member.profile().ok_or(Exclusion::EarlierRelease)?;
+        let given = self.given_profile.as_ref().ok_or(Exclusion::Incomparable)?;
+        own.access.differences(&given.access).map(Exclusion::OtherAccess).map_or(Ok(()), Err)
+    }
+
+    /// Returns whether a member was given, or signs for the same accounts as those that were.
+    pub(super) fn may_be_primary(&self, index: usize) -> bool {
+        let profiles = self.members[index].profile().zip(self.given_profile.as_ref());
+        index < self.given_count
+            || profiles.is_some_and(|(own, given)| own.accounts == given.accounts)
+    }
+
+    /// Takes the access rules from the given members that are ready. Without one, the last stay.
+    pub(super) fn update_given_profile(&mut self) {
+        let mut profiles = self.members[..self.given_count]
+            .iter()
+            .filter(|member| member.is_member == Some(true) && member.reports_ready())
+            .map(RoutedMember::profile);
+        if let Some(first) = profiles.next() {
+            let access = first.map(|profile| &profile.access);
+            let all_agree = profiles.all(|other| other.map(|profile| &profile.access) == access);
+            self.given_profile = first.filter(|_| all_agree).cloned();
+        }
+    }
+
+    /// Adds the members that a ready member lists, and forgets those that have left.
+    pub(super) fn discover_from(&mut self, reporter: usize) {
+        let reporter = &self.members[reporter];
+        let given = &self.members[..self.given_count];
+        // A given address that has not been probed may be another name of a listed one.
+        if !self.discovers
+            || reporter.is_member != Some(true)
+            || !reporter.reports_ready()
+            || given.iter().any(|member| member.probe.is_none())
+        {
+            return;
+        }
+        let Some(profile) = reporter.profile() else { return };
+        let listed = profile.replicating_members.clone();
+        let is_complete = reporter.probe.as_ref().is_some_and(|probe| probe.is_leader);
+        let given_numbers: Vec<_> =
+            given.iter().filter(|it| it.is_running()).map(|it| it.number).collect();
+
+        // A new leader lists a member only after its first response, so a ready one stays.
+        self.forget_discovered(|member| {
+            let is_listed = listed.iter().any(|(number, address)| {
+                member.number == Some(*number) && *member.address == **address
+            });
+            given_numbers.contains(&member.number)
+                || (is_complete && !is_listed && !member.is_ready())
+        });
+
+        for (number, address) in listed {
+            let is_known = self.members.iter().any(|it| !it.is_vacant && *it.address == *address);
+            if !is_known && !given_numbers.contains(&Some(number)) {
+                self.add_discovered(RoutedMember::new(&address, Some(number)));
+            }
+        }
+    }
+
+    pub(super) fn forget_discovered(&mut self, has_left: impl Fn(&RoutedMember) -> bool) {
+        for member in &mut self.members[self.given_count..] {
+            if !member.is_vacant && has_left(member) {
+                self.events.push(RoutingEvent::Forgotten(member.address.clone()));
+                *member =
+                    RoutedMember { is_vacant: true, ..RoutedMember::new(&member.address, None) };
+            }
+        }
+    }
+
+    fn add_discovered(&mut self, member: RoutedMember) {
+        let event = RoutingEvent::Discovered(member.address.clone());
+        let vacant =
+            (0..self.members.len()).find(|it| self.members[*it].is_vacant && *it != self.primary);
+        if let Some(index) = vacant {
+            self.members[index] = member;
+        } else if self.members.len() < self.given_count + RPC_FORWARDER_DISCOVERED_COUNT_MAX {
+            self.members.push(member);
+        } else {
+            return;
+        }
+        self.events.push(event);
+    }
+}
