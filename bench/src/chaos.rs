@@ -8,6 +8,7 @@
 mod address_clients;
 mod address_connection;
 mod address_history;
+mod address_readers;
 mod backup_checker;
 mod cluster_address;
 mod data_directories;
@@ -23,6 +24,7 @@ mod latest_block_reads;
 mod member_comparison;
 mod network_proxies;
 mod nonce_check;
+mod read_order;
 mod report;
 mod upstream_node;
 
@@ -54,7 +56,7 @@ use feature_selection::{
 use flush_delays::FlushDelayInjector;
 use latest_block_reads::LatestBlockPollers;
 use member_comparison::MemberComparisonReport;
-use network_proxies::{NetworkFaultProxies, ProxiedPort};
+use network_proxies::{NetworkConditions, NetworkFaultProxies, ProxiedPort};
 use report::{
     CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
 };
@@ -74,6 +76,9 @@ const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
 const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls of [`LOGGER_CONTRACT`] at one member, on a chain without a block time.
 const LOGGER_CALL_INTERVAL: Duration = Duration::from_millis(250);
+/// The round trip between members during the last reads at the cluster address. Followers are then
+/// behind the leader half of the time.
+const FINAL_READS_DELAY: Duration = Duration::from_millis(100);
 
 /// Options of `blockraft-bench chaos`.
 #[derive(Args, Clone, Debug)]
@@ -117,6 +122,10 @@ pub(crate) struct ChaosArgs {
     /// Use a block time of 0 instead of 100 ms. The cluster then never follows another chain.
     #[arg(long)]
     instant_blocks: bool,
+    /// Hide the forwarder's log positions from the members. This tests the check that reads at the
+    /// cluster address never go back, which must then fail.
+    #[arg(long, conflicts_with = "stay_mixed")]
+    mask_positions: bool,
     /// Add this line to every member's `node.toml`. May be repeated.
     #[arg(long)]
     setting: Vec<String>,
@@ -165,6 +174,10 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
             "slow and hanging disks: they need `cc` and a dynamically linked program",
         ),
         (args.upgrade_from.is_none(), "upgrades and downgrades: they need --upgrade-from"),
+        (
+            !features.divides_requests(),
+            "requests divided among all voters: with this seed, they retain different data",
+        ),
     ];
     let left_out: Vec<_> =
         omissions.iter().filter_map(|(is_omitted, text)| is_omitted.then_some(*text)).collect();
@@ -183,9 +196,14 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let plan = if args.stay_mixed { plan.with_mixed_releases() } else { plan };
     let voters = &injector.cluster.endpoints()[..args.nodes.into()];
-    let clients =
-        AddressClients::start(&injector.address, voters, features.has_reverts, plan.is_mixed())
-            .await?;
+    let clients = AddressClients::start(
+        &injector.address,
+        voters,
+        &features,
+        readers.subscribe(),
+        plan.is_mixed(),
+    )
+    .await?;
     let (faults, last_fault) = run_fault_plan(
         &mut injector,
         plan,
@@ -198,6 +216,13 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     .await?;
     let majority_ready = last_fault.elapsed()
         + data_loss_scenarios::wait_until_cluster_settles(&mut injector).await?;
+    if !args.stay_mixed {
+        let delayed =
+            NetworkConditions { round_trip_delay: FINAL_READS_DELAY, ..Default::default() };
+        injector.proxies.set_conditions(delayed);
+        clients.wait_for_checked_reads(features.divides_requests()).await?;
+        injector.proxies.set_conditions(NetworkConditions::default());
+    }
     let archive_index = features.archive_replica_id() as usize - 1;
     let address = clients.finish(&injector.cluster.endpoints()[archive_index]).await?;
     if let Some(upstream) = upstream {
@@ -390,7 +415,9 @@ async fn start_cluster(
         cluster.add_replica(&config, &binary, env(id)).await?;
     }
     cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
-    let address = ClusterAddress::start(&binary, &scenario.dir, args.nodes, args.port).await?;
+    let address =
+        ClusterAddress::start(&binary, &scenario.dir, args.nodes, args.port, args.mask_positions)
+            .await?;
     let backups = BackupChecker {
         binary: binary.clone(),
         dir: scenario.dir.clone(),
@@ -457,7 +484,7 @@ async fn run_fault_plan(
         .await;
         format
             .print_progress(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
-        clients.begin_step(is_mixed);
+        clients.begin_step(&step, is_mixed);
         injector
             .run_step(&step)
             .await

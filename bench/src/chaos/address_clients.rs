@@ -6,8 +6,14 @@ use super::{
     address_history::{
         AddressHistory, AddressReport, ChainEvent, EventStream, ObservedChain, PaymentOutcome,
     },
+    address_readers::{HTTP_READER_COUNT, count_divided_requests, read_in_bursts},
     cluster_address::ClusterAddress,
-    feature_selection::{ADDRESS_PAYER_COUNT, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT},
+    fault_plan::{AddressFault, FaultPlanStep},
+    feature_selection::{
+        ADDRESS_PAYER_COUNT, ChaosClusterFeatures, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT,
+    },
+    latest_block_reads::BlockReadHistory,
+    read_order::MonotonicValue,
 };
 use crate::{
     cluster_harness::CLUSTER_SETTLE_TIMEOUT, funded_accounts::stress_accounts, genesis::CHAIN_ID,
@@ -36,6 +42,8 @@ const GAS_PRICE_WEI: u64 = 100_000_000_000;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HEIGHTS_PER_REQUEST: usize = 50;
+/// The number of reads whose order is checked after the faults have ended.
+const FINAL_READ_COUNT: usize = 300;
 
 /// The running clients of the cluster address.
 #[derive(Debug)]
@@ -91,12 +99,16 @@ impl AddressClients {
     pub(crate) async fn start(
         address: &ClusterAddress,
         voters: &[HttpEndpoint],
-        is_development_chain: bool,
+        features: &ChaosClusterFeatures,
+        linearizable_reads: watch::Receiver<BlockReadHistory>,
         is_mixed: bool,
     ) -> anyhow::Result<Self> {
         let mut http = RecordedClient::new(address.endpoint.clone(), address.pauses.subscribe());
         let socket = http.over_websocket();
-        http.history.send_modify(|history| history.is_mixed = is_mixed);
+        http.history.send_modify(|history| {
+            history.is_mixed = is_mixed;
+            history.order.is_suspended = is_mixed;
+        });
         // The first account is the harness's own.
         let keys = stress_accounts(1 + ADDRESS_PAYER_COUNT).split_off(1);
         let senders: Vec<_> = keys.iter().map(PrivateKeySigner::address).collect();
@@ -112,7 +124,20 @@ impl AddressClients {
             listeners.spawn(poll_filter(socket.clone(), has_logs));
             listeners.spawn(follow_subscription(socket.clone(), has_logs));
         }
-        if is_development_chain {
+
+        let mut values = vec![MonotonicValue::BlockNumber, MonotonicValue::LatestNonce(senders[1])];
+        // The pool of a followed chain is its upstream's.
+        if !features.follows {
+            values.extend(senders[..2].iter().copied().map(MonotonicValue::PendingNonce));
+        }
+        let origin = Instant::now();
+        for client in [&http; HTTP_READER_COUNT].into_iter().chain([&socket]) {
+            listeners.spawn(read_in_bursts(client.clone(), values.clone(), origin));
+        }
+        listeners.spawn(count_divided_requests(address.endpoint.clone(), http.history.clone()));
+        listeners.spawn(record_majorities(linearizable_reads, http.history.clone()));
+
+        if features.has_reverts {
             let sender = senders[ADDRESS_PAYER_COUNT - 1];
             impersonate(&mut http, sender).await?;
             let direct = voters.iter().rev().take(2).map(|voter| http.over_http(voter.clone()));
@@ -126,10 +151,13 @@ impl AddressClients {
 
     /// Records that a step of faults begins, and whether a member runs an earlier release during
     /// it.
-    pub(crate) fn begin_step(&self, is_mixed: bool) {
+    pub(crate) fn begin_step(&self, step: &FaultPlanStep, is_mixed: bool) {
         self.history.send_modify(|history| {
             history.is_mixed = is_mixed;
             history.has_member_fault = true;
+            // Without its links, the forwarder cannot tell that a majority exists.
+            history.order.is_suspended =
+                is_mixed || step.address_fault == Some(AddressFault::StalledLinks);
         });
     }
 
@@ -137,8 +165,29 @@ impl AddressClients {
     pub(crate) fn end_step(&self) {
         self.history.send_modify(|history| {
             history.has_member_fault = false;
+            history.order.is_suspended = history.is_mixed;
             history.disturbed_at = Some(Instant::now());
         });
+    }
+
+    /// Waits until the order of further reads has been checked, so that no run passes without any.
+    /// With `must_divide`, the forwarder must also divide some.
+    pub(crate) async fn wait_for_checked_reads(&self, must_divide: bool) -> anyhow::Result<()> {
+        let before = self.history.borrow().order.report();
+        let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+        loop {
+            sleep(SETTLE_CHECK_INTERVAL).await;
+            let now = self.history.borrow().order.report();
+            let checked = now.checked - before.checked;
+            let divided = now.divided_requests - before.divided_requests;
+            if checked >= FINAL_READ_COUNT && (divided > 0 || !must_divide) {
+                return Ok(());
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "after the faults, the cluster address served {checked} reads with a majority, and divided {divided}; see forwarder.log"
+            );
+        }
     }
 
     /// Stops the clients once their calls have ended, and compares their history with the chain of
@@ -181,6 +230,15 @@ impl AddressClients {
                 return Ok(report);
             }
         }
+    }
+}
+
+async fn record_majorities(
+    mut linearizable_reads: watch::Receiver<BlockReadHistory>,
+    history: watch::Sender<AddressHistory>,
+) {
+    while linearizable_reads.changed().await.is_ok() {
+        history.send_modify(|history| history.order.record_majority(Instant::now()));
     }
 }
 
@@ -269,11 +327,15 @@ async fn send_raw_payments(
             }
         }
         record_payment(&client, marker, outcome, is_mixed);
+        let is_acknowledged = matches!(outcome, PaymentOutcome::Acknowledged(_));
+        if is_acknowledged {
+            nonce += 1;
+            let value = MonotonicValue::PendingNonce(key.address());
+            client.history.send_modify(|history| history.order.record_shown(value, nonce));
+        }
 
         sleep(PAYMENT_INTERVAL).await;
-        if matches!(outcome, PaymentOutcome::Acknowledged(_)) {
-            nonce += 1;
-        } else {
+        if !is_acknowledged {
             let params = vec![json!(key.address()), json!("pending")];
             let pending = client.call::<U64>("eth_getTransactionCount", params).await;
             nonce = nonce.max(pending.map_or(0, |pending| pending.to()));
@@ -334,8 +396,15 @@ impl RecordedStream {
         self.is_mixed != self.history.borrow().is_mixed
     }
 
-    fn record(&self, event: ChainEvent, may_repeat: bool) {
-        self.history.send_modify(|it| it.streams[self.index].events.push((event, may_repeat)));
+    fn record(&self, event: Value, may_repeat: bool) {
+        let number = event.get("number").or_else(|| event.get("blockNumber"));
+        let number = number.and_then(|number| U64::deserialize(number).ok());
+        self.history.send_modify(|history| {
+            history.streams[self.index].events.push((to_event(event), may_repeat));
+            if let Some(number) = number {
+                history.order.record_shown(MonotonicValue::BlockNumber, number.to());
+            }
+        });
     }
 }
 
@@ -364,7 +433,7 @@ async fn poll_filter(mut client: RecordedClient, has_logs: bool) {
             match client.call::<Vec<Value>>("eth_getFilterChanges", vec![id.clone()]).await {
                 Ok(changes) => {
                     let may_repeat = client.history.borrow().may_repeat_events(previous_poll_at);
-                    changes.into_iter().for_each(|it| stream.record(to_event(it), may_repeat));
+                    changes.into_iter().for_each(|it| stream.record(it, may_repeat));
                     previous_poll_at = sent_at;
                 }
                 Err(error) if format!("{error:#}").contains("filter not found") => break,
@@ -391,7 +460,7 @@ async fn follow_subscription(client: RecordedClient, has_logs: bool) {
         while !stream.is_outdated()
             && let Some(Ok(event)) = subscription.next().await
         {
-            stream.record(to_event(event), false);
+            stream.record(event, false);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The responses that the clients of the cluster address received, and their comparison with the
 //! final chain.
 
+use super::read_order::{ReadOrderHistory, ReadOrderReport};
 use alloy_primitives::{B256, Bytes};
 use serde::Serialize;
 use std::{
@@ -88,6 +89,7 @@ pub(crate) struct AddressHistory {
     /// The payments, by the call data that marks them.
     pub(crate) payments: BTreeMap<Bytes, PaymentCalls>,
     pub(crate) streams: Vec<EventStream>,
+    pub(crate) order: ReadOrderHistory,
     waits: AddressReport,
 }
 
@@ -128,6 +130,7 @@ pub(crate) struct AddressReport {
     pub(crate) longest_write_ms: u64,
     /// Number of requests that waited for longer than their limit.
     pub(crate) overdue_requests: usize,
+    pub(crate) read_order: ReadOrderReport,
     /// Descriptions of the first violations.
     pub(crate) examples: Vec<String>,
 }
@@ -240,7 +243,7 @@ impl AddressHistory {
         chain: &ObservedChain,
         due_counts: (usize, usize),
     ) -> AddressReport {
-        let mut report = self.waits.clone();
+        let mut report = AddressReport { read_order: self.order.report(), ..self.waits.clone() };
         for (marker, calls) in &self.payments {
             report.check_payment(marker, calls, chain);
         }

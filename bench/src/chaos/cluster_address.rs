@@ -11,7 +11,6 @@ use crate::{
 use serde_json::{Value, json};
 use std::{
     path::Path,
-    process::Command,
     time::{Duration, Instant},
 };
 use tokio::sync::watch;
@@ -50,20 +49,19 @@ impl ClusterAddress {
         dir: &Path,
         voter_count: u16,
         first_rpc_port: u16,
+        masks_positions: bool,
     ) -> anyhow::Result<Self> {
         let first_link_port = first_rpc_port + RPC_PROXY_PORT_OFFSET;
         let port = first_link_port + voter_count;
         let links = NetworkFaultProxies::open(
-            ProxiedPort::Rpc,
+            if masks_positions { ProxiedPort::RpcWithoutPositions } else { ProxiedPort::Rpc },
             voter_count,
             first_link_port,
             first_rpc_port,
         )
         .await?;
-        let mut forward = Command::new(binary);
-        forward.args(["forward", "--cluster-port", &port.to_string()]);
-        forward.args((first_link_port..port).map(|port| format!("127.0.0.1:{port}")));
-        let launched = NodeLauncher::new(forward, port).launch(&dir.join("forwarder.log")).await?;
+        let launcher = NodeLauncher::forwarder(binary, first_link_port..port);
+        let launched = launcher.launch(&dir.join("forwarder.log")).await?;
         Ok(Self {
             endpoint: HttpEndpoint::localhost(port),
             pauses: watch::Sender::default(),

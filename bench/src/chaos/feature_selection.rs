@@ -26,6 +26,9 @@ const VOTER_RETENTION_CHOICES: [MemberHistoryRetention; 5] = [
     MemberHistoryRetention { blocks: Some(400), history: Some(32) },
     MemberHistoryRetention { blocks: Some(400), history: Some(300) },
 ];
+/// The index in [`VOTER_RETENTION_CHOICES`] from which a member soon regains its whole history
+/// after a state transfer.
+const FIRST_SHORT_HISTORY_CHOICE: usize = 2;
 /// Retention settings of a replica whose state history is shorter than any chain revert.
 const SHORT_REPLICA_RETENTION: MemberHistoryRetention =
     MemberHistoryRetention { blocks: Some(100), history: Some(4) };
@@ -68,13 +71,18 @@ impl MemberHistoryRetention {
 }
 
 impl ChaosClusterFeatures {
-    /// Randomly chooses the features of a cluster with `voter_count` voters.
+    /// Randomly chooses the features of a cluster with `voter_count` voters. For two seeds in
+    /// three, it [divides requests](Self::divides_requests).
     pub(crate) fn from_seed(seed: u64, voter_count: u16) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let has_reverts = rng.random_ratio(5, 6);
         let has_short_replica = rng.random_ratio(5, 6);
         let voter = |_| *VOTER_RETENTION_CHOICES.choose(&mut rng).expect("there are choices");
-        let voters = (0..voter_count).map(voter).collect();
+        let mut voters: Vec<_> = (0..voter_count).map(voter).collect();
+        if seed % 3 != 2 {
+            let pruned = &VOTER_RETENTION_CHOICES[FIRST_SHORT_HISTORY_CHOICE..];
+            voters.fill(*pruned.choose(&mut rng).expect("there are choices"));
+        }
         let short = has_short_replica.then_some(SHORT_REPLICA_RETENTION);
         Self {
             voters,
@@ -95,6 +103,13 @@ impl ChaosClusterFeatures {
     /// Returns the retention settings of all members, in the order of their ids.
     pub(crate) fn member_retentions(&self) -> Vec<MemberHistoryRetention> {
         [&self.voters[..], &self.replicas].concat()
+    }
+
+    /// Returns whether the forwarder must divide requests, which it does among members that retain
+    /// the same data.
+    pub(crate) fn divides_requests(&self) -> bool {
+        let pruned = &VOTER_RETENTION_CHOICES[FIRST_SHORT_HISTORY_CHOICE..];
+        pruned.iter().any(|choice| self.voters.iter().all(|voter| voter == choice))
     }
 
     /// The id of the archive replica.

@@ -22,6 +22,8 @@ const HANDSHAKE_BYTES: usize = 52;
 const HANDSHAKE_RAFT_ID_RANGE: std::ops::Range<usize> = 42..50;
 /// The sender that stands for a client of an RPC port. No member has this id.
 const RPC_CLIENT_ID: u64 = 0;
+/// The header in which the forwarder names the log position that a request must see.
+const MIN_POSITION_HEADER: &[u8] = b"x-blockraft-min-position";
 
 /// Maximum number of chunks, of up to 64 KiB each, that are queued in one direction of a
 /// connection.
@@ -43,6 +45,8 @@ pub(crate) struct NetworkConditions {
 pub(crate) enum ProxiedPort {
     Raft,
     Rpc,
+    /// An RPC port whose member does not learn the log positions that HTTP requests must wait for.
+    RpcWithoutPositions,
 }
 
 /// One direction of a connection.
@@ -52,6 +56,7 @@ struct ConnectionDirection {
     sender_and_receiver: (u64, u64),
     /// The member that accepted the connection.
     dialled_member: u64,
+    kind: ProxiedPort,
 }
 
 /// The TCP proxies in front of the members' ports, which inject network faults. They stop when
@@ -126,7 +131,7 @@ async fn proxy_connection(
         from = node_number_from_raft_id(u64::from_be_bytes(id));
     }
     let to_member_direction =
-        ConnectionDirection { sender_and_receiver: (from, to), dialled_member: to };
+        ConnectionDirection { sender_and_receiver: (from, to), dialled_member: to, kind };
     wait_until_link_is_open(&mut conditions, to_member_direction).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
@@ -140,6 +145,14 @@ async fn proxy_connection(
     tokio::select! {
         result = forward_with_delay(from_caller, to_member, conditions.clone(), to_member_direction) => result,
         result = forward_with_delay(from_member, to_caller, conditions, to_caller_direction) => result,
+    }
+}
+
+/// Renames [`MIN_POSITION_HEADER`] in a chunk, so that the member ignores it.
+fn mask_min_position(chunk: &mut [u8]) {
+    let mut names = chunk.windows(MIN_POSITION_HEADER.len());
+    if let Some(start) = names.position(|name| name == MIN_POSITION_HEADER) {
+        chunk[start] = b'y';
     }
 }
 
@@ -169,6 +182,9 @@ async fn forward_with_delay(
         let mut buffer = vec![0; 64 * 1024];
         loop {
             let len = from.read(&mut buffer).await?;
+            if link.kind == ProxiedPort::RpcWithoutPositions {
+                mask_min_position(&mut buffer[..len]);
+            }
             let due = Instant::now() + delays.borrow().round_trip_delay / 2;
             if len == 0 || chunk_sender.send((due, buffer[..len].to_vec())).await.is_err() {
                 return io::Result::Ok(());

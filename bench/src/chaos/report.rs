@@ -5,6 +5,7 @@ use super::{
     execution_audit::ExecutionAuditReport, fault_plan::FaultPlanStep,
     feature_selection::ChaosClusterFeatures, latest_block_reads::ReadConsistencyReport,
     member_comparison::MemberComparisonReport, nonce_check::NonceGapReport,
+    read_order::ReadOrderReport,
 };
 use crate::{
     cluster_harness::{
@@ -244,11 +245,20 @@ impl ChaosReport {
 }
 
 /// Returns the rows of the guarantees of the cluster address, like [`ChaosReport::guarantee_rows`].
-fn address_rows(report: &AddressReport) -> [(&'static str, String, bool); 5] {
+fn address_rows(report: &AddressReport) -> [(&'static str, String, bool); 6] {
     let AddressReport { acknowledged, refused, unknown, lost, merged, paid_twice, .. } = *report;
     let AddressReport { paid_after_refusal, overdue_requests, .. } = *report;
     let AddressReport { events, missed_events, allowed_repeats, wrong_events, .. } = *report;
+    let ReadOrderReport { checked, stale, exempt, exempt_stale, divided_requests, .. } =
+        report.read_order;
     [
+        (
+            "address: reads never go back",
+            format!(
+                "{stale} of {checked}, and {exempt_stale} of {exempt} exempt ones; {divided_requests} requests were divided"
+            ),
+            stale == 0,
+        ),
         (
             "address: each acknowledged call has its own transaction",
             format!("{lost} of {acknowledged} lost, {merged} merged"),
@@ -323,7 +333,8 @@ impl fmt::Display for ChaosReport {
             mistakes.ended_by_flip,
         )?;
         self.comparison.examples.iter().try_for_each(|text| write!(f, "\ndiffers: {text}"))?;
-        self.address.examples.iter().try_for_each(|text| write!(f, "\naddress: {text}"))?;
+        let mut examples = self.address.examples.iter().chain(&self.address.read_order.examples);
+        examples.try_for_each(|text| write!(f, "\naddress: {text}"))?;
         self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))
     }
