@@ -1,8 +1,12 @@
-//! The recent changes of the head, from which a subscription continues on another member.
+//! The recent changes of the head, from which subscriptions and filters continue on any member.
 //!
 //! A change is identified by its position in the Raft log, which is the same on every member. A
 //! hash would not do: a block that is mined again after an unwind is a new event, and may have the
 //! same hash.
+
+mod unwinds;
+
+pub use unwinds::{RecentUnwinds, UnwindRecord};
 
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
 use blockraft_primitives::{
@@ -12,8 +16,15 @@ use blockraft_primitives::{
 use blockraft_storage::Store;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+};
 use tokio::sync::broadcast;
+use unwinds::UnwindHistory;
 
 /// The maximum number of records that one call of [`HeadHistory::changes_after`] takes from the
 /// history.
@@ -85,6 +96,19 @@ pub struct HeadHistory {
     /// Broadcasts each head change, in the order of the history.
     pub updates: broadcast::Sender<HeadChangeNotification>,
     window: Mutex<HeadHistoryWindow>,
+    unwinds: Mutex<UnwindHistory>,
+    /// Counts the starts and the ends of replacements of blocks, so it is odd during one.
+    replacement_sequence: AtomicU64,
+}
+
+/// Marks the time in which the store may have replaced blocks that the history still has.
+#[derive(Debug)]
+pub struct BlockReplacementGuard<'a>(&'a AtomicU64);
+
+impl Drop for BlockReplacementGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_add(1, SeqCst);
+    }
 }
 
 /// The most recent head changes, which are retained in memory.
@@ -103,7 +127,31 @@ impl HeadHistory {
         Self {
             updates: broadcast::Sender::new(UPDATE_CHANNEL_LEN),
             window: Mutex::new(HeadHistoryWindow::starting_at_head(store)),
+            unwinds: Mutex::new(UnwindHistory::starting_at(store.applied_index().unwrap_or(0))),
+            replacement_sequence: AtomicU64::new(0),
         }
+    }
+
+    /// Begins an unwind or a state transfer. The guard is held until that is recorded here.
+    pub fn begin_replacement(&self) -> BlockReplacementGuard<'_> {
+        self.replacement_sequence.fetch_add(1, SeqCst);
+        BlockReplacementGuard(&self.replacement_sequence)
+    }
+
+    /// Runs a read of the store, with the unwinds after `log_index`. Returns `None` if blocks were
+    /// being replaced, because the two may then disagree.
+    pub fn read_with_unwinds<T>(
+        &self,
+        log_index: Option<u64>,
+        read: impl FnOnce(RecentUnwinds) -> T,
+    ) -> Option<T> {
+        let sequence = self.replacement_sequence.load(SeqCst);
+        if sequence % 2 == 1 {
+            return None;
+        }
+        let unwinds = self.unwinds.lock().after(log_index);
+        let result = read(unwinds);
+        (self.replacement_sequence.load(SeqCst) == sequence).then_some(result)
     }
 
     /// Records a block that the entry at `log_index` has added.
@@ -120,6 +168,7 @@ impl HeadHistory {
     /// Records that the entry at `log_index` has removed blocks or replaced the genesis, which made
     /// `head` the head.
     pub fn record_unwind(&self, log_index: u64, head: BlockNumHash, removed: &[Arc<SealedBlock>]) {
+        self.unwinds.lock().record(log_index, head, removed);
         let cursor =
             HeadHistoryCursor { position: Some(HeadChangePosition { log_index, order: 0 }), head };
         let removed: Arc<[_]> = removed.into();
@@ -130,6 +179,7 @@ impl HeadHistory {
     /// Restarts the head history after a state transfer, which skips log entries. `from` is the
     /// head before it.
     pub fn record_state_transfer(&self, store: &Store, from: u64) {
+        *self.unwinds.lock() = UnwindHistory::starting_at(store.applied_index().unwrap_or(0));
         let empty = HeadHistoryWindow::starting_at_head(store);
         let cursor = empty.start;
         let mut window = self.window.lock();
@@ -235,13 +285,13 @@ impl HeadChangeRecord {
     }
 
     fn memory_bytes(&self) -> usize {
-        let mut bytes = 0;
-        for block in self.unwound_blocks_or_empty() {
-            let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
-            bytes += ITEM_OVERHEAD_BYTES * (1 + block.transactions.len());
-            bytes += block.transactions.iter().map(|tx| tx.encode_2718_len()).sum::<usize>();
-            bytes += logs.map(event_log_memory_bytes).sum::<usize>();
-        }
-        bytes
+        self.unwound_blocks_or_empty().iter().map(block_memory_bytes).sum()
     }
+}
+
+fn block_memory_bytes(block: &Arc<SealedBlock>) -> usize {
+    let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
+    ITEM_OVERHEAD_BYTES * (1 + block.transactions.len())
+        + block.transactions.iter().map(|tx| tx.encode_2718_len()).sum::<usize>()
+        + logs.map(event_log_memory_bytes).sum::<usize>()
 }

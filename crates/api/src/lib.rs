@@ -50,8 +50,8 @@ pub use execution_mismatch_evidence::{
     AuditedBlockDifference, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
 };
 pub use head_changes::{
-    HeadChange, HeadChangeNotification, HeadChangePosition, HeadChangeRecord, HeadHistory,
-    HeadHistoryCursor,
+    BlockReplacementGuard, HeadChange, HeadChangeNotification, HeadChangePosition,
+    HeadChangeRecord, HeadHistory, HeadHistoryCursor, RecentUnwinds, UnwindRecord,
 };
 pub use hex_quantity::Quantity;
 pub use jsonrpsee::core::async_trait;

@@ -239,6 +239,7 @@ impl ReplicatedChain {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let from = self.store.head().number;
+        let _replacement = self.head_history.begin_replacement();
         *self.visible_position.lock() =
             VisibleLogPosition::at(staged.store().applied_index().unwrap_or(0));
         self.install_store_and_fork_backend(staged)?;

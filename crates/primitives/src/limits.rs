@@ -550,18 +550,18 @@ pub const RPC_FORWARDER_DEADLINE_MS: u64 = 3_000;
 /// Maximum number of members that the cluster's forwarding RPC endpoint uses in addition to those
 /// that it was given. At the limit: clamps.
 pub const RPC_FORWARDER_DISCOVERED_COUNT_MAX: usize = 64;
-/// Maximum number of retained head changes from which a subscription at the cluster's forwarding
-/// RPC endpoint can resume; the oldest are evicted first. At the limit: evicts.
+/// Maximum number of retained head changes from which a subscription resumes after a failover, and
+/// of retained unwinds from which a filter continues. At the limit: evicts.
 pub const HEAD_HISTORY_LEN_MAX: usize = 4096;
-/// Maximum total size of the unwound blocks retained for resuming subscriptions at the cluster's
-/// forwarding RPC endpoint, in bytes; the oldest are evicted first. At the limit: evicts.
+/// Maximum total size of the unwound blocks whose logs filters and resumed subscriptions report as
+/// removed, in bytes; the oldest are evicted first. At the limit: evicts.
 pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of filters installed on one node; the least recently polled is evicted first.
 /// At the limit: evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
-/// Maximum total size of the logs that a filter retains to report them as removed after a reorg, in
-/// bytes; the oldest blocks are evicted first. At the limit: evicts.
-pub const RPC_FILTER_REPORTED_LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum number of filters whose cursors the cluster's forwarding RPC endpoint holds; the least
+/// recently polled is evicted first, and may then repeat events. At the limit: evicts.
+pub const RPC_FORWARDER_CURSOR_COUNT_MAX: usize = 16_000;
 /// Idle time after which a filter is removed, in milliseconds (geth: 5 min). At the limit: evicts.
 pub const RPC_FILTER_IDLE_TIMEOUT_MS: u64 = 300_000;
 /// Maximum total size of the pending transactions that wait for a poll of any filter, in bytes; the

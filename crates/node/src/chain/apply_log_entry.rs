@@ -90,6 +90,7 @@ impl ReplicatedChain {
         // Clients see a reorganization as one change, so its notifications wait for its last step.
         let head_change =
             if steps.is_reorg() { Some(self.store.begin_head_change()) } else { None };
+        let _replacement = steps.removes_blocks().then(|| self.head_history.begin_replacement());
         let mut events = Vec::new();
         let mut unwound_to = None;
         let result = loop {

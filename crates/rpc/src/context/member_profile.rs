@@ -21,6 +21,8 @@ pub(crate) struct MemberProfile {
     pub(crate) accounts: SettingHashes,
     /// Whether the chain is a fork, whose members each have their own cache of the upstream.
     pub(crate) is_fork: bool,
+    /// Whether a call can read the pool without naming the pending block.
+    pub(crate) defaults_to_pending: bool,
     /// The first stored block if the member lacks some that it would retain, and otherwise 0.
     pub(crate) lacks_blocks_below: u64,
     /// The oldest stored state if the member lacks some that it would retain, and otherwise 0.
@@ -62,6 +64,7 @@ impl MemberProfile {
             limits: SettingHashes::new(api.compared_flags.limits.iter().chain(&limits)),
             accounts: SettingHashes::new(&accounts),
             is_fork: api.fork_backend().is_some(),
+            defaults_to_pending: api.rules.estimates_on_pending_state,
             lacks_blocks_below: gap_end(first_block, store.retained_block_count()),
             lacks_states_below: gap_end(store.oldest_state_block(), store.state_retention_blocks()),
             replicating_members,

@@ -1,5 +1,6 @@
 //! Marks the calls of a request that a proxy sends again because it lost the response.
 
+pub(crate) mod cursor_exchange;
 pub(crate) mod idempotency_key;
 pub(crate) mod min_position;
 

@@ -36,6 +36,8 @@ pub(crate) struct RpcRules {
     pub(crate) absent_account_is_empty: bool,
     /// The error for a state read at a future block includes the head's number.
     pub(crate) reports_head_in_block_error: bool,
+    /// `eth_estimateGas` without a block runs on the pending state.
+    pub(crate) estimates_on_pending_state: bool,
     /// The pending block has a hash, a nonce and a miner instead of `null`.
     pub(crate) seals_pending_block: bool,
     /// `newHeads` sends the block with its transaction hashes instead of the header.
@@ -95,6 +97,7 @@ impl RpcRules {
         refuses_known_transactions: false,
         absent_account_is_empty: false,
         reports_head_in_block_error: false,
+        estimates_on_pending_state: false,
         seals_pending_block: false,
         new_heads_are_blocks: false,
         clamps_log_ranges: false,

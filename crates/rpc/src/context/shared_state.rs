@@ -182,12 +182,6 @@ impl RpcApi {
         }
     }
 
-    /// Whether blocks may be replaced: by a consensus client, by a followed chain, or by a
-    /// developer's tests.
-    pub(crate) fn may_reorg(&self) -> bool {
-        self.finality().is_some() || self.has_test_methods()
-    }
-
     /// Whether this node serves test methods, such as `evm_mine`. It does on a development chain
     /// whose blocks the cluster builds itself.
     pub(crate) fn has_test_methods(&self) -> bool {

@@ -18,6 +18,8 @@ use crate::{
 };
 use alloy_primitives::U128;
 use jsonrpsee::{MethodResponse, core::middleware::BatchEntry, types::Params};
+use serde::Deserialize;
+use serde_json::value::RawValue;
 use std::collections::BTreeSet;
 
 /// The strongest effect of a request's calls on the chain, ordered from weakest to strongest.
@@ -40,12 +42,17 @@ pub(crate) struct RequestClass {
     pub(crate) is_balanced: bool,
     /// Whether a call may depend on the transaction pool.
     pub(crate) reads_pool: bool,
+    pub(crate) polled_filters: BTreeSet<U128>,
 }
 
 impl RequestClass {
     /// The class of a request without calls: a page, a probe or a handshake.
-    pub(crate) const PAGE: Self =
-        Self { effect: RequestEffect::Read, is_balanced: false, reads_pool: false };
+    pub(crate) const PAGE: Self = Self {
+        effect: RequestEffect::Read,
+        is_balanced: false,
+        reads_pool: false,
+        polled_filters: BTreeSet::new(),
+    };
 
     /// Classifies the text of a request.
     pub(crate) fn of_request(text: &[u8]) -> Self {
@@ -55,6 +62,7 @@ impl RequestClass {
             class.effect =
                 class.effect.max(method.map_or(RequestEffect::Command, RequestEffect::of_method));
 
+            class.polled_filters.extend(polled_filter(entry));
             let balanced = method.filter(|method| method.is_balanced());
             class.is_balanced &= balanced.is_some();
             class.reads_pool |= match balanced.map(|method| method.pool_read_condition) {
@@ -86,14 +94,39 @@ impl RequestEffect {
     }
 }
 
-/// Returns the ids of the filters whose events a request consumes.
-pub(crate) fn polled_filter_ids(text: &[u8]) -> BTreeSet<U128> {
-    let request = parse_request(text, None);
-    let entries = request.entries().iter().flatten();
-    entries
-        .filter(|entry| entry.method_name() == "eth_getFilterChanges")
-        .filter_map(|poll| Params::new(Some(poll.params()?.get())).sequence().next().ok())
-        .collect()
+/// Returns the filters whose events are missing from a response. A poll that has run can still fail,
+/// if its batch exceeds the limit on size or time.
+pub(crate) fn filters_with_failed_polls(request: &[u8], response: &str) -> BTreeSet<U128> {
+    #[derive(Deserialize)]
+    struct CallResponse<'a> {
+        #[serde(borrow)]
+        result: Option<&'a RawValue>,
+    }
+    if !response.contains(r#""error":"#) {
+        return BTreeSet::new();
+    }
+
+    // Responses are in the order of their calls. A single one is the error.
+    let responses: Vec<CallResponse<'_>> = serde_json::from_str(response).unwrap_or_default();
+    let request = parse_request(request, None);
+    let calls =
+        request.entries().iter().filter(|it| !matches!(it, Ok(BatchEntry::Notification(_))));
+    let mut failed = BTreeSet::new();
+    let mut delivered = BTreeSet::new();
+    for (index, call) in calls.enumerate() {
+        let filter = call.as_ref().ok().and_then(polled_filter);
+        match responses.get(index).and_then(|it| it.result).map(RawValue::get) {
+            None => failed.extend(filter),
+            Some("[]") => {}
+            Some(_) => delivered.extend(filter),
+        }
+    }
+    &failed - &delivered
+}
+
+fn polled_filter(entry: &BatchEntry<'_>) -> Option<U128> {
+    let params = entry.params().filter(|_| entry.method_name() == "eth_getFilterChanges")?;
+    Params::new(Some(params.get())).sequence().next().ok()
 }
 
 /// Returns the response in which every call of a request fails with this message.
@@ -119,6 +152,32 @@ pub(crate) fn fail_all_calls(text: &[u8], message: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::{RequestEffect::*, *};
+
+    #[test]
+    fn poll_has_failed_if_it_has_an_error_and_its_events_are_in_no_result() {
+        let poll = r#"{"jsonrpc":"2.0","id":1,"method":"eth_getFilterChanges","params":["0x1"]}"#;
+        let other = r#"{"jsonrpc":"2.0","id":1,"method":"eth_chainId"}"#;
+        let notification = other.replace(r#""id":1,"#, "");
+        let [events, empty, error] = [r#"{"result":[1]}"#, r#"{"result":[]}"#, r#"{"error":{}}"#];
+        for (request, response, count) in [
+            (poll.to_owned(), events.to_owned(), 0),
+            (poll.to_owned(), error.to_owned(), 1),
+            (format!("[{other},{poll}]"), format!("[{events},{error}]"), 1),
+            (
+                format!("[{notification},7,{poll},{other}]"),
+                format!("[{error},{events},{error}]"),
+                0,
+            ),
+            (format!("[{poll},{poll}]"), format!("[{events},{error}]"), 0),
+            (format!("[{poll},{poll}]"), format!("[{empty},{error}]"), 1),
+        ] {
+            assert_eq!(
+                filters_with_failed_polls(request.as_bytes(), &response).len(),
+                count,
+                "{request}"
+            );
+        }
+    }
 
     #[test]
     fn request_has_the_strongest_effect_of_its_calls() {

@@ -2,21 +2,17 @@
 //! when they are not polled; `failover.rs` serves them at every member, and continues them when
 //! their owner fails.
 
-mod block_cursor;
-mod delivery_tracking;
+mod changes;
 mod failover;
-mod failover_checkpoint;
 mod failover_records;
 mod pending_tx_queue;
+mod progress;
 
 pub(crate) use failover::ReplicatedEthFilters;
 
 use crate::{
     context::{
-        json_conversion,
-        proxy_retry::idempotency_key::{AbandonedAttempt, ForwardedRequestId},
-        shared_state::RpcApi,
-        workers::CancelToken,
+        filter_cursor::FilterCursor, json_conversion, shared_state::RpcApi, workers::CancelToken,
     },
     error::{RpcError, RpcResult},
     methods::{
@@ -29,16 +25,15 @@ use crate::{
     },
 };
 use alloy_primitives::{B128, U128};
-use block_cursor::EthFilterProgress;
 use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
-use delivery_tracking::{NewestFilterPolls, PollDeliveryRecord};
-use failover_checkpoint::FilterCheckpoint;
-use failover_records::{FilterRecord, MemberProcessId};
+use changes::{initial_cursor, read_changes};
+use failover_records::MemberProcessId;
 use parking_lot::Mutex;
 use pending_tx_queue::PendingTxQueue;
+use progress::{FilterProgress, PollSource};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -76,22 +71,13 @@ impl FilterMethod {
 
 /// A client's RPC call on one installed filter, as it is relayed to the member that owns the
 /// filter.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 struct FilterCall {
     id: U128,
     method: FilterMethod,
     /// The member process that the client is connected to.
     gateway: MemberProcessId,
     is_retry: bool,
-    /// The id that the forwarding proxy gave the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    request: Option<ForwardedRequestId>,
-    /// The attempts whose responses are lost. Members before release 0.5.0 drop them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    abandoned_polls: Vec<AbandonedAttempt>,
-    /// Tells apart the polls of this filter in a batch. Members before release 0.5.0 drop it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    poll_number: Option<u32>,
 }
 
 pub(crate) fn register(module: &mut MethodRegistry) {
@@ -194,30 +180,34 @@ impl LocalEthFilters {
 #[derive(Debug)]
 struct InstalledFilter {
     kind: FilterKind,
-    progress: EthFilterProgress,
+    progress: FilterProgress,
     last_used_at: Instant,
-    /// The number of [`FilterProgressSnapshot`]s that were taken of this filter, which orders its
-    /// replicated records.
+    /// The number of calls that were served, which orders the replicated records.
     sequence: u64,
 }
 
-/// A filter's position after a call, from which the record for the other members is made.
-struct FilterProgressSnapshot {
+/// The result of a call at a filter's owner.
+struct ServedFilterCall {
+    response: Box<RawValue>,
+    /// The cursor after a poll's response; `None` if nothing was read.
+    end: Option<FilterCursor>,
+    /// The values of the record for the other members.
     sequence: u64,
-    checkpoint: FilterCheckpoint,
-    delivered: Option<PollDeliveryRecord>,
-    newest_polls: NewestFilterPolls,
+    confirmed: FilterCursor,
 }
 
 impl InstalledFilter {
-    fn take_snapshot(&mut self, api: &RpcApi) -> FilterProgressSnapshot {
+    fn finish_call(
+        &mut self,
+        response: Box<RawValue>,
+        end: Option<FilterCursor>,
+    ) -> ServedFilterCall {
         self.sequence += 1;
-        let checkpoint = self.progress.checkpoint(api);
-        FilterProgressSnapshot {
+        ServedFilterCall {
+            response,
+            end,
             sequence: self.sequence,
-            checkpoint,
-            delivered: self.progress.delivery_record(api),
-            newest_polls: self.progress.newest_polls.clone(),
+            confirmed: self.progress.confirmed,
         }
     }
 }
@@ -234,56 +224,15 @@ enum FilterKind {
 }
 
 impl LocalEthFilters {
-    fn install(&self, api: &RpcApi, kind: FilterKind) -> RpcResult<(U128, FilterCheckpoint)> {
-        let progress = match kind {
-            FilterKind::PendingTransactions { .. } => EthFilterProgress::default(),
-            _ => EthFilterProgress::new(api, kind.first_poll_block(api).unwrap_or(u64::MAX))?,
-        };
+    fn install(&self, api: &RpcApi, kind: FilterKind) -> RpcResult<(U128, FilterCursor)> {
+        let cursor = initial_cursor(api, kind.first_poll_block(api).unwrap_or(u64::MAX))?;
         let random = U128::from_be_bytes(B128::random().0);
         let id = (random << FILTER_ID_MEMBER_BITS) | U128::from(local_member_bits(api));
-        let checkpoint = progress.checkpoint(api);
-        self.insert(api, id, kind, progress);
-        Ok((id, checkpoint))
+        self.insert(api, id, kind, FilterProgress::installed(cursor));
+        Ok((id, cursor))
     }
 
-    /// Rebuilds a filter whose owning member has failed. It continues after the last response if
-    /// the forwarder of `request` has tracked that.
-    fn rebuild_from_record(
-        api: &RpcApi,
-        record: FilterRecord,
-        unwind_count: usize,
-        request: Option<ForwardedRequestId>,
-        cancel: &CancelToken,
-    ) -> RpcResult<(FilterKind, EthFilterProgress)> {
-        let FilterRecord { criteria, checkpoint, delivered, newest_polls, .. } = record;
-        let log_filter = criteria.as_deref();
-        let deliveries = delivered.as_ref().map(|it| it.deliveries.clone()).unwrap_or_default();
-        let mut progress = if let (Some(delivered), Some(request)) = (delivered, request)
-            && deliveries.is_tracked_by(request)
-            && let Some(progress) = EthFilterProgress::resume_after_delivery(
-                api,
-                delivered,
-                checkpoint.next_block,
-                unwind_count,
-                log_filter,
-                cancel,
-            )? {
-            progress
-        } else {
-            EthFilterProgress::resume_from_checkpoint(
-                api,
-                checkpoint,
-                deliveries,
-                unwind_count,
-                log_filter,
-                cancel,
-            )?
-        };
-        progress.newest_polls = newest_polls;
-        Ok((criteria.map_or(FilterKind::Blocks, FilterKind::Logs), progress))
-    }
-
-    fn insert(&self, api: &RpcApi, id: U128, mut kind: FilterKind, progress: EthFilterProgress) {
+    fn insert(&self, api: &RpcApi, id: U128, mut kind: FilterKind, progress: FilterProgress) {
         let mut filters = self.installed.lock();
         // Under that lock: a sweep before the filter is inserted would drop its transactions.
         if let FilterKind::PendingTransactions { position, .. } = &mut kind {
@@ -331,53 +280,66 @@ impl LocalEthFilters {
         api: &RpcApi,
         id: U128,
         cancel: &CancelToken,
-    ) -> RpcResult<(Box<RawValue>, FilterProgressSnapshot)> {
+    ) -> RpcResult<ServedFilterCall> {
         let filter = self.get(id)?;
         let mut filter = cancel.lock(&filter)?;
         filter.last_used_at = Instant::now();
         let FilterKind::Logs(log_filter) = &filter.kind else {
             return Err(filter_not_found_error());
         };
-        Ok((to_raw_json(&api.get_logs(log_filter, cancel)?)?, filter.take_snapshot(api)))
+        let response = to_raw_json(&api.get_logs(log_filter, cancel)?)?;
+        Ok(filter.finish_call(response, None))
     }
 
-    /// Returns the changes since a filter's last poll. See [`EthFilterProgress::start_poll`] for
-    /// the events that are repeated.
+    /// Returns the changes since a filter's last poll. `barrier` says whether this member has passed
+    /// a read barrier for the poll. If it has not tried and needs one, the result is `None`.
     fn poll_changes(
         &self,
         api: &RpcApi,
-        FilterCall { id, gateway, request, abandoned_polls, poll_number, .. }: FilterCall,
-        may_be_lost: bool,
+        FilterCall { id, gateway, .. }: FilterCall,
+        source: PollSource,
+        barrier: Option<bool>,
         cancel: &CancelToken,
-    ) -> RpcResult<(Box<RawValue>, FilterProgressSnapshot)> {
+    ) -> RpcResult<Option<ServedFilterCall>> {
         let filter = self.get(id)?;
         let mut filter = cancel.lock(&filter)?;
         filter.last_used_at = Instant::now();
-        let InstalledFilter { kind, progress, .. } = &mut *filter;
-        if !progress.start_poll(api, request, poll_number, &abandoned_polls, may_be_lost)? {
-            return Ok((to_raw_json(&[(); 0])?, filter.take_snapshot(api)));
-        }
-        let response = match kind {
-            FilterKind::Logs(log_filter) => {
-                to_raw_json(&progress.poll_logs(api, log_filter, cancel)?)?
-            }
-            FilterKind::Blocks => to_raw_json(&progress.poll_block_hashes(api)?)?,
+        let criteria = match &mut filter.kind {
+            FilterKind::Logs(criteria) => Some(criteria.clone()),
+            FilterKind::Blocks => None,
             FilterKind::PendingTransactions { position, full } => {
                 let unread = self.pending_queue.lock().read_from(position);
                 let transactions = encode_pending_up_to_limit(&unread, *full)?;
                 *position += transactions.len() as u64;
-                to_raw_json(&transactions)?
+                return Ok(Some(filter.finish_call(to_raw_json(&transactions)?, None)));
             }
         };
+
+        // A client in doubt may have logs from a member that was ahead of this one.
+        let start = filter.progress.start_poll(source);
+        if start.is_in_doubt && barrier.is_none() {
+            return Ok(None);
+        }
+        let (response, end) =
+            match read_changes(api, criteria.as_deref(), start, barrier == Some(true), cancel)? {
+                Some(changes) => (changes.events, Some(changes.cursor)),
+                None if barrier.is_none() => return Ok(None),
+                None => (no_events()?, None),
+            };
+
         let has_events = has_events(&response);
-        progress.finish_poll(request, poll_number, has_events);
-        let position = filter.take_snapshot(api);
+        filter.progress.finish_poll(source, end, has_events);
+        let served = filter.finish_call(response, end);
         drop(filter);
         if let Some(slot) = self.installed.lock().get_mut(&id) {
             slot.last_gateway = has_events.then_some(gateway);
         }
-        Ok((response, position))
+        Ok(Some(served))
     }
+}
+
+fn no_events() -> RpcResult<Box<RawValue>> {
+    to_raw_json(&[(); 0])
 }
 
 fn has_events(response: &RawValue) -> bool {
@@ -434,7 +396,7 @@ mod tests {
         let last_used_at = Instant::now();
         let filter = InstalledFilter {
             kind,
-            progress: EthFilterProgress::default(),
+            progress: FilterProgress::default(),
             last_used_at,
             sequence: 0,
         };

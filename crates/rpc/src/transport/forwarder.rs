@@ -5,8 +5,8 @@
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
 //! buffers requests and responses in order to retry, within the limits of a member's port.
 
-mod abandoned_polls;
 mod cluster_identity;
+mod filter_cursors;
 mod health_probes;
 mod http_relay;
 mod idempotency_keys;

@@ -19,7 +19,8 @@ use crate::{
         dev_method_auth::TestMethodAuthenticator,
         proxy_retry::{
             RETRY_HEADER,
-            idempotency_key::{STAMP_HEADER, from_json_header},
+            cursor_exchange::{CURSORS_HEADER, ReturnedCursors},
+            idempotency_key::{STAMP_HEADER, from_json_header, to_json_header},
             min_position::{BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition},
             run_as_retry,
         },
@@ -383,18 +384,28 @@ async fn handle_rpc_request(
         Some(stamp) => {
             port.respond_stamped(stamp, &text.bytes, connection, None).boxed().left_future()
         }
-        None => port.respond(&text.bytes, connection, None).right_future(),
+        None => port
+            .respond(&text.bytes, connection, None)
+            .map(|response| (response, ReturnedCursors::new()))
+            .right_future(),
     };
     let calls = || cancel_on_disconnect::run_with_abandonment_check(connection.clone(), respond());
-    let response = if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
+    let (response, cursors) =
+        if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
     let response = response.unwrap_or_default();
     let request = take(&mut text.bytes);
     drop(text);
-    if response.len() < GZIP_BYTES_MIN {
-        return new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, response);
+
+    let response = if response.len() < GZIP_BYTES_MIN {
+        Some(new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, response))
+    } else {
+        Box::pin(large_response(port, response.into(), compresses, connection)).await
+    };
+    let Some(mut response) = response else { return response_dropped_error(&request) };
+    if !cursors.is_empty() {
+        response.headers_mut().insert(CURSORS_HEADER, to_json_header(&cursors));
     }
-    let response = Box::pin(large_response(port, response.into(), compresses, connection)).await;
-    response.unwrap_or_else(|| response_dropped_error(&request))
+    response
 }
 
 /// Serves a path of the Beacon API.

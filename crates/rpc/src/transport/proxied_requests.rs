@@ -5,7 +5,11 @@ use super::{listener::RpcPort, request_body::RequestBuffer};
 use crate::{
     context::{
         connections::ClientConnection,
-        proxy_retry::{idempotency_key::RequestStamp, run_as_retry},
+        proxy_retry::{
+            cursor_exchange::{ReturnedCursors, run_with_cursors},
+            idempotency_key::RequestStamp,
+            run_as_retry,
+        },
         websocket_session::{
             WebSocketMessageContext, WebSocketSession,
             resumption::{
@@ -14,7 +18,7 @@ use crate::{
             },
         },
     },
-    dispatch::idempotent_requests::fail_all_calls,
+    dispatch::idempotent_requests::{fail_all_calls, filters_with_failed_polls},
     methods::pubsub,
 };
 use futures::{FutureExt, future::BoxFuture};
@@ -22,14 +26,14 @@ use std::{mem::take, sync::Arc};
 
 impl RpcPort {
     /// Responds to a request that came through the forwarding proxy, within the deadline that the
-    /// proxy attached.
+    /// proxy attached. Also returns the cursors of the filters that it has installed or polled.
     pub(super) async fn respond_stamped(
         &self,
         stamp: RequestStamp,
         text: &[u8],
         connection: &Arc<ClientConnection>,
         message: Option<&Arc<WebSocketMessageContext>>,
-    ) -> Option<String> {
+    ) -> (Option<String>, ReturnedCursors) {
         let calls = self.respond(text, connection, message);
         let expired = if stamp.id.attempt == 0 {
             "the request reached the member after its deadline, and was not executed"
@@ -37,8 +41,22 @@ impl RpcPort {
             "outcome unknown: an earlier attempt had no response, and this one reached the member \
              after its deadline; send the same signed transaction again"
         };
-        let response = self.filter.deadlines.run(&self.filter.api.store, stamp, calls).await;
-        response.unwrap_or_else(|| Some(fail_all_calls(text, expired)))
+        let calls = self.filter.deadlines.run(&self.filter.api.store, &stamp, calls);
+        let calls = calls.map(|it| it.unwrap_or_else(|| Some(fail_all_calls(text, expired))));
+        let Some(granted) = &stamp.polls else { return (calls.await, ReturnedCursors::new()) };
+
+        let (response, mut cursors) = Box::pin(run_with_cursors(granted.clone(), calls)).await;
+        if !cursors.is_empty() {
+            let failed = filters_with_failed_polls(text, response.as_deref().unwrap_or_default());
+            cursors.retain(|filter, _| !failed.contains(filter));
+        }
+        // The forwarder drops a cursor that is not returned.
+        for (filter, brought) in granted {
+            if let Some(brought) = brought {
+                cursors.entry(*filter).or_insert(*brought);
+            }
+        }
+        (response, cursors)
     }
 }
 
@@ -117,7 +135,7 @@ async fn respond_to_forwarded_request(
     let calls = port.respond_stamped(stamp, &text.bytes, &session.connection, Some(&message));
     let calls =
         if id.attempt > 0 { run_as_retry(calls).left_future() } else { calls.right_future() };
-    let response = tokio::select! {
+    let (response, cursors) = tokio::select! {
         () = session.queue.closed() => return,
         response = calls => response,
     };
@@ -126,6 +144,7 @@ async fn respond_to_forwarded_request(
         sequence: id.sequence,
         changes: message.take_subscription_changes(),
         position: port.filter.api.backend.visible_position(),
+        cursors,
     };
     session.send(prepend_control_line(&line, response.unwrap_or_default())).await;
     for subscription in message.take_subscription_tasks() {

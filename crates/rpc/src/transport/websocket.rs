@@ -12,7 +12,7 @@ use crate::{
         connections::ClientConnection,
         websocket_session::{
             CAPACITY_POLL_INTERVAL, OutgoingFrame, WebSocketMessageContext, WebSocketSession,
-            resumption::{CONTROL_LINE_BYTES_MAX, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS},
+            resumption::{FORWARDER_LINE_BYTES_MAX, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS},
         },
     },
     dispatch::null_id_error_response,
@@ -108,7 +108,8 @@ pub(crate) async fn serve_websocket(
             session.into_resumable(port.filter.cursor_relay.clone(), &port.filter.api.backend);
     }
     let session = Arc::new(session);
-    let bytes_max = port.request_bytes_max + if is_resumable { CONTROL_LINE_BYTES_MAX } else { 0 };
+    let bytes_max =
+        port.request_bytes_max + if is_resumable { FORWARDER_LINE_BYTES_MAX } else { 0 };
     let closing =
         port.shutdown.websockets.cancelled().map(|()| CloseFrame::new(CLOSE_SERVICE_RESTART, ""));
     let on_message = |text| {

@@ -14,14 +14,14 @@ use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{
     AuditedBlockDifference, BadBlockCache, BlockBuildReport, BlockReport, ClusterReport,
     ClusterStatus, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
-    ExecutionWitness, HeadChange, MemberExecutionReport, MemberReport, MemberStatus, NodeReport,
-    NodeRole, ProofError, RpcBackend, RpcContext, TxStageTimes, TxSubmission, TxSubmitError,
-    TxTimeline, async_trait,
+    ExecutionWitness, HeadChange, HeadHistory, MemberExecutionReport, MemberReport, MemberStatus,
+    NodeReport, NodeRole, ProofError, RpcBackend, RpcContext, TxStageTimes, TxSubmission,
+    TxSubmitError, TxTimeline, async_trait,
 };
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
-    Account, AccountProof, AppliedLogPosition, ClusterGenesis, ClusterOptions, SealedBlock,
-    SlotProof, StateDiff, StateReader, Transaction, TxAdmissionBatch,
+    Account, AccountProof, AppliedLogPosition, ClusterGenesis, ClusterOptions, RaftLogPosition,
+    SealedBlock, SlotProof, StateDiff, StateReader, Transaction, TxAdmissionBatch,
 };
 use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RpcServerHandle};
 use blockraft_storage::{
@@ -74,6 +74,7 @@ pub(crate) struct TestNode {
     /// when it is set to zero.
     pub(crate) slow_call_count: watch::Sender<usize>,
     head_changes: broadcast::Sender<HeadChange>,
+    head_history: Arc<HeadHistory>,
     log_index: Arc<RwLock<u64>>,
     _gateway: JoinSet<()>,
     datadir: tempfile::TempDir,
@@ -128,7 +129,8 @@ async fn serve_store(
     let head_changes = broadcast::channel(64).0;
     let pending_transactions = broadcast::channel(64).0;
     let (cluster_status, status_receiver) = watch::channel(stub_cluster_status());
-    let log_index = Arc::new(RwLock::new(1));
+    let log_index = Arc::new(RwLock::new(store.applied_index().unwrap_or(1)));
+    let head_history = Arc::new(HeadHistory::new(&store));
 
     let slow_call_count = watch::Sender::new(0);
 
@@ -152,6 +154,7 @@ async fn serve_store(
             store: store.clone(),
             bad_blocks: BadBlockCache::default(),
             slow_call_count: slow_call_count.clone(),
+            head_history: head_history.clone(),
         }),
         dev_chain_backend: None,
     };
@@ -168,6 +171,7 @@ async fn serve_store(
         pending_transactions,
         slow_call_count,
         head_changes,
+        head_history,
         log_index,
         _gateway: gateway,
         datadir,
@@ -178,6 +182,7 @@ async fn serve_store(
 struct StubBackend {
     store: Store,
     bad_blocks: BadBlockCache,
+    head_history: Arc<HeadHistory>,
     slow_call_count: watch::Sender<usize>,
 }
 
@@ -232,6 +237,10 @@ impl RpcBackend for StubBackend {
 
     fn bad_blocks(&self) -> &BadBlockCache {
         &self.bad_blocks
+    }
+
+    fn head_history(&self) -> Option<&HeadHistory> {
+        Some(&self.head_history)
     }
 
     fn execution_evidence(&self) -> Vec<ExecutionEvidence> {
@@ -324,6 +333,7 @@ pub(crate) async fn second_server_error(node: &TestNode, config: RpcConfig) -> R
             store: node.store.clone(),
             bad_blocks: BadBlockCache::default(),
             slow_call_count: node.slow_call_count.clone(),
+            head_history: node.head_history.clone(),
         }),
         dev_chain_backend: None,
     };
@@ -469,7 +479,7 @@ impl TestNode {
         let block = committed.block.clone();
         next_log_index(&self.log_index);
         self.store.apply(StateMachineUpdate {
-            applied_position: AppliedLogPosition::default(),
+            applied_position: self.store.applied_position(),
             block: Some(committed),
             pool_changes: Vec::new(),
             settings: None,
@@ -518,8 +528,16 @@ impl TestNode {
     pub(crate) fn unwind_block(&self) {
         let head = self.store.head().number;
         let block = self.store.block(head).expect("a readable store").expect("a block");
-        let step = StateMachineUpdate::applied_position_only(self.store.applied_position());
+        let index = next_log_index(&self.log_index);
+        let position = Some(RaftLogPosition { index, ..RaftLogPosition::default() });
+        let applied = AppliedLogPosition { position, ..self.store.applied_position() };
+        let step = StateMachineUpdate::applied_position_only(applied);
         self.store.unwind(head - 1, step).expect("it can go back");
+        self.head_history.record_unwind(
+            index,
+            block.header.parent_num_hash(),
+            std::slice::from_ref(&block),
+        );
         self.notify_block_removed(block);
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the cluster address, and of filters when the member that holds them fails.
 
+mod balancing;
 mod deadlines;
 mod filter_polls;
 mod late_members;

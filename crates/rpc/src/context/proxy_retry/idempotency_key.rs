@@ -4,18 +4,15 @@
 //! probe for as long as it waits for the response, so a slow attempt succeeds, and an abandoned one
 //! soon becomes unable to write.
 
-use alloy_primitives::U128;
+use super::cursor_exchange::GrantedPolls;
 use blockraft_api::{ProcessClockTime, RequestDeadline};
 use blockraft_primitives::{ClusterVersion, limits::RPC_FORWARDER_DEADLINE_MS};
 use blockraft_storage::Store;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::{
-    sync::{Mutex as AsyncMutex, OwnedMutexGuard},
-    time::{Instant, sleep},
-};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::{Instant, sleep};
 
 /// The HTTP header in which a forwarder sends a request's id and deadline, as a [`RequestStamp`].
 pub(crate) const STAMP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-stamp");
@@ -33,7 +30,7 @@ const DEADLINE_EXTENSION_TIMEOUT: Duration = Duration::from_millis(500);
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
-    static REQUEST: RunningRequest;
+    static HAS_ENFORCED_DEADLINE: bool;
 }
 
 /// Identifies one attempt of a client's request.
@@ -45,14 +42,9 @@ pub(crate) struct ForwardedRequestId {
     pub(crate) sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub(crate) attempt: u32,
-    /// The number of earlier requests with a filter poll whose response the forwarder could not
-    /// deliver.
+    /// Unused, and sent as 0. Members before release 0.6.0 require it.
     pub(crate) lost_poll_count: u64,
 }
-
-/// The sequence number and attempt of a [`ForwardedRequestId`] whose response is never delivered.
-/// It also stands for the request's earlier attempts.
-pub(crate) type AbandonedAttempt = (u64, u32);
 
 /// The id and deadline that a forwarder (the proxy in front of the members) attaches to a request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -60,10 +52,10 @@ pub(crate) struct RequestStamp {
     pub(crate) id: ForwardedRequestId,
     /// The deadline on the member's clock; `None` if the request only reads.
     pub(crate) deadline: Option<ProcessClockTime>,
-    /// The last abandoned polls of the filters that the request polls. Members before release 0.5.0
-    /// ignore them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) abandoned_polls: Vec<AbandonedAttempt>,
+    /// `None` if the request has no filter method, or if its forwarder holds no cursors, as before
+    /// release 0.6.0. Members of those releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) polls: Option<GrantedPolls>,
 }
 
 /// A message that extends the deadlines of the requests for which a forwarder still waits.
@@ -82,14 +74,6 @@ pub(crate) struct ClockReport {
     pub(crate) are_deadlines_enforced: bool,
 }
 
-struct RunningRequest {
-    id: ForwardedRequestId,
-    abandoned_polls: Vec<AbandonedAttempt>,
-    has_enforced_deadline: bool,
-    /// The number of polls that the request has started, by filter id.
-    poll_counts: Mutex<BTreeMap<U128, Arc<AsyncMutex<u32>>>>,
-}
-
 /// The deadlines of a port's running requests, by forwarder, sequence number and attempt.
 #[derive(Debug, Default)]
 pub(crate) struct RequestDeadlines(Mutex<BTreeMap<(u64, u64, u32), RequestDeadline>>);
@@ -106,14 +90,12 @@ impl RequestDeadlines {
     pub(crate) async fn run<T>(
         &self,
         store: &Store,
-        stamp: RequestStamp,
+        stamp: &RequestStamp,
         calls: impl Future<Output = T> + Send,
     ) -> Option<T> {
-        let RequestStamp { id, deadline, abandoned_polls } = stamp;
+        let RequestStamp { id, deadline, .. } = *stamp;
         let has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
-        let poll_counts = Mutex::default();
-        let request = RunningRequest { id, abandoned_polls, has_enforced_deadline, poll_counts };
-        let calls = REQUEST.scope(request, calls);
+        let calls = HAS_ENFORCED_DEADLINE.scope(has_enforced_deadline, calls);
         let Some(deadline) = deadline.map(RequestDeadline::expiring_at) else {
             return Some(calls.await);
         };
@@ -147,26 +129,6 @@ impl Drop for DeadlineRegistration<'_> {
     }
 }
 
-/// Returns the id of the running request, if it came through the forwarding proxy.
-pub(crate) fn forwarded_request_id() -> Option<ForwardedRequestId> {
-    REQUEST.try_with(|request| request.id).ok()
-}
-
-/// Returns [`RequestStamp::abandoned_polls`] of the running request.
-pub(crate) fn current_abandoned_polls() -> Vec<AbandonedAttempt> {
-    REQUEST.try_with(|request| request.abandoned_polls.clone()).unwrap_or_default()
-}
-
-/// Waits for the running request's earlier polls of a filter, and returns the number of this one,
-/// from 1. The next poll waits for the guard. Returns `None` if the request was not forwarded.
-pub(crate) async fn acquire_poll_number(filter: U128) -> Option<OwnedMutexGuard<u32>> {
-    let count =
-        REQUEST.try_with(|request| request.poll_counts.lock().entry(filter).or_default().clone());
-    let mut number = count.ok()?.lock_owned().await;
-    *number += 1;
-    Some(number)
-}
-
 /// Returns whether every member that can become the leader checks the deadlines of forwarded
 /// requests.
 pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
@@ -191,9 +153,7 @@ pub(crate) fn unknown_outcome_advice(has_enforced_deadline: bool) -> String {
 /// Returns the advice to the client of the running request if its outcome is unknown; see
 /// [`unknown_outcome_advice`].
 pub(crate) fn current_unknown_outcome_advice() -> String {
-    unknown_outcome_advice(
-        REQUEST.try_with(|request| request.has_enforced_deadline).unwrap_or(false),
-    )
+    unknown_outcome_advice(HAS_ENFORCED_DEADLINE.try_with(|it| *it).unwrap_or(false))
 }
 
 /// Encodes a message between forwarder and member as a JSON header value.

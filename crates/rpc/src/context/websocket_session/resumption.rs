@@ -5,9 +5,12 @@
 //! then a control line of JSON, followed by a body. The lines carry the ids and cursors with which
 //! the forwarder continues on another member, so it never interprets a subscription.
 
-use crate::context::proxy_retry::{idempotency_key::RequestStamp, min_position::MinPosition};
+use crate::context::proxy_retry::{
+    cursor_exchange::ReturnedCursors, idempotency_key::RequestStamp, min_position::MinPosition,
+};
 use alloy_primitives::U128;
 use blockraft_api::{HeadHistoryCursor, VisibleLogPosition};
+use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -17,8 +20,12 @@ pub(crate) const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-block
 /// The value of [`RESUMABLE_HEADER`] with which each side says that it knows log positions.
 /// Releases before 0.6.0 send `1`, and ignore the value.
 pub(crate) const RESUMABLE_WITH_POSITIONS: &str = "2";
-/// An upper bound on the encoded size of a [`ForwarderControlLine`], in bytes.
+/// An upper bound on the encoded size of a control line without filter cursors, in bytes.
 pub(crate) const CONTROL_LINE_BYTES_MAX: usize = 1024;
+/// An upper bound on the encoded size of a [`ForwarderControlLine`] with a cursor for each call of
+/// a batch, in bytes.
+pub(crate) const FORWARDER_LINE_BYTES_MAX: usize =
+    CONTROL_LINE_BYTES_MAX + 300 * RPC_BATCH_LEN_MAX as usize;
 
 /// The JSON line that starts each WebSocket message from the forwarding proxy to a member.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,6 +50,8 @@ pub(crate) enum MemberControlLine {
         sequence: u64,
         changes: SubscriptionChanges,
         position: Option<VisibleLogPosition>,
+        #[serde(default, skip_serializing_if = "ReturnedCursors::is_empty")]
+        cursors: ReturnedCursors,
     },
     /// The member has not reached the position of a request in time, and has run no call.
     Behind {

@@ -28,6 +28,7 @@ const ANVIL_RPC_RULES: RpcRules = RpcRules {
     refuses_known_transactions: true,
     absent_account_is_empty: true,
     reports_head_in_block_error: true,
+    estimates_on_pending_state: true,
     seals_pending_block: true,
     new_heads_are_blocks: true,
     clamps_log_ranges: true,

@@ -3,22 +3,21 @@
 //! One member owns a filter, and the others relay calls to it. The owner publishes a
 //! [`FilterRecord`] with the position before its last poll, whose response may never reach the
 //! client. A member that cannot reach the owner continues the filter from that record.
-//! `delivery_tracking.rs` avoids that repetition for polls through the cluster address.
+//!
+//! A call through the cluster address is not relayed. Its member has the position that the client
+//! must see, so it takes the filter over.
 
 use super::{
-    FilterCall, FilterKind, FilterMethod, FilterProgressSnapshot, LocalEthFilters,
-    delivery_tracking::NewestFilterPolls,
+    FilterCall, FilterKind, FilterMethod, LocalEthFilters, ServedFilterCall,
     failover_records::{EthFilterRecordTable, FilterRecord, MemberProcessId},
-    filter_not_found_error, has_events,
+    has_events, no_events,
+    progress::{FilterProgress, PollSource},
 };
 use crate::{
     context::{
         cancel_on_disconnect::cancel_if_abandoned,
         proxy_retry::{
-            idempotency_key::{
-                ForwardedRequestId, acquire_poll_number, current_abandoned_polls,
-                forwarded_request_id,
-            },
+            cursor_exchange::{claim_poll, forwarder_holds_cursors, return_cursor},
             is_retried_request,
         },
         shared_state::RpcApi,
@@ -60,7 +59,7 @@ const STALL_BACKLOG_WINDOW: Duration = Duration::from_millis(500);
 /// The maximum number of times that one call looks for a filter's owner.
 const OWNER_LOOKUP_COUNT_MAX: usize = 6;
 
-/// A message about filters between members. Members of release 0.3.0 and earlier refuse it.
+/// A message about filters between members.
 #[derive(Serialize, Deserialize)]
 enum FilterPeerMessage {
     /// Requests the receiver's [`MemberProcessId`].
@@ -185,6 +184,7 @@ impl ReplicatedEthFilters {
             }
         };
         let (id, checkpoint) = self.local.install(&self.api, kind)?;
+        return_cursor(id, checkpoint);
         let owner = self.local_process();
         self.publish_record(FilterRecord {
             id,
@@ -193,8 +193,6 @@ impl ReplicatedEthFilters {
             epoch: 0,
             sequence: 0,
             checkpoint,
-            delivered: None,
-            newest_polls: NewestFilterPolls::default(),
             age_ms: 0,
         })
         .await;
@@ -210,27 +208,17 @@ impl ReplicatedEthFilters {
     ) -> RpcResult<Box<RawValue>> {
         let local_process = self.local_process();
         let is_retry = is_retried_request();
-        // The forwarder cannot track a response that a proxy in front of it has lost.
-        let request = forwarded_request_id().filter(|request| request.attempt > 0 || !is_retry);
-        let poll_guard =
-            if method == FilterMethod::Changes { acquire_poll_number(id).await } else { None };
-        let call = FilterCall {
-            id,
-            method,
-            gateway: local_process,
-            is_retry,
-            request,
-            abandoned_polls: current_abandoned_polls(),
-            poll_number: poll_guard.as_deref().copied(),
-        };
+        let call = FilterCall { id, method, gateway: local_process, is_retry };
+        if forwarder_holds_cursors() && method != FilterMethod::Uninstall {
+            return self.serve_forwarded(call).await;
+        }
 
-        let mut has_tried_to_catch_up = false;
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
             // A retry must return the events that its earlier attempt has consumed.
             if !is_retry && self.may_be_abandoned(method) {
-                return to_raw_json(&[(); 0]);
+                return no_events();
             }
-            if let Some(result) = self.serve_if_owner(call.clone()).await {
+            if let Some(result) = self.serve_if_owner(call).await {
                 return result;
             }
 
@@ -243,8 +231,10 @@ impl ReplicatedEthFilters {
             let responder = if owner.member == local_process.member {
                 Some(local_process)
             } else {
-                match self.relay_to_owner(owner.member, call.clone()).await {
-                    Some(FilterCallOutcome::Served(result)) => return result,
+                match self.relay_to_owner(owner.member, call).await {
+                    Some(FilterCallOutcome::Served(result)) => {
+                        return self.pass_on(call, result?).await;
+                    }
                     Some(FilterCallOutcome::NotOwner(process)) => Some(process),
                     None => None,
                 }
@@ -262,16 +252,55 @@ impl ReplicatedEthFilters {
                     // The owner is running, and has evicted or uninstalled the filter.
                     break;
                 }
-            } else if !has_tried_to_catch_up && self.lacks_reported_blocks(&record) {
-                // Without a leader, those blocks are reported again. Another member may serve a
-                // retry of this call meanwhile, so the owner and the record are looked up again.
-                let _no_leader = self.api.backend.read_barrier().await;
-                has_tried_to_catch_up = true;
             } else {
-                self.take_over(record, request).await?;
+                self.take_over(record, failed_member).await;
             }
         }
         method.unknown_filter_response()
+    }
+
+    /// Executes a poll or a request for all logs that has come through the cluster address.
+    async fn serve_forwarded(&self, call: FilterCall) -> RpcResult<Box<RawValue>> {
+        let FilterCall { id, method, .. } = call;
+        let cursor = match method {
+            FilterMethod::Changes => match claim_poll(id) {
+                Some(cursor) => cursor,
+                None => return no_events(),
+            },
+            FilterMethod::Logs | FilterMethod::Uninstall => None,
+        };
+
+        // A late poll at the former primary may take the filter back in between.
+        for _ in 0..OWNER_LOOKUP_COUNT_MAX {
+            if self.local.contains(id) {
+                let result = self.serve(call, PollSource::Forwarder(cursor)).await;
+                if result.is_ok() || self.local.contains(id) {
+                    return result;
+                }
+            }
+
+            if self.record(id).is_none() {
+                self.broadcast(&FilterPeerMessage::Find(id), None, PEER_TIMEOUT).await;
+            }
+            let Some(record) = self.record(id) else { return self.forward_to_creator(call).await };
+            // An owner that lacks the filter has evicted it.
+            if record.owner != self.local_process() {
+                self.take_over(record, None).await;
+            }
+        }
+        method.unknown_filter_response()
+    }
+
+    /// Returns another member's response, once this member has applied its events. The client's
+    /// next read here would otherwise go back.
+    async fn pass_on(&self, call: FilterCall, response: Box<RawValue>) -> RpcResult<Box<RawValue>> {
+        if call.method != FilterMethod::Uninstall
+            && has_events(&response)
+            && self.api.cluster_status().leader.is_some()
+        {
+            let _no_leader = self.api.backend.read_barrier().await;
+        }
+        Ok(response)
     }
 
     /// Returns whether a call is a poll that may have been queued while this process was paused.
@@ -284,7 +313,7 @@ impl ReplicatedEthFilters {
 
     /// Executes a filter call locally; `None` unless this member owns the filter.
     async fn serve_if_owner(&self, call: FilterCall) -> Option<RpcResult<Box<RawValue>>> {
-        let FilterCall { id, method, gateway, is_retry, poll_number, .. } = call;
+        let FilterCall { id, method, gateway, is_retry } = call;
         let last_gateway = self.local.last_gateway(id)?;
         if method == FilterMethod::Uninstall {
             self.remove(id);
@@ -292,53 +321,65 @@ impl ReplicatedEthFilters {
             return Some(to_raw_json(&true));
         }
         let is_poll = method == FilterMethod::Changes;
-        let may_be_lost =
+        let may_have_lost_response =
             match last_gateway.filter(|last| ![gateway, self.local_process()].contains(last)) {
                 Some(last) if is_poll && !is_retry => self.ping(last.member).await != Some(last),
                 _ => is_retry,
             };
-        let api = self.api.clone();
-        let local = self.local.clone();
-        let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
-            if is_poll {
-                local.poll_changes(&api, call, may_be_lost, cancel)
-            } else {
-                local.all_logs(&api, id, cancel)
-            }
-        });
-        // A poll advances its filter, so it is never cancelled.
-        let result =
-            if is_poll { read.await } else { cancel_if_abandoned(&self.api.workers, read).await };
-        let result = match result {
-            Ok((response, position)) => {
-                // After a retry, the next owner must recognise the abandoned attempt too.
-                let starts_retry = is_retry && poll_number.is_none_or(|number| number == 1);
-                let has_changed =
-                    last_gateway.is_some() || (is_poll && (starts_retry || has_events(&response)));
-                self.refresh_record(id, position, has_changed).await;
-                Ok(response)
-            }
-            Err(error) => Err(error),
-        };
-        // The publication may have revealed a newer owner.
+        let result = self.serve(call, PollSource::Direct { may_have_lost_response }).await;
+        // The publication of the record may have revealed a newer owner.
         self.local.contains(id).then_some(result)
     }
 
-    /// Sends a filter's position to the other members if it has changed, or if its record is old.
-    async fn refresh_record(&self, id: U128, position: FilterProgressSnapshot, has_changed: bool) {
-        let FilterProgressSnapshot { sequence, checkpoint, delivered, newest_polls } = position;
+    /// Executes a poll or a request for all logs, and sends the filter's position to the other
+    /// members if events have moved it, or if its record is old.
+    async fn serve(&self, call: FilterCall, source: PollSource) -> RpcResult<Box<RawValue>> {
+        let id = call.id;
+        let had_events = self.local.last_gateway(id).flatten().is_some();
+        let is_poll = call.method == FilterMethod::Changes;
+        let ServedFilterCall { response, end, sequence, confirmed } = if is_poll {
+            self.poll(call, source).await?
+        } else {
+            let api = self.api.clone();
+            let local = self.local.clone();
+            let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
+                local.all_logs(&api, id, cancel)
+            });
+            cancel_if_abandoned(&self.api.workers, read).await?
+        };
+
+        let has_moved = is_poll && (had_events || has_events(&response));
         if let Some(record) = self.record(id).filter(|record| record.owner == self.local_process())
-            && (has_changed || self.is_stale(&record, checkpoint.next_block))
+            && (has_moved || self.is_stale(&record, confirmed.next_block))
         {
             self.publish_record(FilterRecord {
                 sequence,
-                checkpoint,
-                delivered,
-                newest_polls,
+                checkpoint: confirmed,
                 age_ms: 0,
                 ..record
             })
             .await;
+        }
+        if let Some(end) = end {
+            return_cursor(id, end);
+        }
+        Ok(response)
+    }
+
+    /// Polls a filter that this member owns, after a read barrier if it needs one. A direct poll
+    /// advances its filter, so a poll is never cancelled.
+    async fn poll(&self, call: FilterCall, source: PollSource) -> RpcResult<ServedFilterCall> {
+        let mut barrier = None;
+        loop {
+            let api = self.api.clone();
+            let local = self.local.clone();
+            let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
+                local.poll_changes(&api, call, source, barrier, cancel)
+            });
+            if let Some(served) = read.await? {
+                return Ok(served);
+            }
+            barrier = Some(self.api.backend.read_barrier().await.is_ok());
         }
     }
 
@@ -350,33 +391,11 @@ impl ReplicatedEthFilters {
             || next_block.saturating_sub(record.checkpoint.next_block) >= lag_max
     }
 
-    /// Returns whether the filter's owner has reported blocks that this member has not applied.
-    fn lacks_reported_blocks(&self, record: &FilterRecord) -> bool {
-        let head = self.api.store.head_number();
-        record.delivered.as_ref().is_some_and(|it| it.end.next_block > head + 1)
-    }
-
-    /// Makes this member the filter's owner, unless a newer record arrives meanwhile: with the old
-    /// one, an abandoned poll would not be recognised, and would consume events.
-    async fn take_over(
-        &self,
-        record: FilterRecord,
-        request: Option<ForwardedRequestId>,
-    ) -> RpcResult<()> {
-        let unwind_count =
-            self.records.lock().unwind_count(record.id).ok_or_else(filter_not_found_error)?;
-        let api = self.api.clone();
-        let adopted = record.clone();
-        let (kind, progress) = self
-            .api
-            .workers
-            .run_read_in_class(ReadCostClass::General, move |cancel| {
-                LocalEthFilters::rebuild_from_record(&api, adopted, unwind_count, request, cancel)
-            })
-            .await?;
-
+    /// Makes this member the filter's owner, unless a newer record has arrived meanwhile.
+    async fn take_over(&self, record: FilterRecord, failed_member: Option<u64>) {
+        let kind = record.criteria.clone().map_or(FilterKind::Blocks, FilterKind::Logs);
+        let progress = FilterProgress::taken_over(record.checkpoint);
         let version = record.version();
-        let failed_member = record.owner.member;
         let owner = self.local_process();
         let record =
             FilterRecord { owner, epoch: record.epoch + 1, sequence: 0, age_ms: 0, ..record };
@@ -384,15 +403,14 @@ impl ReplicatedEthFilters {
             // The lock keeps concurrent takeovers apart.
             let mut records = self.records.lock();
             if records.get(record.id).is_none_or(|known| known.version() != version) {
-                return Ok(());
+                return;
             }
             self.local.insert(&self.api, record.id, kind, progress);
             records.insert(&self.api, record.clone());
         }
 
         let message = FilterPeerMessage::Store(Box::new(record));
-        self.broadcast(&message, Some(failed_member), PUBLISH_TIMEOUT).await;
-        Ok(())
+        self.broadcast(&message, failed_member, PUBLISH_TIMEOUT).await;
     }
 
     /// Sends a filter call to the member that owns the filter; `None` if it is dead or hangs. A
@@ -417,10 +435,10 @@ impl ReplicatedEthFilters {
     }
 
     /// Sends a filter call to the member that created the filter, which its id encodes. Filters of
-    /// pending transactions, and those of earlier releases, have no record.
+    /// pending transactions have no record.
     async fn forward_to_creator(
         &self,
-        FilterCall { id, method, .. }: FilterCall,
+        call @ FilterCall { id, method, .. }: FilterCall,
     ) -> RpcResult<Box<RawValue>> {
         #[derive(Deserialize)]
         struct ForwardedCallResponse {
@@ -433,7 +451,9 @@ impl ReplicatedEthFilters {
         }
         let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method.name(), "params": [id] });
         match self.query_member(member, &request).await {
-            Some(ForwardedCallResponse { result: Some(result), .. }) => Ok(result),
+            Some(ForwardedCallResponse { result: Some(result), .. }) => {
+                self.pass_on(call, result).await
+            }
             Some(ForwardedCallResponse { error: Some(error), .. }) => Err(error),
             _ => method.unknown_filter_response(),
         }

@@ -1,11 +1,10 @@
 //! The records from which any member can continue a log or block filter. They are kept in memory,
 //! outside the Raft log.
 
-use super::{
-    delivery_tracking::{NewestFilterPolls, PollDeliveryRecord},
-    failover_checkpoint::{FilterCheckpoint, parent_hash},
+use crate::{
+    context::{filter_cursor::FilterCursor, shared_state::RpcApi},
+    methods::eth::logs::LogFilter,
 };
-use crate::{context::shared_state::RpcApi, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, U128};
 use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS};
 use serde::{Deserialize, Serialize};
@@ -35,14 +34,8 @@ pub(super) struct FilterRecord {
     pub(super) epoch: u64,
     /// Orders the versions of this record that one owner has sent.
     pub(super) sequence: u64,
-    pub(super) checkpoint: FilterCheckpoint,
-    /// The delivery state of the last poll responses; `None` unless the last events went through
-    /// the forwarding proxy. Members of earlier releases drop it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) delivered: Option<PollDeliveryRecord>,
-    /// The newest polls that came through forwarders. Members before release 0.5.0 drop them.
-    #[serde(default, skip_serializing_if = "NewestFilterPolls::is_empty")]
-    pub(super) newest_polls: NewestFilterPolls,
+    /// A cursor that the client has certainly reached.
+    pub(super) checkpoint: FilterCursor,
     /// Milliseconds since the filter's owner published this record, at the time when it was sent.
     pub(super) age_ms: u64,
 }
@@ -61,9 +54,6 @@ pub(super) struct EthFilterRecordTable(BTreeMap<U128, StoredEthFilterRecord>);
 struct StoredEthFilterRecord {
     record: FilterRecord,
     received_at: Instant,
-    /// How many times the local chain had been unwound when the filter's checkpoint was last seen
-    /// on it.
-    unwind_count: usize,
 }
 
 impl StoredEthFilterRecord {
@@ -79,12 +69,6 @@ impl StoredEthFilterRecord {
 impl EthFilterRecordTable {
     pub(super) fn get(&self, id: U128) -> Option<FilterRecord> {
         self.0.get(&id).map(StoredEthFilterRecord::with_current_age)
-    }
-
-    /// Returns how many times the local chain had been unwound when a filter's checkpoint was last
-    /// seen on it.
-    pub(super) fn unwind_count(&self, id: U128) -> Option<usize> {
-        self.0.get(&id).map(|stored| stored.unwind_count)
     }
 
     /// Returns the first page of filter records whose id is at least `from`.
@@ -103,13 +87,7 @@ impl EthFilterRecordTable {
             return false;
         }
         let now = Instant::now();
-        let current_count = api.store.unwind_count();
-        let FilterCheckpoint { next_block, parent, .. } = record.checkpoint;
-        let unwind_count = known
-            .map(|known| known.unwind_count)
-            .filter(|count| *count == current_count || parent_hash(api, next_block) != parent)
-            .unwrap_or(current_count);
-        self.0.insert(record.id, StoredEthFilterRecord { record, received_at: now, unwind_count });
+        self.0.insert(record.id, StoredEthFilterRecord { record, received_at: now });
         if self.0.len() > RPC_FILTER_COUNT_MAX * api.cluster_status.borrow().members.len().max(1)
             && let Some((_, id)) = self.0.iter().map(|(id, stored)| (stored.age(now), *id)).max()
         {

@@ -18,6 +18,7 @@ use crate::{
         connections::{ClientConnection, LARGE_BUFFER_BYTES},
         proxy_retry::{
             RETRY_HEADER,
+            cursor_exchange::CURSORS_HEADER,
             idempotency_key::{STAMP_HEADER, from_json_header, to_json_header},
             min_position::{BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition, POSITION_HEADER},
         },
@@ -159,7 +160,13 @@ impl HttpRelay {
         let is_call = request.method() == Method::POST;
         let class =
             if is_call { RequestClass::of_request(request.body()) } else { RequestClass::PAGE };
-        let mut attempts = RequestAttempts::new(issuer, class.effect);
+        // A proxy in front of the forwarder has lost a response.
+        if request.headers().contains_key(RETRY_HEADER) {
+            self.members.cursors.forget(&class.polled_filters);
+        }
+        let mut attempts =
+            RequestAttempts::new(issuer, class.effect).with_cursors(&self.members.cursors, &class);
+
         // A member fails a request whose own freshness header it cannot meet.
         let has_freshness_header = [MIN_BLOCK_HEADER, CONSISTENCY_HEADER]
             .iter()
@@ -182,15 +189,11 @@ impl HttpRelay {
             let error = match self.forward_once(route, &request, &mut attempts).await {
                 Ok(response) => {
                     attempts.finish(issuer, member);
-                    if response.status() == StatusCode::OK {
-                        return response;
-                    }
                     // The refusal of a retry says nothing about the earlier attempt.
-                    if attempts.is_retry() && attempts.is_write() {
+                    if response.status() != StatusCode::OK
+                        && attempts.unconfirmed_receiver().is_some()
+                    {
                         break;
-                    }
-                    if attempts.is_retry() || response.status().is_server_error() {
-                        attempts.discard_response(issuer, request.body());
                     }
                     return response;
                 }
@@ -237,7 +240,7 @@ impl HttpRelay {
         if is_call {
             self.members.report_unserved(&attempts);
         }
-        let error = RpcError::new(UNAVAILABLE_CODE, attempts.give_up(issuer, request.body()));
+        let error = RpcError::new(UNAVAILABLE_CODE, attempts.give_up());
         allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
     }
 
@@ -303,7 +306,7 @@ impl HttpRelay {
         let is_call = request.method() == Method::POST;
         let mut stamped = request.clone().map(Full::new);
         if is_call {
-            let stamp = attempts.start(&self.members.stamp_issuer, member, request.body());
+            let stamp = attempts.start(&self.members.stamp_issuer, member);
             stamped.headers_mut().insert(STAMP_HEADER, to_json_header(&stamp));
             if let Some(min_position) = &min_position {
                 stamped.headers_mut().insert(MIN_POSITION_HEADER, to_json_header(min_position));
@@ -396,7 +399,7 @@ impl HttpRelay {
         member: usize,
         connection: MemberHttpConnection,
         request: &Request<Bytes>,
-        attempts: &RequestAttempts,
+        attempts: &mut RequestAttempts,
         response: Response<Incoming>,
     ) -> Option<HttpResponse> {
         let (mut head, body) = response.into_parts();
@@ -425,11 +428,15 @@ impl HttpRelay {
             HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(reservation) = self.client.reserve_response(length as usize).await else {
-                attempts.discard_response(&self.members.stamp_issuer, request.body());
                 return Some(allow_any_origin(response_dropped_error(request.body())));
             };
             HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)
         };
+
+        if head.status == StatusCode::OK {
+            attempts.deliver(from_json_header(&head.headers, CURSORS_HEADER).unwrap_or_default());
+            head.headers.remove(CURSORS_HEADER);
+        }
         if is_reusable {
             self.members.release_connection(member, connection);
         }

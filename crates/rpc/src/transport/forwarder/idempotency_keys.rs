@@ -1,12 +1,8 @@
 //! Gives requests their ids and deadlines. [`crate::context::proxy_retry::idempotency_key`] is the
 //! members' side.
 
-use super::abandoned_polls::AbandonedPolls;
-use crate::{
-    context::proxy_retry::idempotency_key::{
-        ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
-    },
-    dispatch::idempotent_requests::polled_filter_ids,
+use crate::context::proxy_retry::idempotency_key::{
+    ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
 };
 use alloy_primitives::B64;
 use blockraft_api::{ProcessClockTime, RemoteClockReading};
@@ -28,8 +24,6 @@ const DEADLINES_PER_PROBE_MAX: usize = 16 * 1024;
 pub(super) struct RequestIdDeadlineIssuer {
     forwarder_id: u64,
     next_sequence: AtomicU64,
-    lost_poll_count: AtomicU64,
-    pub(super) abandoned_polls: AbandonedPolls,
     members: Vec<Arc<Mutex<MemberRequestDeadlines>>>,
     /// The time on this process's clock until which an abandoned attempt may enter the log.
     abandoned_write_deadline_ms: AtomicU64,
@@ -59,8 +53,6 @@ impl RequestIdDeadlineIssuer {
         Self {
             forwarder_id: B64::random().into(),
             next_sequence: AtomicU64::new(0),
-            lost_poll_count: AtomicU64::new(0),
-            abandoned_polls: AbandonedPolls::default(),
             members: (0..member_count).map(|_| Arc::default()).collect(),
             abandoned_write_deadline_ms: AtomicU64::new(0),
         }
@@ -72,7 +64,7 @@ impl RequestIdDeadlineIssuer {
             forwarder: self.forwarder_id,
             sequence: self.next_sequence.fetch_add(1, Relaxed),
             attempt: 0,
-            lost_poll_count: self.lost_poll_count.load(Relaxed),
+            lost_poll_count: 0,
         }
     }
 
@@ -83,11 +75,9 @@ impl RequestIdDeadlineIssuer {
         member: usize,
         id: ForwardedRequestId,
         is_write: bool,
-        body: &[u8],
     ) -> (RequestStamp, Option<RequestDeadlineLease>) {
-        let abandoned_polls = self.abandoned_polls.attempts_for(body);
         if !is_write {
-            return (RequestStamp { id, deadline: None, abandoned_polls }, None);
+            return (RequestStamp { id, deadline: None, polls: None }, None);
         }
         let member = &self.members[member];
         let mut deadlines = member.lock();
@@ -97,7 +87,7 @@ impl RequestIdDeadlineIssuer {
             sequence: id.sequence,
             is_enforced: deadlines.are_enforced,
         };
-        (RequestStamp { id, deadline: deadlines.next_deadline(), abandoned_polls }, Some(lease))
+        (RequestStamp { id, deadline: deadlines.next_deadline(), polls: None }, Some(lease))
     }
 
     /// Records that a write whose lease has ended may still enter the log, until its deadline.
@@ -128,14 +118,6 @@ impl RequestIdDeadlineIssuer {
         let sequences =
             deadlines.leased_sequences.iter().copied().take(DEADLINES_PER_PROBE_MAX).collect();
         Some(DeadlineExtension { forwarder: self.forwarder_id, sequences, until })
-    }
-
-    /// Records that a request may have run, and that its client will not get the response. Filters
-    /// then stop assuming that their last events were delivered.
-    pub(super) fn record_lost_response(&self, body: &[u8]) {
-        if !polled_filter_ids(body).is_empty() {
-            self.lost_poll_count.fetch_add(1, Relaxed);
-        }
     }
 }
 

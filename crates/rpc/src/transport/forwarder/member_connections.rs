@@ -1,8 +1,9 @@
 //! The forwarder's connections to the members.
 
 use super::{
-    FAILOVER_TIMEOUT, RpcForwarderConfig, idempotency_keys::RequestIdDeadlineIssuer,
-    request_attempts::RequestAttempts, routing::ForwarderRouting, telemetry::ForwarderTelemetry,
+    FAILOVER_TIMEOUT, RpcForwarderConfig, filter_cursors::FilterCursors,
+    idempotency_keys::RequestIdDeadlineIssuer, request_attempts::RequestAttempts,
+    routing::ForwarderRouting, telemetry::ForwarderTelemetry,
 };
 use crate::{
     context::proxy_retry::{
@@ -58,6 +59,7 @@ pub(super) struct RpcForwarderBackends {
     pub(super) request_bytes_max: AtomicU32,
     pub(super) routing: watch::Sender<ForwarderRouting>,
     pub(super) stamp_issuer: RequestIdDeadlineIssuer,
+    pub(super) cursors: FilterCursors,
     pub(super) telemetry: ForwarderTelemetry,
     pub(super) tasks: TaskTracker,
     client_count_max: usize,
@@ -100,6 +102,7 @@ impl RpcForwarderBackends {
         let this = Arc::new(Self {
             routing: watch::Sender::new(ForwarderRouting::new(config, Instant::now())),
             stamp_issuer: RequestIdDeadlineIssuer::new(count),
+            cursors: FilterCursors::default(),
             telemetry: ForwarderTelemetry::new(count),
             endpoints: (0..count).map(|_| MemberEndpoint::default()).collect(),
             client_count_max,

@@ -7,18 +7,20 @@
 //! - A test method waits until the deadlines of all abandoned attempts have passed. Otherwise a
 //!   late copy of a transaction could return after `evm_revert`.
 //! - Once a write was abandoned, no error says that nothing happened.
-//! - The later polls of a filter name its abandoned ones.
+//! - Every attempt of a filter poll starts from the same cursor.
 //! - A request that finds no member ends after [`FAILOVER_TIMEOUT`].
 
 use super::{
     FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
+    filter_cursors::{FilterCursors, PollLease},
     idempotency_keys::{RequestDeadlineLease, RequestIdDeadlineIssuer},
 };
 use crate::{
+    context::proxy_retry::cursor_exchange::ReturnedCursors,
     context::proxy_retry::idempotency_key::{
         ForwardedRequestId, RequestStamp, unknown_outcome_advice,
     },
-    dispatch::idempotent_requests::{RequestEffect, fail_all_calls},
+    dispatch::idempotent_requests::{RequestClass, RequestEffect, fail_all_calls},
 };
 use tokio::time::Instant;
 
@@ -33,6 +35,8 @@ pub(super) struct RequestAttempts {
     effect: RequestEffect,
     /// Keeps the deadline of the running attempt extended, if the request writes.
     lease: Option<RequestDeadlineLease>,
+    /// `None` if the request has no filter method.
+    polls: Option<PollLease>,
     /// The members at which an attempt was abandoned.
     abandoned_members: Vec<usize>,
     /// The time at which the request arrived, or at which its first attempt was abandoned.
@@ -45,9 +49,15 @@ impl RequestAttempts {
             id: issuer.next_id(),
             effect,
             lease: None,
+            polls: None,
             abandoned_members: Vec::new(),
             waiting_since: Instant::now(),
         }
+    }
+
+    /// Leases the cursors of the filters that the request polls.
+    pub(super) fn with_cursors(self, cursors: &FilterCursors, class: &RequestClass) -> Self {
+        Self { polls: (!class.is_balanced).then(|| cursors.lease(&class.polled_filters)), ..self }
     }
 
     /// Returns the request's sequence number, which increases in the order of arrival.
@@ -93,11 +103,10 @@ impl RequestAttempts {
         &mut self,
         issuer: &RequestIdDeadlineIssuer,
         member: usize,
-        body: &[u8],
     ) -> RequestStamp {
-        let (stamp, lease) = issuer.stamp(member, self.id, self.is_write(), body);
+        let (stamp, lease) = issuer.stamp(member, self.id, self.is_write());
         self.lease = lease;
-        stamp
+        RequestStamp { polls: self.polls.as_ref().map(|it| it.granted.clone()), ..stamp }
     }
 
     /// Ends the running attempt, whose response has arrived.
@@ -108,10 +117,11 @@ impl RequestAttempts {
         }
     }
 
-    /// Records that the last attempt may have run, and that its client gets an error instead.
-    pub(super) fn discard_response(&self, issuer: &RequestIdDeadlineIssuer, body: &[u8]) {
-        issuer.abandoned_polls.record(self.id, body);
-        issuer.record_lost_response(body);
+    /// Records the filter cursors of the response that the client gets.
+    pub(super) fn deliver(&mut self, cursors: ReturnedCursors) {
+        if let Some(polls) = self.polls.take() {
+            polls.deliver(cursors);
+        }
     }
 
     /// Abandons the running attempt. Returns the client's response if the request must not be
@@ -126,9 +136,8 @@ impl RequestAttempts {
         if self.is_write() {
             issuer.record_abandoned_write();
         }
-        issuer.abandoned_polls.record(self.id, body);
         if !self.may_repeat() {
-            issuer.record_lost_response(body);
+            self.polls = None;
             let advice = unknown_outcome_advice(has_enforced_deadline);
             let message = format!(
                 "the member failed before it responded, and the outcome is unknown: {advice}"
@@ -147,57 +156,18 @@ impl RequestAttempts {
     }
 
     /// Ends a request that no member has served, and returns the error message for its client.
-    pub(super) fn give_up(&self, issuer: &RequestIdDeadlineIssuer, body: &[u8]) -> &'static str {
-        if !self.is_retry() {
-            return NO_MEMBER_MESSAGE;
+    pub(super) fn give_up(&self) -> &'static str {
+        if self.unconfirmed_receiver().is_some() {
+            UNCONFIRMED_TRANSACTION_MESSAGE
+        } else {
+            NO_MEMBER_MESSAGE
         }
-        issuer.record_lost_response(body);
-        if self.is_write() { UNCONFIRMED_TRANSACTION_MESSAGE } else { NO_MEMBER_MESSAGE }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{RequestEffect::*, *};
-
-    #[test]
-    fn poll_names_the_last_abandoned_polls_of_its_own_filters() {
-        let call = |method: &str, filter: &str| {
-            format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":["{filter}"]}}"#)
-        };
-        let poll = |filter| call("eth_getFilterChanges", filter);
-        let batch = format!("[{},{}]", poll("0xa"), poll("0xb"));
-        let issuer = RequestIdDeadlineIssuer::new(1);
-        let abandon = |body: &str, count: usize| {
-            let mut attempts = RequestAttempts::new(&issuer, Read);
-            for _ in 0..count {
-                attempts.abandon(&issuer, 0, body.as_bytes());
-            }
-        };
-        abandon(&batch, 2);
-        abandon(&poll("0xb"), 1);
-        abandon(&call("eth_getFilterLogs", "0xc"), 1);
-        abandon(&poll("0xd"), 20);
-        RequestAttempts::new(&issuer, Read).discard_response(&issuer, poll("0xe").as_bytes());
-        for _ in 0..20 {
-            abandon(&poll("0xf"), 2);
-        }
-
-        for (body, expected) in [
-            (poll("0x0A"), vec![(0, 1)]),
-            (batch, vec![(1, 0), (0, 1)]),
-            (poll("0xc"), vec![]),
-            (poll("0xd"), vec![(3, 19)]),
-            (poll("0xe"), vec![(4, 0)]),
-            (poll("0xf"), (9..25).rev().map(|sequence| (sequence, 1)).collect()),
-            (poll("no id"), vec![]),
-            (call("eth_getFilterLogs", "0xa"), vec![]),
-            (String::new(), vec![]),
-        ] {
-            let stamp = RequestAttempts::new(&issuer, Read).start(&issuer, 0, body.as_bytes());
-            assert_eq!(stamp.abandoned_polls, expected, "{body}");
-        }
-    }
 
     #[test]
     fn abandoned_write_holds_test_methods_and_is_never_reported_as_without_effect() {
@@ -209,16 +179,16 @@ mod tests {
                     .map(|effect| RequestAttempts::new(&issuer, effect).is_held(&issuer))
             };
             let mut served = RequestAttempts::new(&issuer, effect);
-            assert_eq!(served.give_up(&issuer, body), NO_MEMBER_MESSAGE);
-            served.start(&issuer, 0, body);
+            assert_eq!(served.give_up(), NO_MEMBER_MESSAGE);
+            served.start(&issuer, 0);
             served.finish(&issuer, 0);
             assert_eq!(held(), [false; 4], "{effect:?}");
 
             let mut attempts = RequestAttempts::new(&issuer, effect);
-            attempts.start(&issuer, 0, body);
+            attempts.start(&issuer, 0);
             let response = attempts.abandon(&issuer, 0, body);
             assert_eq!(response.is_none(), effect.is_repeatable(), "{effect:?}");
-            let error = response.unwrap_or_else(|| attempts.give_up(&issuer, body).to_owned());
+            let error = response.unwrap_or_else(|| attempts.give_up().to_owned());
             assert_eq!(error.contains("unknown"), effect != Read, "{error}");
             assert_eq!(held(), [false, false, false, effect != Read], "{effect:?}");
         }

@@ -102,7 +102,8 @@ pub(super) async fn bridge_websocket(
         let body = Bytes::from(take(&mut text.bytes));
         let class = RequestClass::of_request(&body);
         let _closing = requests.send(InFlightRequest {
-            attempts: RequestAttempts::new(&members.stamp_issuer, class.effect),
+            attempts: RequestAttempts::new(&members.stamp_issuer, class.effect)
+                .with_cursors(&members.cursors, &class),
             reads_pool: class.reads_pool,
             min_position: None,
             body,
@@ -326,8 +327,7 @@ impl WebSocketBridge {
                 return stream.send(ForwarderControlLine::Ping { barrier }, Bytes::new());
             }
 
-            let stamp =
-                request.attempts.start(&self.members.stamp_issuer, stream.member, &request.body);
+            let stamp = request.attempts.start(&self.members.stamp_issuer, stream.member);
             let route = routing.route(Placement::Primary, request.reads_pool, |_| 0);
             request.min_position = route.min_position.filter(|_| stream.knows_positions);
             let line = match request.min_position {
@@ -383,8 +383,9 @@ impl WebSocketBridge {
         body: String,
     ) -> Result<(), MemberSocketEndReason> {
         match line {
-            MemberControlLine::Response { sequence, changes, position } => {
-                let request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
+            MemberControlLine::Response { sequence, changes, position, cursors } => {
+                let mut request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
+                request.attempts.deliver(cursors);
                 self.on_response(member, request, changes, position, body).await?;
             }
             MemberControlLine::Behind { sequence } => {
@@ -435,15 +436,16 @@ impl WebSocketBridge {
         else {
             return Ok(());
         };
-        let Some(request) = self.finishing.remove(&sequence) else { return Ok(()) };
+        let Some(mut request) = self.finishing.remove(&sequence) else { return Ok(()) };
         if self.finishing.is_empty() {
             *former = None;
         }
 
-        let MemberControlLine::Response { changes, position, .. } = line else {
+        let MemberControlLine::Response { changes, position, cursors, .. } = line else {
             self.on_behind(member, request).await;
             return Ok(());
         };
+        request.attempts.deliver(cursors);
         for added in &changes.added {
             let line = ForwarderControlLine::Resume { id: added.id, cursor: added.cursor };
             current.send(line, added.params.clone().into());
@@ -572,7 +574,7 @@ impl WebSocketBridge {
     /// Sends the client an error for a request that no member has served.
     async fn fail_request(&self, request: InFlightRequest) {
         self.members.report_unserved(&request.attempts);
-        let message = request.attempts.give_up(&self.members.stamp_issuer, &request.body);
+        let message = request.attempts.give_up();
         self.send_to_client(fail_all_calls(&request.body, message)).await;
     }
 

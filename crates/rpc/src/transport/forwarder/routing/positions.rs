@@ -11,6 +11,8 @@ impl ForwarderRouting {
     /// there is none, because no member could catch up.
     pub(in crate::transport::forwarder) fn min_index(&self, reads_pool: bool) -> Option<u64> {
         let VisibleLogPosition { chain, pool } = self.shown_position;
+        let profile = self.members[self.primary].profile();
+        let reads_pool = reads_pool || profile.is_some_and(|it| it.defaults_to_pending);
         (!self.is_leaderless).then_some(if reads_pool { pool } else { chain })
     }
 

@@ -1,0 +1,52 @@
+//! The filter cursors that a forwarded request brings, and those that its response returns.
+
+use crate::context::filter_cursor::FilterCursor;
+use alloy_primitives::U128;
+use http::HeaderName;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+
+/// The response header with [`ReturnedCursors`].
+pub(crate) const CURSORS_HEADER: HeaderName = HeaderName::from_static("x-blockraft-cursors");
+
+/// The filters that a request may poll, each with the forwarder's cursor if it has one. A filter
+/// that another request is polling is not listed.
+pub(crate) type GrantedPolls = BTreeMap<U128, Option<FilterCursor>>;
+/// The cursors that a client has reached once it has a response.
+pub(crate) type ReturnedCursors = BTreeMap<U128, FilterCursor>;
+
+tokio::task_local! {
+    static EXCHANGE: Mutex<CursorExchange>;
+}
+
+struct CursorExchange {
+    unclaimed: GrantedPolls,
+    returned: ReturnedCursors,
+}
+
+/// Runs the calls of a forwarded request, which must not leave this task. Also returns the cursors
+/// that they have reached.
+pub(crate) async fn run_with_cursors<T>(
+    granted: GrantedPolls,
+    calls: impl Future<Output = T> + Send,
+) -> (T, ReturnedCursors) {
+    let exchange = CursorExchange { unclaimed: granted, returned: ReturnedCursors::new() };
+    let run = async { (calls.await, EXCHANGE.with(|it| std::mem::take(&mut it.lock().returned))) };
+    EXCHANGE.scope(Mutex::new(exchange), run).await
+}
+
+/// Returns whether the running request comes from a forwarder that holds cursors.
+pub(crate) fn forwarder_holds_cursors() -> bool {
+    EXCHANGE.try_with(|_| ()).is_ok()
+}
+
+/// Takes a filter's entry of [`GrantedPolls`]. Returns `None` for a poll that overlaps another, or
+/// that is not the first of its batch.
+pub(crate) fn claim_poll(filter: U128) -> Option<Option<FilterCursor>> {
+    EXCHANGE.try_with(|it| it.lock().unclaimed.remove(&filter)).ok()?
+}
+
+/// Adds a cursor to the response, if the running request was forwarded.
+pub(crate) fn return_cursor(filter: U128, cursor: FilterCursor) {
+    let _direct = EXCHANGE.try_with(|it| it.lock().returned.insert(filter, cursor));
+}
