@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of addresses that a member remembers for its cluster.
 const KNOWN_ADDRESS_COUNT_MAX: usize = 1024;
+/// The maximum number of earlier sites that a member remembers.
+const EARLIER_SITE_COUNT_MAX: usize = 64;
 
 /// The Raft addresses from which a starting member decides whether its cluster has been relocated.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +53,8 @@ impl StartupAddresses {
 pub struct PeerDialPolicy {
     /// The only permitted addresses, from a relocation until the membership records it.
     pub only: Option<BTreeSet<String>>,
+    /// The addresses that are permitted beside `only`, because the cluster has returned to them.
+    pub restored: BTreeSet<String>,
     /// The addresses from before a relocation, at which the original of a copy may run.
     pub former: BTreeSet<String>,
     /// The addresses of a `--members` that the cluster has left, where its original may run too.
@@ -62,7 +66,8 @@ impl PeerDialPolicy {
     pub fn permits(&self, address: &str) -> bool {
         !self.former.contains(address)
             && !self.stale.contains(address)
-            && self.only.as_ref().is_none_or(|it| it.contains(address))
+            && (self.only.as_ref().is_none_or(|it| it.contains(address))
+                || self.restored.contains(address))
     }
 
     /// Follows the cluster's membership, given the addresses of the newest one, of the applied one,
@@ -76,8 +81,13 @@ impl PeerDialPolicy {
         self.stale.retain(|address| !newest.contains(address));
         match &self.only {
             // This member's directory may be older than the others that were copied.
-            Some(listed) if listed.is_disjoint(applied) => self.former.extend(applied.clone()),
-            Some(_) => self.only = None,
+            Some(listed) if listed.is_disjoint(applied) => {
+                self.former.extend(applied.difference(&self.restored).cloned());
+            }
+            Some(_) => {
+                self.only = None;
+                self.restored.clear();
+            }
             None => {
                 let memberships = [newest, applied, persisted];
                 self.former.retain(|address| memberships.iter().any(|it| it.contains(address)));
@@ -96,6 +106,10 @@ pub struct PeerAddressHistory {
     pub former: BTreeSet<String>,
     /// The value of `former` before the last relocation, for a member that returns from it.
     earlier_former: BTreeSet<String>,
+    /// For each site that the cluster has left, the addresses that it dialled there and at no later
+    /// site; oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    earlier_sites: Vec<BTreeSet<String>>,
 }
 
 impl PeerAddressHistory {
@@ -121,13 +135,15 @@ impl PeerAddressHistory {
         if is_relocated {
             if left.is_none() {
                 self.earlier_former.clone_from(&self.former);
+                self.record_departure(addresses);
             }
             self.former.extend(stored.clone().chain(&addresses.logged).cloned());
         } else if left.is_some_and(|it| listed.contains(&it.1) || is_own_socket(&it.1)) {
             // The start at other addresses was a mistake.
             self.former = std::mem::take(&mut self.earlier_former);
         }
-        self.former.retain(|address| !listed.contains(address));
+        let restored = self.site_of_return(addresses, &is_own_socket).cloned().unwrap_or_default();
+        self.former.retain(|address| !listed.contains(address) && !restored.contains(address));
 
         // A list of entirely new addresses becomes known when the membership has them.
         for address in stored.chain(listed.iter().filter(|_| !addresses.are_disjoint())) {
@@ -137,7 +153,44 @@ impl PeerAddressHistory {
         }
         self.known.drain(..self.known.len().saturating_sub(KNOWN_ADDRESS_COUNT_MAX));
 
-        PeerDialPolicy { only: is_relocated.then_some(listed), former: self.former.clone(), stale }
+        PeerDialPolicy {
+            only: is_relocated.then_some(listed),
+            restored: if is_relocated { restored } else { BTreeSet::new() },
+            former: self.former.clone(),
+            stale,
+        }
+    }
+
+    /// Remembers the site that the cluster leaves. Its members are removed from all earlier sites:
+    /// if this is a copy, they belong to the original.
+    fn record_departure(&mut self, addresses: &StartupAddresses) {
+        let stored = addresses.stored.iter().map(|(_, address)| address);
+        let site: BTreeSet<_> = stored.filter(|it| !self.former.contains(*it)).cloned().collect();
+        self.earlier_sites.retain_mut(|earlier| {
+            earlier.retain(|address| !site.contains(address));
+            !earlier.is_empty()
+        });
+
+        self.earlier_sites.push(site);
+        let excess = self.earlier_sites.len().saturating_sub(EARLIER_SITE_COUNT_MAX);
+        self.earlier_sites.drain(..excess);
+    }
+
+    /// Returns the earlier site at which this member listens, and at which it lists the others.
+    fn site_of_return(
+        &self,
+        addresses: &StartupAddresses,
+        is_own_socket: impl Fn(&str) -> bool,
+    ) -> Option<&BTreeSet<String>> {
+        addresses.listed_for_others().next()?;
+        // The list may still name a member that had moved or been removed before the departure.
+        let is_obsolete = |address: &String| {
+            self.is_known(addresses, address) && addresses.stored.iter().all(|it| it.1 != *address)
+        };
+        self.earlier_sites.iter().rfind(|site| {
+            addresses.listed_for_others().all(|it| site.contains(it) || is_obsolete(it))
+                && site.iter().any(|address| is_own_socket(address))
+        })
     }
 
     fn is_relocated(
@@ -246,6 +299,46 @@ mod tests {
             }
             let policy = start(&mut history, listed, "a1 a2 a3 a4", socket);
             assert_eq!(policy, PeerDialPolicy::default(), "{listed} at {socket}");
+        }
+    }
+
+    #[test]
+    fn return_to_earlier_addresses_restores_what_held_there() {
+        const A: &str = "a1 a2 a3";
+        const B: &str = "b1 b2 b3";
+        const C: &str = "c1 c2 c3";
+        // A run has its list, and the founders' addresses in the membership at its end. Node 4
+        // stays at `a4`.
+        for (case, runs, is_permitted) in [
+            ("a return", &[(B, B), (A, A)][..], true),
+            ("it is not recorded yet", &[(B, B), (A, B)], true),
+            ("through a third site", &[(B, B), (C, C), (A, A)], true),
+            ("twice", &[(B, B), (A, A), (B, B), (A, A)], true),
+            ("from a partly recorded move", &[(B, "b1 a2 a3"), (A, A)], true),
+            ("with a removed founder", &[(A, "a1 a2"), (B, "b1 b2"), (A, "a1 a2")], true),
+            ("away again", &[(B, B), (A, A), (B, B)], false),
+            ("an abandoned return", &[(B, B), (A, B), (B, B)], false),
+            ("a copy returns to its own site", &[(B, B), (C, C), (B, B)], false),
+            ("one member of a copy moves back", &[(B, B), ("a1 b2 b3", B)], false),
+            ("it lists only itself", &[(B, B), ("a1", B)], false),
+            ("a copy on one earlier machine", &[(B, B), ("a1 c2 c3", B)], false),
+            ("the original has kept node 4", &[(B, B), ("b1 b2 b3 a4", B), (A, A)], false),
+        ] {
+            let mut history = PeerAddressHistory::default();
+            let mut stored = format!("{A} a4");
+            let mut verdicts = Vec::new();
+            for (listed, recorded) in runs {
+                let socket = &listed[..2];
+                verdicts = vec![start(&mut history, listed, &stored, socket).permits("a4")];
+                let mut policy = start(&mut history, listed, &stored, socket);
+                let before = std::mem::replace(&mut stored, format!("{recorded} a4"));
+                for membership in [&before, &stored, &stored].map(|it| set(it)) {
+                    policy.observe_memberships(&membership, &membership, &membership);
+                    verdicts.push(policy.permits("a4"));
+                }
+                history.former = policy.former;
+            }
+            assert_eq!(verdicts, [is_permitted; 4], "{case}");
         }
     }
 
