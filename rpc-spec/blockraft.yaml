@@ -690,6 +690,13 @@ schemas:
             matched: {type: [integer, 'null']}
             answers: {type: [boolean, 'null']}
       fault: {type: string}
+      writeStop:
+        type: object
+        required: [cause, reason]
+        properties:
+          cause: {type: string}
+          reason: {type: string}
+      notDialled: {type: array, items: {type: integer}}
       warning: {type: string}
       follow:
         type: object

@@ -10,6 +10,14 @@ groups:
           summary: No member leads. Reads go on, transactions wait and then fail.
           action: See which members run, and start the others. docs/operate/failures.md
 
+      - alert: BlockraftWritesStopped
+        expr: min by (job, cause) (blockraft_writes_stopped{cause!~"noLeader|readOnly"}) == 1
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: Transactions are refused ({{ $labels.cause }}).
+          action: Run blockraft status for the remedy. docs/operate/monitoring.md
+
       - alert: BlockraftAllMembersDown
         # The other critical alerts read members' own metrics, and have no series then.
         expr: max by (job) (up{job="blockraft"}) == 0 or absent(up{job="blockraft"})

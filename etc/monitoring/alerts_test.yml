@@ -30,6 +30,20 @@ tests:
       - { eval_time: 30m, alertname: BlockraftMemberUnfit }
       - { eval_time: 30m, alertname: BlockraftLeaderChanges }
 
+  # The disk fills up after a minute.
+  - interval: 5s
+    input_series:
+      - { series: 'blockraft_writes_stopped{job="blockraft", instance="node1:8545", cause="diskFull"}', values: "0x12 1x60" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: BlockraftWritesStopped }
+      - eval_time: 2m
+        alertname: BlockraftWritesStopped
+        exp_alerts:
+          - exp_labels: { job: blockraft, cause: diskFull, severity: critical }
+            exp_annotations:
+              summary: Transactions are refused (diskFull).
+              action: Run blockraft status for the remedy. docs/operate/monitoring.md
+
   # Two of three members die after a minute; the third one has no leader, and transactions that wait.
   - interval: 5s
     input_series:

@@ -19,8 +19,9 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(5);
 const EXAMPLE_COUNT_MAX: usize = 10;
 
 /// Parts of the errors that `errors.md` lists as without effect.
-const ERRORS_WITHOUT_EFFECT: [&str; 9] = [
+const ERRORS_WITHOUT_EFFECT: [&str; 10] = [
     "no leader",
+    "writes are stopped",
     "no member of the cluster is available",
     "was not executed",
     "too many transactions wait",

@@ -62,7 +62,7 @@ fn commands_page() -> String {
     let mut command = Cli::command();
     command.build();
     let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document.\n\
-        Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 no leader or not ready (`status`).";
+        Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 writes stopped or not ready (`status`).";
     let mut text = page_header("Commands", "`bin/cli/src/cli/`", introduction);
     write_commands(&mut text, &command, "blockraft");
     text

@@ -79,6 +79,9 @@ pub enum DevelopmentError {
     /// The cluster has no leader. Nothing was written.
     #[error("no leader")]
     NoLeader,
+    /// The cluster cannot write for another reason. Nothing was written.
+    #[error("{0}")]
+    WritesStopped(crate::WriteStop),
     /// The leader was lost after the command was sent to it.
     #[error("outcome unknown: the leader did not answer in time")]
     OutcomeUnknown,

@@ -27,6 +27,7 @@ mod tx_submission;
 mod tx_timeline;
 mod upstream_following;
 mod visible_position;
+mod write_stop;
 
 pub use allowlists::{AllowlistBackend, AllowlistChangeError};
 pub use alloy_rpc_types_engine::{
@@ -65,3 +66,4 @@ pub use tx_submission::{TxSubmission, TxSubmitError, TxSubmitResult};
 pub use tx_timeline::{TxLocalExecutionReason, TxStageTimes, TxTimeline};
 pub use upstream_following::{ChainFollowBackend, ChainFollowStatus};
 pub use visible_position::VisibleLogPosition;
+pub use write_stop::{WriteStop, WriteStopCause};

@@ -1,6 +1,6 @@
 //! A node's view of itself and its cluster, as `blockraft_status` and `/readyz` report it.
 
-use crate::ChainFollowStatus;
+use crate::{ChainFollowStatus, WriteStop};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,13 @@ pub struct ClusterStatus {
     /// The local failure that keeps this node from leading, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// The reason why a write that is sent to this node cannot succeed now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_stop: Option<WriteStop>,
+    /// The members that this node does not dial, because their addresses are from before the
+    /// cluster was moved or copied.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_dialled: Vec<NodeId>,
     /// A warning about a risky configuration of this node, or about a block that failed its
     /// execution audit. It does not affect readiness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -134,6 +141,7 @@ impl ClusterStatus {
         let mut status = self.clone();
         if self.valid_until.is_some_and(|until| until < now) {
             status.leader = None;
+            status.write_stop.get_or_insert_with(WriteStop::no_leader);
             status
                 .syncing
                 .get_or_insert(SyncBlockRange { starting_block: block, highest_block: block });
@@ -146,6 +154,12 @@ impl ClusterStatus {
     pub fn unready_reasons(&self) -> Vec<String> {
         let mut reasons: Vec<String> = self.fault.iter().cloned().collect();
         reasons.extend(self.follow.as_ref().and_then(|follow| follow.fault.clone()));
+        if let Some(stop) = &self.write_stop
+            && stop.cause.fails_readiness()
+            && !reasons.contains(&stop.reason)
+        {
+            reasons.push(stop.reason.clone());
+        }
         if self.leader.is_none() {
             reasons.push("no leader is known".to_owned());
         }

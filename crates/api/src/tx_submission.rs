@@ -1,6 +1,6 @@
 //! Raw transactions from the RPC server to the node's gateway, and their results.
 
-use crate::RequestDeadline;
+use crate::{RequestDeadline, WriteStop};
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use blockraft_txpool::PoolError;
@@ -44,6 +44,9 @@ pub enum TxSubmitError {
         /// Suggested delay before a retry, in milliseconds.
         retry_after_ms: u64,
     },
+    /// The cluster cannot write for another reason than a missing leader. Nothing was written.
+    #[error("{0}")]
+    WritesStopped(WriteStop),
     /// The leader was lost, or lost its majority, after the transaction was sent to it: it may or
     /// may not be in the log. Sending it again is safe.
     #[error(
@@ -114,6 +117,7 @@ impl TxSubmitError {
         use PoolError as E;
         match self {
             Self::NoLeader { .. }
+            | Self::WritesStopped(_)
             | Self::ForkReadFailed(_)
             | Self::QueueFull
             | Self::StateReadFailed

@@ -14,7 +14,7 @@ use crate::{
         TypedPeerRequest, wire_messages,
     },
 };
-use blockraft_api::DevelopmentError;
+use blockraft_api::{ClusterStatus, DevelopmentError, WriteStopCause};
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentCommandOutcome, DevelopmentCommandResponse, LogEntry,
     limits::NO_LEADER_TIMEOUT_MS,
@@ -26,7 +26,10 @@ use bytes::Bytes;
 use faucet_limit::FaucetRateLimit;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 /// How long a mining command waits for the next applied entry before it fails.
 const MINING_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,6 +75,7 @@ pub(crate) struct DevCommandService {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) peers: PeerClient,
     pub(crate) clock: BlockTimestampClock,
+    pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) faucet_limit: Arc<FaucetRateLimit>,
 }
 
@@ -81,6 +85,7 @@ impl DevCommandService {
         self,
         command: DevelopmentCommand,
     ) -> Result<DevelopmentCommandOutcome, DevelopmentError> {
+        self.check_write_stop(&command)?;
         if let Some(base) = self.chain.fork_backend() {
             // Applying the entry must not depend on the upstream.
             let accounts = self
@@ -106,6 +111,17 @@ impl DevCommandService {
             };
         self.wait_until_applied(&response).await?;
         Ok(response.outcome)
+    }
+
+    /// Refuses a command that could not be stored, or whose blocks could not be built. Any other
+    /// command may be the remedy, as a revert is.
+    fn check_write_stop(&self, command: &DevelopmentCommand) -> Result<(), DevelopmentError> {
+        let Some(stop) = self.cluster.borrow().write_stop.clone() else { return Ok(()) };
+        let is_refused = match stop.cause {
+            WriteStopCause::DiskFull | WriteStopCause::DataDirMissing => true,
+            cause => !cause.is_transient() && matches!(command, DevelopmentCommand::Mine { .. }),
+        };
+        if is_refused { Err(DevelopmentError::WritesStopped(stop)) } else { Ok(()) }
     }
 
     /// Proposes a command that another member has forwarded, and returns the encoded response.

@@ -1,5 +1,6 @@
 //! The health of this member and its peers: probes, faults, readiness and fitness to lead.
 
+mod build_failures;
 pub(crate) mod chain_comparison;
 pub(crate) mod cluster_status;
 pub(crate) mod diverged_chain_removal;
@@ -13,3 +14,4 @@ pub(crate) mod readiness_faults;
 pub(crate) mod retained_state_range;
 pub(crate) mod supported_features;
 mod sync_state;
+mod write_stop;

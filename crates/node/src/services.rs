@@ -15,7 +15,7 @@ use crate::{
     observe::telemetry,
 };
 use background_tasks::NodeTaskHandles;
-use blockraft_api::{AllowlistBackend, EngineApiCall, ForkOpener, RpcContext};
+use blockraft_api::{AllowlistBackend, ClusterStatus, EngineApiCall, ForkOpener, RpcContext};
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentCommandOutcome, FinalityHashes, NodeId,
     limits::ENGINE_CALL_QUEUE_LEN_MAX, node_number_from_raft_id,
@@ -202,13 +202,15 @@ impl NodeServices {
     }
 
     /// Completes once this node is ready for clients: it leads or follows a leader, and has caught
-    /// up with the cluster.
+    /// up with the cluster. Writes may be stopped, because their remedy can need a running node.
     pub async fn wait_until_ready(&self) -> Result<(), NodeError> {
         let mut cluster = self.tasks.cluster.clone();
         let ready = async {
+            let is_ready = |status: &ClusterStatus| {
+                ClusterStatus { write_stop: None, ..status.clone() }.unready_reasons().is_empty()
+            };
             // The result locks the status, so it must be gone before the next wait.
-            let ready =
-                cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
+            let ready = cluster.wait_for(is_ready).await.map(drop);
             // The rules for transactions depend on the replicated settings.
             while self.tasks.mode == BlockSourceMode::Development
                 && !self.chain.store.settings().is_development_in_replicated_state()

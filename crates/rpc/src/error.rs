@@ -3,7 +3,7 @@
 pub(crate) use crate::error_kind::RpcErrorKind;
 
 use alloy_primitives::{B256, Bytes, hex};
-use blockraft_api::{ProofError, TxSubmitError};
+use blockraft_api::{ProofError, TxSubmitError, WriteStop};
 use blockraft_primitives::StateReadError;
 use blockraft_storage::StorageError;
 use blockraft_txpool::PoolError;
@@ -273,8 +273,8 @@ impl From<TxSubmitError> for RpcError {
                 Self::new(SENDER_NOT_AUTHORIZED_CODE, message)
             }
             TxSubmitError::Pool(error) => Self::server(message).with_kind(&error),
-            TxSubmitError::ReadOnly
-            | TxSubmitError::ForkReadFailed(_)
+            TxSubmitError::ReadOnly => Self::server(message).with_data(&WriteStop::read_only()),
+            TxSubmitError::ForkReadFailed(_)
             | TxSubmitError::UpstreamUnreachable
             | TxSubmitError::TestKeyRequired => Self::server(message),
             TxSubmitError::RefusedByUpstream(remote) => {
@@ -285,7 +285,11 @@ impl From<TxSubmitError> for RpcError {
                     term,
                     last_leader,
                     retry_after_ms,
+                    stop: WriteStop::no_leader(),
                 })
+            }
+            TxSubmitError::WritesStopped(stop) => {
+                Self::new(UNAVAILABLE_CODE, message).with_data(&stop)
             }
             TxSubmitError::OutcomeUnknown { hash } | TxSubmitError::NotAppliedInTime { hash } => {
                 Self::new(UNAVAILABLE_CODE, message).with_data(&serde_json::json!({ "hash": hash }))
@@ -304,6 +308,8 @@ struct NoLeaderErrorData {
     term: u64,
     last_leader: Option<u64>,
     retry_after_ms: u64,
+    #[serde(flatten)]
+    stop: WriteStop,
 }
 
 /// geth's text for a call that reverted with this output.

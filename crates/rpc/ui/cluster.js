@@ -52,6 +52,15 @@ export function summary(frame) {
   const majority = Math.floor(voters.length / 2) + 1;
   const spare = reachable - majority;
   const awaitingElection = "Reads continue; writes wait for an election.";
+  const reporter = (members.find((member) => member.id === leader && member.node) ?? members.find((member) => member.node))?.node;
+  const stop = reporter?.writeStop;
+  if (stop?.cause === "readOnly") return state("healthy", "The chain is read-only.", stop.reason);
+  // The lines below describe a missing leader and a member's fault in more detail.
+  if (stop && !["noLeader", "memberFault"].includes(stop.cause)) return state("failing", "Writes are stopped.", stop.reason);
+  if (reporter?.notDialled) {
+    const remedy = "The cluster was moved or copied: list every member in --members, return to the earlier addresses, or run `blockraft member remove`.";
+    return state(spare < 0 ? "failing" : "degraded", `${subject(reporter.notDialled)} not dialled.`, remedy);
+  }
   if (spare < 0) {
     return state("failing", `Only ${reachable} of ${voters.length} voters ${reachable === 1 ? "is" : "are"} reachable.`, `Reads continue; writes wait until ${majority} are.`);
   }

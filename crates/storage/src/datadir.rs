@@ -56,6 +56,7 @@ use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{
     fs::{self, File, TryLockError},
     io::{self, BufWriter, Write},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -84,6 +85,7 @@ pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 #[derive(Debug)]
 pub(crate) struct DataDirLock {
     file: File,
+    path: PathBuf,
 }
 
 /// The paths of a data directory.
@@ -101,11 +103,19 @@ impl DataDirLock {
         let file = File::options().create(true).truncate(false).write(true).open(&path);
         let file = file.map_err(|error| StorageError::io(&path, error).into_inaccessible())?;
         match file.try_lock() {
-            Ok(()) => DataDir::new(datadir).install_staged_genesis().map(|()| Self { file }),
+            Ok(()) => DataDir::new(datadir).install_staged_genesis().map(|()| Self { file, path }),
             Err(TryLockError::WouldBlock) => {
                 Err(StorageError::DataDirLocked { datadir: datadir.to_owned() })
             }
             Err(TryLockError::Error(error)) => Err(StorageError::io(&path, error)),
+        }
+    }
+
+    /// Returns whether the locked file is no longer the one at its path.
+    pub(crate) fn is_detached(&self) -> bool {
+        match fs::metadata(&self.path) {
+            Ok(found) => self.file.metadata().is_ok_and(|locked| locked.ino() != found.ino()),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
 }

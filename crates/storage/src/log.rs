@@ -239,6 +239,11 @@ impl RaftLog {
         (range.end - range.start, file_bytes)
     }
 
+    /// Returns whether the log's folder has lost all its numbered files.
+    pub(crate) fn has_no_files(&self) -> bool {
+        self.inner.folder.file_numbers().is_ok_and(|numbers| numbers.is_empty())
+    }
+
     /// Whether writes wait for the disk: see [`StoreOptions::is_durable`].
     pub fn is_durable(&self) -> bool {
         self.inner.folder.is_durable

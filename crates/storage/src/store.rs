@@ -3,6 +3,7 @@
 pub(crate) mod blocks;
 pub(crate) mod compact;
 pub(crate) mod database;
+mod datadir_presence;
 pub(crate) mod divergence_evidence;
 pub(crate) mod fork_base;
 pub(crate) mod generation_retirement;

@@ -11,7 +11,7 @@ use crate::{
         },
     },
 };
-use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus};
+use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus, WriteStopCause};
 use std::{fmt::Write as _, process::ExitCode};
 use tokio::time::timeout;
 
@@ -19,6 +19,9 @@ use tokio::time::timeout;
 const EXIT_UNREACHABLE: u8 = 2;
 /// Exit code if the cluster is unhealthy, as in etcdctl.
 const EXIT_UNHEALTHY: u8 = 5;
+/// The explanation of members that are deliberately not dialled.
+pub(super) const NOT_DIALLED_REMEDY: &str = "The cluster was moved or copied: list every member in \
+    --members, return to the earlier addresses, or run `blockraft member remove`.";
 
 pub(crate) fn run(args: ClusterStatusArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let runtime = create_runtime()?;
@@ -76,7 +79,13 @@ async fn print_node_status(
     Ok(match readiness {
         Some(readiness) => readiness.ready,
         None if args.ready => status.cluster.unready_reasons().is_empty(),
-        None => status.cluster.leader.is_some(),
+        None => {
+            status.cluster.leader.is_some()
+                && status
+                    .cluster
+                    .write_stop
+                    .is_none_or(|stop| stop.cause == WriteStopCause::ReadOnly)
+        }
     })
 }
 
@@ -129,6 +138,10 @@ fn write_status_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result
             "Not ready  {}",
             style_for_terminal(&escape_for_terminal(&reason), error_style)
         )?;
+    }
+    if let Some(stop) = &cluster.write_stop {
+        let reason = style_for_terminal(&escape_for_terminal(&stop.reason), error_style);
+        writeln!(out, "Writes     stopped: {reason}")?;
     }
     if let Some(warning) = &cluster.warning {
         writeln!(
@@ -193,7 +206,9 @@ pub(crate) fn write_member_table(out: &mut String, cluster: &ClusterStatus) -> s
     let titles = format!("{:>4}  {:<8}  {:<21}  {:<21}  lag", "id", "role", "raft", "rpc");
     writeln!(out, "{}", style_for_terminal(&titles, dim_style))?;
     for member in &cluster.members {
+        let is_skipped = cluster.not_dialled.contains(&member.id);
         let role = match (cluster.leader == Some(member.id), member.voter) {
+            _ if is_skipped => style_for_terminal("skipped ", error_style),
             _ if member.answers == Some(false) => style_for_terminal("down    ", error_style),
             (true, _) => style_for_terminal("leader  ", bold_style),
             (false, true) => "follower".to_owned(),
@@ -220,6 +235,7 @@ pub(crate) fn write_member_table(out: &mut String, cluster: &ClusterStatus) -> s
             None => String::new(),
         };
         let unreachable_note = match member.answers {
+            _ if is_skipped => style_for_terminal(", not dialled", error_style),
             Some(false) if member.voter => style_for_terminal(", no answer", error_style),
             Some(false) => style_for_terminal(", no answer, has no vote", error_style),
             Some(true) | None => String::new(),
@@ -231,6 +247,9 @@ pub(crate) fn write_member_table(out: &mut String, cluster: &ClusterStatus) -> s
             escape_for_terminal(&member.raft_addr),
             escape_for_terminal(&member.rpc_addr)
         )?;
+    }
+    if !cluster.not_dialled.is_empty() {
+        writeln!(out, "\n{NOT_DIALLED_REMEDY}")?;
     }
     Ok(())
 }

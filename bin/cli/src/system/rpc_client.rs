@@ -33,6 +33,8 @@ const TLS_ALERT_RECORD_TYPE: u8 = 0x15;
 pub(crate) struct ReadinessResponse {
     pub(crate) ready: bool,
     pub(crate) reasons: Vec<String>,
+    #[serde(rename = "writeStop", skip_serializing_if = "Option::is_none")]
+    pub(crate) write_stop: Option<blockraft_api::WriteStop>,
     /// The node ids of the voters; absent in the responses of release 0.2.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) voters: Option<BTreeSet<NodeId>>,

@@ -418,20 +418,27 @@ impl BlockProducerTask {
 
     fn spawn_block_build(&self, build: BlockBuildId, request: BlockBuildRequest) {
         let builder = self.builder.clone();
+        let fitness = self.fitness.clone();
         let messages = self.messages.clone();
         let guard = self.spawner.panic_guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
-            let built = builder.build(&request).inspect_err(|error| {
+            let built = builder.build(&request);
+            match &built {
+                Ok(_) => fitness.record_build_success(),
                 // After an instant build has failed, the batch is admitted. An ordinary build then
                 // reports any persistent error.
-                if request.instant_mining_batch.is_none() && !request.is_superseded(&DevChainTip::read(&*builder.chain)) {
-                    tracing::error!(
-                        %error, parent = %request.parent_hash,
-                        "failed to build a block; if this recurs, check this node with `blockraft status`"
-                    );
+                Err(_) if request.instant_mining_batch.is_some() => {}
+                Err(_) if request.is_superseded(&DevChainTip::read(&*builder.chain)) => {}
+                Err(error) => {
+                    if fitness.record_build_failure() {
+                        tracing::error!(
+                            %error, parent = %request.parent_hash,
+                            "failed to build a block; retrying"
+                        );
+                    }
                 }
-            });
+            }
             // Fails only when the producer has stopped.
             let _ = messages.blocking_send(BlockProducerMessage::BuildFinished(build, built.ok()));
             builder.apply_deferred_feedback();

@@ -22,10 +22,14 @@ use crate::{
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
-use blockraft_api::{RequestDeadline, TxSubmission, TxSubmitError, TxSubmitResult};
+use blockraft_api::{
+    ClusterStatus, RequestDeadline, TxSubmission, TxSubmitError, TxSubmitResult, WriteStop,
+    WriteStopCause,
+};
 use blockraft_primitives::{
     NodeId, Transaction, TxAdmissionBatch,
     limits::{ADMISSION_BATCH_BYTES_MAX, ADMISSION_BATCH_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
+    node_number_from_raft_id,
 };
 use blockraft_raft::RaftStatus;
 use blockraft_replica::{
@@ -64,6 +68,7 @@ pub(crate) struct TransactionGateway {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) node_id: NodeId,
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) producer: BlockProducerHandle,
     pub(crate) peers: PeerClient,
     pub(crate) faults: ActiveReadinessFaults,
@@ -333,11 +338,21 @@ impl TransactionGateway {
         self.faults.contains(ReadinessFault::NotMember)
     }
 
+    /// Returns the reason why writes are stopped, if waiting for its end is useless.
+    fn lasting_write_stop(&self) -> Option<WriteStop> {
+        self.cluster.borrow().write_stop.clone().filter(|stop| !stop.cause.is_transient())
+    }
+
+    /// Returns the error for a transaction that no leader has accepted.
     fn no_leader_error(&self) -> TxSubmitError {
+        let stop = self.cluster.borrow().write_stop.clone();
+        if let Some(stop) = stop.filter(|stop| stop.cause != WriteStopCause::NoLeader) {
+            return TxSubmitError::WritesStopped(stop);
+        }
         let status = self.raft_status.borrow();
         TxSubmitError::NoLeader {
             term: status.term,
-            last_leader: status.leader,
+            last_leader: status.leader.map(node_number_from_raft_id),
             retry_after_ms: 1000,
         }
     }
@@ -346,6 +361,11 @@ impl TransactionGateway {
     /// all of its transactions.
     async fn submit_decoded(&self, mut decoded: DecodedTransactionBatch) -> Vec<BoxFuture<'_, ()>> {
         let known = self.take_known_transactions(&mut decoded);
+        if let Some(stop) = self.lasting_write_stop() {
+            for responder in std::mem::take(&mut decoded).responders {
+                responder.send(Err(TxSubmitError::WritesStopped(stop.clone())));
+            }
+        }
         let mut responses = self.split_and_submit(decoded).await;
         if !known.transactions.is_empty() {
             responses.push(self.respond_to_known_transactions(known).boxed());
@@ -402,8 +422,14 @@ impl TransactionGateway {
     async fn submit_to_leader(&self, part: &DecodedTransactionBatch) -> TxAdmissionResultsFuture {
         let transactions = &part.transactions;
         let conditions = part.admission_conditions();
-        let leader =
-            if self.is_removed_from_cluster() { None } else { self.raft_status.borrow().leader };
+        // A stalled leader would hold the batch, and leave its outcome unknown.
+        let cause = self.cluster.borrow().write_stop.as_ref().map(|stop| stop.cause);
+        let is_stalled = cause == Some(WriteStopCause::DiskStalled);
+        let leader = if is_stalled || self.is_removed_from_cluster() {
+            None
+        } else {
+            self.raft_status.borrow().leader
+        };
         let not_proposed =
             || futures::future::ready(Err(TxBatchRefusal::NotLeader { leader })).boxed();
 
@@ -447,7 +473,9 @@ impl TransactionGateway {
             let attempt_deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
             let response = timeout_at(attempt_deadline, pending).await;
             let mut response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
-            let is_late = Instant::now() >= deadline || self.is_removed_from_cluster();
+            let is_late = Instant::now() >= deadline
+                || self.is_removed_from_cluster()
+                || self.lasting_write_stop().is_some();
 
             // A client can have seen a later state than the leader's only at another member.
             let is_final = is_late || self.raft_status.borrow().members.len() == 1;

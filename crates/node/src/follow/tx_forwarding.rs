@@ -54,7 +54,8 @@ impl ChainFollowBackend for FollowService {
                 Err(LeaderRequestError::NoLeader) if !is_repeat => {
                     let status = self.peers.raft.status().borrow().clone();
                     let term = status.term;
-                    let last_leader = status.leader;
+                    let last_leader =
+                        status.leader.map(blockraft_primitives::node_number_from_raft_id);
                     let error =
                         || TxSubmitError::NoLeader { term, last_leader, retry_after_ms: 1000 };
                     return Some(raw.iter().map(|_| Err(error())).collect());

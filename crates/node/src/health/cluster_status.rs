@@ -14,11 +14,15 @@ use super::{
     sync_state::{
         LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress, SyncWithLeaderTracker,
     },
+    write_stop::record_write_stop_metric,
 };
-use crate::chain::ReplicatedChain;
-use blockraft_api::{ChainFollowStatus, ClusterStatus, MemberStatus, NodeRole, SyncBlockRange};
+use crate::chain::{BlockSourceMode, ReplicatedChain};
+use blockraft_api::{
+    ChainFollowStatus, ClusterStatus, MemberStatus, NodeRole, SyncBlockRange, WriteStop,
+    WriteStopCause,
+};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
-use blockraft_raft::RaftStatus;
+use blockraft_raft::{PeerTransport, RaftStatus};
 use blockraft_replica::BlockProposer;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
@@ -86,6 +90,7 @@ impl ClusterStatusTask {
         let mut audit_differences = self.chain.audit.differences.subscribe();
         let mut leader_change = None;
         let mut followers = BTreeSet::new();
+        record_write_stop_metric(None);
         loop {
             let status = raft.borrow_and_update().clone();
             if leader_change != status.last_leader_change {
@@ -139,6 +144,15 @@ impl ClusterStatusTask {
             let highest_block = self.chain.store.head_number();
             status.syncing.get_or_insert(SyncBlockRange { starting_block: 0, highest_block });
         }
+
+        status.not_dialled = members_not_dialled(raft, &self.monitor.peers.transport);
+        status.write_stop = if self.monitor.mode == BlockSourceMode::ReadOnly {
+            Some(WriteStop::read_only())
+        } else {
+            self.monitor.lock_table().write_stop(raft, &status, Instant::now())
+        };
+        self.report_write_stop(status.write_stop.as_ref());
+
         let previous_reasons = self.status_sender.borrow().unready_reasons();
         let current_reasons = status.unready_reasons();
         let block = self.chain.store.head().number;
@@ -152,6 +166,25 @@ impl ClusterStatusTask {
         metrics::gauge!("blockraft_raft_is_leader")
             .set(flag(status.leader == Some(status.node_id)));
         self.status_sender.send_replace(status);
+    }
+
+    /// Logs a change of the cause that stops writes, and records it in the metric.
+    fn report_write_stop(&self, stop: Option<&WriteStop>) {
+        let previous = self.status_sender.borrow().write_stop.as_ref().map(|stop| stop.cause);
+        let current = stop.map(|stop| stop.cause);
+        if previous == current {
+            return;
+        }
+        record_write_stop_metric(current);
+
+        // The other causes have log lines of their own.
+        let is_logged =
+            |cause: WriteStopCause| !cause.is_transient() && cause != WriteStopCause::ReadOnly;
+        match stop {
+            Some(stop) if is_logged(stop.cause) => tracing::error!("{stop}"),
+            None if previous.is_some_and(is_logged) => tracing::info!("writes have resumed"),
+            _ => {}
+        }
     }
 
     /// Returns the status of following an upstream chain with this member's verdict on the lag, and
@@ -180,6 +213,12 @@ impl ClusterStatusTask {
         }
         Some(follow)
     }
+}
+
+/// Returns the numbers of the other members that the transport may dial at no address.
+pub(crate) fn members_not_dialled(raft: &RaftStatus, transport: &PeerTransport) -> Vec<NodeId> {
+    let others = raft.members.iter().map(|member| member.id).filter(|id| *id != raft.id);
+    others.filter(|id| transport.is_dialling_forbidden(*id)).map(node_number_from_raft_id).collect()
 }
 
 /// Returns the warning for a node that is the only one in its `--members`, if its cluster has
@@ -256,6 +295,8 @@ pub(crate) fn cluster_status_from_raft(raft: &RaftStatus) -> ClusterStatus {
             })
             .collect(),
         fault: None,
+        write_stop: None,
+        not_dialled: Vec::new(),
         warning: None,
         syncing: None,
         transfers: raft

@@ -1,31 +1,36 @@
 //! Decides whether this member is fit to lead: its clock agrees with the cluster's, its disks have
-//! room, and it has no fault that forbids leading.
+//! room, the hardforks permit a block, and it has no fault that forbids leading.
 //!
 //! Clocks are compared after every round of probes, and once more before a new leader builds its
 //! first block, because block timestamps never decrease. An unfit leader transfers leadership to a
 //! fit member. While there is none, nothing is written.
 
 use super::{
+    build_failures::BuildFailures,
     peer_monitor::PeerMonitor,
     probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
     readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     retained_state_range::StateHistoryRange,
     supported_features::ReleaseCapabilities,
+    write_stop::WriteImpediments,
 };
 use crate::{
-    chain::{ReplicatedChain, persister::PersistenceService},
+    chain::{BlockSourceMode, ReplicatedChain, persister::PersistenceService},
     clock::{BlockTimestampClock, WallClockSample},
     peers::wire_messages,
 };
-use blockraft_api::ClusterStatus;
+use alloy_hardforks::EthereumHardforks;
+use blockraft_api::{ClusterStatus, WriteStop, WriteStopCause};
 use blockraft_membership::{ClockSkewVerdict, LocalClockCheck, PeerClockSamples};
 use blockraft_primitives::{
     LOG_ENTRY_VERSION_MAX, NodeId, ReplicatedBlockSource, limits::LEADER_FREE_DISK_BYTES_MIN,
+    node_number_from_raft_id,
 };
-use blockraft_raft::RaftStatus;
+use blockraft_raft::{RaftStatus, StalledRaftWorker};
 use blockraft_replica::BlockProposer;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use std::{fmt, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
@@ -41,8 +46,23 @@ enum UnfitToLeadReason {
     DiskFull,
     /// The member's `--follow` flag differs from that of other members.
     BlockSourceMismatch(&'static str),
+    /// A fault that needs no other description than the one that clients get.
+    WritesStopped(WriteStop),
     /// A fault that another task reports.
     Fault(String),
+}
+
+impl UnfitToLeadReason {
+    /// Returns the cause that is reported if no other member can lead either.
+    fn cause(&self) -> WriteStopCause {
+        match self {
+            Self::ClockSkew { .. } => WriteStopCause::ClockSkew,
+            Self::LowDiskSpace { .. } | Self::DiskFull => WriteStopCause::DiskFull,
+            Self::BlockSourceMismatch(_) => WriteStopCause::FollowMismatch,
+            Self::WritesStopped(stop) => stop.cause,
+            Self::Fault(_) => WriteStopCause::MemberFault,
+        }
+    }
 }
 
 impl fmt::Display for UnfitToLeadReason {
@@ -61,6 +81,7 @@ impl fmt::Display for UnfitToLeadReason {
             }
             Self::DiskFull => f.write_str("its disk is full: free some space"),
             Self::BlockSourceMismatch(reason) => f.write_str(reason),
+            Self::WritesStopped(stop) => f.write_str(&stop.reason),
             Self::Fault(reason) => f.write_str(reason),
         }
     }
@@ -77,6 +98,7 @@ pub(crate) struct LeaderFitness {
     /// The reason why this member is unfit, if any. Subscribers are notified every second while it
     /// is set.
     unfit_reason: watch::Sender<Option<UnfitToLeadReason>>,
+    build_failures: Mutex<BuildFailures>,
 }
 
 impl LeaderFitness {
@@ -88,7 +110,15 @@ impl LeaderFitness {
     ) -> Self {
         let clock = BlockTimestampClock::start();
         let unfit_reason = watch::Sender::new(None);
-        Self { chain, persistence, monitor, clock, faults, unfit_reason }
+        Self {
+            chain,
+            persistence,
+            monitor,
+            clock,
+            faults,
+            unfit_reason,
+            build_failures: Mutex::default(),
+        }
     }
 
     /// Returns the clock for block timestamps.
@@ -112,6 +142,18 @@ impl LeaderFitness {
     pub(crate) fn best_successor(&self) -> Option<NodeId> {
         let raft = self.monitor.raft.borrow().clone();
         self.monitor.lock_table().best_successor(&raft)
+    }
+
+    /// Records a failed block build, and returns whether it is the first of a streak.
+    pub(crate) fn record_build_failure(&self) -> bool {
+        metrics::counter!("blockraft_block_build_failures_total").increment(1);
+        let head = self.chain.store.head().hash();
+        self.build_failures.lock().record(head, Instant::now())
+    }
+
+    /// Records a successful block build.
+    pub(crate) fn record_build_success(&self) {
+        *self.build_failures.lock() = BuildFailures::default();
     }
 
     /// Updates this member's fitness to lead after every round of probes, and whenever its faults
@@ -165,6 +207,10 @@ impl LeaderFitness {
     }
 
     fn update(&self, clock: ClockSkewVerdict) -> bool {
+        let is_datadir_missing = self.chain.store.is_datadir_missing();
+        let missing = is_datadir_missing.then(|| self.local_stop(WriteStopCause::DataDirMissing));
+        self.faults.set(ReadinessFault::DataDirMissing, missing.map(|stop| stop.reason));
+
         let previous_skew_ms = match *self.unfit_reason.borrow() {
             Some(UnfitToLeadReason::ClockSkew { ahead_ms }) => Some(ahead_ms),
             _ => None,
@@ -175,6 +221,9 @@ impl LeaderFitness {
         let fault = || self.faults.first_forbidding_leadership().map(UnfitToLeadReason::Fault);
         let unfit_reason = wrong_clock.or_else(fault).or_else(|| self.check_disk_space());
         let unfit_reason = unfit_reason.or_else(|| self.check_block_source());
+        let unfit_reason = unfit_reason.or_else(|| self.check_hardfork_order());
+        self.publish_impediments(unfit_reason.as_ref(), is_datadir_missing);
+
         let is_fit = unfit_reason.is_none();
         metrics::gauge!("blockraft_leader_fit").set(f64::from(u8::from(is_fit)));
         self.unfit_reason.send_if_modified(|current| {
@@ -194,6 +243,28 @@ impl LeaderFitness {
         is_fit
     }
 
+    /// Records in the peer table which parts of a write this member cannot perform.
+    fn publish_impediments(&self, unfit: Option<&UnfitToLeadReason>, is_datadir_missing: bool) {
+        let unfit = unfit.map(UnfitToLeadReason::cause);
+        let stall = self.monitor.raft.borrow().stalled_worker;
+        let logging = match (stall, unfit) {
+            _ if is_datadir_missing => Some(WriteStopCause::DataDirMissing),
+            (Some(StalledRaftWorker::LogWriter), Some(WriteStopCause::DiskFull)) => unfit,
+            (Some(StalledRaftWorker::LogWriter), _) => Some(WriteStopCause::DiskStalled),
+            _ => None,
+        };
+        let leading = logging.or(unfit).or_else(|| stall.map(|_| WriteStopCause::DiskStalled));
+
+        let head = self.chain.store.head().hash();
+        let fails_to_build = self.build_failures.lock().are_persistent(head, Instant::now());
+        self.monitor.lock_table().local_impediments =
+            WriteImpediments { leading, logging, fails_to_build };
+    }
+
+    fn local_stop(&self, cause: WriteStopCause) -> WriteStop {
+        WriteStop::new(cause, node_number_from_raft_id(self.monitor.peers.local_id()))
+    }
+
     /// Responds to another member's probe. It never refuses one, because a refusal identifies an
     /// unsupported release.
     pub(crate) fn respond_to_probe(&self, request: &[u8], cluster: &ClusterStatus) -> Bytes {
@@ -206,6 +277,7 @@ impl LeaderFitness {
             self.monitor.lock_table().comparison.is_confirmed_by_majority(&raft.membership_view());
         let follow =
             self.monitor.follow_status().filter(|_| store.settings().is_following_upstream());
+        let impediments = self.monitor.lock_table().local_impediments;
         let details = HealthProbeDetails {
             capabilities: ReleaseCapabilities::local().clone(),
             point,
@@ -222,6 +294,7 @@ impl LeaderFitness {
                 .index
                 .and_then(|index| self.chain.head_journal.lock().head_at_index(index)),
             can_unwind: self.monitor.can_unwind(),
+            impediments,
         };
         let is_fit = self.unfit_reason.borrow().is_none();
         let unix_ms = BlockTimestampClock::wall_clock_ms();
@@ -296,6 +369,28 @@ impl LeaderFitness {
             _ => None,
         };
         reason.map(UnfitToLeadReason::BlockSourceMismatch)
+    }
+
+    /// Checks that the next block would not have Shanghai without London. A genesis cannot rule
+    /// that out, because it schedules one by time and the other by height.
+    fn check_hardfork_order(&self) -> Option<UnfitToLeadReason> {
+        let store = &self.chain.store;
+        let settings = store.settings();
+        let head = store.head();
+        let mode = self.monitor.mode;
+        if matches!(mode, BlockSourceMode::ConsensusClient | BlockSourceMode::ReadOnly)
+            || settings.expects_upstream_blocks(self.monitor.has_upstream)
+            || settings.spec().is_london_active_at_block(head.number + 1)
+        {
+            return None;
+        }
+
+        let now_ms = self.clock.now().unix_ms;
+        let timestamp =
+            store.development_state().controls.next_block_timestamp(now_ms, &head, head.timestamp);
+        settings.spec().is_shanghai_active_at_timestamp(timestamp).then(|| {
+            UnfitToLeadReason::WritesStopped(self.local_stop(WriteStopCause::HardforkOrder))
+        })
     }
 
     fn check_disk_space(&self) -> Option<UnfitToLeadReason> {

@@ -124,6 +124,7 @@ impl PeerMonitor {
                     row.release =
                         Some(PeerVersionCompatibility::Supported(details.capabilities.clone()));
                     row.has_upstream = details.has_upstream;
+                    row.impediments = details.impediments;
                     row.probed_at = row.probed_at.max(Some(sent_at));
                 });
                 Ok((condition, details))

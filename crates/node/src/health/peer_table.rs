@@ -4,7 +4,10 @@
 //! members and the inputs of fitness from it; [`super::chain_comparison`] compares chains, and
 //! [`super::cluster_status`] derives readiness.
 
-use super::{supported_features::ReleaseCapabilities, sync_state::SyncWithLeaderTracker};
+use super::{
+    supported_features::ReleaseCapabilities, sync_state::SyncWithLeaderTracker,
+    write_stop::WriteImpediments,
+};
 use crate::compat::unsupported_release;
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSamples};
@@ -34,6 +37,8 @@ pub(crate) struct PeerTable {
     /// The status of following an upstream chain: this member's own if it leads, or else the
     /// leader's last report.
     pub(crate) follow_status: Option<ChainFollowStatus>,
+    /// This member's impediments, as of its last check of fitness.
+    pub(crate) local_impediments: WriteImpediments,
 }
 
 /// The results of probing one peer.
@@ -45,6 +50,8 @@ pub(crate) struct PeerTableRow {
     pub(crate) probed_at: Option<Instant>,
     /// Whether the peer had a `--follow` URL at its last probe.
     pub(crate) has_upstream: bool,
+    /// The impediments that the peer reported at its last probe.
+    pub(crate) impediments: WriteImpediments,
 }
 
 /// The release that a peer runs, as far as compatibility is concerned.

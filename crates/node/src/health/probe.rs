@@ -3,7 +3,10 @@
 //! The response is a [`PeerClockAndLeaderFitness`] in postcard, followed by [`HealthProbeDetails`]
 //! in JSON. The details of a release before the upgrade window are missing or incomplete.
 
-use super::{retained_state_range::StateHistoryRange, supported_features::ReleaseCapabilities};
+use super::{
+    retained_state_range::StateHistoryRange, supported_features::ReleaseCapabilities,
+    write_stop::WriteImpediments,
+};
 use crate::peers::{MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages};
 use alloy_primitives::B256;
 use blockraft_api::ChainFollowStatus;
@@ -80,6 +83,9 @@ pub(crate) struct HealthProbeDetails {
     /// The status of following an upstream chain, as far as the member knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) follow: Option<ChainFollowStatus>,
+    /// The parts of a write that the member cannot perform.
+    #[serde(default, skip_serializing_if = "WriteImpediments::is_empty")]
+    pub(crate) impediments: WriteImpediments,
 }
 
 impl HealthProbeDetails {
@@ -178,6 +184,7 @@ mod tests {
             leaderships: None,
             has_upstream: false,
             follow: None,
+            impediments: WriteImpediments::default(),
         };
         let supported = MemberHealthResponse { condition: CONDITION, details: Some(details) };
         for (name, response) in [("response", unsupported), ("response_with_details", supported)] {

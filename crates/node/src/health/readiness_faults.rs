@@ -7,6 +7,8 @@ use tokio::sync::watch;
 /// A reason why this member is not ready. Readiness reports the first active one in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReadinessFault {
+    /// The data directory was deleted, moved or replaced.
+    DataDirMissing,
     /// The state on disk is damaged.
     StateDamaged,
     /// The log requires a feature that this release lacks.
@@ -37,7 +39,8 @@ impl ReadinessFault {
     fn forbids_leading(self) -> bool {
         matches!(
             self,
-            Self::StateDamaged
+            Self::DataDirMissing
+                | Self::StateDamaged
                 | Self::MissingFeatures
                 | Self::RetirementBlocked
                 | Self::StateTransferPending

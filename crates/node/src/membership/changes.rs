@@ -4,7 +4,7 @@
 //! ids have its number.
 
 use crate::{
-    health::cluster_status::cluster_status_from_raft,
+    health::cluster_status::{cluster_status_from_raft, members_not_dialled},
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, wire_messages,
@@ -160,9 +160,11 @@ async fn execute_as_leader(
             if *command != MembershipCommand::List {
                 tracing::info!(?command, "applied an operator's membership command");
             }
-            MembershipCommandResponse::Done(Box::new(cluster_status_from_raft(
-                &raft.status().borrow(),
-            )))
+            let status = raft.status().borrow().clone();
+            MembershipCommandResponse::Done(Box::new(ClusterStatus {
+                not_dialled: members_not_dialled(&status, &peers.transport),
+                ..cluster_status_from_raft(&status)
+            }))
         }
         Ok(Err(response)) => response,
         Err(_) => MembershipCommandResponse::Refused(format!(

@@ -28,6 +28,7 @@ blockraft_audit_pending_blocks Blocks that wait for the execution audit or are b
 blockraft_audit_skipped_blocks_total Blocks that the execution audit selected and could not execute, by reason.
 blockraft_block_age_seconds Time since the timestamp of the last block, by this member's clock.
 blockraft_block_base_fee_wei Base fee per gas of the last block; 0 before London.
+blockraft_block_build_failures_total Attempts to build a block that have failed on this member.
 blockraft_block_dropped_txs_total Transactions that left the pool because no block could include them, by reason.
 blockraft_block_gas_used Gas of the last block.
 blockraft_block_gas_used_total Gas of all blocks applied since the start.
@@ -126,6 +127,7 @@ blockraft_txpool_evicted_transactions_total Acknowledged transactions that a nea
 blockraft_txpool_pending_transactions Transactions in the pool that could go into the next block.
 blockraft_txpool_queued_transactions Transactions in the pool that wait for an earlier nonce.
 blockraft_txpool_usage_ratio Used share of the pool's limit in transactions or in bytes, whichever is higher.
+blockraft_writes_stopped 1 for the cause that stops the writes sent to this member, and 0 for the other causes.
 process_cpu_seconds_total Total user and system CPU time spent in seconds.
 process_max_fds Maximum number of open file descriptors.
 process_open_fds Number of open file descriptors.

@@ -142,7 +142,7 @@ impl NodeTaskHandles {
         let executor = launcher.start_executor();
         launcher.start_work_sharing();
         let producer = launcher.start_producer(&fitness);
-        let submissions = launcher.start_gateway(&producer);
+        let submissions = launcher.start_gateway(&producer, &cluster);
         let follow = launcher.start_following(sources, &settings, &producer, &fitness);
         let scrub_failure = launcher.start_scrub();
         launcher.start_block_maintenance();
@@ -153,6 +153,7 @@ impl NodeTaskHandles {
             chain: chain.clone(),
             peers: peers.clone(),
             clock: fitness.block_clock(),
+            cluster: cluster.clone(),
             faucet_limit: Arc::default(),
         };
 
@@ -449,7 +450,11 @@ impl TaskLauncher<'_> {
     }
 
     /// Starts the task that takes transactions from clients, or refuses them on a read-only chain.
-    fn start_gateway(&self, producer: &BlockProducerHandle) -> mpsc::Sender<TxSubmission> {
+    fn start_gateway(
+        &self,
+        producer: &BlockProducerHandle,
+        cluster: &watch::Receiver<ClusterStatus>,
+    ) -> mpsc::Sender<TxSubmission> {
         let (submissions, submitted) = mpsc::channel(TX_SUBMISSION_QUEUE_LEN_MAX);
         if self.mode == BlockSourceMode::ReadOnly {
             tracing::info!("serving an imported chain in read-only mode");
@@ -474,6 +479,7 @@ impl TaskLauncher<'_> {
             chain: self.chain.clone(),
             node_id,
             raft_status: peers.raft.status(),
+            cluster: cluster.clone(),
             producer: producer.clone(),
             peers: peers.clone(),
             faults: self.faults.clone(),

@@ -154,6 +154,13 @@ impl PeerTransport {
         self.inner.peers.lock().dial_policy = policy;
     }
 
+    /// Returns whether the dial policy forbids every address that is known for a peer.
+    pub fn is_dialling_forbidden(&self, peer: NodeId) -> bool {
+        let peers = self.inner.peers.lock();
+        peers.addresses.get(&peer).is_some_and(|address| !peers.dial_policy.permits(address))
+            && peers.dial_addresses(peer).is_empty()
+    }
+
     /// Returns the restriction that [`Self::set_dial_policy`] has set.
     pub fn dial_policy(&self) -> PeerDialPolicy {
         self.inner.peers.lock().dial_policy.clone()

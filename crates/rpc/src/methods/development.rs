@@ -681,6 +681,9 @@ impl From<DevelopmentError> for RpcError {
         let text = error.to_string();
         match error {
             DevelopmentError::NoLeader => Self::new(UNAVAILABLE_CODE, text),
+            DevelopmentError::WritesStopped(stop) => {
+                Self::new(UNAVAILABLE_CODE, text).with_data(&stop)
+            }
             DevelopmentError::OutcomeUnknown => {
                 let advice = current_unknown_outcome_advice();
                 Self::new(UNAVAILABLE_CODE, format!("{text}; {advice}"))

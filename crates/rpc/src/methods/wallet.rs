@@ -155,7 +155,9 @@ impl RpcApi {
         let result = self.sign_and_admit(request, unsigned).await?;
         let lacks_leader = matches!(
             result,
-            Err(TxSubmitError::NoLeader { .. } | TxSubmitError::OutcomeUnknown { .. })
+            Err(TxSubmitError::NoLeader { .. }
+                | TxSubmitError::WritesStopped(_)
+                | TxSubmitError::OutcomeUnknown { .. })
         );
         if lacks_leader && started_at.elapsed() >= SEND_TIMEOUT {
             *timed_out_at = Some(Instant::now());

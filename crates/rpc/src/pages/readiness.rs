@@ -3,7 +3,7 @@
 //! [`ClusterStatus`](blockraft_api::ClusterStatus).
 
 use crate::{context::shared_state::RpcApi, pages::connection_draining::DrainState};
-use blockraft_api::NodeRole;
+use blockraft_api::{NodeRole, WriteStop};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -14,6 +14,9 @@ pub(crate) struct ReadinessReport {
     pub(crate) ready: bool,
     /// Why the node is not ready; empty when the node is ready.
     reasons: Vec<String>,
+    /// Why writes are stopped. A ready node still serves current reads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_stop: Option<WriteStop>,
     node_id: u64,
     role: NodeRole,
     term: u64,
@@ -40,5 +43,6 @@ pub(crate) fn check_readiness(api: &RpcApi, probes: &DrainState) -> ReadinessRep
         voters: cluster.voters(),
         applied_lag: cluster.applied_lag(),
         block: api.store.head_number(),
+        write_stop: cluster.write_stop,
     }
 }

@@ -51,7 +51,10 @@ async fn send_without_a_leader_returns_a_retry_delay() {
     let error = node.client.call_error("eth_sendRawTransaction", json!([encode_raw(&tx)])).await;
     let expected = json!({
         "code": -32002, "message": "no leader",
-        "data": {"term": 3, "lastLeader": 2, "retryAfterMs": 250},
+        "data": {
+            "term": 3, "lastLeader": 2, "retryAfterMs": 250,
+            "cause": "noLeader", "reason": blockraft_api::WriteStop::no_leader().reason,
+        },
     });
     assert_eq!(error, expected);
     let error =

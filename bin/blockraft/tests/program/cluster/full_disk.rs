@@ -81,7 +81,10 @@ async fn full_disk_transfers_leadership_and_a_full_cluster_waits_for_space() {
     })
     .await;
     // A write that has reached the log of a leader waits there for free disk space.
-    assert!(error.contains("no leader") || error.contains("outcome unknown"), "{error}");
+    assert!(
+        error.contains("too little disk space") || error.contains("outcome unknown"),
+        "{error}"
+    );
 
     datadirs.iter().for_each(|datadir| fs::remove_file(datadir.join("filler")).unwrap());
     let last = eventually("writes go on", Duration::from_secs(60), async || send(nonce).await.ok());

@@ -1,6 +1,7 @@
 //! The headline of `blockraft top`: the cluster's health, worded as on the node's web page.
 
-use blockraft_api::{ClusterReport, MemberReport};
+use crate::commands::status::NOT_DIALLED_REMEDY;
+use blockraft_api::{ClusterReport, MemberReport, WriteStopCause};
 
 /// Maximum number of log entries by which a member may lag and still count as in sync.
 const IN_SYNC_LAG_ENTRIES_MAX: u64 = 64;
@@ -28,6 +29,31 @@ impl HealthSummary {
         Self { health, headline: headline.into(), detail: detail.to_owned() }
     }
 
+    /// Describes stopped writes or members that are not dialled, as the leader or else the first
+    /// responding member reports them.
+    fn from_named_cause(report: &ClusterReport, has_majority: bool) -> Option<Self> {
+        let statuses =
+            report.members.iter().filter_map(|it| Some(&it.node.as_ref()?.status.cluster));
+        let status = statuses.min_by_key(|status| Some(status.node_id) != report.leader)?;
+        if let Some(stop) = &status.write_stop {
+            let summary = |health, headline| Some(Self::new(health, headline, &stop.reason));
+            match stop.cause {
+                // The caller describes these in more detail.
+                WriteStopCause::NoLeader | WriteStopCause::MemberFault => {}
+                WriteStopCause::ReadOnly => {
+                    return summary(HealthLevel::Healthy, "The chain is read-only.");
+                }
+                _ => return summary(HealthLevel::Failing, "Writes are stopped."),
+            }
+        }
+
+        let subject = sentence_subject_for_members(&report.members, |it| {
+            status.not_dialled.contains(&it.id)
+        })?;
+        let health = if has_majority { HealthLevel::Degraded } else { HealthLevel::Failing };
+        Some(Self::new(health, format!("{subject} not dialled."), NOT_DIALLED_REMEDY))
+    }
+
     pub(super) fn from_report(report: &ClusterReport) -> Self {
         use HealthLevel::{Degraded, Failing, Healthy};
         let members = &report.members;
@@ -35,6 +61,9 @@ impl HealthSummary {
         let voter_count = voters.clone().count();
         let reachable = voters.filter(|member| member.node.is_some()).count();
         let majority = voter_count / 2 + 1;
+        if let Some(summary) = Self::from_named_cause(report, reachable >= majority) {
+            return summary;
+        }
         let Some(spare_voters) = reachable.checked_sub(majority) else {
             let verb = if reachable == 1 { "is" } else { "are" };
             return Self::new(

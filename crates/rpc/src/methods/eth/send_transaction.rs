@@ -219,7 +219,7 @@ async fn send_raw_transaction_sync(
 
     let hash = match api.submit_transaction(raw).await {
         Ok(hash) => hash,
-        Err(error @ TxSubmitError::NoLeader { .. }) => {
+        Err(error @ (TxSubmitError::NoLeader { .. } | TxSubmitError::WritesStopped(_))) => {
             return Err(
                 RpcError::new(SEND_SYNC_NOT_READY_CODE, error.to_string()).with_data(&raw_hash)
             );

@@ -1,7 +1,8 @@
 //! Tests of clusters that are moved or copied to other addresses.
 
 use crate::cluster::harness::{
-    Devnet, DevnetNode, eventually, reserve_ports, rpc_call, signed_transfer, wait_for_receipt,
+    Devnet, DevnetNode, blockraft_command, eventually, reserve_ports, rpc_call, signed_transfer,
+    wait_for_receipt,
 };
 use alloy_primitives::Address;
 use blockraft_test_support::WAIT_TIMEOUT;
@@ -93,6 +94,9 @@ async fn copy_never_dials_its_original_even_for_a_member_that_its_list_lacks() {
         }
         wait_for_recorded_addresses(&net, 0, 2).await;
         pay(&net, key, &[0, 1]).await;
+        let status = blockraft_command(&["status", "--rpc", &net.nodes[0].url]).output().unwrap();
+        let status = String::from_utf8(status.stdout).unwrap();
+        assert!(status.contains("3  skipped") && status.contains("--members"), "{status}");
         for node in &mut net.nodes[..2] {
             node.stop().await;
         }
