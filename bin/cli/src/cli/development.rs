@@ -161,6 +161,9 @@ pub(crate) struct DevnetArgs {
     /// node that was stopped cleanly or removed from the cluster is not restarted.
     #[arg(long, env = "BLOCKRAFT_RESTART_MEMBERS", value_parser = BoolishValueParser::new())]
     pub(crate) restart_members: bool,
+    /// Minimum Raft election timeout of the nodes, in milliseconds. Raise it on a busy machine.
+    #[arg(long, env = "BLOCKRAFT_RAFT_ELECTION_MS")]
+    pub(crate) raft_election_ms: Option<u64>,
     /// Do not print `console.log` output and revert reasons to the terminal.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,

@@ -4,6 +4,7 @@
 //! for as long as the member's process runs, and may carry that member's terminal output. Both
 //! ends must run as the same user, because the response to a restart holds the devnet's secrets.
 
+use crate::system::running_program::running_program_command;
 use anyhow::{Context, ensure};
 use blockraft_node::operator_api::UnixSocketPath;
 use blockraft_primitives::NodeId;
@@ -42,7 +43,7 @@ pub(crate) struct MemberCommandLine {
 impl MemberCommandLine {
     /// Returns the command that runs the member with this program.
     pub(crate) fn to_command(&self) -> io::Result<std::process::Command> {
-        let mut command = std::process::Command::new(std::env::current_exe()?);
+        let mut command = running_program_command()?;
         command.args(&self.arguments).env_clear().envs(self.variables.iter().cloned());
         if let Some(directory) = &self.working_directory {
             command.current_dir(directory);

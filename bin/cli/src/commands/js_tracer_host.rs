@@ -3,16 +3,10 @@
 use blockraft_primitives::limits::{JS_TRACER_MEMORY_BYTES_MAX, RPC_TRACE_TIMEOUT_MS};
 use blockraft_rpc::JS_TRACER_CPU_SECONDS_ENV_VAR;
 use nix::sys::resource::{Resource, setrlimit};
-use std::{io, path::PathBuf, process::ExitCode};
+use std::{io, process::ExitCode};
 
-/// Whether the system has `/proc`, and a reliable memory limit.
+/// Whether the system has a reliable memory limit.
 const IS_LINUX: bool = cfg!(all(target_os = "linux", not(portable)));
-
-/// Returns the path of the running executable. On Linux it stays valid after the file is replaced.
-pub(crate) fn script_host_executable() -> Option<PathBuf> {
-    let running = PathBuf::from("/proc/self/exe");
-    if IS_LINUX && running.exists() { Some(running) } else { std::env::current_exe().ok() }
-}
 
 /// Sets the resource limits of this process, then runs the JavaScript tracers that arrive on
 /// standard input.

@@ -4,11 +4,11 @@ use crate::{
     cli::{BlockRetention, ClusterMemberArg, NodeArgs, config_file},
     commands::{
         artifact_store::ArtifactDirectories, development_member, devnet_member, engine_api,
-        genesis_check_cache, init, js_tracer_host,
+        genesis_check_cache, init,
     },
     system::{
         datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging, ports,
-        signals, terminal_output, thread_count, tls_certificate,
+        running_program, signals, terminal_output, thread_count, tls_certificate,
     },
     version,
 };
@@ -322,6 +322,12 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         (m.id, MemberAddresses { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr })
     };
     let defaults = RaftOptions::new(raft_addr, members.into_iter().map(to_member_entry).collect());
+    let heartbeat_ms = args.raft_heartbeat_ms.unwrap_or(defaults.heartbeat_ms);
+    let election_timeout_ms = args.raft_election_ms.unwrap_or(defaults.election_timeout_ms);
+    anyhow::ensure!(
+        election_timeout_ms > heartbeat_ms,
+        "--raft-election-ms must exceed the heartbeat interval of {heartbeat_ms} ms: raise it"
+    );
     Ok(NodeConfig {
         node_id: args.node_id,
         raft: RaftOptions {
@@ -330,8 +336,8 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             bootstrap: args.bootstrap.unwrap_or(true),
             // A devnet's nodes are known only to each other.
             is_standalone: args.exit_with_parent || standalone_id.is_some(),
-            heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
-            election_timeout_ms: args.raft_election_ms.unwrap_or(defaults.election_timeout_ms),
+            heartbeat_ms,
+            election_timeout_ms,
             snapshot_entry_interval: args
                 .raft_snapshot_entries
                 .map_or(defaults.snapshot_entry_interval, NonZeroU64::get),
@@ -355,7 +361,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
                 args.http_tls_cert,
                 args.http_tls_key,
             )?,
-            js_tracer_program: js_tracer_host::script_host_executable(),
+            js_tracer_program: running_program::running_image_path().ok(),
             gas_cap: args.team.rpc_gascap,
             trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
             shutdown_drain: args

@@ -1,9 +1,12 @@
 //! `blockraft devnet`: a cluster of real processes on loopback, stopped together.
 
 mod cluster_config;
+mod health_watch;
 mod listen_addresses;
+mod member_failure;
 mod member_restarts;
 mod readiness;
+mod reference_member;
 mod restart;
 mod restart_policy;
 mod supervisor;
@@ -24,6 +27,7 @@ use crate::{
     },
     system::{
         datadir::devnet_node_dirs,
+        logging,
         ports::{self, locally_reachable_address},
         signals,
         terminal_output::{self, OutputFormat},
@@ -34,6 +38,7 @@ use blockraft_node::operator_api::is_node_running;
 use blockraft_primitives::NodeId;
 use cluster_config::{DevnetLaunchPlan, DevnetNodePlan};
 use std::{
+    collections::BTreeMap,
     io::{self, IsTerminal},
     path::Path,
     pin::pin,
@@ -47,8 +52,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long the cluster may take to become ready.
-const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a start waits for the nodes of the previous run, which may still be shutting down.
 const PREVIOUS_RUN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -82,13 +85,15 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
     let listener =
         listen_addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
     listener.set_nonblocking(true)?;
-    plan.write_files()?;
+    let file_errors = plan.write_files()?;
+    logging::start_forwarder_logging();
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;
         let prints_activity =
             !args.silent && format == OutputFormat::Text && io::stdout().is_terminal();
         let mut supervisor = DevnetSupervisor::new(&plan, prints_activity);
-        let outcome = supervise(&plan, &directory, listener, &mut supervisor, format).await;
+        let outcome =
+            supervise(&plan, &directory, listener, &mut supervisor, file_errors, format).await;
         terminal_output::print_progress("stopping all nodes ...");
         supervisor.stop_all().await;
         outcome.map(|()| ExitCode::SUCCESS)
@@ -118,27 +123,22 @@ async fn ensure_devnet_stopped(root: &Path) -> anyhow::Result<()> {
 }
 
 /// Starts the nodes, prints the banner once they are ready, and serves the cluster address until a
-/// signal. Fails if a node does not start, or once all nodes have stopped.
+/// signal. Fails if too few nodes start, or once all nodes have stopped.
 async fn supervise(
     plan: &DevnetLaunchPlan,
     directory: &DevDatadirGuard,
     listener: TcpListener,
     supervisor: &mut DevnetSupervisor<'_>,
+    file_errors: BTreeMap<NodeId, anyhow::Error>,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     // One listener serves the whole run, because a signal that arrives between two listeners would
     // be lost.
     let mut stop = pin!(signals::wait_for_stop_signal(plan.exit_with_parent));
     terminal_output::print_progress(&format!("starting {} nodes ...", plan.nodes.len()));
-    supervisor.spawn_all()?;
-    let mut unready_reason = String::new();
+    let mut failures = supervisor.spawn_all(file_errors);
     let started = tokio::select! {
-        leader = readiness::wait_for_cluster_ready(plan, &mut unready_reason) => leader,
-        exited = supervisor.wait_for_startup_failure() => Err(exited),
-        () = sleep(CLUSTER_READY_TIMEOUT) => {
-            directory.retain_on_exit();
-            Err(anyhow::anyhow!("the cluster did not become ready ({unready_reason}); its logs: {}", plan.log_paths()))
-        }
+        leader = readiness::wait_for_start(plan, directory, supervisor, &mut failures) => leader,
         stop = &mut stop => return Ok(stop?),
     };
     let leader = reconcile_node_count(plan, started)?;
@@ -187,6 +187,9 @@ async fn supervise(
         OutputFormat::Text => terminal_output::print_result(&banner.text()),
         OutputFormat::Json => terminal_output::print_json(&banner),
     }
+    for failure in &failures {
+        supervisor.report_startup_failure(failure);
+    }
     let load = async {
         if let Err(error) = send_load(plan).await {
             terminal_output::print_error(
@@ -200,6 +203,7 @@ async fn supervise(
         stop = &mut stop => Ok(stop?),
         error = supervisor.watch_until_all_stopped() => Err(error),
         _ = forwarder.join_next() => anyhow::bail!("the proxy that serves the cluster address stopped unexpectedly: restart the devnet"),
+        never = health_watch::report_health_changes(plan) => match never {},
         never = load => never,
     }
 }
@@ -245,6 +249,6 @@ fn banner_node_entry(node: &DevnetNodePlan, supervisor: &DevnetSupervisor<'_>) -
         raft: node.raft_addr.to_string(),
         engine_api: startup_banner::EngineApiEndpoint::from_args(&node.authrpc, &node.datadir),
         datadir: node.datadir.clone(),
-        pid: supervisor.pid(node.id).unwrap_or_default(),
+        pid: supervisor.pid(node.id),
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     cli::{BlockRetention, DevNodeArgs},
     commands::{
         artifact_store::ArtifactDirectories,
-        engine_api, init, js_tracer_host,
+        engine_api, init,
         node::{
             create_runtime, create_standalone_runtime, serve_until_stopped, warn_of_shared_chain_id,
         },
@@ -21,7 +21,7 @@ use crate::{
         huge_pages,
         logging::{start_logging, start_quiet_logging},
         ports::{self, locally_reachable_address},
-        signals,
+        running_program, signals,
         terminal_output::{self, OutputFormat},
     },
     version,
@@ -153,7 +153,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
                 raft: raft_addr.to_string(),
                 engine_api: EngineApiEndpoint::from_args(&args.authrpc, &node.datadir),
                 datadir: node.datadir,
-                pid: std::process::id(),
+                pid: Some(std::process::id()),
             }],
             leader: Some(1),
             read_only: running.is_read_only(),
@@ -266,7 +266,7 @@ impl DevNodeConfig {
                 virtual_hosts: self.virtual_hosts.clone(),
                 activity_log: self.activity_sender.clone(),
                 dev_chain: self.rpc_options.clone(),
-                js_tracer_program: js_tracer_host::script_host_executable(),
+                js_tracer_program: running_program::running_image_path().ok(),
                 runtime: blockraft_launch::RpcRuntime::Overflow(self.rpc_runtime.clone()),
                 ..RpcOptions::new(rpc_addr, self.client_version.clone())
             },

@@ -164,9 +164,22 @@ pub(crate) struct BannerNodeEntry {
     pub(crate) rpc: String,
     pub(crate) raft: String,
     pub(crate) datadir: PathBuf,
-    pub(crate) pid: u32,
+    /// `None` if the node has failed to start.
+    pub(crate) pid: Option<u32>,
     #[serde(rename = "engineApi", skip_serializing_if = "Option::is_none")]
     pub(crate) engine_api: Option<EngineApiEndpoint>,
+}
+
+impl BannerNodeEntry {
+    /// Returns the node's id, URL, role and pid as one line.
+    fn summary(&self, leader: Option<u64>) -> String {
+        let Self { id, rpc, .. } = self;
+        let role = if leader == Some(*id) { "leader" } else { "follower" };
+        match self.pid {
+            Some(pid) => format!("Node {id}  {rpc}  {role:<8}  pid {pid}"),
+            None => format!("Node {id}  {rpc}  down"),
+        }
+    }
 }
 
 /// The URL and the JWT secret file of a node's Engine API.
@@ -247,15 +260,7 @@ fn write_banner(
     }
     writeln!(out)?;
     for node in &banner.nodes {
-        let role = if banner.leader == Some(node.id) { "leader" } else { "follower" };
-        writeln!(
-            out,
-            "Node {}  {}  {role:<8}  pid {}  {}",
-            node.id,
-            node.rpc,
-            node.pid,
-            node.datadir.display()
-        )?;
+        writeln!(out, "{}  {}", node.summary(banner.leader), node.datadir.display())?;
     }
     if let Some(engine) = engine {
         let urls = banner.nodes.iter().filter_map(|node| Some(&*node.engine_api.as_ref()?.url));
@@ -393,7 +398,7 @@ mod tests {
             rpc: String::new(),
             raft: String::new(),
             datadir: PathBuf::new(),
-            pid: 0,
+            pid: Some(0),
             engine_api: None,
         };
         let mut accounts =
@@ -451,7 +456,7 @@ mod tests {
     #[test]
     fn terminal_banner_fits_thirty_lines_with_any_number_of_nodes_and_accounts() {
         let mut cluster = devnet_banner(2, ExecutionDistributionPolicy::Always);
-        cluster.banner.nodes[1].pid = 4711;
+        cluster.banner.nodes[1].pid = Some(4711);
         let text = cluster.compact_text();
         assert!(text.contains("3 nodes\n") && text.contains("  kill -9 4711 "), "{text}");
         for count in [1, 2, 3, 5, 6, 16] {

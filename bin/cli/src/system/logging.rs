@@ -24,6 +24,11 @@ pub(crate) fn start_quiet_logging() {
     init_tracing_subscriber("warn,openraft=off,jsonrpsee-core=off", false);
 }
 
+/// Logs only the lines of a devnet's forwarder. Its members have log files of their own.
+pub(crate) fn start_forwarder_logging() {
+    init_tracing_subscriber("off,blockraft_rpc=info", false);
+}
+
 /// Logs only the progress of a data directory's migration, for commands that run no node.
 pub(crate) fn start_migration_logging() {
     init_tracing_subscriber("off,blockraft_storage::migrate=info", false);

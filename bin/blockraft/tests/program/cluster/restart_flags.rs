@@ -165,6 +165,7 @@ async fn no_flag_is_silently_ignored_on_restart() {
             ("plain", vec![row(&fork, Refusal("new --datadir"))]),
             ("plain", vec![row("--nodes 2", Refusal("new --datadir"))]),
             ("plain", vec![row(&fork.replace("fork-url", "follow"), Refusal("the genesis file"))]),
+            ("plain", vec![row("--raft-election-ms 1", Refusal("raise it"))]),
             ("plain", vec![row("--follow-header a:b", Refusal("need --follow"))]),
             ("plain", vec![row(&format!("--rpc.forwarder {relay}"), Refusal("need --follow"))]),
             ("plain", vec![row("--mnemonic PHRASE", Warning), row("--follow-lag 5", Warning)]),

@@ -1,6 +1,6 @@
 //! Derives a devnet's configuration from its flags and its directory, and writes its nodes' files.
 
-use super::listen_addresses;
+use super::{listen_addresses, reference_member::reference_datadir};
 use crate::{
     accounts,
     cli::{AuthRpcArgs, BlockRetention, ClusterMemberArg, DevChainArgs, DevnetArgs, TeamArgs},
@@ -30,6 +30,7 @@ use blockraft_storage::datadir_has_chain;
 use clap::ValueEnum;
 use serde::Serialize;
 use std::{
+    collections::BTreeMap,
     net::SocketAddr,
     path::{Path, PathBuf},
 };
@@ -70,6 +71,8 @@ pub(super) struct DevnetLaunchPlan {
     pub(super) load_tps: Option<u32>,
     pub(super) team: TeamArgs,
     pub(super) restarts_members: bool,
+    /// Whether the directory had no chain before this run. Founding one takes every node.
+    pub(super) is_new: bool,
     pub(super) exit_with_parent: bool,
     /// Whether the cluster address divides requests among the members.
     pub(super) balances: bool,
@@ -116,7 +119,7 @@ impl DevnetLaunchPlan {
         }
         let existing: Vec<_> = devnet_node_dirs(&root_dir).collect();
         let first_datadir =
-            existing.first().map_or_else(|| root_dir.join("node-1"), |(_, path)| path.clone());
+            reference_datadir(&existing).cloned().unwrap_or_else(|| root_dir.join("node-1"));
         let OpenedDevChain { genesis, mut accounts, mnemonic, mut last_run } =
             open_chain::open_or_create_chain(
                 &root_dir,
@@ -163,6 +166,8 @@ impl DevnetLaunchPlan {
         env_vars.extend(args.team.rpc_gascap.map(|gas| ("BLOCKRAFT_RPC_GASCAP", gas.to_string())));
         let audit = args.audit.and_then(|mode| mode.to_possible_value());
         env_vars.extend(audit.map(|mode| ("BLOCKRAFT_AUDIT", mode.get_name().to_owned())));
+        env_vars
+            .extend(args.raft_election_ms.map(|ms| ("BLOCKRAFT_RAFT_ELECTION_MS", ms.to_string())));
         let followed_hosts =
             args.follow.to_options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
@@ -219,6 +224,7 @@ impl DevnetLaunchPlan {
             load_tps: args.load,
             team: args.team.clone(),
             restarts_members: args.restart_members,
+            is_new: existing.is_empty(),
             exit_with_parent: args.exit_with_parent,
             balances: !args.no_balance,
         })
@@ -252,15 +258,39 @@ impl DevnetLaunchPlan {
     }
 
     /// Prepares the nodes' data directories, and writes their certificates, their `node.toml` files
-    /// and this run's settings.
-    pub(super) fn write_files(&self) -> anyhow::Result<()> {
-        self.nodes.iter().try_for_each(|node| self.prepare_directory(node))?;
-        self.last_run.write(&self.root_dir);
-        let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
-        for (node, files) in self.nodes.iter().zip(&self.ensure_certificates(&ids)?) {
-            write_node_config(node, files, self)?;
+    /// and this run's settings. Returns the errors of the nodes that an existing devnet must start
+    /// without.
+    pub(super) fn write_files(&self) -> anyhow::Result<BTreeMap<NodeId, anyhow::Error>> {
+        let (stored, empty): (Vec<_>, Vec<_>) =
+            self.nodes.iter().partition(|node| datadir_has_chain(&node.datadir));
+        let failure = |node: &&DevnetNodePlan| Some((node.id, self.write_node_files(node).err()?));
+        let mut failures: BTreeMap<_, _> = stored.iter().filter_map(failure).collect();
+        // A genesis that no stored chain accepts must not reach an empty directory.
+        if failures.len() == stored.len()
+            && let Some((_, error)) = failures.pop_first()
+        {
+            return Err(error);
         }
-        Ok(())
+
+        if self.is_new {
+            empty.iter().try_for_each(|node| self.prepare_directory(node))?;
+            self.last_run.write(&self.root_dir);
+            empty.iter().try_for_each(|node| self.configure_node(node))?;
+        } else {
+            failures.extend(empty.iter().filter_map(failure));
+            self.last_run.write(&self.root_dir);
+        }
+        Ok(failures)
+    }
+
+    /// Prepares one node's data directory, certificate and `node.toml`.
+    pub(super) fn write_node_files(&self, node: &DevnetNodePlan) -> anyhow::Result<()> {
+        self.prepare_directory(node)?;
+        self.configure_node(node)
+    }
+
+    fn configure_node(&self, node: &DevnetNodePlan) -> anyhow::Result<()> {
+        write_node_config(node, &self.ensure_certificates(&[node.id])?[0], self)
     }
 
     /// Creates the files that a stopped node lacks. After its directory was emptied, it joins with

@@ -36,18 +36,16 @@ impl MemberRestarts {
         status: Option<ExitStatus>,
         uptime: Duration,
     ) -> Result<Duration, String> {
-        let reason = match self.backoffs.entry(node.id).or_default().on_exit(status, uptime) {
+        match self.backoffs.entry(node.id).or_default().on_exit(status, uptime) {
             RestartDecision::After(delay) => {
                 self.due_at.insert(node.id, Instant::now() + delay);
-                return Ok(delay);
+                Ok(delay)
             }
-            RestartDecision::StoppedCleanly => "it was stopped on purpose".to_owned(),
-            RestartDecision::GiveUp => {
-                format!("it keeps failing; see {} for the cause", node.log_path().display())
+            RestartDecision::StoppedCleanly => {
+                self.backoffs.remove(&node.id);
+                Err("it was stopped on purpose".to_owned())
             }
-        };
-        self.backoffs.remove(&node.id);
-        Err(reason)
+        }
     }
 
     /// Cancels the restart of a member that the user has started.

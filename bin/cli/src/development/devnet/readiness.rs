@@ -1,43 +1,121 @@
 //! Waits until the nodes of a devnet serve clients.
 
-use super::cluster_config::DevnetLaunchPlan;
+use super::{
+    cluster_config::DevnetLaunchPlan,
+    member_failure::NO_MAJORITY_REMEDY,
+    supervisor::{DevnetSupervisor, StartupFailure},
+};
 use crate::{
     commands::status,
-    development::open_chain,
+    development::{datadir::DevDatadirGuard, open_chain},
     system::{ports::locally_reachable_address, rpc_client::RpcEndpoint, terminal_output},
 };
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use blockraft_api::{BlockraftApiClient, ClusterStatus};
 use blockraft_node::ExecutionDistributionPolicy;
 use blockraft_primitives::NodeId;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+/// How long the cluster may take to become ready.
+const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an existing devnet that could serve clients waits for its remaining members.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the startup banner is delayed until every node has been assigned account partitions for
 /// execution.
 const PARTITION_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until every member is ready and reports the same leader, and returns that leader. Until
-/// then, `unready_reason` holds the reason for waiting.
-pub(super) async fn wait_for_cluster_ready(
+/// The nodes of a devnet whose leader is confirmed by a majority.
+struct ObservedCluster {
+    leader: NodeId,
+    /// The nodes that are members.
+    members: Vec<NodeId>,
+    /// The members that are ready, and report that leader.
+    ready: Vec<NodeId>,
+    /// A line for each other member that has not failed.
+    unready_reasons: Vec<String>,
+}
+
+/// Waits until the devnet serves clients, and returns its leader. Nodes that exit meanwhile are
+/// added to `failures`. A new devnet needs all its nodes, and an existing one a majority.
+pub(super) async fn wait_for_start<'a>(
     plan: &DevnetLaunchPlan,
+    directory: &DevDatadirGuard,
+    supervisor: &mut DevnetSupervisor<'a>,
+    failures: &mut Vec<StartupFailure<'a>>,
+) -> anyhow::Result<NodeId> {
+    let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
+    let existing_count = plan.last_run.node_count.filter(|_| !plan.is_new).unwrap_or(0);
+    let mut unready_reason = String::new();
+    let outcome = loop {
+        if let Some(index) =
+            failures.iter().position(|it| it.node.id > NodeId::from(existing_count))
+        {
+            return Err(failures.swap_remove(index).error);
+        }
+        let failed: Vec<_> = failures.iter().map(|failure| failure.node.id).collect();
+        tokio::select! {
+            leader = wait_for_cluster_ready(plan, &failed, &mut unready_reason) => break leader,
+            failure = supervisor.wait_for_startup_failure() => failures.push(failure),
+            () = sleep_until(deadline) => {
+                directory.retain_on_exit();
+                let logs = plan.log_paths();
+                break Err(anyhow!("the cluster did not become ready ({unready_reason}); its logs: {logs}"));
+            }
+        }
+    };
+
+    match outcome {
+        Err(error) if !failures.is_empty() => {
+            let causes: Vec<_> = failures.iter().map(|it| format!("{:#}", it.error)).collect();
+            Err(anyhow!("{}\n{error}; {NO_MAJORITY_REMEDY}", causes.join("\n")))
+        }
+        outcome => outcome,
+    }
+}
+
+/// Waits until the members that have not failed are ready and report the same leader, and returns
+/// that leader. Until then, `unready_reason` holds the reason for waiting.
+async fn wait_for_cluster_ready(
+    plan: &DevnetLaunchPlan,
+    failed: &[NodeId],
     unready_reason: &mut String,
 ) -> anyhow::Result<NodeId> {
-    let (leader, members) = loop {
+    let mut serving_since = None;
+    let cluster = loop {
         let mut statuses = Vec::new();
-        for node in &plan.nodes {
-            // Catching up with a followed chain may take much longer than a start.
+        for node in plan.nodes.iter().filter(|node| !failed.contains(&node.id)) {
+            // Catching up with a followed chain may take much longer than a start, and the remedy
+            // of stopped writes may need a running cluster.
             let status = status::fetch_status_by_url(&node.rpc_url()).await.ok();
-            statuses.extend(status.map(|status| ClusterStatus { follow: None, ..status.cluster }));
+            statuses.extend(status.map(|it| ClusterStatus {
+                follow: None,
+                write_stop: None,
+                ..it.cluster
+            }));
         }
         ensure_majority_started(plan, &statuses)?;
-        match agreed_leader_and_members(plan, &statuses) {
-            Ok(agreed) => break agreed,
-            Err(reason) => *unready_reason = reason,
+        ensure_majority_survives(plan, failed, &statuses)?;
+
+        if let Some(cluster) = observe_cluster(plan, failed, &statuses) {
+            let is_overdue = !plan.is_new
+                && !cluster.ready.is_empty()
+                && serving_since.get_or_insert_with(Instant::now).elapsed() >= STRAGGLER_TIMEOUT;
+            match cluster.unready_reasons.first() {
+                Some(reason) if !is_overdue => unready_reason.clone_from(reason),
+                _ => break cluster,
+            }
+        } else {
+            *unready_reason = "no leader is known".to_owned();
         }
         sleep(POLL_INTERVAL).await;
     };
+
+    let ObservedCluster { leader, members, ready, unready_reasons } = cluster;
+    for reason in unready_reasons {
+        terminal_output::print_warning(&format!("starting without a member: {reason}"));
+    }
     for node in plan.nodes.iter().filter(|node| !members.contains(&node.id)) {
         // `--nodes` leaves out the highest ids, so lowering it helps only if this id is above those
         // of all members.
@@ -53,11 +131,9 @@ pub(super) async fn wait_for_cluster_ready(
         ));
     }
     // The leader may have probed a node before it was up. The cluster serves either way.
-    let _ = timeout(
-        PARTITION_ASSIGNMENT_TIMEOUT,
-        check_block_time_and_await_partitions(plan, &members),
-    )
-    .await;
+    let _ =
+        timeout(PARTITION_ASSIGNMENT_TIMEOUT, check_block_time_and_await_partitions(plan, &ready))
+            .await;
     Ok(leader)
 }
 
@@ -82,26 +158,55 @@ fn ensure_majority_started(
     Ok(())
 }
 
-/// Returns the leader and the nodes that are members, or the reason why one of them is not ready.
-fn agreed_leader_and_members(
+/// Fails if so many voters have failed that the others cannot elect a leader.
+fn ensure_majority_survives(
     plan: &DevnetLaunchPlan,
+    failed: &[NodeId],
     statuses: &[ClusterStatus],
-) -> Result<(NodeId, Vec<NodeId>), String> {
+) -> anyhow::Result<()> {
+    let running_count = plan.nodes.iter().filter(|node| !failed.contains(&node.id)).count();
+    ensure!(running_count > 0, "no node has started");
+    if statuses.len() == running_count
+        && let Some(newest) = statuses.iter().max_by_key(|status| status.last_log_index)
+    {
+        let voters = newest.voters();
+        let left = voters.iter().filter(|id| !failed.contains(id)).count();
+        ensure!(
+            voters.is_empty() || left > voters.len() / 2,
+            "only {left} of {} voters can run",
+            voters.len()
+        );
+    }
+    Ok(())
+}
+
+/// Sorts the members by their readiness. Returns `None` while no node reports a running leader.
+fn observe_cluster(
+    plan: &DevnetLaunchPlan,
+    failed: &[NodeId],
+    statuses: &[ClusterStatus],
+) -> Option<ObservedCluster> {
     let with_leader = statuses.iter().find_map(|status| Some((status.leader?, &status.members)));
-    let (leader, members) = with_leader.ok_or("no leader is known")?;
-    let mut ids: Vec<_> = plan.nodes.iter().map(|node| node.id).collect();
-    ids.retain(|id| members.iter().any(|member| member.id == *id));
-    for id in &ids {
-        let status = statuses.iter().find(|status| status.node_id == *id);
-        let status = status.ok_or_else(|| format!("node {id} does not respond"))?;
+    let (leader, listed) = with_leader.filter(|(leader, _)| !failed.contains(leader))?;
+    let mut members: Vec<_> = plan.nodes.iter().map(|node| node.id).collect();
+    members.retain(|id| listed.iter().any(|member| member.id == *id));
+
+    let mut ready = Vec::new();
+    let mut unready_reasons = Vec::new();
+    for id in members.iter().filter(|id| !failed.contains(id)) {
+        let Some(status) = statuses.iter().find(|status| status.node_id == *id) else {
+            unready_reasons.push(format!("node {id} does not respond"));
+            continue;
+        };
         if let Some(reason) = status.unready_reasons().first() {
-            return Err(format!("node {id}: {reason}"));
-        }
-        if status.leader != Some(leader) {
-            return Err(format!("node {id} reports a different leader"));
+            unready_reasons.push(format!("node {id}: {reason}"));
+        } else if status.leader != Some(leader) {
+            unready_reasons.push(format!("node {id} reports a different leader"));
+        } else {
+            ready.push(*id);
         }
     }
-    Ok((leader, ids))
+    Some(ObservedCluster { leader, members, ready, unready_reasons })
 }
 
 /// Warns if `--block-time` is overridden. Then, if the leader distributes execution by account

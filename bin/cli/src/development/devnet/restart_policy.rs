@@ -1,4 +1,5 @@
-//! Decides whether and when a devnet with `--restart-members` starts a dead member again.
+//! Decides whether and when a devnet with `--restart-members` starts a dead member again. It
+//! never gives up, because a cause such as a full disk may pass at any time.
 
 use nix::sys::signal::Signal;
 use std::{os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
@@ -8,11 +9,6 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long a member must run before its delay returns to the minimum.
 const DELAY_RESET_UPTIME: Duration = Duration::from_secs(60);
-/// The number of failures in a row after which a restart is taken not to help.
-const FAILURE_COUNT_MAX: u32 = 5;
-/// How long a member must run before its earlier failures are forgotten. A start with a repair may
-/// take minutes to fail.
-const FAILURE_RESET_UPTIME: Duration = Duration::from_secs(600);
 /// The exit code of a member whose shutdown the user has interrupted.
 const INTERRUPTED_EXIT_CODE: i32 = 130;
 
@@ -23,15 +19,12 @@ pub(super) enum RestartDecision {
     After(Duration),
     /// The member was stopped on purpose.
     StoppedCleanly,
-    /// The member keeps failing.
-    GiveUp,
 }
 
 /// The recent exits of one member.
 #[derive(Debug, Default)]
 pub(super) struct RestartBackoff {
     exit_count: u32,
-    failure_count: u32,
 }
 
 impl RestartBackoff {
@@ -51,14 +44,6 @@ impl RestartBackoff {
 
         if uptime >= DELAY_RESET_UPTIME {
             self.exit_count = 0;
-        }
-        if uptime >= FAILURE_RESET_UPTIME {
-            self.failure_count = 0;
-        }
-        // SIGKILL comes from outside, as when memory is short, and says nothing of the next start.
-        self.failure_count += u32::from(signal != Some(Signal::SIGKILL));
-        if self.failure_count >= FAILURE_COUNT_MAX {
-            return RestartDecision::GiveUp;
         }
         let delay = DELAY_MIN.saturating_mul(2_u32.saturating_pow(self.exit_count));
         self.exit_count += 1;
@@ -93,12 +78,9 @@ mod tests {
     }
 
     #[test]
-    fn member_that_keeps_failing_is_given_up() {
+    fn member_that_keeps_failing_is_retried_every_30_seconds() {
         for status in [FAILED, Signal::SIGABRT as i32] {
-            let expected = [after(1), after(2), after(4), after(8), GiveUp];
-            assert_eq!(decisions(&[(status, 0); 5]), expected);
-            assert_eq!(decisions(&[(status, 100); 5]).pop(), Some(GiveUp));
-            assert_eq!(decisions(&[(status, 600); 9]).pop(), Some(after(1)));
+            assert_eq!(decisions(&[(status, 0); 100]).pop(), Some(after(30)));
         }
     }
 

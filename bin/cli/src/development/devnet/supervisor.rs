@@ -6,6 +6,7 @@
 
 use super::{
     cluster_config::{DevnetLaunchPlan, DevnetNodePlan, node_config_path},
+    member_failure::{log_excerpt, member_remedy},
     member_restarts::MemberRestarts,
 };
 use crate::{
@@ -28,7 +29,7 @@ use nix::{
 };
 use serde::Serialize;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -72,10 +73,20 @@ pub(super) struct DevnetSupervisor<'a> {
     connections: JoinSet<()>,
     /// `None` without `--restart-members`.
     restarts: Option<MemberRestarts>,
+    /// The nodes whose files this run has failed to write.
+    unprepared: BTreeSet<NodeId>,
     prints_activity: bool,
     /// The printer of the members' output lines. It is set after the banner, and earlier lines are
     /// dropped.
     terminal_printer: Arc<OnceLock<mpsc::Sender<DevConsoleLine>>>,
+}
+
+/// A member that has failed before the cluster was ready.
+pub(super) struct StartupFailure<'a> {
+    pub(super) node: &'a DevnetNodePlan,
+    pub(super) error: anyhow::Error,
+    /// `None` if no process was started.
+    exit: Option<MemberExit>,
 }
 
 struct MemberProcess {
@@ -155,15 +166,26 @@ impl<'a> DevnetSupervisor<'a> {
             processes: Vec::new(),
             connections: JoinSet::new(),
             restarts: plan.restarts_members.then(MemberRestarts::default),
+            unprepared: BTreeSet::new(),
             prints_activity,
             terminal_printer: Arc::default(),
         }
     }
 
-    /// Starts a process for each node.
-    pub(super) fn spawn_all(&mut self) -> anyhow::Result<()> {
+    /// Starts a process for each node whose files were written, and returns the nodes that have
+    /// none.
+    pub(super) fn spawn_all(
+        &mut self,
+        mut file_errors: BTreeMap<NodeId, anyhow::Error>,
+    ) -> Vec<StartupFailure<'a>> {
+        self.unprepared = file_errors.keys().copied().collect();
         let plan = self.plan;
-        plan.nodes.iter().try_for_each(|node| self.spawn(node, true))
+        let failures = plan.nodes.iter().filter_map(|node| {
+            let error = file_errors.remove(&node.id).or_else(|| self.spawn(node, true).err())?;
+            let error = error.context(format!("node {} did not start", node.id));
+            Some(StartupFailure { node, error, exit: None })
+        });
+        failures.collect()
     }
 
     pub(super) fn pid(&self, id: NodeId) -> Option<u32> {
@@ -171,19 +193,33 @@ impl<'a> DevnetSupervisor<'a> {
     }
 
     /// Completes when a node exits during the start, with the end of its log.
-    pub(super) async fn wait_for_startup_failure(&mut self) -> anyhow::Error {
+    pub(super) async fn wait_for_startup_failure(&mut self) -> StartupFailure<'a> {
         loop {
             let Some((node, exit)) = self.step().await else { continue };
-            let path = node.log_path();
-            let log = fs::read_to_string(&path).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            let tail = lines[lines.len().saturating_sub(5)..].join("\n  ");
-            return anyhow::anyhow!(
-                "node {} exited ({}) before the cluster was ready; {}:\n  {tail}",
+            let error = anyhow::anyhow!(
+                "node {} exited ({}) before the cluster was ready; {}",
                 node.id,
                 exit.description,
-                path.display()
+                log_excerpt(node)
             );
+            return StartupFailure { node, error, exit: Some(exit) };
+        }
+    }
+
+    /// Reports a member without which the devnet has started, and schedules its restart if that is
+    /// wanted.
+    pub(super) fn report_startup_failure(&mut self, failure: &StartupFailure<'_>) {
+        let StartupFailure { node, error, exit } = failure;
+        terminal_output::print_warning(&format!(
+            "{error:#}\nthe devnet runs without node {}; {}",
+            node.id,
+            member_remedy(node)
+        ));
+        match exit {
+            Some(exit) => self.report_exit(node, exit),
+            None => {
+                self.report_failed_start(node, &format!("node {} stopped before it ran", node.id))
+            }
         }
     }
 
@@ -198,6 +234,14 @@ impl<'a> DevnetSupervisor<'a> {
         let mut alive_at = Instant::now();
         while alive_at.elapsed() < RESTART_GRACE_PERIOD {
             if let Some((node, exit)) = self.step().await {
+                if exit.status.and_then(|status| status.code()) == Some(1) {
+                    terminal_output::print_warning(&format!(
+                        "node {} has failed: see {}; {}",
+                        node.id,
+                        node.log_path().display(),
+                        member_remedy(node)
+                    ));
+                }
                 self.report_exit(node, &exit);
             }
             self.restart_due_member().await;
@@ -280,16 +324,27 @@ impl<'a> DevnetSupervisor<'a> {
             ));
         }
 
-        let started = self.plan.recreate_missing_files(node).and_then(|()| self.spawn(node, false));
-        if let Err(error) = started
-            && let Some(restarts) = &mut self.restarts
-        {
-            let restart = restarts.schedule(node, None, Duration::ZERO);
-            self.report_restart(
-                node,
-                &format!("node {} did not start ({error:#})", node.id),
-                restart,
-            );
+        if let Err(error) = self.prepare_files(node).and_then(|()| self.spawn(node, false)) {
+            self.report_failed_start(node, &format!("node {} did not start ({error:#})", node.id));
+        }
+    }
+
+    /// Writes the files that a stopped member lacks, or that are still those of an earlier run.
+    fn prepare_files(&mut self, node: &DevnetNodePlan) -> anyhow::Result<()> {
+        if self.unprepared.contains(&node.id) {
+            self.plan.write_node_files(node)?;
+            self.unprepared.remove(&node.id);
+        }
+        self.plan.recreate_missing_files(node)
+    }
+
+    /// Reports a member that got no process, and schedules another attempt if that is wanted.
+    fn report_failed_start(&mut self, node: &DevnetNodePlan, event: &str) {
+        match self.restarts.as_mut().map(|restarts| restarts.schedule(node, None, Duration::ZERO)) {
+            Some(restart) => self.report_restart(node, event, restart),
+            None => {
+                terminal_output::print_progress(&format!("{event}; {}", self.restart_advice(node)))
+            }
         }
     }
 
@@ -417,7 +472,7 @@ impl<'a> DevnetSupervisor<'a> {
             let has_exited = process.wait_for_exit(deadline).await;
             ensure!(has_exited, "node {} is running (pid {}): stop it first", node.id, process.pid);
         }
-        self.plan.recreate_missing_files(node)?;
+        self.prepare_files(node)?;
         Ok(member_command_line(node, self.plan))
     }
 }

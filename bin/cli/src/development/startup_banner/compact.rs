@@ -73,10 +73,7 @@ fn accounts_section(banner: &StartupBanner) -> Vec<String> {
 }
 
 fn nodes_section(banner: &StartupBanner) -> Vec<String> {
-    let lines = banner.nodes.iter().map(|node| {
-        let role = if banner.leader == Some(node.id) { "leader" } else { "follower" };
-        format!("Node {}  {}  {role:<8}  pid {}", node.id, node.rpc, node.pid)
-    });
+    let lines = banner.nodes.iter().map(|node| node.summary(banner.leader));
     let mut lines: Vec<_> = lines.collect();
     if lines.len() > NODE_LINE_COUNT_MAX {
         let omitted = lines.split_off(NODE_LINE_COUNT_MAX - 1).len();
@@ -101,10 +98,11 @@ fn commands_section(
     }
     lines.push(format!("  blockraft top --rpc {url}"));
     // A smaller cluster loses its majority with any node.
-    if banner.nodes.len() > 2
+    if banner.nodes.iter().filter(|node| node.pid.is_some()).count() > banner.nodes.len() / 2 + 1
         && let Some(leader) = banner.nodes.iter().find(|node| Some(node.id) == banner.leader)
+        && let Some(pid) = leader.pid
     {
-        lines.push(format!("  kill -9 {}  # the leader; the RPC URL keeps working", leader.pid));
+        lines.push(format!("  kill -9 {pid}  # the leader; the RPC URL keeps working"));
     }
     let all = if banner.nodes.len() == 1 { "it" } else { "all of them" };
     lines.push(format!("Ctrl-C stops {all}."));
