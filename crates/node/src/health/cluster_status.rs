@@ -124,7 +124,10 @@ impl ClusterStatusTask {
         // whose difference is unreported.
         let local = MemberSyncProgress::from_store(&self.chain.store);
         let mut status = self.monitor.lock_table().readiness(raft, Instant::now(), local);
-        let stall = || raft.stalled_worker.map(|stall| stall.to_string());
+        // While full disks stop the whole cluster, a member that waits for space misses no block.
+        let waits_for_space = self.published_stop_cause() == Some(WriteStopCause::DiskFull);
+        let stall =
+            || raft.stalled_worker.filter(|_| !waits_for_space).map(|stall| stall.to_string());
         let fault = self.faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
@@ -168,9 +171,13 @@ impl ClusterStatusTask {
         self.status_sender.send_replace(status);
     }
 
+    fn published_stop_cause(&self) -> Option<WriteStopCause> {
+        self.status_sender.borrow().write_stop.as_ref().map(|stop| stop.cause)
+    }
+
     /// Logs a change of the cause that stops writes, and records it in the metric.
     fn report_write_stop(&self, stop: Option<&WriteStop>) {
-        let previous = self.status_sender.borrow().write_stop.as_ref().map(|stop| stop.cause);
+        let previous = self.published_stop_cause();
         let current = stop.map(|stop| stop.cause);
         if previous == current {
             return;

@@ -2,6 +2,8 @@
 
 use super::cluster_config::DevnetNodePlan;
 use crate::system::terminal_output::{escape_for_terminal, shell_quote};
+use blockraft_primitives::limits::LEADER_FREE_DISK_BYTES_MIN;
+use blockraft_storage::disk_space;
 use std::{
     fs::File,
     io::{self, Read, Seek, SeekFrom},
@@ -20,6 +22,10 @@ pub(super) const NO_MAJORITY_REMEDY: &str = "a devnet needs a majority of its me
 
 /// Returns the advice for one failed member of a devnet whose majority runs.
 pub(super) fn member_remedy(node: &DevnetNodePlan) -> String {
+    // A full disk may also have kept the error out of the log.
+    if disk_space(&node.datadir).is_ok_and(|space| space.free_bytes < LEADER_FREE_DISK_BYTES_MIN) {
+        return "its disk is full: free some space".to_owned();
+    }
     format!(
         "if its data is damaged and the other members run, move {} aside: the node downloads the \
          chain at its next start",
