@@ -3,11 +3,7 @@
 use super::harness::{BINARY_PATH, reserve_ports, send_signal};
 use blockraft_test_support::{NodeProcess, RpcClient, http_get, wait_for_pid_exit, wait_until};
 use serde_json::{Value, json};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path, process::Command};
 
 const DAMAGE: [u8; 600] = [0x55; 600];
 
@@ -27,14 +23,11 @@ fn wait_until_ready(port: u16) {
     wait_until("the member is ready", || http_get(&url).ok().filter(|it| it.0 == 200));
 }
 
-/// Overwrites the start of a file, or of a folder's files, and returns their former contents.
-fn damage(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    if let Ok(entries) = fs::read_dir(path) {
-        return entries.flat_map(|entry| damage(&entry.unwrap().path())).collect();
-    }
+/// Overwrites the start of a file, and returns its former content.
+fn damage(path: &Path) -> Vec<u8> {
     let content = fs::read(path).unwrap();
     fs::write(path, [&DAMAGE, content.get(DAMAGE.len()..).unwrap_or_default()].concat()).unwrap();
-    vec![(path.to_owned(), content)]
+    content
 }
 
 #[test]
@@ -44,8 +37,11 @@ fn existing_devnet_starts_with_any_majority_and_retries_the_damaged_member() {
     let start = || spawn_devnet(Path::new(BINARY_PATH), dir.path(), port);
     start().wait_for_banner().unwrap();
 
-    for (height, (id, name)) in (1..).zip([(1, "genesis.json"), (2, "log"), (3, "identity")]) {
-        let originals = damage(&dir.path().join(format!("net/node-{id}/{name}")));
+    for (height, (id, name)) in
+        (1..).zip([(1, "genesis.json"), (2, "log/mdbx.dat"), (3, "identity")])
+    {
+        let path = dir.path().join(format!("net/node-{id}/{name}"));
+        let original = damage(&path);
         let mut devnet = start();
         let banner = devnet.wait_for_banner().unwrap();
         assert_eq!(banner["nodes"][usize::from(id - 1)]["pid"], Value::Null, "{name}");
@@ -56,15 +52,13 @@ fn existing_devnet_starts_with_any_majority_and_retries_the_damaged_member() {
             devnet.stderr().contains(&format!("node-{id} aside")).then_some(())
         });
 
-        for (path, content) in originals {
-            assert!(fs::read(&path).unwrap().starts_with(&DAMAGE), "{name}");
-            blockraft_storage::write_file_durably(&path, &content).unwrap();
-        }
+        assert!(fs::read(&path).unwrap().starts_with(&DAMAGE), "{name}");
+        blockraft_storage::write_file_durably(&path, &original).unwrap();
         wait_until_ready(port + id - 1);
     }
 
     damage(&dir.path().join("net/node-1/genesis.json"));
-    damage(&dir.path().join("net/node-3/log"));
+    damage(&dir.path().join("net/node-3/log/mdbx.dat"));
     let error = start().wait_for_banner().unwrap_err();
     for part in ["node 1", "node 3", "only 1 of 3 voters", "blockraft recover"] {
         assert!(error.contains(part), "{part}: {error}");
