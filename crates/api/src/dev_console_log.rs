@@ -23,6 +23,8 @@ pub enum DevConsoleLineKind {
     Console,
     /// A call or a gas estimate that reverted, or the `console.log` of such an estimate.
     RevertedCall,
+    /// A warning for the operator of a devnet, which is shown even without a terminal.
+    Warning,
 }
 
 impl DevConsoleLineKind {

@@ -26,11 +26,14 @@ pub enum ClusterVersion {
     /// From this version on, every member runs release 0.5.0 or later, so its execution outcomes
     /// are exact for the largest balances and for creations by impersonated senders.
     V6,
+    /// From this version on, a development chain records the blocks that were loaded without their
+    /// states.
+    V7,
 }
 
 impl ClusterVersion {
     /// The newest cluster version that this release supports.
-    pub const LATEST: Self = Self::V6;
+    pub const LATEST: Self = Self::V7;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

@@ -8,9 +8,11 @@
 //! was the head. It also becomes the first part of the next block's diff, so that state roots stay
 //! correct.
 
+mod loaded_blocks;
 mod mining_time_controls;
 mod state_edits;
 
+pub use loaded_blocks::{LoadedBlockRange, LoadedBlockRanges};
 pub use mining_time_controls::{
     DevelopmentControlChange, DevelopmentControlError, DevelopmentControls, NextBlockOverrides,
     PendingMiningRequest,
@@ -105,6 +107,9 @@ pub enum DevelopmentCommand {
         /// The balance that the account has at least afterwards, in wei.
         balance: U256,
     },
+    /// Records the blocks that a load is about to add without their states. It needs cluster
+    /// version 7.
+    MarkLoaded(LoadedBlockRange),
 }
 
 /// A block loaded from a development chain's saved state.
@@ -243,6 +248,8 @@ pub struct DevelopmentChainState {
     pub oldest_unwindable_block: u64,
     /// The Raft log index of the development chain's last reset; 0 if there was none.
     pub reset_log_index: u64,
+    /// The blocks that were loaded from a saved state without their states.
+    pub loaded_blocks: LoadedBlockRanges,
     initial_controls: Option<InitialDevChainSettings>,
     edits: StateEditsByBlock,
     /// The chain's `evm_snapshot` snapshots by id. The map is shared, so that only a snapshot or an
@@ -292,7 +299,16 @@ impl DevelopmentChainState {
         head: u64,
         diff: &StateDiff,
     ) -> Self {
-        Self { last_change_log_index, edits: self.edits.with_diff(head, diff), ..self.clone() }
+        let mut edits = self.edits.with_diff(head, diff);
+        edits.evict_oldest(|block| self.loaded_blocks.ends_at(block));
+        Self { last_change_log_index, edits, ..self.clone() }
+    }
+
+    /// Returns the development chain's state with another range of blocks without states.
+    pub fn with_loaded_blocks(&self, last_change_log_index: u64, range: LoadedBlockRange) -> Self {
+        let mut development = Self { last_change_log_index, ..self.clone() };
+        development.loaded_blocks.insert(range);
+        development
     }
 
     /// Returns the development chain's state after the entry at `log_index` has changed its mining,
@@ -454,7 +470,8 @@ impl DevelopmentChainState {
         let is_at_or_below_head = |snapshot: &DevelopmentSnapshot| snapshot.head_block.0 <= head;
         let snapshots = self.snapshots.iter().filter(|(_, snapshot)| is_at_or_below_head(snapshot));
         let snapshots = Arc::new(snapshots.map(|(id, snapshot)| (*id, snapshot.clone())).collect());
-        Self { last_change_log_index, edits, snapshots, ..self.clone() }
+        let loaded_blocks = self.loaded_blocks.up_to(head);
+        Self { last_change_log_index, edits, snapshots, loaded_blocks, ..self.clone() }
     }
 
     /// Encodes the development chain's controls, account edits and snapshots for storage.
@@ -484,6 +501,7 @@ impl DevelopmentChainState {
             oldest_block: Some(self.oldest_unwindable_block).filter(|block| *block > 0),
             start: self.initial_controls.clone(),
             reset_index: Some(self.reset_log_index).filter(|index| *index > 0),
+            loaded_blocks: self.loaded_blocks.clone(),
         };
         serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
     }
@@ -520,6 +538,7 @@ impl DevelopmentChainState {
             oldest_unwindable_block: stored.oldest_block.unwrap_or(0),
             initial_controls: stored.start,
             reset_log_index: stored.reset_index.unwrap_or(0),
+            loaded_blocks: stored.loaded_blocks,
         })
     }
 }
@@ -538,6 +557,8 @@ struct StoredDevelopmentChainState {
     start: Option<InitialDevChainSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reset_index: Option<u64>,
+    #[serde(default, skip_serializing_if = "LoadedBlockRanges::is_empty")]
+    loaded_blocks: LoadedBlockRanges,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -59,8 +59,9 @@ pub use cluster_version::ClusterVersion;
 pub use development::{
     AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
     DevelopmentCommandOutcome, DevelopmentCommandResponse, DevelopmentControlChange,
-    DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, NextBlockOverrides,
-    PendingMiningRequest, StateDumpBlock, account_edits_to_diff, undo_empty_account_clearing,
+    DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, LoadedBlockRange,
+    LoadedBlockRanges, NextBlockOverrides, PendingMiningRequest, StateDumpBlock,
+    account_edits_to_diff, undo_empty_account_clearing,
 };
 pub use engine_log_entry::{
     ExecutedPayloadLogEntry, FinalityHashes, ForkchoiceEntry, NewHeadLogEntry,

@@ -306,6 +306,9 @@ pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
 /// Maximum number of blocks whose account edits by development RPC methods are retained; the oldest
 /// blocks are then read without their edits. At the limit: evicts.
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
+/// Maximum number of ranges of blocks that were loaded without their states; the two oldest are
+/// merged, and the states between them are no longer served. At the limit: evicts.
+pub const DEVELOPMENT_LOADED_RANGE_COUNT_MAX: usize = 1_024;
 /// Maximum number of blocks that a client may mine with one request. At the limit: refuses.
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
 /// Maximum number of requested empty blocks that are proposed and not yet applied; they share

@@ -51,7 +51,7 @@ fn pending_mining_count(controls: &DevelopmentControls) -> u64 {
 }
 
 /// Returns the reason to refuse a development command if it would unwind below the retained
-/// history.
+/// history, or to a block that was loaded without its state.
 ///
 /// The command carries the leader's history window, so all members make the same decision,
 /// regardless of what they have pruned.
@@ -70,6 +70,16 @@ pub fn unwind_refusal_reason(
         DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => start,
         _ => return None,
     };
+    if target_number < head
+        && let Some(loaded) =
+            chain.development_state().loaded_blocks.lacking_state_of(target_number)
+    {
+        return Some(format!(
+            "the state of block {target_number} is not available: blocks {} to {} were loaded \
+             from a saved state, which has only the accounts of the last one",
+            loaded.first, loaded.last
+        ));
+    }
     (target_number < oldest).then(|| {
         format!(
             "block {target_number} is too far back: the retained history begins at block {oldest}. \
@@ -190,6 +200,9 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             Command::MarkStart => self
                 .successful_update(state_before.with_initial_controls_recorded(index, now_ms))
                 .into(),
+            Command::MarkLoaded(range) => {
+                self.successful_update(state_before.with_loaded_blocks(index, range)).into()
+            }
             Command::SetChainId(chain_id) => self.set_chain_id(chain_id),
             Command::Restart(genesis) => self.replace_chain(&genesis),
             Command::DropTransaction(hash) => {

@@ -140,6 +140,8 @@ pub struct DevChainRpcOptions {
     pub faucet_balance: Option<U256>,
     /// Whether the terminal gets the call tree of each transaction.
     pub prints_traces: bool,
+    /// Receives the warnings that a devnet shows, because its members log to files.
+    pub warning_sender: Option<mpsc::Sender<DevConsoleLine>>,
 }
 
 /// The names and values of the flags in which members must agree to share the requests of a cluster

@@ -40,7 +40,10 @@ pub use context::{
 pub use dispatch::ForwardedRpcHandler;
 pub use methods::{
     DeclaredRpcMethod, declared_rpc_methods,
-    development::{state_dump_index::IndexedStateDump, state_files::StateDumpHandle},
+    development::{
+        state_dump_index::IndexedStateDump, state_files::StateDumpHandle,
+        state_load::StateLoadReport,
+    },
     method_metadata::{
         BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MemberAffinity, OtterscanBlockQuery,
         OtterscanSearchDirection, OtterscanTraceQuery, PoolReadCondition, ResponseSizeLimit,

@@ -430,14 +430,20 @@ impl Store {
     ///
     /// # Errors
     /// [`StateReadError::UnknownBlock`] above the head, [`StateReadError::Pruned`] below the
-    /// history.
+    /// history and for a block that was loaded without its state.
     pub fn state_view(&self, number: u64) -> Result<StateView, StateReadError> {
-        let edits = self
-            .inner
-            .development
-            .read()
-            .account_edits_at_block(number)
-            .map(|edits| edits.diff_index.clone());
+        let (loaded, edits) = {
+            let development = self.inner.development.read();
+            let edits = development.account_edits_at_block(number);
+            (
+                development.loaded_blocks.lacking_state_of(number),
+                edits.map(|it| it.diff_index.clone()),
+            )
+        };
+        // While a load runs, the head is within its range.
+        if let Some(loaded) = loaded.filter(|_| number < self.head_number()) {
+            return Err(StateReadError::Pruned { requested: number, oldest: loaded.last });
+        }
         self.state_view_with_edits(number, edits)
     }
 

@@ -35,6 +35,8 @@ pub(super) struct DevnetConnection {
     pub(super) root_dir: Option<PathBuf>,
     /// Sends lines to the devnet's terminal, if it has one.
     pub(super) activity_sender: Option<mpsc::Sender<DevConsoleLine>>,
+    /// Sends warnings to the devnet's standard error.
+    pub(super) warning_sender: Option<mpsc::Sender<DevConsoleLine>>,
 }
 
 /// Attaches to the running devnet if `args` describe one of its members, and applies the devnet's
@@ -69,13 +71,11 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
         // No client can know this key.
         args.key.test_key = Some(format!("{:x}", B256::random()));
     }
-    let activity_sender = match &stream {
-        Some(stream) if attachment.is_some_and(|attachment| attachment.prints_activity) => {
-            Some(spawn_activity_writer(stream.try_clone()?)?)
-        }
-        _ => None,
-    };
-    Ok(DevnetConnection { _stream: stream, root_dir: Some(root), activity_sender })
+    let writer = stream.as_ref().map(|stream| spawn_activity_writer(stream.try_clone()?));
+    let warning_sender = writer.transpose()?;
+    let prints_activity = attachment.is_some_and(|attachment| attachment.prints_activity);
+    let activity_sender = warning_sender.clone().filter(|_| prints_activity);
+    Ok(DevnetConnection { _stream: stream, root_dir: Some(root), activity_sender, warning_sender })
 }
 
 /// Returns the command that starts a stopped member of the devnet on `root`.

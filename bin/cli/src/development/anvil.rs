@@ -110,6 +110,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             ))),
             faucet_balance: None,
             prints_traces: args.print_traces,
+            warning_sender: None,
         },
         history_blocks: BlockRetention::Full.block_count(),
         retained_blocks: None,

@@ -25,7 +25,9 @@ pub(crate) fn spawn_unthrottled_printer(
     spawn_printer_thread(move |mut queue| {
         while let Some(line) = queue.blocking_recv() {
             let is_wanted = match line.kind {
-                DevConsoleLineKind::Summary | DevConsoleLineKind::FailedTransaction => true,
+                DevConsoleLineKind::Summary
+                | DevConsoleLineKind::FailedTransaction
+                | DevConsoleLineKind::Warning => true,
                 DevConsoleLineKind::Console => with_console,
                 // Scripts may parse this output, so its set of lines must stay stable.
                 DevConsoleLineKind::RevertedCall => false,

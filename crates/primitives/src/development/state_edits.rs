@@ -109,16 +109,21 @@ impl StateEditsByBlock {
             _ => self.iter().chain([(block, edits)]).collect(),
         }
     }
+
+    /// Evicts the edits of the oldest blocks beyond the limit, except those of pinned blocks.
+    pub(super) fn evict_oldest(&mut self, is_pinned: impl Fn(u64) -> bool) {
+        while self.earlier_blocks.len() >= DEVELOPMENT_EDITED_BLOCK_COUNT_MAX
+            && let Some(oldest) = self.earlier_blocks.keys().copied().find(|it| !is_pinned(*it))
+        {
+            Arc::make_mut(&mut self.earlier_blocks).remove(&oldest);
+        }
+    }
 }
 
 impl FromIterator<(u64, DevChainStateEdits)> for StateEditsByBlock {
-    /// Collects account edits by block, and retains those of the highest blocks up to the limit. A
-    /// later item replaces an earlier one of its block.
+    /// Collects account edits by block. A later item replaces an earlier one of its block.
     fn from_iter<I: IntoIterator<Item = (u64, DevChainStateEdits)>>(edits: I) -> Self {
         let mut lower = BTreeMap::from_iter(edits);
-        while lower.len() > DEVELOPMENT_EDITED_BLOCK_COUNT_MAX {
-            lower.pop_first();
-        }
         let latest_block = lower.pop_last();
         Self { earlier_blocks: Arc::new(lower), latest_block }
     }

@@ -127,6 +127,19 @@ impl RpcApi {
         id != BlockId::pending() && gas_used.is_ok_and(|gas| gas <= SMALL_BLOCK_GAS_MAX)
     }
 
+    /// Fails for a block that was loaded without its account changes. It cannot be executed again,
+    /// and its state root does not cover the loaded accounts.
+    pub(crate) fn ensure_block_has_changes(&self, number: u64) -> RpcResult<()> {
+        match self.store.development_state().loaded_blocks.containing(number) {
+            None => Ok(()),
+            Some(loaded) => Err(RpcError::server(format!(
+                "historical state is not available: blocks {} to {} were loaded from a saved \
+                 state, so only later blocks have traces and proofs",
+                loaded.first, loaded.last
+            ))),
+        }
+    }
+
     /// Returns the state at block `id`, or geth's error if it is unavailable.
     pub(crate) fn state_at(&self, id: BlockId) -> RpcResult<StateAtBlock> {
         let Some(header) = self.stored_header(id)? else {

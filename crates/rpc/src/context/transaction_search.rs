@@ -38,7 +38,11 @@ impl RpcApi {
         &self,
         predicate: impl Fn(&StateView) -> RpcResult<bool>,
     ) -> RpcResult<Option<u64>> {
-        let holds_at = |number: u64| predicate(&self.store.state_view(number)?);
+        let development = self.store.development_state();
+        let holds_at = |number: u64| {
+            let loaded = development.loaded_blocks.containing(number);
+            predicate(&self.store.state_view(loaded.map_or(number, |range| range.last))?)
+        };
         let mut low = self.store.oldest_state_block();
         let mut high = self.store.head_number();
         if !holds_at(high)? {
@@ -58,6 +62,7 @@ impl RpcApi {
                 low = middle;
             }
         }
+        self.ensure_block_has_changes(high)?;
         Ok(Some(high))
     }
 

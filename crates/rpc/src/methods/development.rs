@@ -10,7 +10,7 @@ mod state_dump;
 mod state_dump_format;
 pub(crate) mod state_dump_index;
 pub(crate) mod state_files;
-mod state_load;
+pub(crate) mod state_load;
 mod tenderly;
 
 pub(super) use fork_reset::{reset_chain, set_rpc_url};

@@ -495,6 +495,7 @@ fn tx_indices_involving(
     };
     let mut indices: BTreeSet<usize> = all_indices.clone().filter(is_named).collect();
     let needs_calls = block.number() > api.store.oldest_state_block()
+        && api.ensure_block_has_changes(block.number()).is_ok()
         && all_indices
             .any(|index| !block.is_plain_value_transfer(index) && !indices.contains(&index))
         && !is_balance_change_explained_by(api, block, address, &indices)?;

@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_primitives::decode_text;
-use blockraft_rpc::{IndexedStateDump, StateDumpHandle};
+use blockraft_rpc::{IndexedStateDump, StateDumpHandle, StateLoadReport};
 use flate2::read::GzDecoder;
 use std::{
     fs::{self, File, OpenOptions},
@@ -63,8 +63,13 @@ impl AnvilStateFile {
         dump_path: &mut Option<PathBuf>,
     ) -> anyhow::Result<()> {
         let Self { path, state } = self;
-        let is_complete =
+        let StateLoadReport { is_complete, warnings } =
             states.load(state).await.with_context(|| format!("cannot load {}", path.display()))?;
+        for warning in warnings {
+            // Test runners give up at output on standard error that lacks this word.
+            let warning = terminal_output::escape_for_terminal(&warning);
+            terminal_output::print_progress(&format!("Warning: {warning}"));
+        }
         let is_same =
             |dump_path: &&mut PathBuf| dump_path.canonicalize().ok() == path.canonicalize().ok();
         if let Some(dump_path) = dump_path.as_mut().filter(is_same).filter(|_| !is_complete) {

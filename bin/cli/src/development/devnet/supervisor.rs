@@ -20,7 +20,7 @@ use crate::{
     system::{ports::locally_reachable_address, terminal_output},
 };
 use anyhow::{Context, ensure};
-use blockraft_api::DevConsoleLine;
+use blockraft_api::{DevConsoleLine, DevConsoleLineKind};
 use blockraft_node::operator_api::UnixSocketPath;
 use blockraft_primitives::NodeId;
 use nix::{
@@ -496,9 +496,10 @@ async fn relay_activity(
     terminal: Arc<OnceLock<mpsc::Sender<DevConsoleLine>>>,
 ) {
     while let Ok(Some(line)) = connection.next_line().await {
-        if let Some(terminal) = terminal.get()
-            && let Ok(line) = serde_json::from_str(&line)
-        {
+        let Ok(line) = serde_json::from_str::<DevConsoleLine>(&line) else { continue };
+        if line.kind == DevConsoleLineKind::Warning {
+            terminal_output::print_warning(&terminal_output::escape_for_terminal(&line.text));
+        } else if let Some(terminal) = terminal.get() {
             // The line is dropped if the printer's queue is full.
             let _ = terminal.try_send(line);
         }

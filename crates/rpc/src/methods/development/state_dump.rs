@@ -2,14 +2,15 @@
 //! state files.
 
 use super::state_dump_format::{
-    SavedAccount, SavedBlock, SavedForkOrigin, SavedTransaction, SavedTxInfo, SavedTxOutcome,
+    SavedAccount, SavedBlock, SavedForkOrigin, SavedLoadedRange, SavedTransaction, SavedTxInfo,
+    SavedTxOutcome,
 };
 use crate::{
     context::{json_conversion, shared_state::RpcApi},
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
-use alloy_primitives::{Address, B256, Bytes, U64};
+use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, ForkBaseValue, MemoryState, SealedBlock,
     StateDiff, StateReadError, StateReader,
@@ -97,12 +98,36 @@ pub(super) fn write_state_json(api: &RpcApi, out: &mut dyn Write) -> io::Result<
         })
     })?;
     write!(out, "]")?;
+    if api.rules.saves_all_blocks {
+        let ranges = saved_loaded_ranges(api, head.number).map_err(to_io_error)?;
+        write_prefixed_json(out, &mut r#","blockraft_loaded_blocks":"#, &ranges)?;
+    }
     if let Some(fork) = api.fork_backend().map(SavedForkOrigin::from) {
         write_prefixed_json(out, &mut r#","blockraft_fork":"#, &fork)?;
         let values = known_base_values(api).map_err(to_io_error)?;
         write_prefixed_json(out, &mut r#","blockraft_base_values":"#, &values)?;
     }
     write!(out, "}}")
+}
+
+/// Returns the ranges of blocks without states, with the accounts that were loaded on top of each.
+fn saved_loaded_ranges(api: &RpcApi, head: u64) -> Result<Vec<SavedLoadedRange>, StateReadError> {
+    let development = api.store.development_state();
+    let mut ranges = Vec::new();
+    for &blocks in development.loaded_blocks.as_slice() {
+        let mut edits = Vec::new();
+        if blocks.last < head
+            && let Some(loaded) = development.account_edits_at_block(blocks.last)
+        {
+            let view = api.store.state_view(blocks.last)?;
+            for account in &loaded.merged_diff().accounts {
+                let slots = account.storage.iter().map(|it| it.slot);
+                edits.push(read_as_edit(&view, account.address, true, slots)?);
+            }
+        }
+        ranges.push(SavedLoadedRange { blocks, edits });
+    }
+    Ok(ranges)
 }
 
 /// Adds the accounts and slots that edits have cleared to `state`. On a fork, a value that is left
@@ -155,6 +180,7 @@ fn for_each_saved_block(
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
     let first = if api.rules.saves_all_blocks { genesis } else { head.number };
+    let loaded = api.store.development_state().loaded_blocks.clone();
     let mut parent = None;
     for number in first..=head.number {
         let block = api.store.block(number).map_err(to_io_error)?.ok_or_else(unwound)?;
@@ -162,7 +188,9 @@ fn for_each_saved_block(
             return Err(unwound());
         }
         let is_recent = head.number - number < DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX;
-        if is_recent || number == first || !block.transactions.is_empty() {
+        let has_loaded_accounts =
+            loaded.ends_at(number) || loaded.ends_at(number.saturating_sub(1));
+        if is_recent || number == first || has_loaded_accounts || !block.transactions.is_empty() {
             visit(&block)?;
         }
     }
@@ -229,18 +257,46 @@ fn block_account_changes(api: &RpcApi, number: u64) -> Result<Vec<AccountEdit>, 
             AccountChange::Deleted => after.has_code(),
             AccountChange::Unchanged => false,
         };
-        let code = || if after.has_code() { view.code(after.code_hash) } else { Ok(Bytes::new()) };
-        let slots = storage.iter().map(|old| Ok((old.slot, view.storage(address, old.slot)?)));
-        Ok(AccountEdit {
-            address,
-            nonce: Some(after.nonce),
-            balance: Some(after.balance),
-            code: has_new_code.then(code).transpose()?,
-            storage: slots.collect::<Result<_, StateReadError>>()?,
-            ..AccountEdit::default()
-        })
+        read_as_edit(&view, address, has_new_code, storage.iter().map(|old| old.slot))
     };
-    before.accounts.into_iter().map(edit).collect()
+    let mut changes = before.accounts.into_iter().map(edit).collect::<Result<Vec<_>, _>>()?;
+
+    // The history lacks a loaded value that this block has set back to what it was before the load.
+    let development = api.store.development_state();
+    let parent = number.checked_sub(1).filter(|parent| development.loaded_blocks.ends_at(*parent));
+    if let Some(loaded) = parent.and_then(|parent| development.account_edits_at_block(parent)) {
+        for AccountDiff { address, change, storage, .. } in &loaded.merged_diff().accounts {
+            let mut slots = Vec::new();
+            for old in storage {
+                slots.extend((view.storage(*address, old.slot)? != old.value).then_some(old.slot));
+            }
+            let after = view.account(*address)?.map_or(AccountChange::Deleted, AccountChange::Set);
+            if after != *change || !slots.is_empty() {
+                changes.push(read_as_edit(&view, *address, after != *change, slots.into_iter())?);
+            }
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns the edit that gives an account, and some of its slots, the values of `state`.
+fn read_as_edit(
+    state: &impl StateReader,
+    address: Address,
+    includes_code: bool,
+    slots: impl Iterator<Item = U256>,
+) -> Result<AccountEdit, StateReadError> {
+    let account = state.account(address)?.unwrap_or_default();
+    let code = || if account.has_code() { state.code(account.code_hash) } else { Ok(Bytes::new()) };
+    let slots = slots.map(|slot| Ok((slot, state.storage(address, slot)?)));
+    Ok(AccountEdit {
+        address,
+        nonce: Some(account.nonce),
+        balance: Some(account.balance),
+        code: includes_code.then(code).transpose()?,
+        storage: slots.collect::<Result<_, StateReadError>>()?,
+        ..AccountEdit::default()
+    })
 }
 
 fn saved_outcome(block: &SealedBlock, index: usize) -> SavedTxOutcome {

@@ -6,7 +6,7 @@ use alloy_consensus::{
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
-    AccountEdit, Receipt, StateDumpBlock, Transaction, encode_stored_receipts,
+    AccountEdit, LoadedBlockRange, Receipt, StateDumpBlock, Transaction, encode_stored_receipts,
     encode_stored_transactions, impersonated_signature, without_blob_sidecar,
 };
 use blockraft_upstream::{ForkBackend, ForkOriginBlock};
@@ -41,6 +41,15 @@ pub(super) struct SavedHead {
     pub(super) number: U64,
     /// The head's timestamp, in seconds since 1970.
     pub(super) timestamp: U64,
+}
+
+/// Blocks that the saved chain had itself loaded without their states. anvil neither writes nor
+/// reads this.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedLoadedRange {
+    pub(super) blocks: LoadedBlockRange,
+    /// The edits on top of the last block, unless that is the head.
+    pub(super) edits: Vec<AccountEdit>,
 }
 
 /// An account in a state dump. Slots are written as 32 bytes, and read as numbers of any length.

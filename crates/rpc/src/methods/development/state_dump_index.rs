@@ -3,10 +3,15 @@
 //! One pass over the JSON keeps the accounts, and the position of each block and transaction
 //! outcome. These may be in any order, and are read again when the chain takes them.
 
-use super::state_dump_format::{SavedAccount, SavedBlock, SavedForkOrigin, SavedHead};
+use super::state_dump_format::{
+    SavedAccount, SavedBlock, SavedForkOrigin, SavedHead, SavedLoadedRange,
+};
+use alloy_consensus::Header;
 use alloy_eips::eip7840::BlobParams;
 use alloy_primitives::{Address, B256, U64, U256};
-use blockraft_primitives::{ForkBaseValue, StateDumpBlock};
+use blockraft_primitives::{
+    AccountEdit, ForkBaseValue, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock,
+};
 use serde::{
     Deserialize, Deserializer,
     de::{
@@ -54,7 +59,16 @@ pub(super) struct StateDumpIndex {
     /// Whether the state dump has history that cannot be loaded: anvil's earlier states, records of
     /// an unknown form, or transactions without an outcome.
     pub(super) has_unloadable_history: bool,
+    /// The edits on top of blocks at which the saved chain had itself loaded a state.
+    pub(super) loaded_edits: BTreeMap<u64, Vec<AccountEdit>>,
+    /// The blocks that the saved chain had itself loaded without their states.
+    loaded_blocks: LoadedBlockRanges,
+    /// Whether the writer saves the account changes of blocks. anvil does not.
+    has_block_changes: bool,
+    /// The blocks that have used gas, and come without account changes.
+    blocks_without_changes: Vec<u64>,
     genesis_timestamp: Option<u64>,
+    earliest_timestamp: Option<u64>,
     /// The most blob gas that one block of the state dump has used.
     blob_gas_max: u64,
     has_excess_blob_gas: bool,
@@ -78,6 +92,11 @@ impl IndexedStateDump {
         self.index.genesis_timestamp
     }
 
+    /// Returns the lowest timestamp of the saved blocks, if there are any.
+    pub fn earliest_timestamp(&self) -> Option<u64> {
+        self.index.earliest_timestamp
+    }
+
     /// Returns whether the saved blocks were built with a lower blob gas target than that of
     /// `blobs`. A chain has no excess blob gas until one of its blocks has reached the target.
     pub fn has_lower_blob_target(&self, blobs: BlobParams) -> bool {
@@ -86,6 +105,12 @@ impl IndexedStateDump {
         is_whole_chain
             && index.has_excess_blob_gas
             && index.blob_gas_max < blobs.target_blob_gas_per_block()
+    }
+
+    /// Reads the header of a block; `None` if it is missing or unreadable. Blocking.
+    pub(super) fn read_header(&mut self, number: u64) -> Option<Header> {
+        let range = self.index.block_ranges.get(&number)?;
+        read_record::<SavedBlock>(&mut *self.source, range).ok().map(|block| block.header)
     }
 
     /// Reads a block from the state dump, and returns it with the number of its transactions.
@@ -172,6 +197,13 @@ impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
                 "best_block_number" => index.best_block_number = fields.next_value()?,
                 "blockraft_fork" => index.fork = fields.next_value()?,
                 "blockraft_base_values" => index.base_values = fields.next_value()?,
+                "blockraft_loaded_blocks" => {
+                    index.has_block_changes = true;
+                    for range in fields.next_value::<Vec<SavedLoadedRange>>()? {
+                        index.loaded_blocks.insert(range.blocks);
+                        index.loaded_edits.insert(range.blocks.last, range.edits);
+                    }
+                }
                 "historical_states" => {
                     let states: Option<Vec<IgnoredAny>> = fields.next_value()?;
                     index.has_unloadable_history |= states.is_some_and(|states| !states.is_empty());
@@ -225,10 +257,40 @@ impl<'de> Visitor<'de> for RecordArrayVisitor<'_> {
 }
 
 impl StateDumpIndex {
+    /// Returns the blocks among `added` whose states the dump does not give. The changes of its
+    /// blocks give states only if they `continue_head`.
+    pub(super) fn ranges_without_states(
+        &self,
+        added: LoadedBlockRange,
+        continue_head: bool,
+    ) -> LoadedBlockRanges {
+        let mut ranges = LoadedBlockRanges::default();
+        if !self.has_block_changes || !continue_head || self.has_unloadable_history {
+            ranges.insert(added);
+            return ranges;
+        }
+
+        for &LoadedBlockRange { first, last } in self.loaded_blocks.as_slice() {
+            ranges.insert(LoadedBlockRange {
+                first: first.max(added.first),
+                last: last.min(added.last),
+            });
+        }
+        // Earlier releases saved loaded blocks without recording them.
+        let unrecorded = self.blocks_without_changes.iter().copied();
+        let first =
+            unrecorded.filter(|it| *it >= added.first && ranges.containing(*it).is_none()).min();
+        if let Some(first) = first {
+            ranges.insert(LoadedBlockRange { first, ..added });
+        }
+        ranges
+    }
+
     fn add_block(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
         #[derive(Deserialize)]
         struct SavedBlockSummary {
             header: SavedHeaderSummary,
+            blockraft_changes: Option<IgnoredAny>,
         }
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
@@ -236,12 +298,21 @@ impl StateDumpIndex {
             number: U64,
             parent_hash: B256,
             timestamp: U64,
+            gas_used: Option<U64>,
             blob_gas_used: Option<U64>,
             excess_blob_gas: Option<U64>,
         }
-        let SavedBlockSummary { header } = serde_json::from_str(json)?;
+        let SavedBlockSummary { header, blockraft_changes } = serde_json::from_str(json)?;
+        if blockraft_changes.is_some() {
+            self.has_block_changes = true;
+        } else if header.gas_used.is_some_and(|gas| !gas.is_zero()) {
+            self.blocks_without_changes.push(header.number.to());
+        }
+
+        let timestamp: u64 = header.timestamp.to();
+        self.earliest_timestamp = Some(timestamp.min(self.earliest_timestamp.unwrap_or(u64::MAX)));
         if header.parent_hash.is_zero() {
-            self.genesis_timestamp.get_or_insert_with(|| header.timestamp.to());
+            self.genesis_timestamp.get_or_insert(timestamp);
         }
         self.blob_gas_max = self.blob_gas_max.max(header.blob_gas_used.unwrap_or_default().to());
         self.has_excess_blob_gas |= header.excess_blob_gas.is_some_and(|gas| !gas.is_zero());
@@ -268,7 +339,6 @@ impl StateDumpIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloy_consensus::Header;
     use alloy_eips::eip4844::DATA_GAS_PER_BLOB;
     use serde_json::json;
 

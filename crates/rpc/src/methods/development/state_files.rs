@@ -1,6 +1,10 @@
 //! Saving and loading for the program's own state files, which have no limit of size or time.
 
-use super::{state_dump, state_dump_index::IndexedStateDump, state_load};
+use super::{
+    state_dump,
+    state_dump_index::IndexedStateDump,
+    state_load::{self, StateLoadReport},
+};
 use crate::context::shared_state::RpcApi;
 use futures::future::BoxFuture;
 use std::{
@@ -29,8 +33,8 @@ impl StateDumpHandle {
         state_dump::write_state_json(&self.0, out)
     }
 
-    /// Loads a state dump into the chain. Returns whether the chain now has all of its history.
-    pub fn load(&self, state: IndexedStateDump) -> BoxFuture<'_, io::Result<bool>> {
+    /// Loads a state dump into the chain.
+    pub fn load(&self, state: IndexedStateDump) -> BoxFuture<'_, io::Result<StateLoadReport>> {
         Box::pin(async {
             state_load::apply_saved_state(&self.0, state).await.map_err(io::Error::other)
         })

@@ -12,10 +12,10 @@ use crate::{
     methods::params::DeferredParams,
 };
 use alloy_primitives::{Address, Bytes, KECCAK256_EMPTY, U256, keccak256};
-use blockraft_api::DevelopmentError;
+use blockraft_api::{DevConsoleLineKind, DevelopmentError};
 use blockraft_primitives::{
-    Account, AccountEdit, DevelopmentCommand as Command, DevelopmentControlChange, StateDumpBlock,
-    StateReadError, StateReader,
+    Account, AccountEdit, ClusterVersion, DevelopmentCommand as Command, DevelopmentControlChange,
+    LoadedBlockRange, LoadedBlockRanges, StateDumpBlock, StateReadError, StateReader,
     limits::{
         ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
         DEVELOPMENT_STATE_DUMP_BYTES_MAX, UNPERSISTED_BLOCK_COUNT_MAX,
@@ -33,6 +33,17 @@ use std::{
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The approximate size of an account, or of a slot and its value, in a log entry.
 const EDIT_RECORD_BYTES: usize = 128;
+const NEW_CHAIN_ADVICE: &str =
+    "a new chain that starts with --load-state FILE has no such conflict";
+
+/// The result of loading a saved state. All of its accounts were loaded.
+#[derive(Debug)]
+pub struct StateLoadReport {
+    /// Whether the chain now has all of the saved history.
+    pub is_complete: bool,
+    /// Messages for the user about the history that was lost.
+    pub warnings: Vec<String>,
+}
 
 /// Serves `anvil_loadState`.
 pub(super) async fn load_state(
@@ -40,7 +51,14 @@ pub(super) async fn load_state(
     params: DeferredParams<(Bytes,)>,
 ) -> RpcResult<bool> {
     let state = api.workers.run_read(move || index_state_dump(params.parse()?.0)).await?;
-    apply_saved_state(&api, state).await.map(|_| true)
+    for warning in apply_saved_state(&api, state).await?.warnings {
+        tracing::warn!("{warning}");
+        if let Some(devnet) = &api.dev_chain.warning_sender {
+            // If the queue is full, only the log has the warning.
+            let _ = devnet.try_send(DevConsoleLineKind::Warning.line_with_text(warning));
+        }
+    }
+    Ok(true)
 }
 
 /// Indexes a state dump, which may be compressed with gzip.
@@ -63,11 +81,11 @@ fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
     IndexedStateDump::read(Cursor::new(dump)).map_err(invalid)
 }
 
-/// Loads a state dump into the chain. Returns whether the chain now has all of its history.
+/// Loads a state dump into the chain.
 pub(super) async fn apply_saved_state(
     api: &Arc<RpcApi>,
     mut state: IndexedStateDump,
-) -> RpcResult<bool> {
+) -> RpcResult<StateLoadReport> {
     let local_fork = api.fork_backend().map(SavedForkOrigin::from);
     if let Some(saved) = state.index.fork.filter(|saved| Some(*saved) != local_fork) {
         let local_fork =
@@ -93,24 +111,33 @@ pub(super) async fn apply_saved_state(
         )
     });
     let (height, timestamp) = saved.unwrap_or_default();
-    let loader = SavedBlockLoader { api: api.clone(), state, restored_tx_count: 0 };
+    let loader = SavedBlockLoader {
+        api: api.clone(),
+        state,
+        restored_tx_count: 0,
+        without_states: LoadedBlockRanges::default(),
+        warnings: Vec::new(),
+    };
     let mut loader = run_blocking(move || loader.prepare(height)).await?;
     if saved.is_some() {
         loader = api.with_interval_mining_paused(loader.advance_chain(height, timestamp)).await?;
     }
-    let SavedBlockLoader { state, restored_tx_count, .. } = loader;
-    let mut index = state.index;
-    if index.has_unloadable_history {
-        tracing::warn!("skipped unsupported history in the state dump; all accounts were loaded");
+    if loader.state.index.has_unloadable_history && loader.warnings.is_empty() {
+        loader
+            .warn_of_dropped_history("it has historical states or records that are not supported");
     }
+
+    let SavedBlockLoader { state, restored_tx_count, warnings, .. } = loader;
+    let mut index = state.index;
     let reader = api.clone();
     let accounts = take(&mut index.accounts);
     for batch in run_blocking(move || batched_account_edits(&reader, accounts)).await? {
         api.edit_accounts(batch).await?;
     }
-    Ok(!index.has_unloadable_history
+    let is_complete = !index.has_unloadable_history
         && restored_tx_count >= index.outcome_ranges.len()
-        && api.store.head_number() >= height)
+        && api.store.head_number() >= height;
+    Ok(StateLoadReport { is_complete, warnings })
 }
 
 /// Runs work on a blocking thread without a timeout, because its duration grows with the size of
@@ -128,12 +155,16 @@ struct SavedBlockLoader {
     state: IndexedStateDump,
     /// The number of the state dump's transactions that the chain now contains.
     restored_tx_count: usize,
+    /// The blocks to append whose states are unknown.
+    without_states: LoadedBlockRanges,
+    warnings: Vec<String>,
 }
 
 impl SavedBlockLoader {
     /// Selects the state dump's blocks to append, and reconciles its accounts with the chain.
     /// Blocking.
     fn prepare(mut self, height: u64) -> RpcResult<Self> {
+        self.compare_with_chain(height)?;
         let store = &self.api.store;
         let index = &mut self.state.index;
         let head = store.head_number();
@@ -153,6 +184,50 @@ impl SavedBlockLoader {
         Ok(self)
     }
 
+    /// Finds the blocks that will lack their states, and warns of saved transactions whose heights
+    /// are taken. Blocking.
+    fn compare_with_chain(&mut self, height: u64) -> RpcResult<()> {
+        let head = self.api.store.head();
+        let first = head.number + 1;
+        let is_whole_chain = self.api.is_genesis(head.number)
+            && self.state.index.block_ranges.contains_key(&head.number);
+        let continues_head = is_whole_chain
+            || self.state.read_header(first).is_some_and(|it| it.parent_hash == head.hash());
+        let added = LoadedBlockRange { first, last: height };
+        self.without_states = self.state.index.ranges_without_states(added, continues_head);
+        self.state.index.loaded_edits.retain(|block, _| self.without_states.ends_at(*block));
+
+        let last_skipped = self.state.index.outcome_ranges.range(..(first, 0)).next_back();
+        let Some((&(number, _), _)) = last_skipped else { return Ok(()) };
+        let saved = self.state.read_header(number).map(|header| header.transactions_root);
+        let is_stored = number >= self.api.store.first_available_block()?;
+        if !is_stored || saved != self.api.store.header(number)?.map(|it| it.transactions_root) {
+            self.warn_of_dropped_history(&format!(
+                "the chain already has other blocks up to {}; {NEW_CHAIN_ADVICE}",
+                head.number
+            ));
+        }
+        Ok(())
+    }
+
+    /// Records blocks as lacking their states. This precedes their addition, so that neither a
+    /// concurrent read nor a crash exposes a false state.
+    async fn mark_loaded(&mut self, range: LoadedBlockRange) -> RpcResult<()> {
+        if !self.api.store.settings().is_development_in_replicated_state() {
+            // A command waits until a new cluster has logged its version and its options.
+            self.api.edit_accounts(Vec::new()).await?;
+        }
+        if self.api.store.settings().cluster_version() >= ClusterVersion::V7 {
+            return self.api.execute_dev_command(Command::MarkLoaded(range)).await.map(drop);
+        }
+        self.warnings.push(format!(
+            "blocks {} to {} were loaded without the history of their states, which a cluster \
+             records only once all members are upgraded: do not read their states or roll them back",
+            range.first, range.last
+        ));
+        Ok(())
+    }
+
     /// Advances the chain to the state dump's height and time, and never moves either backwards.
     /// Blocks that are missing or cannot be restored are replaced by empty ones.
     async fn advance_chain(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
@@ -163,11 +238,13 @@ impl SavedBlockLoader {
         if height.saturating_sub(before + self.state.index.block_ranges.len() as u64)
             > DEVELOPMENT_MINED_BLOCK_COUNT_MAX
         {
-            tracing::warn!(
-                height,
-                "loaded the state dump without restoring its block number, because too many blocks are missing from it"
-            );
+            self.warn_of_dropped_history(&format!(
+                "too many blocks are missing to restore its block number {height}"
+            ));
         } else {
+            for range in take(&mut self.without_states).as_slice() {
+                self.mark_loaded(*range).await?;
+            }
             while !self.state.index.block_ranges.is_empty() {
                 let (loader, (blocks, count)) = run_blocking(move || {
                     let batch = self.read_block_batch();
@@ -180,7 +257,9 @@ impl SavedBlockLoader {
                 if !api.chain_spec().rules().allows_past_timestamps
                     && !once(api.store.head().timestamp).chain(times).is_sorted()
                 {
-                    self.skip_remaining_blocks("a block's timestamp is earlier than its parent's");
+                    self.skip_remaining_blocks(&format!(
+                        "a block's timestamp is earlier than its parent's; {NEW_CHAIN_ADVICE}"
+                    ));
                     break;
                 }
                 is_clock_moved |=
@@ -193,6 +272,12 @@ impl SavedBlockLoader {
                     }
                     Err(error) => return Err(error.into()),
                 }
+                self.restore_loaded_edits().await?;
+            }
+
+            let first = api.store.head_number() + 1;
+            if first <= height && self.state.index.has_unloadable_history {
+                self.mark_loaded(LoadedBlockRange { first, last: height }).await?;
             }
             is_clock_moved |= mine_up_to(&api, height, timestamp).await?;
         }
@@ -200,6 +285,27 @@ impl SavedBlockLoader {
             api.set_dev_control(DevelopmentControlChange::Time(timestamp.max(now))).await?;
         }
         Ok(self)
+    }
+
+    /// Writes the accounts that the saved chain had loaded on top of the current head, if any.
+    async fn restore_loaded_edits(&mut self) -> RpcResult<()> {
+        let head = self.api.store.head_number();
+        let edits = self.state.index.loaded_edits.remove(&head).unwrap_or_default();
+        self.clear_unless_saved(&edits);
+        for batch in split_into_batches(edits) {
+            self.api.edit_accounts(batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the load end by clearing the edited accounts and slots that the saved accounts lack.
+    fn clear_unless_saved(&mut self, edits: &[AccountEdit]) {
+        for edit in edits {
+            let account = self.state.index.accounts.entry(edit.address).or_default();
+            for (slot, _) in &edit.storage {
+                account.storage.entry(*slot).or_default();
+            }
+        }
     }
 
     /// Reads the next consecutive blocks of the state dump, as many as fit into a log entry, and
@@ -221,26 +327,26 @@ impl SavedBlockLoader {
                 }
             };
             self.state.index.block_ranges.pop_first();
-            // Accounts and slots that a block writes and the saved accounts lack are cleared in the
-            // end.
-            for edit in &block.edits {
-                let account = self.state.index.accounts.entry(edit.address).or_default();
-                for (slot, _) in &edit.storage {
-                    account.storage.entry(*slot).or_default();
-                }
-            }
+            self.clear_unless_saved(&block.edits);
             count += transaction_count;
             bytes += block_size_bytes(&block);
             blocks.push(block);
+            if self.state.index.loaded_edits.contains_key(&number) {
+                break;
+            }
         }
         (blocks, count)
     }
 
+    fn warn_of_dropped_history(&mut self, reason: &str) {
+        self.warnings.push(format!(
+            "all accounts of the saved state were loaded, but history was dropped: {reason}"
+        ));
+    }
+
+    /// Drops the blocks that have not been appended. Empty blocks replace them.
     fn skip_remaining_blocks(&mut self, reason: &str) {
-        tracing::warn!(
-            reason,
-            "cannot restore the remaining blocks of the state dump; replacing them with empty blocks"
-        );
+        self.warn_of_dropped_history(reason);
         self.state.index.block_ranges.clear();
         self.state.index.has_unloadable_history = true;
     }
@@ -259,11 +365,24 @@ fn batched_account_edits(
         .is_none()
         .then(|| api.store.state_view(api.store.head_number()))
         .transpose()?;
+    let mut edits = Vec::new();
+    for (address, account) in accounts {
+        edits.push(account_edit(view.as_ref(), address, account)?);
+    }
+    Ok(split_into_batches(edits))
+}
+
+/// Splits edits into batches that each fit a log entry. One account's slots may take several.
+fn split_into_batches(edits: Vec<AccountEdit>) -> Vec<Vec<AccountEdit>> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();
     let mut bytes = 0;
-    for (address, account) in accounts {
-        for edit in account_edits(view.as_ref(), address, account)? {
+    for mut fields in edits {
+        let blank = AccountEdit { address: fields.address, ..AccountEdit::default() };
+        let slots = take(&mut fields.storage);
+        let chunks = slots.chunks(ACCOUNT_EDIT_ENTRY_TARGET_BYTES / EDIT_RECORD_BYTES);
+        let slots = chunks.map(|slots| AccountEdit { storage: slots.to_vec(), ..blank.clone() });
+        for edit in once(fields).filter(|fields| *fields != blank).chain(slots) {
             bytes += edit_size_bytes(&edit);
             batch.push(edit);
             if bytes > ACCOUNT_EDIT_ENTRY_TARGET_BYTES {
@@ -273,16 +392,15 @@ fn batched_account_edits(
         }
     }
     batches.extend(Some(batch).filter(|batch| !batch.is_empty()));
-    Ok(batches)
+    batches
 }
 
-/// Returns the edits of one account, without the values that `current_state` already has. Its slots
-/// may take several log entries.
-fn account_edits(
+/// Returns the edit of one account, without the values that `current_state` already has.
+fn account_edit(
     current_state: Option<&impl StateReader>,
     address: Address,
     SavedAccount { nonce, balance, code, storage }: SavedAccount<U256>,
-) -> Result<Vec<AccountEdit>, StateReadError> {
+) -> Result<AccountEdit, StateReadError> {
     let mut slots = Vec::new();
     for (slot, value) in storage {
         if current_state.map(|state| state.storage(address, slot)).transpose()? != Some(value) {
@@ -294,17 +412,11 @@ fn account_edits(
         .map(|state| state.account(address))
         .transpose()?
         .map(Option::unwrap_or_default);
-    let is_same = current_account == Some(Account { nonce, balance, code_hash });
-    let blank = AccountEdit { address, ..AccountEdit::default() };
-    let fields = AccountEdit {
-        nonce: Some(nonce),
-        balance: Some(balance),
-        code: Some(code),
-        ..blank.clone()
-    };
-    let chunks = slots.chunks(ACCOUNT_EDIT_ENTRY_TARGET_BYTES / EDIT_RECORD_BYTES);
-    let slots = chunks.map(|slots| AccountEdit { storage: slots.to_vec(), ..blank.clone() });
-    Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
+    let edit = AccountEdit { address, storage: slots, ..AccountEdit::default() };
+    if current_account == Some(Account { nonce, balance, code_hash }) {
+        return Ok(edit);
+    }
+    Ok(AccountEdit { nonce: Some(nonce), balance: Some(balance), code: Some(code), ..edit })
 }
 
 /// Mines empty blocks with one timestamp up to a height. Returns whether it mined any, in which

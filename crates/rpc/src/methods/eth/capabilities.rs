@@ -61,7 +61,9 @@ fn eth_capabilities(api: &RpcApi) -> RpcResult<EthCapabilitiesResponse> {
     };
     let head = api.store.head();
     let blocks = resource(api.store.first_available_block()?, api.store.retained_block_count());
-    let state = resource(api.store.oldest_state_block(), api.store.state_retention_blocks());
+    let loaded = api.store.development_state().loaded_blocks.as_slice().last().copied();
+    let oldest_state = api.store.oldest_state_block().max(loaded.map_or(0, |range| range.last));
+    let state = resource(oldest_state, api.store.state_retention_blocks());
     Ok(EthCapabilitiesResponse {
         head: HeadNumberAndHash { number: U64::from(head.number), hash: head.hash() },
         state,

@@ -32,6 +32,7 @@ pub(crate) fn state_before_block<'a>(
 ) -> RpcResult<CallSimulation<'a>> {
     let parent = header.number.checked_sub(1).filter(|_| !api.is_genesis(header.number));
     let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
+    api.ensure_block_has_changes(header.number)?;
     let mut simulation = CallSimulation::at_block(api, parent.into(), (None, None), cancel)?;
     if api.fork_backend().is_some() {
         // As when the block was built: the old values of these slots are not fetched.

@@ -90,6 +90,7 @@ impl<'a> TraceFilterSenderScan<'a> {
             Some(account.unwrap_or_default()).filter(|it| !it.has_code()).map(|it| it.nonce)
         };
         let nonce_after = |number| {
+            self.api.ensure_block_has_changes(number).ok()?;
             nonce_without_code(
                 store.state_view_with_edits(number, None).ok()?.account(sender).ok()?,
             )
