@@ -2,6 +2,7 @@
 
 mod allocation;
 mod allowlists;
+mod besu_leniency;
 mod genesis_diff;
 mod implied_hardforks;
 pub(crate) mod lenient_json;
@@ -63,6 +64,8 @@ pub struct ClusterGenesis {
     pub has_poa_rules: bool,
     /// Messages about the hardforks that were added or removed when the genesis file was read.
     pub hardfork_notes: Vec<String>,
+    /// Warnings about the parts of the genesis file that geth refuses, and Besu accepts.
+    pub warnings: Vec<String>,
 }
 
 /// The cluster options of a genesis file's `config.blockraft` section, which supplement Ethereum's
@@ -361,10 +364,16 @@ fn describe_activation_keys(fork: Hardfork) -> String {
 impl ClusterGenesis {
     /// Reads a user-supplied genesis file, tolerating common variations.
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
-        let (mut genesis, accounts, clique) = parser::parse_user_genesis(&mut bytes)?;
+        let parser::UserGenesisFile { mut genesis, accounts, clique, short_addresses } =
+            parser::parse_user_genesis(&mut bytes)?;
         let hardfork_notes = implied_hardforks::add_implied_hardforks(&mut genesis);
         other_client_config::translate_other_client_keys(&mut genesis.config, clique.as_ref());
-        Ok(Self { hardfork_notes, ..Self::from_parts(genesis, accounts.state_root(), accounts)? })
+
+        let padding = besu_leniency::check_short_addresses(&genesis.config, &short_addresses)?;
+        let mut warnings = Vec::from_iter(padding);
+        warnings.extend(besu_leniency::complete_ethash_hardforks(&mut genesis));
+        let parsed = Self::from_parts(genesis, accounts.state_root(), accounts)?;
+        Ok(Self { hardfork_notes, warnings, ..parsed })
     }
 
     /// Parses a genesis from the JSON that a node writes to its data directory. Keys in another
@@ -463,6 +472,7 @@ impl ClusterGenesis {
             header,
             has_poa_rules,
             hardfork_notes: Vec::new(),
+            warnings: Vec::new(),
         })
     }
 

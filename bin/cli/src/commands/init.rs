@@ -109,6 +109,9 @@ pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
     for note in &genesis.hardfork_notes {
         terminal_output::print_progress(&format!("{}: {note}", path.display()));
     }
+    for warning in &genesis.warnings {
+        terminal_output::print_warning(&format!("{}: {warning}", path.display()));
+    }
     for finding in diagnose_genesis(&genesis) {
         terminal_output::print_progress(&format!("warning: {}: {finding}", path.display()));
     }

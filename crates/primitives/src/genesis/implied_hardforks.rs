@@ -28,12 +28,18 @@ pub(super) fn ignores_poa_engine(config: &ChainConfig) -> bool {
 ///
 /// A complete and ordered schedule stays as it is, because the cluster id is a hash of it.
 pub(super) fn add_implied_hardforks(genesis: &mut Genesis) -> Vec<String> {
-    let config = &mut genesis.config;
+    let config = &genesis.config;
     if ignores_poa_engine(config)
         || (PoaSchedule::from_config(config).is_none() && !is_quorum_config(config))
     {
         return Vec::new();
     }
+    complete_schedule(genesis)
+}
+
+/// Adds the omitted hardforks under any consensus engine, and describes each change.
+pub(super) fn complete_schedule(genesis: &mut Genesis) -> Vec<String> {
+    let config = &mut genesis.config;
     let mut notes = Vec::new();
     let precedes_berlin = |london| config.berlin_block.is_none_or(|berlin| london < berlin);
     if is_quorum_config(config) && config.london_block.is_some_and(precedes_berlin) {

@@ -99,12 +99,20 @@ impl ClusterGenesis {
                 refused("schedules a fork of Ethereum Classic, which is not supported")
             }
             "constantinoplefixblock" if self.has_poa_rules => None,
+            "constantinoplefixblock"
+                if lenient_u64(value)
+                    .is_some_and(|block| self.genesis.config.petersburg_block == Some(block)) =>
+            {
+                None
+            }
             "isquorum" if is_true_value(value) && self.genesis.config.london_block.is_some() => {
                 Some((
                     GenesisDiagnosticSeverity::Ignored,
-                    "has no effect, and GoQuorum ignores `londonBlock`: remove that key to import blocks of GoQuorum",
+                    "does not turn London off, but GoQuorum ignores `londonBlock`: remove that key to import blocks of GoQuorum",
                 ))
             }
+            // It selects GoQuorum's rules for foreign blocks and for omitted hardforks.
+            "isquorum" if !implied_hardforks::ignores_poa_engine(&self.genesis.config) => None,
             "transitions" if self.has_poa_rules && read_code_size_transitions(value).is_empty() => {
                 None
             }

@@ -48,6 +48,7 @@ const NUMERIC_CONFIG_KEYS: &[&str] =
     &["chainId", "daoForkBlock", "mergeNetsplitBlock", "bogotaTime", "terminalTotalDifficulty"];
 const NUMERIC_BLOB_KEYS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT_KEYS: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
+const ADDRESS_DIGIT_COUNT: usize = 40;
 
 /// Whether the genesis parser reads or skips the accounts in `alloc`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,11 +57,18 @@ pub(super) enum AllocParseMode {
     Skip,
 }
 
-/// Reads a genesis file. Also returns its `config.clique`, of which alloy's type keeps only geth's
-/// keys.
-pub(super) fn parse_user_genesis(
-    bytes: &mut dyn Read,
-) -> Result<(Genesis, GenesisAllocation, Option<Value>), GenesisError> {
+/// The content of a user's genesis file.
+pub(super) struct UserGenesisFile {
+    pub(super) genesis: Genesis,
+    pub(super) accounts: GenesisAllocation,
+    /// `config.clique`, of which alloy's type keeps only geth's keys.
+    pub(super) clique: Option<Value>,
+    /// The keys of `alloc` with fewer than 40 digits, and the addresses that they were read as.
+    pub(super) short_addresses: Vec<(String, Address)>,
+}
+
+/// Reads a user's genesis file.
+pub(super) fn parse_user_genesis(bytes: &mut dyn Read) -> Result<UserGenesisFile, GenesisError> {
     let file = GenesisFileVisitor::read(
         &mut decoding_text_reader(bytes).map_err(genesis_error_from_io)?,
         AllocParseMode::Read,
@@ -81,7 +89,12 @@ pub(super) fn parse_user_genesis(
         }
     }
     let clique = top["config"].get("clique").cloned();
-    Ok((serde_json::from_value(Value::Object(top))?, file.allocation, clique))
+    Ok(UserGenesisFile {
+        genesis: serde_json::from_value(Value::Object(top))?,
+        accounts: file.allocation,
+        clique,
+        short_addresses: file.short_addresses,
+    })
 }
 
 /// Parses a genesis as it is stored in a data directory. Also returns whether it records the rules
@@ -208,6 +221,7 @@ fn insert_normalized(
 struct GenesisFileVisitor {
     alloc_mode: AllocParseMode,
     allocation: GenesisAllocation,
+    short_addresses: Vec<(String, Address)>,
     /// All top-level fields of the genesis file except `alloc`.
     other_fields: Vec<(String, Box<RawValue>)>,
     /// The typed error that stopped parsing. It is kept here because serde's errors carry only
@@ -221,6 +235,7 @@ impl GenesisFileVisitor {
         let mut top = Self {
             alloc_mode,
             allocation: GenesisAllocation::default(),
+            short_addresses: Vec::new(),
             other_fields: Vec::new(),
             parse_error: None,
         };
@@ -248,8 +263,10 @@ impl<'de> Visitor<'de> for &mut GenesisFileVisitor {
             } else if self.alloc_mode == AllocParseMode::Skip {
                 map.next_value::<IgnoredAny>()?;
             } else {
-                let allocation = map
-                    .next_value_seed(GenesisAllocVisitor { parse_error: &mut self.parse_error })?;
+                let allocation = map.next_value_seed(GenesisAllocVisitor {
+                    parse_error: &mut self.parse_error,
+                    short_addresses: &mut self.short_addresses,
+                })?;
                 if let Some(first) = spelling.replace(key.clone())
                     && first != key
                     && allocation != self.allocation
@@ -268,6 +285,7 @@ impl<'de> Visitor<'de> for &mut GenesisFileVisitor {
 struct GenesisAllocVisitor<'a> {
     /// Receives the error of an account that cannot be parsed.
     parse_error: &'a mut Option<GenesisError>,
+    short_addresses: &'a mut Vec<(String, Address)>,
 }
 
 impl<'de> DeserializeSeed<'de> for GenesisAllocVisitor<'_> {
@@ -290,12 +308,15 @@ impl<'de> Visitor<'de> for GenesisAllocVisitor<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GenesisAllocation, A::Error> {
         let mut accounts = GenesisAllocation::default();
-        while let Some((address, raw)) = map.next_entry::<String, Box<RawValue>>()? {
-            let (address, account) = parse_account(&address, &raw).map_err(|error| {
+        while let Some((key, raw)) = map.next_entry::<String, Box<RawValue>>()? {
+            let (address, account) = parse_account(&key, &raw).map_err(|error| {
                 *self.parse_error = Some(error);
                 A::Error::custom("invalid account in `alloc`")
             })?;
             accounts.insert(address, account);
+            if strip_0x(&key).len() < ADDRESS_DIGIT_COUNT {
+                self.short_addresses.push((key, address));
+            }
         }
         Ok(accounts)
     }
@@ -307,9 +328,11 @@ fn parse_account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccou
         key: format!("{path}{key}"),
         got: truncate_for_message(raw.get()),
     };
-    let bytes = hex::decode(strip_0x(address));
-    let parsed = bytes.ok().and_then(|bytes| Address::try_from(bytes.as_slice()).ok());
-    let parsed = parsed
+    let digits = strip_0x(address);
+    let parsed = hex::decode_to_array(format!("0x{digits:0>ADDRESS_DIGIT_COUNT$}"))
+        .ok()
+        .filter(|_| !digits.is_empty())
+        .map(Address::new)
         .ok_or_else(|| GenesisError::InvalidAddress { got: truncate_for_message(address) })?;
     let mut account = GenesisAccount::default();
     for (key, raw) in parse_object_fields(raw.get(), &path, &[ACCOUNT_KEYS])? {

@@ -252,3 +252,33 @@ fn differing_genesis_accounts_are_reported() {
         [format!(r#"alloc.{other}: {{"balance":"0x1"}}, not {{"balance":"0x2"}}"#)]
     );
 }
+
+#[test]
+fn besu_file_may_have_short_addresses_and_only_its_last_hardforks() {
+    let full = Address::left_padding_from(&[0x0a, 0xbc]).to_string();
+    for engine in ["ethash", "clique", "ibft2", "qbft"] {
+        let file = |key: &str| {
+            let config = json!({ "chainId": 7, "berlinBlock": 0, "londonBlock": 0, engine: {} });
+            json!({ "config": config, "gasLimit": 1, "alloc": { key: { "balance": 1 } } })
+        };
+        let plain = read(&file(&full).to_string()).unwrap();
+        assert_eq!(plain.genesis.config.homestead_block, Some(0), "{engine}");
+        assert_eq!(plain.warnings.len(), usize::from(engine == "ethash"), "{engine}");
+
+        for key in ["0xabc", "0ABC", &full[3..]] {
+            let padded = read(&file(key).to_string()).unwrap();
+            assert_eq!(padded.hash(), plain.hash(), "{engine} {key}");
+            assert!(padded.warnings[0].ends_with(&full), "{:?}", padded.warnings);
+        }
+        for key in ["", "0x", "0x0x1", "0xabg", &format!("{full}0")] {
+            assert!(parse_error_text(&file(key)).ends_with("is not an address"), "{engine} {key}");
+        }
+    }
+}
+
+#[test]
+fn is_quorum_is_not_reported_as_having_no_effect() {
+    let config = json!({ "chainId": 7, "isQuorum": true, "istanbulBlock": 0, "qbft": {} });
+    let genesis = read(&json!({ "config": config, "gasLimit": 1 }).to_string()).unwrap();
+    assert!(genesis.diagnose_unsupported_keys(0).is_empty());
+}
