@@ -11,6 +11,7 @@ pub(crate) mod cluster_settings;
 pub(crate) mod completions_and_man;
 pub(crate) mod db;
 mod development_member;
+pub(crate) mod devnet_backup;
 pub(crate) mod devnet_control_socket;
 pub(crate) mod devnet_member;
 pub(crate) mod devnet_rpc_fallback;

@@ -12,6 +12,7 @@ mod backup_restore;
 mod block_repair;
 mod chain_take_over;
 mod cluster_recovery;
+mod cluster_restore;
 mod datadir_reset;
 mod repair_from_peer;
 mod retired_generation_backup;
@@ -29,6 +30,7 @@ pub use chain_take_over::{OfflineChainTakeOverError, take_over_chain_offline};
 pub use cluster_recovery::{
     ClusterRecovery, MemberRaftLogSummary, member_has_lost_raft_log, read_raft_log_summary,
 };
+pub use cluster_restore::{RestoredCluster, count_members};
 pub use datadir_reset::reset_to_genesis;
 pub use repair_from_peer::{RepairSourcePeer, repair_state_from_peer};
 pub use retired_generation_backup::{RetiredGenerationBackup, back_up_retired_generation};

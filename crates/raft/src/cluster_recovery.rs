@@ -128,6 +128,18 @@ pub fn force_single_member_cluster(
     id: NodeId,
     member: MemberAddresses,
 ) -> Result<(), StorageError> {
+    force_membership(log, applied, id, BTreeMap::from([(id, member)])).map(drop)
+}
+
+/// Appends a membership of `voters` to the log of the stopped member `id`, and returns the position
+/// of a state machine that has applied that entry. Every voter must get the same entry, on the same
+/// log and state.
+pub fn force_membership(
+    log: &dyn RaftLogDevice,
+    applied: &AppliedLogPosition,
+    id: NodeId,
+    voters: BTreeMap<NodeId, MemberAddresses>,
+) -> Result<AppliedLogPosition, StorageError> {
     skip_lost_log_entries(log, applied)?;
     log.set_quarantined(false)?;
     let cache = load_log_cache(log)?;
@@ -139,17 +151,23 @@ pub fn force_single_member_cluster(
     }
     let voted = cache.vote.map_or(0, |vote| vote.leader_id.term);
     let term = voted.max(last.map_or(0, |last| last.term)) + 1;
-    // The log is written as if this member had been elected and had proposed to remove the others.
+    // The log is written as if this member had been elected and had proposed the membership.
     log.save_vote(&encode_postcard(&Vote::new(term, id)))?;
-    let voters = vec![BTreeSet::from([id])];
-    let membership = openraft::Membership::new(voters, BTreeMap::from([(id, member)]))
-        .expect("the only voter is a member");
+    let ids = vec![voters.keys().copied().collect::<BTreeSet<_>>()];
+    let membership = openraft::Membership::new(ids, voters).expect("every voter is a member");
     let index = last.map_or(0, |last| last.index + 1);
-    let log_id = to_log_id(&RaftLogPosition { term, leader: 0, index });
+    let position = RaftLogPosition { term, leader: 0, index };
+    let log_id = to_log_id(&position);
+    let stored = encode_postcard(&StoredMembership::new(Some(log_id), membership.clone()));
     let entry = RaftEntry { log_id, payload: EntryPayload::Membership(membership) };
     log.append(&[RaftLogRecord { index, bytes: encode_entry(&entry) }])?;
     // No other member has entries that this one may have lost.
-    log.save_catch_up_index(0)
+    log.save_catch_up_index(0)?;
+    Ok(AppliedLogPosition {
+        position: Some(position),
+        membership: stored,
+        next_admission: applied.next_admission,
+    })
 }
 
 #[cfg(test)]

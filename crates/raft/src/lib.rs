@@ -58,7 +58,7 @@ mod types;
 pub use blockraft_membership::{MemberAddresses, PeerStateComparison, RaftMemberStatus};
 pub use cluster_recovery::{
     MemberRaftLogSummary, all_addresses_in_log, all_members_in_log, applied_cluster_members,
-    force_single_member_cluster, read_committed_index, summarize_member_log,
+    force_membership, force_single_member_cluster, read_committed_index, summarize_member_log,
 };
 pub use codec::{decode_application_payload, partial_application_payload};
 pub use config::RaftConfig;

@@ -29,6 +29,7 @@ mod repeated_commands;
 mod replaced_blocks;
 mod restart_flags;
 mod retired_generations;
+mod saved_chains;
 mod sender_recovery;
 mod serial_reexecution;
 mod settings;

@@ -48,6 +48,10 @@ pub(crate) struct DevChainArgs {
     #[arg(long, env = "BLOCKRAFT_TIMESTAMP", value_name = "SECONDS|now")]
     #[arg(value_parser = parse_genesis_time)]
     pub(crate) timestamp: Option<GenesisTime>,
+    /// State file of anvil from which a new chain takes its accounts, blocks, receipts and logs. An
+    /// existing chain ignores it.
+    #[arg(long, env = "BLOCKRAFT_LOAD_STATE", value_name = "FILE")]
+    pub(crate) load_state: Option<PathBuf>,
     /// Data directory, which keeps the chain across restarts. By default, a temporary directory is
     /// created and its path is printed.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
@@ -157,6 +161,10 @@ pub(crate) struct DevnetArgs {
     /// accounts.
     #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = tps_parser())]
     pub(crate) load: Option<u32>,
+    /// Backup from which a new devnet takes its chain, its number of nodes and its contracts'
+    /// names: a file, a folder, or `-` for standard input. An existing devnet ignores it.
+    #[arg(long, env = "BLOCKRAFT_RESTORE", value_name = "BACKUP")]
+    pub(crate) restore: Option<PathBuf>,
     /// Restart a node that crashes or is killed, after a delay that grows from 1 to 30 seconds. A
     /// node that was stopped cleanly or removed from the cluster is not restarted.
     #[arg(long, env = "BLOCKRAFT_RESTART_MEMBERS", value_parser = BoolishValueParser::new())]

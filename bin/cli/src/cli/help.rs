@@ -14,6 +14,8 @@ const HELP_EXAMPLES: &[&str] = &[
     "devnet --datadir net --nodes 5 --load 200",
     "devnet --datadir net -b 0 --restart-members --artifacts out",
     "devnet -p 9000 --cluster-port 8999",
+    "devnet --datadir net --load-state state.json",
+    "devnet --datadir copy --restore chain.snap",
     "devnet restart 1 --datadir net",
     "artifacts out --rpc-url http://devnet:8544/KEY",
     "forward node1:8545 node2:8545 node3:8545",

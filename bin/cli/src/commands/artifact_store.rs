@@ -26,7 +26,7 @@ use std::{
 use tokio::time::Instant;
 
 /// The directory of uploads, in the data directory of `dev` or in the directory of a devnet.
-const UPLOAD_DIR_NAME: &str = "uploaded-artifacts";
+pub(super) const UPLOAD_DIR_NAME: &str = "uploaded-artifacts";
 /// How long a listing of the directories stays in use.
 const LISTING_AGE_MAX: Duration = Duration::from_millis(500);
 /// Directories that hold much JSON, and no artifacts of the project.

@@ -52,7 +52,7 @@ pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Res
 }
 
 /// Divides artifacts among requests.
-fn into_requests(
+pub(super) fn into_requests(
     artifacts: &[Arc<ContractArtifact>],
 ) -> anyhow::Result<Vec<Vec<ContractArtifact>>> {
     let mut requests = Vec::new();

@@ -101,7 +101,7 @@ pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the devnet's directory and the member's id, if `datadir` is `node-ID` of a devnet.
-fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId)> {
+pub(super) fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId)> {
     // The member's directory may be a link to another disk, or be reached through a link.
     [std::path::absolute(datadir), datadir.canonicalize()].into_iter().flatten().find_map(|path| {
         let id = path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?;

@@ -1,5 +1,6 @@
 //! `blockraft init`: initialises a data directory from a genesis file.
 
+use super::last_run_settings::LastRunSettings;
 use crate::{
     accounts::DevAccount,
     cli::{DEFAULT_CLUSTER_NAME, DevChainArgs, GenesisTime, InitDatadirArgs},
@@ -310,6 +311,13 @@ pub(crate) fn add_default_blob_limits(config: &mut ChainConfig, newest: Hardfork
 
 /// Fails if `dev` is started on a directory that `devnet` created, or the reverse.
 pub(crate) fn check_dev_datadir_layout(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !is_devnet || !datadir_has_chain(datadir) || LastRunSettings::exists(datadir),
+        "{} is the data directory of one node: start it with `blockraft node` or `blockraft dev`, or \
+         start a devnet from its backup with `blockraft devnet --restore BACKUP --datadir NEW-DATADIR`",
+        datadir.display()
+    );
+
     let (is_other_layout, command) = if is_devnet {
         (datadir_has_chain(datadir), "dev")
     } else {

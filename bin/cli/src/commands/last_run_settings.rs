@@ -8,7 +8,10 @@ use crate::{
 use alloy_primitives::B256;
 use blockraft_storage::AtomicFileWriter;
 use serde::{Deserialize, Serialize};
-use std::{io, path::Path};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 const LAST_RUN_FILE: &str = "last-run.json";
 
@@ -27,6 +30,9 @@ pub(crate) struct LastRunSettings {
     /// The port of a devnet's cluster address (the RPC endpoint that forwards to its members),
     /// unless it was the default.
     pub(crate) cluster_port: Option<u16>,
+    /// The absolute paths of `--artifacts`, from which a backup takes names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) artifact_dirs: Vec<PathBuf>,
 }
 
 impl LastRunSettings {
@@ -97,12 +103,18 @@ impl LastRunSettings {
         self.all_accounts().collect()
     }
 
+    /// Records this run's `--artifacts`, without the paths that JSON cannot hold.
+    pub(crate) fn set_artifact_dirs(&mut self, dirs: Option<&[PathBuf]>) {
+        let absolute = dirs.into_iter().flatten().filter_map(|dir| std::path::absolute(dir).ok());
+        self.artifact_dirs = absolute.filter(|dir| dir.to_str().is_some()).collect();
+    }
+
     fn all_accounts(&self) -> impl Iterator<Item = DevAccount> {
         self.keys.iter().filter_map(|key| DevAccount::from_key(*key).ok())
     }
 
     /// Returns whether the keys come from a user's mnemonic, and not from the public test mnemonic.
-    fn has_custom_mnemonic_keys(&self) -> bool {
+    pub(crate) fn has_custom_mnemonic_keys(&self) -> bool {
         self.all_accounts()
             .next()
             .is_some_and(|first| !accounts::are_public_test_accounts(&[first]))

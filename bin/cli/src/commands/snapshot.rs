@@ -3,7 +3,7 @@
 
 use crate::{
     cli::{ClusterMemberArg, SnapshotCommand, SnapshotRestoreArgs},
-    commands::init,
+    commands::{devnet_backup, init},
     system::{
         output_file,
         progress_bar::copy_progress_printer,
@@ -64,6 +64,11 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
     let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
     let mut progress = copy_progress_printer("saved");
     let mut node = LiveBackupSource::connect(datadir)?;
+    let development_root = devnet_backup::development_root(datadir);
+    if let Some(root) = &development_root {
+        node = node.with_attachments(devnet_backup::collect_attachments(root)?);
+    }
+
     let saved = if is_stream {
         let mut stdout = BufWriter::new(io::stdout().lock());
         backup::save_backup_to_stream(&mut node, &mut stdout, name, &mut progress)
@@ -72,22 +77,40 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
     } else {
         backup::save_backup_to_file(&mut node, file, &mut progress)
     };
-    let SavedBackup { first_block, has_all_blocks, last_block, written_bytes } =
+    let SavedBackup { first_block, has_all_blocks, last_block, written_bytes, kept_generation } =
         saved.with_context(|| format!("cannot write {}", name.display()))?;
     if is_stream {
         output_file::sync_stdout().with_context(|| format!("cannot write {STANDARD_OUTPUT}"))?;
     }
-    let result = json!({ "file": file, "block": last_block, "firstBlock": first_block, "bytes": written_bytes });
+
+    let mut result = json!({ "file": file, "block": last_block, "firstBlock": first_block, "bytes": written_bytes });
+    let argument = if is_stream { "FILE".to_owned() } else { shell_quote(file) };
+    let mut advice = String::new();
+    if let Some(generation) = kept_generation {
+        let kept = backup::backup_generation_folder(file, generation);
+        advice += &format!(
+            "the chain was reverted or reset, so this is a new generation; the earlier backup can \
+             still be restored from {}\nto delete it: rm -r {}\n\n",
+            kept.display(),
+            shell_quote(&kept)
+        );
+        result["earlierGeneration"] = json!(kept);
+    }
+    if development_root.is_some() {
+        advice += &format!(
+            "to start a devnet from it:\n  blockraft devnet --restore {argument} --datadir NEW-DATADIR\n\n"
+        );
+    }
+
     let number =
         node_number_from_raft_id(blockraft_storage::read_datadir_identity(datadir)?.node_id);
     let text = format!(
         "{} has {}, {written_bytes} bytes were written\n\n\
-         to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
-         blockraft snapshot restore {} --datadir NEW-DATADIR \\\n    \
+         {advice}to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
+         blockraft snapshot restore {argument} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
         name.display(),
         describe_block_range((!has_all_blocks).then_some(first_block), last_block),
-        if is_stream { "FILE".to_owned() } else { shell_quote(file) },
     );
     Ok((result, text))
 }

@@ -3,7 +3,6 @@
 mod extra_rpc_listeners;
 mod fork_reset;
 mod genesis;
-mod state_file;
 
 use crate::{
     accounts::{self, DevAccount},
@@ -15,8 +14,10 @@ use crate::{
     development::{
         datadir::create_temp_datadir,
         fork::{self, ForkedChain},
-        single_node::DevNodeConfig,
-        startup_banner, tx_block_printer,
+        node_config::DevNodeConfig,
+        startup_banner,
+        state_file::{self, AnvilStateFile},
+        tx_block_printer,
     },
     system::{
         huge_pages,
@@ -39,7 +40,6 @@ use extra_rpc_listeners::ExtraRpcListenerFuture;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
-use state_file::AnvilStateFile;
 use std::{
     fs::{self, File, TryLockError},
     net::SocketAddr,

@@ -23,6 +23,7 @@ use crate::{
     development::{
         datadir::DevDatadirGuard,
         open_chain,
+        seeding::ChainSeed,
         startup_banner::{self, BannerAccess, BannerNodeEntry, DevnetStartupBanner, StartupBanner},
     },
     system::{
@@ -73,6 +74,7 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
         // This prints the warning that members write only to their logs.
         ArtifactDirectories::open(roots.clone(), None);
     }
+    let seed = ChainSeed::for_devnet(&mut args, &directory.path)?;
     let mut plan = runtime.block_on(DevnetLaunchPlan::new(&args, directory.path.clone()))?;
     let mut reserved = Vec::new();
     for node in &plan.nodes {
@@ -85,6 +87,9 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
     let listener =
         listen_addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
     listener.set_nonblocking(true)?;
+    if let Some(seed) = seed {
+        seed.install(&plan.genesis, &plan.fork_options, &plan.seeded_members(), &plan.last_run)?;
+    }
     let file_errors = plan.write_files()?;
     logging::start_forwarder_logging();
     runtime.block_on(async {

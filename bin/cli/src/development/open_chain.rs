@@ -185,6 +185,7 @@ fn ignored_flag_warnings(
         accounts: _,
         mnemonic: _,
         block_time: _,
+        load_state: _,
         datadir: _,
         history: _,
         blocks: _,

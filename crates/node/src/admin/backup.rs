@@ -16,8 +16,8 @@ use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;
 use blockraft_storage::{
     Store,
     state_transfer::{
-        StateTransferError, StateTransferPart, StateTransferRequest, StateTransferSource,
-        backup::BackupSource,
+        BackupAttachment, StateTransferError, StateTransferPart, StateTransferRequest,
+        StateTransferSource, backup::BackupSource,
     },
 };
 use std::{
@@ -60,6 +60,7 @@ pub struct LiveBackupSource {
     stream: UnixStream,
     datadir: PathBuf,
     has_consensus_client: bool,
+    attachments: Vec<BackupAttachment>,
 }
 
 impl LiveBackupSource {
@@ -78,7 +79,17 @@ impl LiveBackupSource {
             return Err(OperatorRequestError::ConnectionClosed);
         }
         let has_consensus_client = kind == [HAS_CONSENSUS_CLIENT];
-        Ok(Self { stream, datadir: datadir.to_owned(), has_consensus_client })
+        Ok(Self {
+            stream,
+            datadir: datadir.to_owned(),
+            has_consensus_client,
+            attachments: Vec::new(),
+        })
+    }
+
+    /// Sets the files that the backup carries beside the chain.
+    pub fn with_attachments(self, attachments: Vec<BackupAttachment>) -> Self {
+        Self { attachments, ..self }
     }
 
     fn send_request(&mut self, request: &StateTransferRequest) -> io::Result<(u8, Vec<u8>)> {
@@ -119,6 +130,10 @@ impl BackupSource for LiveBackupSource {
 
     fn has_consensus_client(&self) -> bool {
         self.has_consensus_client
+    }
+
+    fn attachments(&self) -> &[BackupAttachment] {
+        &self.attachments
     }
 }
 

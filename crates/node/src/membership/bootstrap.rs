@@ -37,10 +37,14 @@ const FORMER_CLUSTER_LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// Assigns a fresh random Raft id to a member whose log is new.
 pub(crate) fn assign_new_raft_id(store: &mut Store) -> Result<(), NodeError> {
-    let number = node_number_from_raft_id(store.identity().node_id);
+    let id = random_raft_id(node_number_from_raft_id(store.identity().node_id))?;
+    Ok(store.set_node_id(id)?)
+}
+
+/// Returns a fresh random Raft id for the member with this number.
+pub(crate) fn random_raft_id(number: u64) -> Result<NodeId, NodeError> {
     let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
-    Ok(store
-        .set_node_id(generate_raft_id(number, random).ok_or(NodeError::NodeIdTooLarge(number))?)?)
+    generate_raft_id(number, random).ok_or(NodeError::NodeIdTooLarge(number))
 }
 
 /// Gives the member a new Raft id if its log is new or has lost entries, so that it votes only

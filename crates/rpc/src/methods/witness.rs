@@ -31,6 +31,7 @@ fn execution_witness(
     let parent = block.number().checked_sub(1);
     let parent =
         parent.ok_or_else(|| RpcError::server("the genesis block has no execution witness"))?;
+    api.ensure_block_has_changes(block.number())?;
     if api.store.development_state().account_edits_at_block(parent).is_some() {
         let text = "the block has no witness, because test methods (such as anvil_setBalance) \
                     changed the state between it and its parent";

@@ -39,6 +39,11 @@ impl StagingDataDir {
         Ok(staging)
     }
 
+    /// Fails if `datadir` only seems to be empty, because its chain has lost its genesis file.
+    pub fn ensure_no_hidden_chain(datadir: &Path) -> Result<(), StorageError> {
+        DataDir::new(datadir).ensure_replaceable()
+    }
+
     /// Returns the path of the staging directory, which can be opened like any data directory.
     pub fn path(&self) -> &Path {
         &self.path

@@ -19,7 +19,7 @@ pub(crate) mod messages;
 pub use donor::{HistoryRetentionGuard, StateTransferDonor};
 pub use download::{StagedGeneration, StateDownload, StateDownloadPlan, StateTransferReuseLevel};
 pub use messages::{
-    BlockNumberAndHash, DonorChainSummary, EncodedBlockRange, EncodedStateRange,
+    BackupAttachment, BlockNumberAndHash, DonorChainSummary, EncodedBlockRange, EncodedStateRange,
     ForkBaseValueRange, StateKeyCursor, StateMachineMetadata, StateTransferPart, StateTransferPlan,
     StateTransferRequest,
 };

@@ -14,6 +14,7 @@ use crate::{
     development::{
         fork::PersistentForkSetup,
         open_chain::{self, OpenedDevChain},
+        seeding::SeededMember,
         single_node::allowed_virtual_hosts,
     },
     system::{
@@ -24,7 +25,7 @@ use crate::{
 };
 use alloy_primitives::utils::format_ether;
 use anyhow::Context;
-use blockraft_node::ExecutionDistributionPolicy;
+use blockraft_node::{ExecutionDistributionPolicy, PersistentForkOptions};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
 use blockraft_storage::datadir_has_chain;
 use clap::ValueEnum;
@@ -63,6 +64,7 @@ pub(super) struct DevnetLaunchPlan {
     virtual_hosts: Vec<String>,
     /// The banner's line about the forked chain.
     pub(super) fork_summary: Option<String>,
+    pub(super) fork_options: PersistentForkOptions,
     /// The nodes' environment variables. They carry the settings that contain secrets, which must
     /// stay out of the configuration files.
     pub(super) env_vars: Vec<(&'static str, String)>,
@@ -136,6 +138,7 @@ impl DevnetLaunchPlan {
             .or(initial)
             .unwrap_or(DevnetArgs::NODE_COUNT_DEFAULT);
         last_run.node_count = Some(recorded_count);
+        last_run.set_artifact_dirs(args.team.artifacts.as_deref());
         let local_addr = SocketAddr::new(args.host, args.first_rpc_port());
         let chain = PersistentForkSetup::for_development_chain(
             &args.fork,
@@ -219,6 +222,7 @@ impl DevnetLaunchPlan {
             client_name: args.client_name.clone(),
             virtual_hosts: allowed_virtual_hosts(args.host, args.http_vhosts.as_deref()),
             fork_summary,
+            fork_options: chain.options,
             env_vars,
             test_key,
             load_tps: args.load,
@@ -232,6 +236,16 @@ impl DevnetLaunchPlan {
 
     pub(super) fn node(&self, id: NodeId) -> Option<&DevnetNodePlan> {
         self.nodes.iter().find(|node| node.id == id)
+    }
+
+    pub(super) fn seeded_members(&self) -> Vec<SeededMember> {
+        let member = |node: &DevnetNodePlan| SeededMember {
+            id: node.id,
+            datadir: node.datadir.clone(),
+            raft_addr: node.raft_addr,
+            rpc_addr: node.rpc_addr,
+        };
+        self.nodes.iter().map(member).collect()
     }
 
     /// Returns the paths of the nodes' log files, separated by commas.

@@ -186,7 +186,9 @@ fn observe_cluster(
     failed: &[NodeId],
     statuses: &[ClusterStatus],
 ) -> Option<ObservedCluster> {
-    let with_leader = statuses.iter().find_map(|status| Some((status.leader?, &status.members)));
+    // An emptied node knows its leader before a state transfer has given it the membership.
+    let mut with_members = statuses.iter().filter(|status| !status.members.is_empty());
+    let with_leader = with_members.find_map(|status| Some((status.leader?, &status.members)));
     let (leader, listed) = with_leader.filter(|(leader, _)| !failed.contains(leader))?;
     let mut members: Vec<_> = plan.nodes.iter().map(|node| node.id).collect();
     members.retain(|id| listed.iter().any(|member| member.id == *id));

@@ -27,6 +27,11 @@ impl StateDumpHandle {
         self.0.store.applied_position().position.map_or(0, |position| position.index)
     }
 
+    /// Returns the number of the chain's last block, which shows the progress of a load.
+    pub fn head_number(&self) -> u64 {
+        self.0.store.head_number()
+    }
+
     /// Writes the chain's state as JSON in anvil's format, one block at a time. Fails if blocks are
     /// unwound meanwhile. Blocking.
     pub fn save(&self, out: &mut dyn Write) -> io::Result<()> {

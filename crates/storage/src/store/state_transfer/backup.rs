@@ -4,6 +4,7 @@
 //! **Invariant:** a save succeeds only after what it wrote has passed the checks of
 //! [`BackupReader::verify`].
 
+mod generations;
 mod incremental;
 mod manifest;
 mod multi_file_reader;
@@ -11,16 +12,18 @@ mod reader;
 mod state_root;
 mod verify;
 
+pub use generations::backup_generation_folder;
 pub use incremental::save_backup_to_folder;
-pub use reader::BackupReader;
+pub use reader::{BackupOverview, BackupReader};
 pub use verify::VerifiedBackup;
 
 pub(crate) use multi_file_reader::BackupPartSequence;
 
 use super::{
-    BLOCK_PROGRESS_WEIGHT, BlockNumberAndHash, StateKeyCursor, StateTransferError,
-    StateTransferPart, StateTransferPlan, StateTransferProgress, StateTransferRequest,
-    StateTransferSource, backup_file::BackupFileWriter, for_each_base_value_range, for_each_part,
+    BLOCK_PROGRESS_WEIGHT, BackupAttachment, BlockNumberAndHash, StateKeyCursor,
+    StateTransferError, StateTransferPart, StateTransferPlan, StateTransferProgress,
+    StateTransferRequest, StateTransferSource, backup_file::BackupFileWriter,
+    for_each_base_value_range, for_each_part,
 };
 use crate::{AtomicFileWriter, StorageError, datadir::DataDir};
 use alloy_primitives::B256;
@@ -39,6 +42,11 @@ pub trait BackupSource: StateTransferSource {
 
     /// Whether a consensus client drives the chain, and so may replace its last blocks.
     fn has_consensus_client(&self) -> bool;
+
+    /// The files to save beside the chain.
+    fn attachments(&self) -> &[BackupAttachment] {
+        &[]
+    }
 }
 
 /// The block range and size of a saved backup.
@@ -52,6 +60,8 @@ pub struct SavedBackup {
     pub last_block: u64,
     /// Number of bytes that this backup run wrote.
     pub written_bytes: u64,
+    /// The earlier generation that this run has kept in [`backup_generation_folder`], if any.
+    pub kept_generation: Option<u64>,
 }
 
 impl SavedBackup {
@@ -67,6 +77,7 @@ impl SavedBackup {
             has_all_blocks: first_block <= genesis.header.number + 1,
             last_block,
             written_bytes,
+            kept_generation: None,
         }
     }
 }
@@ -88,8 +99,11 @@ pub fn save_backup_to_file(
         copy.run(source, &mut |part| {
             writer.write_part(part)?;
             writer.flush()?;
-            // A verifier that has failed reports its error below.
-            let _ = notify_written.send(());
+            // The verifier reads an attachment together with the next part.
+            if !matches!(part, StateTransferPart::Attachment(_)) {
+                // A verifier that has failed reports its error below.
+                let _ = notify_written.send(());
+            }
             Ok(())
         })?;
         drop(notify_written);
@@ -117,7 +131,7 @@ pub fn save_backup_to_stream(
     let mut writer = BackupFileWriter::begin(output, name, Some(&genesis))?;
     let mut verifier = BackupVerifier::new(plan, Some(&genesis))?;
     copy.run(source, &mut |part| match part {
-        StateTransferPart::Plan(_) => writer.write_part(part),
+        StateTransferPart::Plan(_) | StateTransferPart::Attachment(_) => writer.write_part(part),
         StateTransferPart::Position(_) => verifier.add_part(part),
         _ => verifier.add_part(part).and_then(|()| writer.write_part(part)),
     })?;
@@ -169,7 +183,7 @@ impl<'a> FullBackupCopy<'a> {
     /// order of a backup file.
     fn run(
         &mut self,
-        source: &mut dyn StateTransferSource,
+        source: &mut dyn BackupSource,
         sink: &mut BackupPartSink<'_>,
     ) -> Result<(), StateTransferError> {
         let plan = self.plan;
@@ -215,7 +229,7 @@ type BackupPartSink<'a> = dyn FnMut(&StateTransferPart) -> Result<(), StorageErr
 
 /// Copies a backup's ranges of state and of blocks from the source store to the backup's writer.
 struct BackupPartCopier<'a, 'b> {
-    source: &'a mut dyn StateTransferSource,
+    source: &'a mut dyn BackupSource,
     meter: &'a mut BackupProgressMeter<'b>,
 }
 
@@ -245,8 +259,8 @@ impl BackupPartCopier<'_, '_> {
         self.copy_parts(StateTransferRequest::Blocks { from, base, last }, sink)
     }
 
-    /// Copies the stored upstream values, which only a forked chain has, and then the applied log
-    /// position with its pool and settings.
+    /// Copies the stored upstream values, which only a forked chain has, the attachments, and then
+    /// the applied log position with its pool and settings.
     fn copy_base_values_and_position(
         &mut self,
         genesis: B256,
@@ -254,6 +268,9 @@ impl BackupPartCopier<'_, '_> {
         sink: &mut BackupPartSink<'_>,
     ) -> Result<(), StateTransferError> {
         for_each_base_value_range(self.source, genesis, |part| Ok(sink(&part)?))?;
+        for attachment in self.source.attachments() {
+            sink(&StateTransferPart::Attachment(attachment.clone()))?;
+        }
         Ok(sink(position)?)
     }
 

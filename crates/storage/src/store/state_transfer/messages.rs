@@ -69,6 +69,17 @@ pub enum StateTransferPart {
         /// The genesis block, encoded by `EncodedBlockRecord::encode_all`.
         record: Bytes,
     },
+    /// A file that accompanies the chain. Only backups have it, before their position.
+    Attachment(BackupAttachment),
+}
+
+/// A file that a backup carries beside the chain, such as the names of a devnet's contracts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupAttachment {
+    /// The kind of content, which only the commands interpret.
+    pub kind: String,
+    /// The content of the file.
+    pub content: Bytes,
 }
 
 /// The ranges of blocks and states that a state transfer's source has on disk.
@@ -253,6 +264,13 @@ mod tests {
             (
                 StateTransferPart::Genesis { file: bytes.clone(), record: bytes.clone() },
                 "0701cd01cd",
+            ),
+            (
+                StateTransferPart::Attachment(BackupAttachment {
+                    kind: "a".to_owned(),
+                    content: bytes.clone(),
+                }),
+                "08016101cd",
             ),
             (StateTransferPart::Plan(plan), "02H01H020304"),
             (

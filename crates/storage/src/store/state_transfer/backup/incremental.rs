@@ -10,6 +10,7 @@ use super::{
     ensure_same_chain_rules,
     manifest::{
         BackupBlockFile, BackupManifest, ManifestFileEntry, open_part_file, part_file_name,
+        tagged_file_name,
     },
     multi_file_reader::BackupPartSequence,
     read_source_genesis,
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::{
     AtomicFileWriter, EncodedBlockRecord, StorageError,
-    datadir::DataDirLock,
+    datadir::{DataDir, DataDirLock},
     store::state_transfer::{
         BlockNumberAndHash, DonorChainSummary, StateMachineMetadata, StateTransferError,
         StateTransferPart, StateTransferPlan, StateTransferProgress, StateTransferSource,
@@ -28,7 +29,8 @@ use blockraft_primitives::{ClusterGenesis, limits::ENGINE_REORG_BLOCK_COUNT_MAX}
 use std::path::{Path, PathBuf};
 
 /// Updates the incremental backup in `folder`, or creates one. The whole backup is read and
-/// verified, not only the new files.
+/// verified, not only the new files. If a test method has removed saved blocks, the earlier backup
+/// moves to a subfolder.
 ///
 /// # Errors
 /// [`StateTransferError::Unavailable`] when the source's chain does not continue the backup. After
@@ -48,7 +50,14 @@ pub fn save_backup_to_folder(
     let summary = source.fetch_summary()?;
     let head = position.head;
     let genesis = read_source_genesis(source, summary.genesis)?;
-    let old = BackupManifest::read(folder)?;
+    let cluster_id = DataDir::new(source.datadir()).read_identity()?.cluster_id;
+
+    let existing = BackupManifest::read(folder)?;
+    let kept_generation = match &existing {
+        Some(existing) => existing.unwound_generation(folder, source, cluster_id, &position)?,
+        None => None,
+    };
+    let old = existing.clone().filter(|_| kept_generation.is_none());
     let mut blocks = Vec::new();
     if let Some(old) = &old {
         old.ensure_same_genesis(folder, &genesis)?;
@@ -67,7 +76,8 @@ pub fn save_backup_to_folder(
     let block_count = (head.0 + 1).saturating_sub(next) + (head.0 + 1).saturating_sub(first_block);
     let mut meter = BackupProgressMeter::new(state_passes * summary.keys, block_count, progress);
     let mut copier = BackupPartCopier { source, meter: &mut meter };
-    let mut added = PendingBackupFiles { folder, files: Vec::new() };
+    let name_tag = kept_generation.map(|generation| generation as u32);
+    let mut added = PendingBackupFiles { folder, name_tag, files: Vec::new() };
     let genesis_file = match old.as_ref().and_then(|old| old.genesis.clone()) {
         Some(existing) => existing,
         None => {
@@ -104,6 +114,12 @@ pub fn save_backup_to_folder(
             next = end + 1;
         }
     }
+
+    // Attachments change without a log entry.
+    for attachment in copier.source.attachments() {
+        added.name_tag =
+            Some(crc32c::crc32c_append(added.name_tag.unwrap_or(0), &attachment.content));
+    }
     let index = position.applied.position.map_or(0, |position| position.index);
     let name = part_file_name(&format!("position-{index}"), head);
     let part = StateTransferPart::Position(position);
@@ -111,7 +127,14 @@ pub fn save_backup_to_folder(
         copier.copy_base_values_and_position(summary.genesis, &part, sink)
     })?;
 
-    let manifest = BackupManifest { plan, genesis: Some(genesis_file), state, blocks, position };
+    let manifest = BackupManifest {
+        plan,
+        genesis: Some(genesis_file),
+        state,
+        blocks,
+        position,
+        cluster_id: Some(cluster_id),
+    };
     verify_backup_files(
         BackupPartSequence::from_files(
             manifest.checked_file_list(|name| added.current_path(name))?,
@@ -119,14 +142,19 @@ pub fn save_backup_to_folder(
         None,
         &mut meter,
     )?;
+    if let Some((existing, generation)) = existing.zip(kept_generation) {
+        existing.keep_generation(folder, generation)?;
+    }
     let bytes = added.publish()?;
     manifest.write_and_remove_unlisted(folder)?;
-    Ok(SavedBackup::new(&genesis, &plan, head.0, bytes))
+    Ok(SavedBackup { kept_generation, ..SavedBackup::new(&genesis, &plan, head.0, bytes) })
 }
 
 /// The files that one run of an incremental backup has written, under temporary names.
 struct PendingBackupFiles<'a> {
     folder: &'a Path,
+    /// Marks the names of the next files, so that they replace none of the previous backup.
+    name_tag: Option<u32>,
     files: Vec<(ManifestFileEntry, AtomicFileWriter)>,
 }
 
@@ -137,6 +165,7 @@ impl PendingBackupFiles<'_> {
         genesis: Option<&ClusterGenesis>,
         fill: impl FnOnce(&mut BackupPartSink<'_>) -> Result<(), StateTransferError>,
     ) -> Result<ManifestFileEntry, StateTransferError> {
+        let name = self.name_tag.map(|tag| tagged_file_name(&name, tag)).unwrap_or(name);
         let path = self.folder.join(&name);
         let mut file = AtomicFileWriter::create(&path)?;
         let mut writer = BackupFileWriter::begin(&mut file, &path, genesis)?;

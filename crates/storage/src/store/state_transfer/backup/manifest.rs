@@ -9,7 +9,7 @@ use crate::{
         backup_file::{BackupFileReader, OpenedBackupFile},
     },
 };
-use alloy_primitives::hex;
+use alloy_primitives::{B256, hex};
 use serde::{Deserialize, Serialize};
 use std::{
     fs, io,
@@ -28,6 +28,8 @@ pub(super) struct BackupManifest {
     pub(super) state: ManifestFileEntry,
     pub(super) blocks: Vec<BackupBlockFile>,
     pub(super) position: ManifestFileEntry,
+    /// The cluster that was saved last; absent if an earlier release wrote the manifest.
+    pub(super) cluster_id: Option<B256>,
 }
 
 /// The name, size and checksum of one file in a backup folder.
@@ -116,7 +118,7 @@ impl BackupManifest {
         }
     }
 
-    fn file_entries(&self) -> impl Iterator<Item = &ManifestFileEntry> {
+    pub(super) fn file_entries(&self) -> impl Iterator<Item = &ManifestFileEntry> {
         let blocks = self.blocks.iter().map(|blocks| &blocks.file);
         self.genesis.iter().chain([&self.state]).chain(blocks).chain([&self.position])
     }
@@ -186,10 +188,18 @@ pub(super) fn part_file_name(kind: &str, block: BlockNumberAndHash) -> String {
     format!("{kind}-{number:012}-{}{PART_FILE_EXTENSION}", hex::encode(&hash[..4]))
 }
 
-/// Returns whether a file has a name that [`part_file_name`] returns, or a temporary form of one.
+/// Returns a variant of a file's name, for other content at the same block.
+pub(super) fn tagged_file_name(name: &str, tag: u32) -> String {
+    name.replace(PART_FILE_EXTENSION, &format!(".{tag:08x}{PART_FILE_EXTENSION}"))
+}
+
+/// Returns whether a file has a name that [`part_file_name`] or [`tagged_file_name`] returns, or
+/// a temporary form of one.
 fn is_backup_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let Some((stem, suffix)) = name.split_once(PART_FILE_EXTENSION) else { return false };
+    let is_tag = |tag: &str| tag.len() == 8 && hex::decode(tag).is_ok();
+    let stem = stem.rsplit_once('.').filter(|(_, tag)| is_tag(tag)).map_or(stem, |(stem, _)| stem);
     let (["genesis" | "state", number, hash] | ["blocks" | "position", _, number, hash]) =
         stem.split('-').collect::<Vec<_>>()[..]
     else {

@@ -62,8 +62,20 @@ impl BackupPartSequence {
         Ok(Self { plan, genesis, files, file_index, file })
     }
 
-    /// Returns the backup's next record; `None` after the last.
+    /// Returns the next record of the chain; `None` after the last. Attachments are checked against
+    /// their checksums and skipped.
     pub(crate) fn read_part(&mut self) -> Result<Option<StateTransferPart>, StorageError> {
+        loop {
+            match self.read_part_or_attachment()? {
+                Some(StateTransferPart::Attachment(_)) => {}
+                part => return Ok(part),
+            }
+        }
+    }
+
+    pub(super) fn read_part_or_attachment(
+        &mut self,
+    ) -> Result<Option<StateTransferPart>, StorageError> {
         read_next_part(&mut self.file, &mut self.file_index, self.files.as_ref())
     }
 

@@ -11,12 +11,12 @@ use crate::{
     error::damaged_backup_error,
     migrate::snapshot,
     store::state_transfer::{
-        StagedGeneration, StateTransferError, StateTransferPart, StateTransferPlan,
-        StateTransferProgress,
+        BackupAttachment, StagedGeneration, StateTransferError, StateTransferPart,
+        StateTransferPlan, StateTransferProgress,
         backup_file::{BackupFileReader, BackupInputStream, OpenedBackupFile},
     },
 };
-use blockraft_primitives::ClusterGenesis;
+use blockraft_primitives::{AppliedLogPosition, ClusterGenesis};
 use std::{
     fmt,
     io::{self, Read},
@@ -27,6 +27,17 @@ use std::{
 pub struct BackupReader {
     path: PathBuf,
     content: BackupContent,
+}
+
+/// The parts of a backup that describe its cluster.
+#[derive(Debug)]
+pub struct BackupOverview {
+    /// The genesis of the chain.
+    pub genesis: ClusterGenesis,
+    /// The last applied log entry and the Raft membership.
+    pub applied: AppliedLogPosition,
+    /// The files beside the chain.
+    pub attachments: Vec<BackupAttachment>,
 }
 
 /// The content of an opened backup, by format.
@@ -78,6 +89,28 @@ impl BackupReader {
             BackupContent::Parts(backup) => backup.genesis.as_ref(),
             BackupContent::LegacySnapshot(_) => None,
         }
+    }
+
+    /// Reads the backup up to its position, and checks only the checksums. Returns `None` for a
+    /// backup without a genesis.
+    pub fn into_overview(self) -> Result<Option<BackupOverview>, StorageError> {
+        let BackupContent::Parts(mut backup) = self.content else { return Ok(None) };
+        let Some(genesis) = backup.genesis.take() else { return Ok(None) };
+        let mut attachments = Vec::new();
+        while let Some(part) = backup.read_part_or_attachment()? {
+            match part {
+                StateTransferPart::Attachment(attachment) => attachments.push(attachment),
+                StateTransferPart::Position(position) => {
+                    return Ok(Some(BackupOverview {
+                        genesis,
+                        applied: position.applied,
+                        attachments,
+                    }));
+                }
+                _ => {}
+            }
+        }
+        Err(damaged_backup_error(backup.file.path(), "the file is truncated"))
     }
 
     /// Reads the whole backup and checks its checksums, its chain of blocks and its state roots.

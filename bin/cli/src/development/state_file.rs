@@ -35,14 +35,14 @@ impl AnvilStateFile {
     pub(super) fn read(args: &AnvilArgs) -> anyhow::Result<Option<Self>> {
         let existing_state =
             args.state.as_deref().map(state_file_path).filter(|path| path.exists());
-        let Some(path) = args.load_state.as_deref().map(state_file_path).or(existing_state) else {
-            return Ok(None);
-        };
+        args.load_state.as_deref().or(existing_state.as_deref()).map(Self::open).transpose()
+    }
+
+    /// Reads an anvil state dump, given its file or its folder.
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+        let path = state_file_path(path);
         let state = File::open(&path).map_err(anyhow::Error::from).and_then(index_state_file);
-        Ok(Some(Self {
-            state: state.with_context(|| format!("cannot load {}", path.display()))?,
-            path,
-        }))
+        Ok(Self { state: state.with_context(|| format!("cannot load {}", path.display()))?, path })
     }
 
     /// Returns the number of the forked upstream block, if the state was saved from a fork.
