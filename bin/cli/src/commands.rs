@@ -1,5 +1,6 @@
 //! The commands that run, inspect and maintain a node.
 
+mod artifact_files;
 pub(crate) mod artifact_store;
 pub(crate) mod artifact_upload;
 pub(crate) mod certificates;

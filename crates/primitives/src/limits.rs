@@ -351,6 +351,17 @@ pub const ARTIFACT_UPLOADS_TOTAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Maximum number of addresses, and of selectors, in `blockraft_contractNames`. At the limit:
 /// refuses.
 pub const CONTRACT_NAME_QUERY_LEN_MAX: usize = 2_048;
+/// Maximum number of contracts in one page of `blockraft_addressBook`. At the limit: continues.
+pub const ADDRESS_BOOK_PAGE_LEN_MAX: usize = 25;
+/// Maximum number of recorded addresses that are examined for one page of `blockraft_addressBook`.
+/// At the limit: continues.
+pub const ADDRESS_BOOK_SCAN_LEN_MAX: usize = 4_096;
+/// Maximum number of failed gas estimates that a development node retains and lists. At the limit:
+/// evicts.
+pub const FAILED_ESTIMATE_COUNT_MAX: usize = 50;
+/// Maximum retained size of a failed estimate's input, of its revert data and of its message; the
+/// rest is dropped. At the limit: continues.
+pub const FAILED_ESTIMATE_FIELD_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the arguments that are decoded for a terminal; longer ones stay hexadecimal. At
 /// the limit: continues.
 pub const ABI_DECODED_BYTES_MAX: usize = 128 * 1024;

@@ -33,7 +33,7 @@ pub use context::{
     admin_api_key::AdminKey,
     contract_abi::{
         ArtifactError, CallTrace, ContractArtifact, ContractArtifactStore, ContractCatalog,
-        ContractNameQuery, ContractNames,
+        ContractNameQuery, ContractNames, ContractProjectFile,
     },
     dev_method_auth::TestMethodApiKey,
 };

@@ -126,9 +126,9 @@ pub(crate) struct AnvilArgs {
     /// Print the calls, events and results of each transaction as a tree.
     #[arg(long, visible_alias = "enable-trace-printing")]
     pub(crate) print_traces: bool,
-    /// Directories of compiled contracts, comma separated, such as Foundry's `out` or Hardhat's
-    /// `artifacts`. They are used to decode calls, events and errors, and are reloaded after each
-    /// build.
+    /// Project roots, or directories of compiled contracts and deployment records, comma separated.
+    /// They name contracts, calls, events and errors, and are reloaded after each build or
+    /// deployment.
     #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
     pub(crate) artifacts: Vec<PathBuf>,
     /// Print nothing.

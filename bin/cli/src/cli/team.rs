@@ -12,9 +12,9 @@ const FAUCET_ETHER_DEFAULT: &str = "100";
 /// The flags that `dev`, `devnet` and `node` share.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct TeamArgs {
-    /// Directories of compiled contracts, comma separated, such as Foundry's `out` or Hardhat's
-    /// `artifacts`. A development chain uses them to decode calls, events and errors for every
-    /// client, and reloads them after each build.
+    /// Project roots, or directories of compiled contracts and deployment records, comma separated.
+    /// A development chain uses them to name contracts, calls, events and errors for every client,
+    /// and reloads them after each build or deployment.
     #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
     pub(crate) artifacts: Option<Vec<PathBuf>>,
     /// Enable a faucet on a development chain: any client can top up an account to this balance,
@@ -68,7 +68,8 @@ fn parse_faucet_balance(text: &str) -> Result<U256, String> {
 /// `blockraft artifacts`
 #[derive(Debug, Args)]
 pub(crate) struct ArtifactUploadArgs {
-    /// Directories of compiled contracts, such as Foundry's `out` or Hardhat's `artifacts`.
+    /// The root of a Foundry or Hardhat project, or directories such as `out`, `broadcast`,
+    /// `artifacts`, `deployments` and `ignition/deployments`.
     #[arg(value_name = "DIR", required = true)]
     pub(crate) directories: Vec<PathBuf>,
     /// RPC URL of the chain, with its `--test-key` appended if it has one. If nothing listens at

@@ -3,22 +3,18 @@
 //!
 //! They are read again when names are requested, so an idle node does no work for them.
 
-use crate::system::{
-    terminal_output::{self, escape_for_terminal},
-    text_file,
-};
+use super::artifact_files::{FileOrigin, list_json_files, read_bounded_text, read_contracts};
+use crate::system::terminal_output::{self, escape_for_terminal};
 use alloy_primitives::keccak256;
 use anyhow::{Context, ensure};
 use blockraft_api::RpcBackendError;
-use blockraft_primitives::limits::{
-    ARTIFACT_FILE_BYTES_MAX, ARTIFACT_UPLOAD_BYTES_MAX, ARTIFACT_UPLOADS_TOTAL_BYTES_MAX,
-};
-use blockraft_rpc::{ContractArtifact, ContractArtifactStore, ContractCatalog};
+use blockraft_primitives::limits::{ARTIFACT_UPLOAD_BYTES_MAX, ARTIFACT_UPLOADS_TOTAL_BYTES_MAX};
+use blockraft_rpc::{ArtifactError, ContractArtifact, ContractArtifactStore, ContractCatalog};
 use blockraft_storage::{AtomicFileWriter, create_dirs_durably};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, fs, io,
+    fmt, fs,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -29,8 +25,6 @@ use tokio::time::Instant;
 pub(super) const UPLOAD_DIR_NAME: &str = "uploaded-artifacts";
 /// How long a listing of the directories stays in use.
 const LISTING_AGE_MAX: Duration = Duration::from_millis(500);
-/// Directories that hold much JSON, and no artifacts of the project.
-const SKIPPED_DIR_NAMES: [&str; 2] = ["build-info", "node_modules"];
 /// The maximum number of characters of the reason why a file is skipped. It may quote the file.
 const REASON_LEN_MAX: usize = 200;
 
@@ -61,7 +55,9 @@ struct LoadedFile {
 /// The length of a file and the time of its last change; `None` if it does not exist.
 type FileVersion = Option<(u64, SystemTime)>;
 
-type FileParser = fn(&Path, &str) -> anyhow::Result<Vec<ContractArtifact>>;
+/// Reads the contracts of a file, each of which may be invalid by itself.
+type FileParser =
+    fn(&Path, FileOrigin) -> anyhow::Result<Vec<Result<ContractArtifact, ArtifactError>>>;
 
 impl ArtifactDirectories {
     /// Reads the artifacts below `roots`, and the uploads that are stored in `chain_dir`. Prints a
@@ -98,7 +94,7 @@ impl ArtifactDirectories {
         let upload_version = self.upload_dir.as_deref().and_then(file_version);
         let upload_dir = self.upload_dir.clone().filter(|_| upload_version.is_some());
         let mut skipped = Vec::new();
-        let built = reload_files(&mut state.built, &self.roots, parse_built_file, &mut skipped);
+        let built = reload_files(&mut state.built, &self.roots, read_contracts, &mut skipped);
         let uploaded =
             reload_files(&mut state.uploaded, upload_dir.as_slice(), parse_upload, &mut skipped);
         if built || uploaded {
@@ -197,55 +193,19 @@ fn reload_files(
         }
 
         has_changed = true;
-        let read = || {
-            listing?;
-            ensure!(
-                version.is_none_or(|(len, _)| len <= ARTIFACT_FILE_BYTES_MAX),
-                "it is larger than {} MiB",
-                ARTIFACT_FILE_BYTES_MAX >> 20
-            );
-            parse(&path, &text_file::read_text_file(&path)?)
-        };
-        let artifacts = read().unwrap_or_else(|error| {
-            skipped.push((path.clone(), error));
-            Vec::new()
-        });
-        files.insert(
-            path,
-            LoadedFile { version, artifacts: artifacts.into_iter().map(Arc::new).collect() },
-        );
+        let mut artifacts = Vec::new();
+        let mut failure = None;
+        match listing.map_err(Into::into).and_then(|origin| parse(&path, origin)) {
+            Ok(contracts) => contracts.into_iter().for_each(|contract| match contract {
+                Ok(artifact) => artifacts.push(Arc::new(artifact)),
+                Err(error) => failure = Some(error.into()),
+            }),
+            Err(error) => failure = Some(error),
+        }
+        skipped.extend(failure.map(|error| (path.clone(), error)));
+        files.insert(path, LoadedFile { version, artifacts });
     }
     has_changed || !previous.is_empty()
-}
-
-/// Lists the JSON files below `roots`, and with an error each directory that cannot be read. Links
-/// to directories are not followed, because they may form a loop.
-fn list_json_files(roots: &[PathBuf]) -> BTreeMap<PathBuf, io::Result<()>> {
-    let mut found = BTreeMap::new();
-    let mut pending = roots.to_vec();
-    while let Some(dir) = pending.pop() {
-        let entries = match fs::read_dir(&dir) {
-            Ok(entries) => entries,
-            Err(error) => {
-                let listing = if dir.is_file() { Ok(()) } else { Err(error) };
-                found.insert(dir, listing);
-                continue;
-            }
-        };
-        for entry in entries.flatten() {
-            let name = entry.file_name().to_string_lossy().to_lowercase();
-            if name.starts_with('.') || SKIPPED_DIR_NAMES.contains(&name.as_str()) {
-                continue;
-            }
-            let path = entry.path();
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                pending.push(path);
-            } else if name.ends_with(".json") && !name.ends_with(".dbg.json") && path.is_file() {
-                found.insert(path, Ok(()));
-            }
-        }
-    }
-    found
 }
 
 fn file_version(path: &Path) -> FileVersion {
@@ -253,14 +213,12 @@ fn file_version(path: &Path) -> FileVersion {
     Some((metadata.len(), metadata.modified().ok()?))
 }
 
-fn parse_built_file(path: &Path, text: &str) -> anyhow::Result<Vec<ContractArtifact>> {
-    let file_name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok(Vec::from_iter(ContractArtifact::from_json(&file_name, text)?))
-}
-
-fn parse_upload(_: &Path, text: &str) -> anyhow::Result<Vec<ContractArtifact>> {
-    let artifacts: Vec<ContractArtifact> = serde_json::from_str(text)?;
-    Ok(artifacts.into_iter().map(ContractArtifact::into_validated).collect::<Result<_, _>>()?)
+fn parse_upload(
+    path: &Path,
+    _: FileOrigin,
+) -> anyhow::Result<Vec<Result<ContractArtifact, ArtifactError>>> {
+    let artifacts: Vec<ContractArtifact> = serde_json::from_str(&read_bounded_text(path)?)?;
+    Ok(artifacts.into_iter().map(ContractArtifact::into_validated).collect())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `blockraft artifacts`: sends the names and ABIs of a project's contracts to a development chain.
+//! `blockraft artifacts`: sends the names, ABIs and deployment records of a project's contracts to
+//! a development chain.
 
 use super::{artifact_store::ArtifactDirectories, node::create_runtime};
 use crate::{
@@ -8,14 +9,16 @@ use crate::{
         terminal_output::{self, OutputFormat},
     },
 };
+use alloy_primitives::U64;
 use anyhow::{anyhow, ensure};
 use blockraft_rpc::ContractArtifact;
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
+    rpc_params,
     types::error::METHOD_NOT_FOUND_CODE,
 };
-use serde_json::json;
-use std::{process::ExitCode, sync::Arc, time::Duration};
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, process::ExitCode, sync::Arc, time::Duration};
 
 /// The size at which a request is sent. Nodes limit the number of JSON values in a request, which
 /// ABIs reach long before its size limit.
@@ -23,29 +26,56 @@ const REQUEST_TARGET_BYTES: usize = 256 * 1024;
 /// How long a node may take to store one request.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The result of an upload.
+struct UploadOutcome {
+    /// Whether the chain lacked any of the artifacts.
+    has_new: bool,
+    /// The chain's id; `None` if the node's release has no address book.
+    address_book_chain_id: Option<u64>,
+}
+
 pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let node = RpcEndpoint::new(&args.rpc, args.cacert.as_deref())?;
-    let artifacts = ArtifactDirectories::open(args.directories, None).into_built_artifacts();
+    let mut artifacts = ArtifactDirectories::open(args.directories, None).into_built_artifacts();
+    // forge writes each broadcast twice.
+    let mut records = BTreeSet::new();
+    artifacts.retain(|artifact| !artifact.is_deployment() || records.insert(artifact.clone()));
     ensure!(
         !artifacts.is_empty(),
-        "no artifacts were found: build the project, and pass Foundry's `out` or Hardhat's \
-         `artifacts` directory"
+        "no artifacts were found: build the project, and pass its root, Foundry's `out` or \
+         Hardhat's `artifacts` directory"
     );
 
-    let has_new =
+    let UploadOutcome { has_new, address_book_chain_id } =
         create_runtime()?.block_on(upload(node, &args.rpc, into_requests(&artifacts)?))?;
     let count = artifacts.len();
     let url = redact_url(&args.rpc);
-    let noun = if count == 1 { "contract" } else { "contracts" };
+    if !records.is_empty() && address_book_chain_id.is_none() {
+        terminal_output::print_warning(&format!(
+            "{url} ignores the addresses of deployments: upgrade it to 0.6.0, and send them again"
+        ));
+    }
+
+    let mut sent = format!("{count} {}", if count == 1 { "contract" } else { "contracts" });
+    if let Some(chain_id) = address_book_chain_id.filter(|_| !records.is_empty()) {
+        let foreign_count = records.iter().filter(|it| it.is_of_another_chain(chain_id)).count();
+        let own_count = records.len() - foreign_count;
+        sent += &match foreign_count {
+            0 => format!(" ({own_count} with an address)"),
+            _ => format!(
+                " ({own_count} with an address on chain {chain_id}, {foreign_count} on other chains)"
+            ),
+        };
+    }
     match format {
-        OutputFormat::Json => {
-            terminal_output::print_json(&json!({ "contracts": count, "changed": has_new }))
-        }
+        OutputFormat::Json => terminal_output::print_json(
+            &json!({ "contracts": count, "deployments": records.len(), "changed": has_new }),
+        ),
         OutputFormat::Text if has_new => terminal_output::print_result(&format!(
-            "sent the names and ABIs of {count} {noun} to {url}; the live page and `blockraft tx` now show them"
+            "sent the names and ABIs of {sent} to {url}; the live page and `blockraft tx` now show them"
         )),
         OutputFormat::Text => terminal_output::print_result(&format!(
-            "{url} already has the names and ABIs of {count} {noun}"
+            "{url} already has the names and ABIs of {sent}"
         )),
     }
     Ok(ExitCode::SUCCESS)
@@ -72,12 +102,12 @@ pub(super) fn into_requests(
     Ok(requests)
 }
 
-/// Sends the requests, and returns whether the chain lacked any of their artifacts.
+/// Sends the requests, and asks whether the node uses deployment records.
 async fn upload(
     mut node: RpcEndpoint,
     url: &str,
     requests: Vec<Vec<ContractArtifact>>,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<UploadOutcome> {
     let detected = tokio::time::timeout(RESPONSE_TIMEOUT, node.detect_tls()).await;
     detected.map_err(|error| explain_request_error(error, url))?;
     let client = node.rpc_client(UPLOAD_TIMEOUT)?;
@@ -95,5 +125,13 @@ async fn upload(
         })?;
         has_new |= new_count > 0;
     }
-    Ok(has_new)
+
+    // A cursor past the end reads no contract.
+    let probe = client.request::<Value, _>("blockraft_addressBook", ("", u32::MAX)).await;
+    if matches!(probe, Err(ClientError::Call(refusal)) if refusal.code() == METHOD_NOT_FOUND_CODE) {
+        return Ok(UploadOutcome { has_new, address_book_chain_id: None });
+    }
+    let chain_id = client.request::<U64, _>("eth_chainId", rpc_params![]).await;
+    let chain_id = chain_id.map_err(|error| explain_request_error(error, url))?;
+    Ok(UploadOutcome { has_new, address_book_chain_id: Some(chain_id.to()) })
 }

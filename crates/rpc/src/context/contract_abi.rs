@@ -4,12 +4,18 @@
 //! returns the [`ContractNames`] of some addresses and selectors. The terminal decodes with those,
 //! and `blockraft tx` and the live page fetch them over RPC.
 
+mod address_book;
 mod artifact;
 mod call_trace;
 mod catalog;
 mod code_fingerprint;
+mod deployed_contract;
+mod deployment_record;
 mod entry;
+mod identity;
+mod library_abi;
 mod names;
+mod project_file;
 #[cfg(test)]
 mod tests;
 mod value_format;
@@ -19,30 +25,6 @@ pub use artifact::{ArtifactError, ContractArtifact};
 pub use call_trace::CallTrace;
 pub use catalog::{ContractArtifactStore, ContractCatalog};
 pub use names::{ContractNameQuery, ContractNames};
+pub use project_file::ContractProjectFile;
 pub(crate) use value_format::{format_abi_value, sanitize_for_terminal};
 pub(crate) use well_known::well_known_function_signature;
-
-use super::shared_state::RpcApi;
-use crate::error::RpcResult;
-use alloy_eips::BlockId;
-use blockraft_primitives::StateReader;
-
-impl RpcApi {
-    /// Returns the names that this node's artifacts have for a query. Contracts are recognised by
-    /// their latest code. Blocking.
-    pub(crate) fn contract_names(&self, query: &ContractNameQuery) -> RpcResult<ContractNames> {
-        let catalog = self.dev_chain.artifacts.as_ref().map(|store| store.catalog());
-        let Some(catalog) = catalog.filter(|catalog| !catalog.is_empty()) else {
-            return Ok(ContractNames::default());
-        };
-
-        let view = self.state_at(BlockId::latest())?.view;
-        let mut contracts = Vec::new();
-        for address in &query.addresses {
-            if let Some(account) = view.account(*address)?.filter(|account| account.has_code()) {
-                contracts.push((*address, view.code(account.code_hash)?));
-            }
-        }
-        Ok(catalog.names(&contracts, &query.selectors))
-    }
-}

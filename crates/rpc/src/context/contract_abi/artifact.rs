@@ -2,11 +2,14 @@
 
 use super::{
     code_fingerprint::CodeFingerprint,
+    deployment_record::DeploymentRecord,
     entry::{AbiEntry, AbiParameter},
+    library_abi::resolve_library_functions,
 };
 use alloy_primitives::{Address, hex};
 use blockraft_primitives::limits::ARTIFACT_NAME_LEN_MAX;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use std::{collections::BTreeMap, io};
 
 /// The maximum number of ABI entries in one part of an artifact, so that any part fits into a
 /// request.
@@ -16,13 +19,17 @@ const QUOTED_NAME_LEN_MAX: usize = 40;
 /// The length of a library's placeholder in hexadecimal code, such as `__$…$__`.
 const LINK_PLACEHOLDER_LEN: usize = 40;
 
-/// The name, ABI and code hashes of a compiled contract. It holds neither sources nor paths.
+/// The name, ABI and code hashes of a compiled contract or of one deployment. It holds neither
+/// sources nor paths.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ContractArtifact {
     pub(super) name: String,
     pub(super) abi: Vec<AbiEntry>,
-    /// `None` for an interface or an abstract contract.
+    /// `None` for an interface, an abstract contract or a deployment.
     pub(super) code: Option<CodeFingerprint>,
+    /// The only contract to which the name applies. The name is empty if the tool recorded none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) deployment: Option<DeploymentRecord>,
 }
 
 /// The reason why an artifact cannot be used.
@@ -42,6 +49,14 @@ pub enum ArtifactError {
     /// The deployed code is not hexadecimal.
     #[error("its deployed code is not hexadecimal")]
     InvalidCode,
+    /// Another file of the same deployment is unreadable or damaged.
+    #[error("{path} beside it cannot be read")]
+    Sibling {
+        /// The path from the directory of the record.
+        path: String,
+        /// The reason why the file cannot be read.
+        source: io::Error,
+    },
 }
 
 #[derive(Default, Deserialize)]
@@ -50,6 +65,7 @@ struct ArtifactJson {
     abi: Option<Vec<AbiEntry>>,
     contract_name: Option<String>,
     deployed_bytecode: Option<BytecodeJson>,
+    method_identifiers: Option<BTreeMap<String, IgnoredAny>>,
     /// The code as solc's own output has it.
     evm: Option<Box<Self>>,
 }
@@ -75,14 +91,27 @@ impl ContractArtifact {
         // A contract that is built with several compilers is in `Name.0.8.30.json`.
         let stem = file_name.split('.').next().unwrap_or_default();
         let name = json.contract_name.unwrap_or_else(|| stem.to_owned());
-        let code = match json.deployed_bytecode.or_else(|| json.evm?.deployed_bytecode) {
+        let evm = json.evm.unwrap_or_default();
+        let code = match json.deployed_bytecode.or(evm.deployed_bytecode) {
             Some(BytecodeJson::Hardhat(code) | BytecodeJson::Foundry { object: code }) => {
                 decode_unlinked_code(&code)?
             }
             None => Vec::new(),
         };
+        let signatures = json.method_identifiers.or(evm.method_identifiers).unwrap_or_default();
+        let abi = resolve_library_functions(abi, signatures.into_keys().collect(), &code);
         let code = (!code.is_empty()).then(|| CodeFingerprint::new(&code));
-        Self { name, abi, code }.into_validated().map(Some)
+        Self { name, abi, code, deployment: None }.into_validated().map(Some)
+    }
+
+    /// Returns whether this is the record of a deployment.
+    pub fn is_deployment(&self) -> bool {
+        self.deployment.is_some()
+    }
+
+    /// Returns whether this is the record of a deployment that names another chain id.
+    pub fn is_of_another_chain(&self, chain_id: u64) -> bool {
+        self.deployment.as_ref().is_some_and(|it| it.chain_id.is_some_and(|own| own != chain_id))
     }
 
     /// Divides the ABI among artifacts of bounded size, which together name the same as this one.
@@ -94,6 +123,7 @@ impl ContractArtifact {
             name: self.name.clone(),
             abi: abi.to_vec(),
             code: self.code.clone(),
+            deployment: self.deployment.clone(),
         };
         self.abi.chunks(PART_ENTRY_COUNT_MAX).map(part).collect()
     }

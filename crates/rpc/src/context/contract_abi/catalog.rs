@@ -1,11 +1,14 @@
-//! The index of a node's artifacts, by code and by selector.
+//! The index of a node's artifacts, by address, by code and by selector.
 
 use super::{
     ContractArtifact, ContractNames,
     code_fingerprint::{metadata_hash, split_metadata},
-    names::NamedAbiEntry,
+    deployed_contract::DeployedContract,
+    deployment_record::DeploymentRecord,
+    identity::ContractIdentity,
+    names::{NamedAbiEntry, ProxyImplementation},
 };
-use alloy_primitives::{Address, B256, Bytes, Selector};
+use alloy_primitives::{Address, B256, Selector};
 use blockraft_api::RpcBackendError;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +30,7 @@ pub trait ContractArtifactStore: fmt::Debug + Send + Sync {
 #[derive(Debug, Default)]
 pub struct ContractCatalog {
     artifacts: Vec<Arc<ContractArtifact>>,
+    by_address: BTreeMap<Address, Vec<usize>>,
     by_metadata_hash: BTreeMap<B256, Vec<usize>>,
     by_code_len: BTreeMap<usize, Vec<usize>>,
     /// The positions of an artifact and of an entry in its ABI. Topics count by their first bytes.
@@ -38,7 +42,9 @@ impl ContractCatalog {
     pub fn new(artifacts: Vec<Arc<ContractArtifact>>) -> Self {
         let mut catalog = Self::default();
         for (position, artifact) in artifacts.iter().enumerate() {
-            if let Some(code) = &artifact.code {
+            if let Some(record) = &artifact.deployment {
+                catalog.by_address.entry(record.address).or_default().push(position);
+            } else if let Some(code) = &artifact.code {
                 catalog.by_code_len.entry(code.len).or_default().push(position);
                 if let Some(hash) = code.metadata_hash {
                     catalog.by_metadata_hash.entry(hash).or_default().push(position);
@@ -57,20 +63,25 @@ impl ContractCatalog {
         self.artifacts.is_empty()
     }
 
-    /// Returns the names of contracts, which are given with their code, and the ABI entries of
-    /// selectors.
-    pub fn names(
+    /// Returns the names of contracts, and the ABI entries of selectors.
+    pub(super) fn names(
         &self,
-        contracts: &[(Address, Bytes)],
+        contracts: &[DeployedContract],
         selectors: &BTreeSet<Selector>,
     ) -> ContractNames {
         let mut names = ContractNames::default();
         let mut deployments = BTreeMap::<usize, Vec<Address>>::new();
-        for (address, code) in contracts {
-            for position in self.recognize(code) {
-                let name = &self.artifacts[position].name;
-                names.contracts.entry(*address).or_insert_with(|| name.clone());
-                deployments.entry(position).or_default().push(*address);
+        for contract in contracts {
+            let identity = self.identify(contract);
+            names.contracts.extend(identity.name().map(|name| (contract.address, name)));
+            let mut positions = identity.artifact_positions;
+            if let Some(target) = identity.implementation {
+                let named = ProxyImplementation { address: target.address, name: target.name() };
+                names.implementations.insert(contract.address, named);
+                positions.extend(target.artifact_positions);
+            }
+            for position in positions {
+                deployments.entry(position).or_default().push(contract.address);
             }
         }
 
@@ -80,18 +91,74 @@ impl ContractCatalog {
         names
     }
 
+    /// Returns the records and the compiled artifacts that describe a contract.
+    pub(super) fn identify(&self, contract: &DeployedContract) -> ContractIdentity<'_> {
+        let recorded: Vec<_> = self
+            .records(contract.chain_id, contract.address)
+            .filter(|(position, record)| record.describes(contract, &self.artifacts[*position].abi))
+            .map(|(position, _)| position)
+            .collect();
+        let compiled = self.recognize(&contract.code);
+        ContractIdentity {
+            address: contract.address,
+            recorded_names: ContractIdentity::without_aliases(&self.names_at(&recorded)),
+            compiled_names: self.names_at(&compiled),
+            artifact_positions: [recorded, compiled].concat(),
+            implementation: contract.implementation.as_ref().map(|it| Box::new(self.identify(it))),
+        }
+    }
+
+    /// Returns the distinct names and addresses of a chain's records, in alphabetical order.
+    pub(super) fn recorded_addresses(&self, chain_id: u64) -> Vec<(&str, Address)> {
+        let records = self.by_address.keys().flat_map(|address| self.records(chain_id, *address));
+        let mut named: Vec<_> = records
+            .map(|(position, record)| (self.artifacts[position].name.as_str(), record.address))
+            .collect();
+        named.sort_by_cached_key(|it| (it.0.is_empty(), it.0.to_ascii_lowercase(), *it));
+        named.dedup();
+        named
+    }
+
+    /// Returns the creating transactions that the records of an address name.
+    pub(super) fn recorded_transactions(&self, chain_id: u64, address: Address) -> BTreeSet<B256> {
+        self.records(chain_id, address).filter_map(|(_, record)| record.transaction_hash).collect()
+    }
+
+    /// Returns the records of an address on one chain, with their positions.
+    fn records(
+        &self,
+        chain_id: u64,
+        address: Address,
+    ) -> impl Iterator<Item = (usize, &DeploymentRecord)> {
+        let positions = self.by_address.get(&address).into_iter().flatten().copied();
+        positions
+            .filter(move |position| !self.artifacts[*position].is_of_another_chain(chain_id))
+            .filter_map(|position| Some((position, self.artifacts[position].deployment.as_ref()?)))
+    }
+
+    fn names_at(&self, positions: &[usize]) -> BTreeSet<&str> {
+        positions.iter().map(|position| self.artifacts[*position].name.as_str()).collect()
+    }
+
     /// Returns the artifacts of deployed code: those with its metadata hash, or else those with the
     /// same code if they agree on the name.
     fn recognize(&self, code: &[u8]) -> Vec<usize> {
-        if let Some(positions) = metadata_hash(code).and_then(|it| self.by_metadata_hash.get(&it)) {
+        let source_hash = metadata_hash(code);
+        if let Some(positions) = source_hash.and_then(|it| self.by_metadata_hash.get(&it)) {
             return positions.clone();
         }
 
         let (body, _) = split_metadata(code);
+        let fingerprint = |position: &usize| self.artifacts[*position].code.as_ref();
         let mut positions = self.by_code_len.get(&body.len()).cloned().unwrap_or_default();
-        positions.retain(|it| self.artifacts[*it].code.as_ref().is_some_and(|it| it.matches(body)));
-        let names: BTreeSet<_> = positions.iter().map(|it| &self.artifacts[*it].name).collect();
-        if names.len() == 1 { positions } else { Vec::new() }
+        positions.retain(|it| fingerprint(it).is_some_and(|it| it.matches(body)));
+        if positions.is_empty() && source_hash.is_none() {
+            let shorter = self.by_code_len.range(..code.len()).flat_map(|(_, list)| list);
+            positions.extend(shorter.filter(|it| {
+                fingerprint(it).is_some_and(|it| it.matches_with_appended_immutables(code))
+            }));
+        }
+        if self.names_at(&positions).len() == 1 { positions } else { Vec::new() }
     }
 
     /// Returns a selector's entries in the deployed artifacts, and one entry of each other layout.

@@ -1,8 +1,14 @@
 //! Recognises deployed code as that of an artifact.
 
-use alloy_primitives::{B256, keccak256};
-use revm::bytecode::opcode::{PUSH0, PUSH1, PUSH20, PUSH32};
+use alloy_primitives::{B256, Selector, keccak256};
+use revm::bytecode::opcode::{PUSH0, PUSH1, PUSH32};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The start of the metadata that Vyper 0.3.4 to 0.3.9 put between code and immutables.
+const VYPER_METADATA_PREFIX: &[u8] = b"\xa1\x65vyper";
+/// The length of that metadata, with the compiler's version.
+const VYPER_METADATA_LEN: usize = 13;
 
 /// The hashes by which the deployments of an artifact are recognised.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -23,17 +29,11 @@ impl CodeFingerprint {
     /// Returns the fingerprint of an artifact's code, whose link placeholders are zero.
     pub(super) fn new(code: &[u8]) -> Self {
         let (body, _) = split_metadata(code);
-        let mut placeholders = Vec::new();
-        let mut offset = 0;
-        while let Some(&opcode) = body.get(offset) {
-            let end = offset + 1 + operand_len(opcode);
-            let is_zero =
-                body.get(offset + 1..end).is_some_and(|it| it.iter().all(|byte| *byte == 0));
-            if is_zero && matches!(opcode, PUSH20 | PUSH32) {
-                placeholders.push(offset);
-            }
-            offset = end;
-        }
+        let placeholders = instructions(body)
+            .filter(|(_, operand)| matches!(operand.len(), 20 | 32))
+            .filter(|(_, operand)| operand.iter().all(|byte| *byte == 0))
+            .map(|(offset, _)| offset)
+            .collect();
         Self {
             metadata_hash: metadata_hash(code),
             len: body.len(),
@@ -55,6 +55,34 @@ impl CodeFingerprint {
         }
         keccak256(masked) == self.hash
     }
+
+    /// Returns whether deployed code is the artifact's followed by whole words, which is how Vyper
+    /// stores immutables. Code of less than a word is too common a prefix.
+    pub(super) fn matches_with_appended_immutables(&self, code: &[u8]) -> bool {
+        let Some((body, rest)) = code.split_at_checked(self.len) else { return false };
+        let metadata_len =
+            if rest.starts_with(VYPER_METADATA_PREFIX) { VYPER_METADATA_LEN } else { 0 };
+        self.metadata_hash.is_none()
+            && self.len >= 32
+            && rest.len() % 32 == metadata_len
+            && self.matches(body)
+    }
+
+    /// Returns whether deployed code is the artifact's, and has its hash of the sources, if any.
+    pub(super) fn is_same_build(&self, code: &[u8]) -> bool {
+        if self.metadata_hash.is_some() {
+            return self.metadata_hash == metadata_hash(code);
+        }
+        self.matches(split_metadata(code).0) || self.matches_with_appended_immutables(code)
+    }
+}
+
+/// Returns the constants of up to four bytes in code, which include the selectors of its functions.
+pub(super) fn pushed_selectors(code: &[u8]) -> BTreeSet<Selector> {
+    instructions(code)
+        .filter(|(_, operand)| (1..=4).contains(&operand.len()))
+        .map(|(_, operand)| Selector::left_padding_from(operand))
+        .collect()
 }
 
 /// Returns a hash of the metadata that solc appends to code, if that has a hash of the sources.
@@ -70,6 +98,16 @@ pub(super) fn split_metadata(code: &[u8]) -> (&[u8], &[u8]) {
     let len = code.last_chunk().map_or(0, |len| usize::from(u16::from_be_bytes(*len)));
     let start = code.len().checked_sub(len + 2).filter(|start| matches!(code[*start], 0xa1..=0xa5));
     code.split_at(start.unwrap_or(code.len()))
+}
+
+/// Returns the offset and the operand of each complete instruction.
+fn instructions(code: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let mut next = 0;
+    std::iter::from_fn(move || {
+        let offset = next;
+        next += 1 + operand_len(*code.get(offset)?);
+        Some((offset, code.get(offset + 1..next)?))
+    })
 }
 
 fn operand_len(opcode: u8) -> usize {

@@ -2,7 +2,7 @@
 
 use super::value_format::format_arguments;
 use alloy_dyn_abi::{DynSolType, DynSolValue};
-use alloy_primitives::{B256, Bytes, U256, keccak256};
+use alloy_primitives::{B256, Bytes, Selector, U256, keccak256};
 use blockraft_primitives::limits::ABI_DECODED_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::iter::repeat_n;
@@ -37,15 +37,21 @@ pub(super) struct AbiEntry {
     pub(super) outputs: Vec<AbiParameter>,
     #[serde(skip_serializing)]
     pub(super) anonymous: bool,
+    /// The selector of a library's function, if it is not that of the canonical signature.
+    #[serde(rename = "librarySelector", skip_serializing_if = "Option::is_none")]
+    pub(super) library_selector: Option<Selector>,
 }
 
 /// A parameter of an [`AbiEntry`], or a component of a tuple.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct AbiParameter {
     #[serde(default)]
     pub(super) name: String,
     #[serde(rename = "type")]
     pub(super) type_name: String,
+    /// The type in Solidity, such as `enum Book.Side`. It is dropped once an artifact is read.
+    #[serde(default, rename = "internalType", skip_serializing)]
+    pub(super) internal_type: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) indexed: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -54,7 +60,7 @@ pub(super) struct AbiParameter {
 
 impl AbiEntry {
     /// Returns the entry without outputs that cannot be decoded, or `None` if it has no selector or
-    /// such inputs. Functions of libraries have types that are not in the ABI specification.
+    /// such inputs.
     pub(super) fn into_decodable(mut self) -> Option<Self> {
         let is_decodable = |list: &[AbiParameter]| {
             list.iter().all(AbiParameter::is_plain) && resolve(list).is_some()
@@ -74,6 +80,9 @@ impl AbiEntry {
 
     /// Returns the topic of an event, or the four bytes that select a function or an error.
     pub(super) fn selector(&self) -> Bytes {
+        if let (AbiEntryKind::Function, Some(selector)) = (self.kind, self.library_selector) {
+            return Bytes::copy_from_slice(selector.as_slice());
+        }
         let hash = keccak256(self.signature());
         let len = if self.kind == AbiEntryKind::Event { 32 } else { 4 };
         Bytes::copy_from_slice(&hash[..len])
@@ -121,7 +130,7 @@ impl AbiEntry {
 
 impl AbiParameter {
     /// Returns the type as signatures spell it: `(address,bytes)[]` for `tuple[]`.
-    fn canonical_type(&self) -> String {
+    pub(super) fn canonical_type(&self) -> String {
         match self.type_name.strip_prefix("tuple") {
             Some(sizes) => tuple_type(&self.components) + sizes,
             None => self.type_name.clone(),

@@ -41,6 +41,16 @@ impl ContractNameQuery {
 pub struct ContractNames {
     pub(super) contracts: BTreeMap<Address, String>,
     pub(super) entries: Vec<NamedAbiEntry>,
+    /// The implementations of the requested contracts that are proxies or clones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) implementations: BTreeMap<Address, ProxyImplementation>,
+}
+
+/// The contract to which a proxy delegates.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct ProxyImplementation {
+    pub(super) address: Address,
+    pub(super) name: Option<String>,
 }
 
 /// An ABI entry that has a requested selector.

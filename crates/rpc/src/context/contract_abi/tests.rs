@@ -1,6 +1,10 @@
 //! Tests of reading artifacts, recognising contracts, and decoding.
 
-use super::{entry::AbiEntry, well_known::WELL_KNOWN_ENTRIES, *};
+mod deployments;
+
+use super::{
+    deployed_contract::DeployedContract, entry::AbiEntry, well_known::WELL_KNOWN_ENTRIES, *,
+};
 use alloy_primitives::{Address, B256, Bytes, Selector, U256, hex, keccak256};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, sync::Arc};
@@ -23,13 +27,23 @@ fn artifact(name: &str, code: &str, abi: &[Value]) -> Arc<ContractArtifact> {
     Arc::new(ContractArtifact::from_json(&file_name, &json.to_string()).unwrap().unwrap())
 }
 
+/// Returns a contract of chain 7.
+fn contract(address: Address, code: &str) -> DeployedContract {
+    DeployedContract { chain_id: 7, address, code: code.parse().unwrap(), ..Default::default() }
+}
+
+/// Returns solc's metadata, with a hash of the sources that repeats one byte.
+fn metadata(byte: &str) -> String {
+    format!("a16469706673{}002a", byte.repeat(36))
+}
+
 /// Returns the names of these deployments, and of all selectors.
 fn names_of(artifacts: &[Arc<ContractArtifact>], deployed: &[(Address, &str)]) -> ContractNames {
     let entries = artifacts.iter().flat_map(|artifact| &artifact.abi);
     let selectors: BTreeSet<_> =
         entries.map(|it| Selector::from_slice(&it.selector()[..4])).collect();
-    let code = |(address, code): &(Address, &str)| (*address, code.parse::<Bytes>().unwrap());
-    let contracts: Vec<_> = deployed.iter().map(code).collect();
+    let contracts: Vec<_> =
+        deployed.iter().map(|(address, code)| contract(*address, code)).collect();
     ContractCatalog::new(artifacts.to_vec()).names(&contracts, &selectors)
 }
 
@@ -58,10 +72,10 @@ fn well_known_signatures_have_the_selectors_that_the_page_lists() {
 
 #[test]
 fn contract_is_recognised_by_its_metadata_or_else_by_its_code() {
-    let metadata = |byte: &str| format!("a16469706673{}002a", byte.repeat(36));
     let code = |immutable: &str, library: &str, end: &str| {
         format!("7f{}73{library}{end}", immutable.repeat(32))
     };
+    let vyper_metadata = "a165767970657283000307000b";
     let (unlinked, linked) = (format!("__${}$__", "a".repeat(34)), "12".repeat(20));
     let artifacts = [
         artifact("Vault", &code("00", &unlinked, &format!("00{}", metadata("01"))), &[]),
@@ -69,6 +83,10 @@ fn contract_is_recognised_by_its_metadata_or_else_by_its_code() {
         artifact("Left", &format!("6001{}", metadata("02")), &[]),
         artifact("Right", &format!("6001{}", metadata("03")), &[]),
         artifact("Constant", &code("07", &linked, "5b00"), &[]),
+        artifact("Twin", &format!("6002{}", metadata("04")), &[]),
+        artifact("OtherTwin", &format!("6002{}", metadata("04")), &[]),
+        artifact("Vyper", &"5b".repeat(40), &[]),
+        artifact("OldVyper", &format!("{}{vyper_metadata}", "5f".repeat(40)), &[]),
     ];
     for (deployed, expected) in [
         (code("ff", &linked, &format!("00{}", metadata("01"))), Some("Vault")),
@@ -80,6 +98,11 @@ fn contract_is_recognised_by_its_metadata_or_else_by_its_code() {
         (code("07", &linked, "5b00"), Some("Constant")),
         (code("08", &linked, "5b00"), None),
         ("00".to_owned(), None),
+        (format!("6002{}", metadata("04")), None),
+        ("5b".repeat(40) + &"ee".repeat(64), Some("Vyper")),
+        ("5b".repeat(40) + &"ee".repeat(63), None),
+        ("5a".repeat(40) + &"ee".repeat(64), None),
+        ("5f".repeat(40) + vyper_metadata + &"ee".repeat(32), Some("OldVyper")),
     ] {
         let names = names_of(&artifacts, &[(FIRST, &deployed)]);
         assert_eq!(names.contracts.get(&FIRST).map(String::as_str), expected, "{deployed}");
@@ -108,6 +131,34 @@ fn artifacts_of_each_tool_are_read_without_their_paths() {
     let bare = ContractArtifact::from_json("A.abi.json", &abi.to_string()).unwrap().unwrap();
     assert_eq!(bare.abi, expected.abi);
     assert_eq!(ContractArtifact::from_json("a.json", r#"{"id":"1"}"#).unwrap(), None);
+}
+
+#[test]
+fn library_functions_are_decoded_also_after_an_upload() {
+    let side = json!({ "name": "side", "type": "Book.Side", "internalType": "enum Book.Side" });
+    let token = json!({ "name": "token", "type": "Coin[]", "internalType": "contract Coin[]" });
+    let order =
+        json!({ "type": "tuple", "internalType": "struct Book.Order", "components": [side] });
+    let abi = json!([{ "name": "f", "inputs": [order, token] }]);
+    let listed = "f(Book.Order,Coin[])";
+    let unlisted = "add(Book.Data storage,Book.Side[2])";
+    let foundry = json!({ "abi": abi, "methodIdentifiers": { listed: "", unlisted: "" } });
+    let code = format!("63{}", hex::encode(with_selector(listed, &[])));
+    let hardhat = json!({ "abi": abi, "deployedBytecode": code });
+    let no_library = json!({ "abi": abi });
+    for (json, signature, expected) in [
+        (&foundry, listed, "f((side: 1), token: [])"),
+        (&foundry, unlisted, "add(slot: 1, [64, 0])"),
+        (&hardhat, listed, "f((side: 1), token: [])"),
+        (&no_library, "f((uint8),address[])", "f((side: 1), token: [])"),
+    ] {
+        let read = ContractArtifact::from_json("Book.json", &json.to_string()).unwrap().unwrap();
+        let uploaded: ContractArtifact = serde_json::from_value(json!(read)).unwrap();
+        assert_eq!(uploaded, read);
+        let input = with_selector(signature, &[1, 64, 0]);
+        let text = names_of(&[Arc::new(uploaded)], &[]).format_call(FIRST, &input);
+        assert_eq!(text, format!("{FIRST}.{expected}"));
+    }
 }
 
 #[test]

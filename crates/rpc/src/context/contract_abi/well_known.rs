@@ -38,7 +38,7 @@ fn parse_line(kind: AbiEntryKind, line: &str) -> Option<AbiEntry> {
         name: it.name.unwrap_or_default().to_owned(),
         type_name: it.ty.span().to_owned(),
         indexed: it.indexed,
-        components: Vec::new(),
+        ..AbiParameter::default()
     });
     Some(AbiEntry { kind, name: name.to_owned(), inputs: inputs.collect(), ..AbiEntry::default() })
 }

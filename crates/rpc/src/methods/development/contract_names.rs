@@ -1,4 +1,4 @@
-//! Methods that upload a project's artifacts, and that name contracts by them.
+//! Methods that upload a project's artifacts, and that name and list contracts by them.
 
 use crate::{
     context::{
@@ -32,6 +32,14 @@ const QUERY_LIMIT: ParamListLimit = ParamListLimit {
 pub(super) fn register(module: &mut MethodRegistry) {
     let query = RpcMethodProperties { param_list_limits: &[QUERY_LIMIT], ..LOCAL_READ };
     module.add(RpcMethodThreadPolicy::Scan, "blockraft_contractNames", query, contract_names);
+    module.add(
+        RpcMethodThreadPolicy::Scan,
+        "blockraft_addressBook",
+        LOCAL_READ,
+        |api, (FreeTextParam(search), cursor): (FreeTextParam<Option<String>>, Option<usize>)| {
+            api.address_book(&search.unwrap_or_default(), cursor.unwrap_or(0))
+        },
+    );
     // An upload does not change the chain, and may be repeated.
     module.add(RpcMethodThreadPolicy::Scan, "blockraft_uploadArtifacts", TEST_READ, upload);
 }

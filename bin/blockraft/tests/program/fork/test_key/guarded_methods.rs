@@ -24,6 +24,7 @@ const EXTRA_PUBLIC_METHODS: &[&str] = &[
     "anvil_metadata",
     "anvil_nodeInfo",
     "blockraft_access",
+    "blockraft_addressBook",
     "blockraft_contractNames",
     "blockraft_requestFunds",
     "debug_accountInfoAt",
