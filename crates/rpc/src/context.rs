@@ -9,6 +9,7 @@ pub(crate) mod connections;
 pub(crate) mod contract_abi;
 pub(crate) mod dev_account_keys;
 pub(crate) mod dev_method_auth;
+pub(crate) mod failed_estimates;
 pub(crate) mod filter_cursor;
 pub(crate) mod forked_state_reads;
 pub(crate) mod head_event;

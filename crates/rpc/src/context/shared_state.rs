@@ -5,6 +5,7 @@ use crate::{
     context::{
         caches::RpcCaches,
         dev_account_keys::DevelopmentWallet,
+        failed_estimates::FailedEstimateLog,
         head_event::HeadEvent,
         key_label::KeyLabelExchange,
         pending_block::PendingBlock,
@@ -70,6 +71,7 @@ pub(crate) struct RpcApi {
     /// Cache of the last pending block that was built.
     pub(crate) pending_cache: Mutex<Option<PendingBlock>>,
     pub(crate) caches: RpcCaches,
+    pub(crate) failed_estimates: Mutex<FailedEstimateLog>,
     /// The source of subscriptions to blocks and logs.
     pub(crate) head_relay: SubscriptionEventRelay<HeadChange, Arc<HeadEvent>>,
     /// The source of subscriptions to pending transactions.
@@ -97,6 +99,7 @@ impl RpcApi {
         workers.has_extended_call_timeout = rules.calls.has_extended_timeout;
         Self {
             caches: RpcCaches::new(),
+            failed_estimates: Mutex::default(),
             head_relay: SubscriptionEventRelay::new(
                 node.head_changes.clone(),
                 HeadEvent::new,

@@ -1,7 +1,10 @@
 //! Calls that other members forward to this one.
 
 use super::RpcDispatcher;
-use crate::methods::filters::{FORWARDED_FILTER_METHODS, ReplicatedEthFilters};
+use crate::{
+    context::failed_estimates::FAILED_ESTIMATES_PEER_REQUEST,
+    methods::filters::{FORWARDED_FILTER_METHODS, ReplicatedEthFilters},
+};
 use futures::future::BoxFuture;
 use jsonrpsee::types::Request;
 use std::{
@@ -29,8 +32,8 @@ impl ForwardedRpcHandler {
         Self(Arc::downgrade(dispatcher), Arc::downgrade(filters))
     }
 
-    /// Returns the response to another member's call or message about a filter; `None` for any
-    /// other request.
+    /// Returns the response to another member's call or message about a filter, or to its request
+    /// for failed estimates; `None` for any other request.
     pub fn respond<'a>(&'a self, request: &'a str) -> BoxFuture<'a, Option<String>> {
         // Boxed so that the crates of callers do not compile the dispatcher again.
         Box::pin(async move {
@@ -46,6 +49,9 @@ impl ForwardedRpcHandler {
             let runtime = dispatcher.api.workers.runtime.clone();
             let request = request.to_owned();
             let task = runtime.spawn(async move {
+                if request == FAILED_ESTIMATES_PEER_REQUEST {
+                    return serde_json::to_string(&dispatcher.api.local_failed_estimates()).ok();
+                }
                 let Ok(call) = serde_json::from_str::<Request<'_>>(&request) else {
                     return filters.handle_peer_message(&request).await;
                 };

@@ -84,7 +84,7 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
         RpcMethodThreadPolicy::EvmCall,
         "eth_estimateGas",
         Replacement,
-        gas_estimation::estimate_gas,
+        gas_estimation::serve_estimate,
     );
     module.add_cancellable(
         RpcMethodThreadPolicy::Search(is_log_search_within),

@@ -30,6 +30,15 @@ const PRECOMPILE_ADDRESS_MAX: Address = Address::new({
     bytes
 });
 
+/// Serves `eth_estimateGas`, and retains a failure for the live page.
+pub(super) fn serve_estimate(
+    api: &RpcApi,
+    params: EthCallParams,
+    cancel: &CancelToken,
+) -> RpcResult<U64> {
+    eth::gas_estimation::estimate_and_record_failure(api, params, cancel, estimate_gas)
+}
+
 pub(super) fn estimate_gas(
     api: &RpcApi,
     params: EthCallParams,
@@ -44,7 +53,7 @@ pub(super) fn estimate_gas(
         // From Amsterdam on, even a value transfer has no fixed gas cost.
         drop(simulation);
         let block = if block.is_latest() { BlockId::pending() } else { block };
-        return eth::gas_estimation::estimate_gas(
+        return eth::gas_estimation::find_gas_limit(
             api,
             (request.into(), Some(block), state, block_overrides),
             cancel,

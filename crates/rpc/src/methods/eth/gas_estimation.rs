@@ -1,7 +1,10 @@
 //! `eth_estimateGas`: geth's binary search for the lowest gas limit that a call succeeds with.
 
 use crate::{
-    context::{forked_state_reads, shared_state::RpcApi, workers::CancelToken},
+    context::{
+        failed_estimates::EstimatedCall, forked_state_reads, shared_state::RpcApi,
+        workers::CancelToken,
+    },
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
         console_log::{ConsoleLogInspector, format_reverted_call},
@@ -40,7 +43,31 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     );
 }
 
+/// Estimates the gas of a transaction. A development chain retains a failure.
 pub(crate) fn estimate_gas(
+    api: &RpcApi,
+    params: EthCallParams,
+    cancel: &CancelToken,
+) -> RpcResult<U64> {
+    estimate_and_record_failure(api, params, cancel, find_gas_limit)
+}
+
+/// Runs `estimate`, and on a development chain retains its failure for the live page.
+pub(crate) fn estimate_and_record_failure(
+    api: &RpcApi,
+    params: EthCallParams,
+    cancel: &CancelToken,
+    estimate: fn(&RpcApi, EthCallParams, &CancelToken) -> RpcResult<U64>,
+) -> RpcResult<U64> {
+    if !api.has_test_methods() {
+        return estimate(api, params, cancel);
+    }
+    let call = EstimatedCall::from(params.0.fields());
+    estimate(api, params, cancel).inspect_err(|error| api.record_failed_estimate(call, error))
+}
+
+/// Returns a gas limit close to the lowest with which a transaction succeeds.
+pub(crate) fn find_gas_limit(
     api: &RpcApi,
     (request, block, state_overrides, block_overrides): EthCallParams,
     cancel: &CancelToken,
