@@ -1,16 +1,21 @@
 // The names of contracts, and the signatures of their calls, events and errors, from the artifacts that a development chain has.
 
+import { decodeLog, plain } from "./abi.js";
 import { h, short } from "./dom.js";
 
 /** The limit on each list of `blockraft_contractNames`. */
 const QUERY_LEN_MAX = 2048;
-const METHOD_NOT_FOUND = -32601;
+export const METHOD_NOT_FOUND = -32601;
+/** The names under which forge and Ignition record standard proxies. They say nothing about a contract. */
+const GENERIC_PROXY_NAMES = ["ERC1967Proxy", "TransparentUpgradeableProxy"];
 
 /**
- * @typedef {{contracts: Record<string, string>, entries: object[]}} Names A result of `blockraft_contractNames`.
+ * @typedef {{selector: string, declaredBy: string[], abi: {type: string, name: string}}} AbiEntry
+ * @typedef {Record<string, {address: string, name: string | null}>} Implementations The targets of proxies and clones.
+ * @typedef {{contracts: Record<string, string>, entries: AbiEntry[], implementations?: Implementations}} Names A result of `blockraft_contractNames`.
  * @typedef {(method: string, ...params: unknown[]) => Promise<any>} Call
  * @typedef {{to?: string | null, input?: string, output?: string, error?: string, calls?: Frame[]}} Frame A transaction, or a call within one.
- * @typedef {{address: string, topics: string[]}} Log
+ * @typedef {{address: string, topics: string[], data: string}} Log
  */
 
 /** @type {Names} */
@@ -31,7 +36,7 @@ export async function loadNames(call, frames, logs = []) {
   const addresses = distinct([...all.map(({ to }) => to), ...logs.map(({ address }) => address)]);
   const data = [...all.flatMap(({ input, output, error }) => [input, error && output]), ...logs.map(({ topics }) => topics[0])];
   const selectors = distinct(data.map((hex) => hex && hex.length >= 10 && hex.slice(0, 10)));
-  if (!isSupported || !addresses.length) return NO_NAMES;
+  if (!isSupported || addresses.length + selectors.length === 0) return NO_NAMES;
   return call("blockraft_contractNames", addresses, selectors).catch((error) => {
     isSupported = error.code !== METHOD_NOT_FOUND;
     return NO_NAMES;
@@ -48,6 +53,45 @@ const distinct = (values) => [...new Set(values.filter(Boolean))].slice(0, QUERY
  * @param {string} label
  */
 export function contractLink(address, names, label = short(address)) {
-  const name = names.contracts[address];
+  const name = contractLabel(address, names);
   return [h("a", { href: `#/account/${address}`, class: "mono" }, label), name && [" ", h("bdi", { class: "name" }, name)]];
 }
+
+/**
+ * Returns a contract's name, and for a proxy that of its implementation: `USDC → Token`, or `Token proxy` if it has none of its own.
+ * @param {string} address
+ * @param {Names} names
+ * @returns {string | undefined}
+ */
+export function contractLabel(address, names) {
+  const name = names.contracts[address];
+  const target = names.implementations?.[address]?.name;
+  if (!name || !target) return name;
+  if (target === `${name}_Implementation`) return name;
+  return [target, `${target} proxy`, ...GENERIC_PROXY_NAMES].includes(name) ? `${target} proxy` : `${name} → ${target}`;
+}
+
+/**
+ * Shows a decoded call or event, or else `fallback`.
+ * @param {{name: string, fields: any[]} | null} decoded
+ * @param {Names} names
+ * @param {unknown} [fallback]
+ */
+export function callView(decoded, names, fallback) {
+  return decoded ? [h("strong", {}, decoded.name), "(", fieldViews(decoded.fields, names), ")"] : fallback;
+}
+
+/**
+ * @param {{type: {kind: string}, name: string, value: any}[]} fields
+ * @param {Names} names
+ */
+export const fieldViews = (fields, names) => fields.map(({ type, name, value }, index) => [
+  index ? ", " : "", name ? h("small", {}, `${name} `) : "", type.kind === "address" ? contractLink(value, names) : plain(value, type),
+]);
+
+/**
+ * @param {Log} log
+ * @param {Names} names
+ */
+export const eventView = (log, names) =>
+  callView(decodeLog(log, names), names, h("span", { class: "mono" }, log.topics[0]?.slice(0, 10) ?? "", " ", short(log.data, 24)));

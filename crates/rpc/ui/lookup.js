@@ -1,9 +1,12 @@
 // Looks up blocks, transactions, accounts and members, through the methods that any client has.
 
-import { decodeCall, decodeLog, decodeResult, plain, reason } from "./abi.js";
-import { NO_NAMES, contractLink, loadNames } from "./contracts.js";
+import { decodeCall, decodeResult, reason } from "./abi.js";
+import { accountHistory } from "./account.js";
+import { addressBookView } from "./address-book.js";
+import { NO_NAMES, callView as call, contractLink, eventView, fieldViews as values, loadNames } from "./contracts.js";
 import { age, clock, colour, ether, fill, h, number, partitionName, plural, price, short, span } from "./dom.js";
-import { transactionTable } from "./transactions.js";
+import { failuresView, findRevertData, revertDataView } from "./failures.js";
+import { loadTableNames, transactionTable } from "./transactions.js";
 
 const TX_SHOWN = 100;
 const CALLS_SHOWN = 400;
@@ -22,21 +25,18 @@ export function meaning(query) {
   if (/^\d{1,15}$/.test(value)) return `#/block/${value}`;
   if (/^0x[0-9a-f]{40}$/.test(value)) return `#/account/${value}`;
   if (/^0x[0-9a-f]{64}$/.test(value)) return `#/hash/${value}`;
-  return ["latest", "earliest"].includes(value) ? `#/block/${value}` : null;
+  if (["latest", "earliest"].includes(value)) return `#/block/${value}`;
+  const revertData = findRevertData(query);
+  if (revertData) return `#/error/${revertData}`;
+  return /^(?!0x[0-9a-f]*$)[\w $.-]{1,256}$/.test(value) ? `#/contracts/${encodeURIComponent(query.trim())}` : null;
 }
-
-function call(decoded, names, rest) {
-  return decoded ? [h("strong", {}, decoded.name), "(", values(decoded.fields, names), ")"] : rest;
-}
-
-const values = (fields, names) => fields.map(({ type, name, value }, index) => [
-  index ? ", " : "", name ? h("small", {}, `${name} `) : "", type.kind === "address" ? contractLink(value, names) : plain(value, type),
-]);
 
 export class Lookup {
   #turn = 0;
+  #call = (...call) => this.feed.call(...call);
 
-  constructor(dialog, feed, history, frame) {
+  constructor(dialog, feed, history, frame, keyField) {
+    this.keyField = keyField;
     this.dialog = dialog;
     this.feed = feed;
     this.history = history;
@@ -50,10 +50,15 @@ export class Lookup {
 
   /** Shows what the address names after `#`. */
   async show(hash) {
-    const [, kind, id] = hash.split("/");
-    const views = { block: this.#block, tx: this.#transaction, hash: this.#hash, account: this.#account, node: this.#node };
+    const [, kind, id = ""] = hash.split("/");
+    const lists = {
+      contracts: (search) => addressBookView(this.#call, search),
+      failures: () => failuresView((...request) => this.feed.send(...request), this.keyField),
+    };
+    const error = (data) => revertDataView(this.#call, data);
+    const views = { block: this.#block, tx: this.#transaction, hash: this.#hash, account: this.#account, node: this.#node, error, ...lists };
     const turn = ++this.#turn;
-    if (!Object.hasOwn(views, kind ?? "") || !id) return this.dialog.open && this.dialog.close();
+    if (!Object.hasOwn(views, kind ?? "") || !(id || lists[kind])) return this.dialog.open && this.dialog.close();
     if (!this.dialog.open) {
       this.#fill("Looking…", []);
       this.dialog.showModal();
@@ -68,7 +73,7 @@ export class Lookup {
   }
 
   #names(frames, logs) {
-    return loadNames((...call) => this.feed.call(...call), frames, logs);
+    return loadNames(this.#call, frames, logs);
   }
 
   #fill(title, body) {
@@ -92,7 +97,7 @@ export class Lookup {
     const seen = this.history.blocks.findLast((one) => one.hash === block.hash);
     const receipts = block.transactions.length ? await this.feed.call("eth_getBlockReceipts", block.hash).catch(() => null) : null;
     const entries = block.transactions.map((tx, index) => ({ tx, receipt: receipts?.[index], at: seen?.at ?? int(block.timestamp) * 1000 }));
-    const names = await this.#names(block.transactions);
+    const names = await loadTableNames(this.#call, entries);
     const table = h("div");
     const list = (count) => fill(table, entries.length > 0 && transactionTable(entries.slice(0, count), Date.now(), names));
     list(TX_SHOWN);
@@ -147,8 +152,7 @@ export class Lookup {
       ]),
       trace && [h("h2", {}, "Calls"), calls(trace, names)],
       receipt?.logs.length > 0 && [h("h2", {}, plural(receipt.logs.length, "event")), h("ol", { class: "calls" },
-        receipt.logs.slice(0, CALLS_SHOWN).map((log) => h("li", {}, h("div", {}, contractLink(log.address, names), " ",
-          call(decodeLog(log, names), names, h("span", { class: "mono" }, log.topics[0]?.slice(0, 10) ?? "", " ", short(log.data, 24)))))))],
+        receipt.logs.slice(0, CALLS_SHOWN).map((log) => h("li", {}, h("div", {}, contractLink(log.address, names), " ", eventView(log, names)))))],
       timelines?.length > 0 && [h("h2", {}, "Its path"), path(timelines, this.frame()?.members.length), way(timelines)],
       tx.input.length > 2 && [h("h2", {}, `Input, ${plural(tx.input.length / 2 - 1, "byte")}`), h("div", { class: "well mono" }, tx.input.slice(0, 20_000))],
     ]];
@@ -157,27 +161,25 @@ export class Lookup {
   async #account(address) {
     const { feed } = this;
     const quietly = (promise) => promise.catch(() => null);
-    const [balance, nonce, code, found] = await Promise.all([
-      feed.call("eth_getBalance", address, "latest"), feed.call("eth_getTransactionCount", address, "latest"),
-      feed.call("eth_getCode", address, "latest"), quietly(feed.call("ots_searchTransactionsBefore", address, 0, 25)),
+    address = address.toLowerCase();
+    const [balance, nonce, code] = await Promise.all([
+      feed.call("eth_getBalance", address, "latest"), feed.call("eth_getTransactionCount", address, "latest"), feed.call("eth_getCode", address, "latest"),
     ]);
     const creator = code.length > 2 && await quietly(feed.call("ots_getContractCreator", address));
     const delegate = code.startsWith("0xef0100") && `0x${code.slice(8)}`;
-    const names = await this.#names([{ to: address }, { to: delegate }, ...(found?.txs ?? [])]);
+    const names = await this.#names([{ to: address }, { to: delegate }]);
+    const implementation = names.implementations?.[address];
     return [code.length > 2 && !delegate ? "Contract" : "Account", [
       facts([
         ["Address", h("span", { class: "mono" }, address)],
         !delegate && names.contracts[address] && ["Name", h("bdi", { class: "name" }, names.contracts[address])],
+        implementation && ["Implementation", account(implementation.address, { contracts: { [implementation.address]: implementation.name } })],
         ["Balance", ether(BigInt(balance))],
         ["Nonce", number(int(nonce))],
         delegate ? ["Delegates to", account(delegate, names)] : code.length > 2 && ["Code", plural(code.length / 2 - 1, "byte")],
         creator && creator.creator !== ZERO && ["Created by", account(creator.creator), " in ", link("tx", creator.hash, short(creator.hash))],
       ]),
-      h("h2", {}, found?.txs.length ? "Latest transactions" : "No transactions found"),
-      found?.txs.length > 0 && transactionTable(found.txs.map((tx, index) => {
-        const receipt = found.receipts[index];
-        return { tx, receipt, at: int(receipt?.timestamp) * 1000 };
-      }), Date.now(), names),
+      accountHistory(this.#call, address, code.length > 2),
     ]];
   }
 

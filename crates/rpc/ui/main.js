@@ -4,6 +4,7 @@ import { Figures, Map, Members, Partitions, Stages, rates, summary } from "./clu
 import { clock, fill, h, put, span } from "./dom.js";
 import { Feed, History } from "./feed.js";
 import { Lookup, blockRow, meaning } from "./lookup.js";
+import { showRequestShares } from "./shares.js";
 import { Timeline } from "./timeline.js";
 import { LatestTransactions } from "./transactions.js";
 import { WalletBar } from "./wallet.js";
@@ -39,8 +40,9 @@ const feed = new Feed(
   () => location.reload(),
 );
 const wallet = new WalletBar($("wallet"), (method, params, key) => feed.send(method, params, key));
-const lookup = new Lookup($("details"), feed, past, () => past.frameAt(moment()));
+const lookup = new Lookup($("details"), feed, past, () => past.frameAt(moment()), $("wallet").elements.key);
 const transactions = new LatestTransactions($("transactions"), (...call) => feed.call(...call));
+showRequestShares($("shares"));
 
 // The page's own address is the one that the user can reach, and it may be the cluster address.
 put($("rpc-url"), new URL(".", location.href).href.replace(/\/$/, ""));
@@ -166,7 +168,7 @@ $("theme").addEventListener("click", changeTheme);
 $("search").addEventListener("submit", (event) => {
   event.preventDefault();
   const target = meaning($("query").value);
-  $("query").setCustomValidity(target ? "" : "Enter a block number, or a hash or address that begins with 0x");
+  $("query").setCustomValidity(target ? "" : "Enter a block number, a contract's name, or a whole hash, address or revert data that begins with 0x");
   if (!target) return $("query").reportValidity();
   $("query").value = "";
   location.hash = target;

@@ -1,7 +1,7 @@
 // Tables of transactions: the latest ones on the first screen, and those of a block or an account.
 
 import { decodeCall } from "./abi.js";
-import { NO_NAMES, contractLink, loadNames } from "./contracts.js";
+import { NO_NAMES, contractLabel, contractLink, loadNames } from "./contracts.js";
 import { age, ether, fill, h, number, short, units } from "./dom.js";
 
 const LATEST_COUNT = 8;
@@ -11,10 +11,15 @@ const UPDATE_INTERVAL = 1000;
 const FETCH_TIMEOUT = 3000;
 /** How long names are kept while the transactions stay the same, ms. Artifacts may arrive after a deployment. */
 const NAMES_MAX_AGE = 5000;
+/** The CREATE2 factory that forge and hardhat-deploy use. Its input is a salt, followed by the creation code. */
+const CREATE2_FACTORY = "0x4e59b44847b379578588920ca78fbf26c0b4956c";
+/** The number of that factory's creations whose addresses one table requests. */
+const FACTORY_CREATION_COUNT_MAX = 25;
 
 /**
  * @typedef {{hash: string, from: string, to: string | null, input: string, value: string, blockNumber: string}} Transaction
- * @typedef {{tx: Transaction, receipt?: {status?: string} | null, at?: number}} Entry `at` is in milliseconds since 1970.
+ * @typedef {{tx: Transaction, receipt?: {status?: string, contractAddress?: string | null} | null, at?: number, created?: string}} Entry
+ *   `at` is in milliseconds since 1970, and `created` is the contract that the CREATE2 factory has created.
  * @typedef {{number: number, hash: string, transactionCount: number, at: number}} Block
  * @typedef {import("./contracts.js").Call} Call
  * @typedef {import("./contracts.js").Names} Names
@@ -25,7 +30,7 @@ const NAMES_MAX_AGE = 5000;
  * @param {string | number} id
  * @param {string} label
  */
-const link = (kind, id, label) => h("a", { href: `#/${kind}/${id}`, class: "mono" }, label);
+export const link = (kind, id, label) => h("a", { href: `#/${kind}/${id}`, class: "mono" }, label);
 
 /**
  * Formats a value for a narrow column, with at most four decimals.
@@ -38,13 +43,48 @@ function roundedEther(wei) {
   return `${units(wei / step, 4)} ETH`;
 }
 
+/** @param {Transaction} tx */
+const isCreation = (tx) => !tx.to || (tx.to === CREATE2_FACTORY && tx.input.length > 66);
+
+/**
+ * Returns the called or the created contract. The receipt of a failed creation has an address too.
+ * @param {Entry} entry
+ */
+function target({ tx, receipt, created }) {
+  if (!isCreation(tx)) return tx.to;
+  return receipt?.status === "0x0" ? null : created ?? receipt?.contractAddress;
+}
+
+/**
+ * Computes the address that the CREATE2 factory gives a contract (EIP-1014). Browsers have no Keccak.
+ * @param {Call} call
+ * @param {string} input
+ */
+async function factoryAddress(call, input) {
+  const codeHash = await call("web3_sha3", `0x${input.slice(66)}`);
+  const hash = await call("web3_sha3", `0xff${CREATE2_FACTORY.slice(2)}${input.slice(2, 66)}${codeHash.slice(2)}`);
+  return `0x${hash.slice(-40)}`;
+}
+
+/**
+ * Returns the names that a table of these transactions needs, and sets `created` in the entries.
+ * @param {Call} call
+ * @param {Entry[]} entries
+ */
+export async function loadTableNames(call, entries) {
+  const viaFactory = entries.filter(({ tx }) => tx.to && isCreation(tx)).slice(0, FACTORY_CREATION_COUNT_MAX);
+  await Promise.allSettled(viaFactory.map(async (entry) => (entry.created ??= await factoryAddress(call, entry.tx.input))));
+  return loadNames(call, entries.map((entry) => ({ to: target(entry), input: isCreation(entry.tx) ? "0x" : entry.tx.input })));
+}
+
 /**
  * @param {Transaction} tx
+ * @param {string | null | undefined} to
  * @param {Names} names
  */
-function action(tx, names) {
-  if (!tx.to) return "new contract";
-  return decodeCall(tx.input, names, tx.to)?.name ?? (tx.input.length > 2 ? tx.input.slice(0, 10) : "send ETH");
+function action(tx, to, names) {
+  if (!to || isCreation(tx)) return ["new ", to ? h("a", { href: `#/account/${to}`, title: to }, contractLabel(to, names) ?? "contract") : "contract"];
+  return decodeCall(tx.input, names, to)?.name ?? (tx.input.length > 2 ? tx.input.slice(0, 10) : "send ETH");
 }
 
 /**
@@ -55,11 +95,12 @@ function action(tx, names) {
 export function transactionTable(entries, now, names) {
   const titles = ["Hash", "Action", "From", "To", "Value", "Block", "Age"];
   const head = titles.map((title, index) => h("th", { scope: "col", class: index >= 4 && "n" }, title));
-  const rows = entries.map(({ tx, receipt, at }) => h("tr", {},
+  const targeted = entries.map((entry) => ({ ...entry, to: target(entry) }));
+  const rows = targeted.map(({ tx, receipt, at, to }) => h("tr", {},
     h("td", {}, link("tx", tx.hash, short(tx.hash))),
-    h("td", {}, receipt?.status === "0x0" && h("strong", { class: "failed" }, "failed "), action(tx, names)),
+    h("td", {}, receipt?.status === "0x0" && h("strong", { class: "failed" }, "failed "), action(tx, to, names)),
     h("td", {}, link("account", tx.from, short(tx.from))),
-    h("td", {}, tx.to ? contractLink(tx.to, names) : "–"),
+    h("td", {}, to ? contractLink(to, isCreation(tx) ? NO_NAMES : names) : "–"),
     h("td", { class: "n", title: ether(BigInt(tx.value)) }, roundedEther(BigInt(tx.value))),
     h("td", { class: "n" }, link("block", Number(tx.blockNumber), number(Number(tx.blockNumber)))),
     h("td", { class: "n quiet", title: at && new Date(at).toLocaleString() }, at ? age(now - at) : "–")));
@@ -101,7 +142,7 @@ export class LatestTransactions {
     const timeout = new Promise((resolve) => setTimeout(resolve, FETCH_TIMEOUT, null));
     const entries = await Promise.all(places.map(({ block, index, key }) => this.#known.get(key) ?? Promise.race([this.#fetch(block, index), timeout])));
     if (places.some(({ key }) => !this.#known.has(key)) || performance.now() - this.#namedAt > NAMES_MAX_AGE) {
-      this.#names = await Promise.race([loadNames(this.call, entries.flatMap((entry) => (entry ? [entry.tx] : []))), timeout]) ?? NO_NAMES;
+      this.#names = await Promise.race([loadTableNames(this.call, entries.filter(Boolean)), timeout]) ?? NO_NAMES;
       this.#namedAt = performance.now();
     }
     this.#isFetching = false;

@@ -57,17 +57,23 @@ macro_rules! files {
     };
 }
 
-static UI_FILES: [UiFile; 13] = files! {
+static UI_FILES: [UiFile; 19] = files! {
     "/" "index.html" "text/html; charset=utf-8",
     "/ui/style.css" "style.css" "text/css; charset=utf-8",
     "/ui/main.js" "main.js" "text/javascript; charset=utf-8",
     "/ui/abi.js" "abi.js" "text/javascript; charset=utf-8",
+    "/ui/account.js" "account.js" "text/javascript; charset=utf-8",
+    "/ui/address-book.js" "address-book.js" "text/javascript; charset=utf-8",
     "/ui/cluster.js" "cluster.js" "text/javascript; charset=utf-8",
     "/ui/contracts.js" "contracts.js" "text/javascript; charset=utf-8",
     "/ui/dom.js" "dom.js" "text/javascript; charset=utf-8",
+    "/ui/failures.js" "failures.js" "text/javascript; charset=utf-8",
     "/ui/feed.js" "feed.js" "text/javascript; charset=utf-8",
+    "/ui/logs.js" "logs.js" "text/javascript; charset=utf-8",
     "/ui/lookup.js" "lookup.js" "text/javascript; charset=utf-8",
     "/ui/names.js" "names.js" "text/javascript; charset=utf-8",
+    "/ui/pager.js" "pager.js" "text/javascript; charset=utf-8",
+    "/ui/shares.js" "shares.js" "text/javascript; charset=utf-8",
     "/ui/timeline.js" "timeline.js" "text/javascript; charset=utf-8",
     "/ui/transactions.js" "transactions.js" "text/javascript; charset=utf-8",
     "/ui/wallet.js" "wallet.js" "text/javascript; charset=utf-8",

@@ -1,0 +1,143 @@
+// The history of an account: its transactions, its token transfers, and the events of a contract.
+
+import { decodeLog, decodeResult } from "./abi.js";
+import { contractLink, eventView, loadNames } from "./contracts.js";
+import { h, number, short, units } from "./dom.js";
+import { newestLogs } from "./logs.js";
+import { PAGE_LEN, pagedList } from "./pager.js";
+import { link, loadTableNames, transactionTable } from "./transactions.js";
+
+/** The topic of `Transfer`, in ERC-20 and ERC-721. */
+const TRANSFER = "0xddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef";
+/** The topics of `TransferSingle` and `TransferBatch` in ERC-1155, whose first parameter is the operator. */
+const MULTI_TRANSFERS = [
+  "0xc3d58168c5ae7397731d063d5bbf3d657854427343f4c083240f7aacaa2d0f62",
+  "0x4a39dc06d4c0dbc64b70af90fd698a233a518aa5d07e595d983b8c0526c8f7fb",
+];
+export const SYMBOL_SELECTOR = "0x95d89b41";
+const DECIMALS_SELECTOR = "0x313ce567";
+const GETTER_GAS = "0x30000";
+
+/**
+ * @typedef {import("./contracts.js").Call} Call
+ * @typedef {import("./logs.js").MinedLog} MinedLog
+ * @typedef {import("./transactions.js").Entry} Entry
+ */
+
+/**
+ * Calls a function without parameters. Returns undefined unless it returns one value of this type.
+ * @param {Call} call
+ * @param {string} to
+ * @param {string} selector
+ * @param {string} type
+ */
+async function readGetter(call, to, selector, type) {
+  const output = await call("eth_call", { to, data: selector, gas: GETTER_GAS }, "latest").catch(() => "0x");
+  return decodeResult({ abi: { outputs: [{ type }] } }, output)?.[0].value;
+}
+
+/**
+ * Returns a token's symbol if it is one short word, which cannot pose as the text around it.
+ * @param {Call} call
+ * @param {string} token
+ * @returns {Promise<string | undefined>}
+ */
+export async function readSymbol(call, token) {
+  return /^\S{1,24}$/u.exec(await readGetter(call, token, SYMBOL_SELECTOR, "string") ?? "")?.[0];
+}
+
+/**
+ * @param {Call} call
+ * @param {string} address
+ */
+function transactionList(call, address) {
+  let before = 0;
+  // A result ends with a whole block, so the next one starts below that block.
+  const source = async () => {
+    /** @type {{txs: Entry["tx"][], receipts: {status: string, timestamp: number}[], lastPage: boolean}} */
+    const { txs, receipts, lastPage } = await call("ots_searchTransactionsBefore", address, before, PAGE_LEN);
+    before = Number(txs.at(-1)?.blockNumber ?? 0);
+    const items = txs.map((tx, index) => ({ tx, receipt: receipts[index], at: Number(receipts[index]?.timestamp) * 1000 }));
+    return { items, isLast: lastPage || before === 0 };
+  };
+  /** @param {Entry[]} entries */
+  const render = async (entries) => transactionTable(entries, Date.now(), await loadTableNames(call, entries));
+  return pagedList(source, render, { empty: "None from or to this address." });
+}
+
+/**
+ * @param {MinedLog[]} logs
+ * @param {(log: MinedLog) => unknown} describe
+ */
+const logRows = (logs, describe) => h("ol", { class: "rows" }, logs.map((log) => h("li", {}, h("div", {}, describe(log)),
+  h("small", {}, link("tx", log.transactionHash, short(log.transactionHash)), ` in block ${number(Number(log.blockNumber))}`))));
+
+/**
+ * @param {Call} call
+ * @param {string} holder
+ * @param {MinedLog[]} logs
+ */
+async function transferRows(call, holder, logs) {
+  // The standard decides the order of the parameters, whatever a project calls them.
+  const transfers = new Map(logs.map((log) => [log, log.topics[0] === TRANSFER ? decodeLog(log)?.fields : undefined]));
+  const parties = [...transfers.values()].flatMap((fields) => (fields ? [{ to: fields[0].value }, { to: fields[1].value }] : []));
+  const fungible = new Set(logs.filter(({ topics }) => topics.length === 3).map(({ address }) => address));
+  const [names, tokens] = await Promise.all([
+    loadNames(call, parties, logs),
+    Promise.all([...fungible].map(async (address) =>
+      ({ address, symbol: await readSymbol(call, address), decimals: await readGetter(call, address, DECIMALS_SELECTOR, "uint8") }))),
+  ]);
+
+  return logRows(logs, (log) => {
+    const fields = transfers.get(log);
+    if (!fields) return [contractLink(log.address, names), " ", eventView(log, names)];
+    const [{ value: from }, { value: to }, { value }] = fields;
+    const { symbol, decimals } = tokens.find(({ address }) => address === log.address) ?? {};
+    const unit = decimals === undefined ? "units" : symbol ?? "tokens";
+    const amount = log.topics.length === 4 ? `token ${value}` : [units(value, Number(decimals ?? 0)), " ", h("bdi", {}, unit)];
+    const [verb, preposition, party] = from === holder ? ["Sent ", " to ", to] : ["Received ", " from ", from];
+    return [verb, h("strong", {}, amount), " of ", contractLink(log.address, names), preposition, contractLink(party, names)];
+  });
+}
+
+/**
+ * @param {Call} call
+ * @param {string} address
+ */
+function transferList(call, address) {
+  const holder = `0x${address.slice(2).padStart(64, "0")}`;
+  const topicLists = [[TRANSFER, holder], [[TRANSFER, ...MULTI_TRANSFERS], null, holder], [MULTI_TRANSFERS, null, null, holder]];
+  const source = newestLogs(call, topicLists.map((topics) => ({ topics })));
+  return pagedList(source, (logs) => transferRows(call, address, logs), { empty: "None from or to this address." });
+}
+
+/**
+ * @param {Call} call
+ * @param {string} address
+ */
+function eventList(call, address) {
+  /** @param {MinedLog[]} logs */
+  const render = async (logs) => {
+    const names = await loadNames(call, [], logs);
+    return logRows(logs, (log) => eventView(log, names));
+  };
+  return pagedList(newestLogs(call, [{ address }]), render, { empty: "None from this contract." });
+}
+
+/**
+ * @param {string} title
+ * @param {HTMLElement} list
+ */
+const section = (title, list) => h("section", { "aria-label": title }, h("h2", {}, title), list);
+
+/**
+ * Returns the sections of an account's view. Each loads by itself, so one that fails hides no other.
+ * @param {Call} call
+ * @param {string} address
+ * @param {boolean} hasCode
+ */
+export const accountHistory = (call, address, hasCode) => [
+  section("Transactions", transactionList(call, address)),
+  hasCode && section("Events", eventList(call, address)),
+  section("Token transfers", transferList(call, address)),
+];
