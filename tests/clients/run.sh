@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
-# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners team decoding hardhat
-# suite anvil providers follow fees overload.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners team keeping paging
+# decoding hardhat suite anvil providers follow fees overload.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
@@ -19,7 +19,7 @@ binary="${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}"
 shift
 steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team decoding hardhat suite anvil providers follow fees overload)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team keeping paging decoding hardhat suite anvil providers follow fees overload)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -211,6 +211,8 @@ install_packages
 mkdir "$work/tests"
 cp -r "$here/." "$work/tests/"
 cp -r "$root/examples" "$work/examples"
+cp -r "$root/crates/rpc/ui" "$work/ui"
+echo '{"type": "module"}' >"$work/ui/package.json"
 ln -s "$packages/node_modules" "$work/tests/node_modules"
 ln -s "$packages/node_modules" "$work/examples/node_modules"
 python="$packages/venv/bin/python"
@@ -273,10 +275,18 @@ if wants team && find_browser && [ -n "${CHROMIUM:-}" ]; then
         node team.mjs "$binary" "$root/docs/operate/shared-devnet.md" "$work/team" "$port"
 fi
 
+if wants keeping && find_browser && [ -n "${CHROMIUM:-}" ]; then
+    tools=("$packages"/node_modules/@foundry-rs/{anvil,cast,forge}-*/bin)
+    run_alone keeping env PATH="${tools[0]}:${tools[1]}:${tools[2]}:$PATH" FOUNDRY_OFFLINE=true FOUNDRY_SOLC="$work/tests/solc" \
+        node keeping.mjs "$binary" "$work/keeping" "$port"
+fi
+
+if wants paging && find_browser && [ -n "${CHROMIUM:-}" ]; then
+    run_alone paging node paging.mjs "$binary" "$work/paging" "$port"
+fi
+
 if wants decoding; then
     install_contracts
-    cp -r "$root/crates/rpc/ui" "$work/ui"
-    echo '{"type": "module"}' >"$work/ui/package.json"
     run_alone decoding node decoding.mjs "$binary" "$port" "${contracts[@]}"
 fi
 

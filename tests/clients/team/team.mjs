@@ -4,11 +4,10 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { Wallet, getCreateAddress, parseEther } from "ethers";
-import { chromium } from "playwright-core";
+import { checkWidths, withBrowser } from "./browser.mjs";
 import { call, until, withNode } from "./node.mjs";
 
 const [binary, manual, datadir, port] = process.argv.slice(2);
-const { CHROMIUM, SCREENSHOTS } = process.env;
 const KEY = "the-key-of-the-team";
 const MARKUP = "<img src=x onerror=alert(1)>\u001b[2J\u202e";
 const url = `http://127.0.0.1:${port}`;
@@ -35,14 +34,6 @@ async function fund(page, address, key, expected) {
   await page.getByLabel("Test key").fill(key);
   await page.getByRole("button", { name: "Fund" }).click();
   await page.getByText(expected).waitFor();
-}
-
-async function checkWidths(page, name) {
-  for (const width of [375, 1440]) {
-    await page.setViewportSize({ width, height: 900 });
-    assert.ok(await page.$$eval("html, dialog", (all) => all.every((it) => it.scrollWidth <= it.clientWidth)), `${name} fits ${width} pixels`);
-    if (SCREENSHOTS) await page.screenshot({ path: `${SCREENSHOTS}/${name}-${width}.png`, animations: "disabled" });
-  }
 }
 
 async function deploy() {
@@ -90,25 +81,16 @@ async function checkNames(page, { deposit, withdrawal }) {
   return error;
 }
 
-const browserFlags = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
-const browser = await chromium.launch({ executablePath: CHROMIUM, args: browserFlags });
 const secrets = { BLOCKRAFT_MNEMONIC: owner.mnemonic.phrase, BLOCKRAFT_TEST_KEY: KEY };
-const errors = [];
-async function openPage() {
-  const page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
-  page.on("pageerror", (error) => errors.push(error.stack));
-  await page.goto(url);
-  return page;
-}
 
-try {
+await withBrowser(async (openPage) => {
   const sent = await withNode(binary, manualCommand(), secrets, async (output) => {
     const { hasTestKey, nodes, leader } = output.banner;
     assert.ok(hasTestKey && !output.stdout.includes(KEY));
     const { timestamp } = await call(url, "eth_getBlockByNumber", "0x0", false);
     assert.ok(Math.abs(Date.now() / 1000 - Number(timestamp)) < 600, "the chain starts now");
     await deploy();
-    const page = await openPage();
+    const page = await openPage(url);
     await useFaucet(page);
     const deposit = sendAsGuest("deposit(string)", MARKUP, "--value", "5");
     const withdrawal = sendAsGuest("withdraw(uint256)", "9", "--gas-limit", "100000");
@@ -125,18 +107,15 @@ try {
     assert.deepEqual(contracts, { [proxy.toLowerCase()]: "VaultProxy" });
     await assert.rejects(call(rpc, "anvil_reset"), /test key/);
     await page.close();
-    await checkNames(await openPage(), { deposit, withdrawal });
+    await checkNames(await openPage(url), { deposit, withdrawal });
     return { deposit, withdrawal, instanceId: (await call(url, "hardhat_metadata")).instanceId };
   });
 
   console.log("team: names, transactions and the instance id survive a restart");
   await withNode(binary, manualCommand(), secrets, async () => {
-    await checkNames(await openPage(), sent);
+    await checkNames(await openPage(url), sent);
     assert.equal((await call(url, "hardhat_metadata")).instanceId, sent.instanceId);
     await call(`${url}/${KEY}`, "anvil_reset");
     assert.notEqual((await call(url, "hardhat_metadata")).instanceId, sent.instanceId);
   });
-  assert.deepEqual(errors, []);
-} finally {
-  await browser.close();
-}
+});

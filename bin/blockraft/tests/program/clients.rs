@@ -77,3 +77,8 @@ fn nodes_replicate_an_external_chain_and_take_over_its_block_production() {
 fn team_shares_a_devnet_and_reads_its_contracts_by_name() {
     run_client_test_steps(&["team", "decoding", "hardhat"]);
 }
+
+#[test]
+fn team_brings_its_state_restores_a_backup_and_finds_its_contracts() {
+    run_client_test_steps(&["keeping", "paging"]);
+}

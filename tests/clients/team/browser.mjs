@@ -1,0 +1,31 @@
+// Runs Chromium for a test of the live page. Environment: CHROMIUM; SCREENSHOTS names a folder for pictures of the page.
+import assert from "node:assert/strict";
+import { chromium } from "playwright-core";
+
+const { CHROMIUM, SCREENSHOTS } = process.env;
+const FLAGS = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
+
+/** Calls `action` with a function that opens a page, and fails if the script of any page has thrown. */
+export async function withBrowser(action) {
+  const browser = await chromium.launch({ executablePath: CHROMIUM, args: FLAGS });
+  const errors = [];
+  try {
+    await action(async (url) => {
+      const page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
+      page.on("pageerror", (error) => errors.push(error.stack));
+      await page.goto(url);
+      return page;
+    });
+  } finally {
+    await browser.close();
+  }
+  assert.deepEqual(errors, []);
+}
+
+export async function checkWidths(page, name, screenshotOptions = {}) {
+  for (const width of [375, 1440]) {
+    await page.setViewportSize({ width, height: 900 });
+    assert.ok(await page.$$eval("html, dialog", (all) => all.every((it) => it.scrollWidth <= it.clientWidth)), `${name} fits ${width} pixels`);
+    if (SCREENSHOTS) await page.screenshot({ path: `${SCREENSHOTS}/${name}-${width}.png`, animations: "disabled", ...screenshotOptions });
+  }
+}
