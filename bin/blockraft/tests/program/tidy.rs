@@ -275,7 +275,8 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
 
 /// The files that may inspect the text of an error, because an earlier release or another program
 /// has written it.
-const ERROR_ADAPTERS: [&str; 3] = [
+const ERROR_ADAPTERS: [&str; 4] = [
+    "bin/cli/src/commands/load_generator/overload_refusals.rs",
     "crates/node/src/compat",
     "crates/upstream/src/error.rs",
     "crates/upstream/src/transport/websocket.rs",

@@ -3,10 +3,11 @@
 //!
 //! The senders are random accounts, so their nonces never collide with a user's or with another
 //! load's. An overloaded chain slows the generator down. If the chain loses its transactions, or
-//! refuses them for another reason, it starts again with new accounts. It never offers a higher base
-//! fee than at its start, so it cannot drive that fee up without end.
+//! refuses them for another reason, it starts again with new accounts. It never offers a higher
+//! base fee than at its start, so it cannot drive that fee up without end.
 
 mod funded_session;
+mod overload_refusals;
 mod round_robin_client;
 
 pub(crate) use round_robin_client::RoundRobinClient;

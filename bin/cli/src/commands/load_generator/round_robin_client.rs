@@ -1,6 +1,7 @@
 //! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive
 //! ones.
 
+use super::overload_refusals::is_overload_refusal;
 use crate::system::{
     rpc_client::{RpcEndpoint, with_connection_advice},
     terminal_output::{self, escape_for_terminal},
@@ -28,9 +29,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const BATCH_LEN_MAX: usize = 100;
 /// The JSON-RPC error code after which a request may be repeated, such as `no leader`.
 const UNAVAILABLE_ERROR_CODE: i32 = -32002;
-/// Parts of geth's messages for the refusals that end once blocks have drained the pool.
-const OVERLOAD_MESSAGES: [&str; 4] =
-    ["txpool is full", "account limit exceeded", "less than block base fee", "queued cost"];
 /// Delay before transactions that an overloaded chain has refused are sent again.
 const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -121,7 +119,7 @@ impl RoundRobinClient {
                 let Some(error) = all.iter().find_map(|it| it.as_ref().err()) else {
                     return Ok(None);
                 };
-                if OVERLOAD_MESSAGES.iter().any(|part| error.message().contains(part)) {
+                if is_overload_refusal(error.message()) {
                     Ok(Some(error.message().to_owned()))
                 } else {
                     Err(ClientError::Call(error.clone().into_owned()))
