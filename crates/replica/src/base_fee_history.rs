@@ -1,7 +1,7 @@
 //! Tells a base fee that load has raised from one that the genesis or a test method has set.
 //!
 //! A development chain refuses a fee cap that never sufficed, as test suites expect, and queues one
-//! that load has overtaken. An idle leader lowers a fee that load has raised far, with empty blocks.
+//! that load has overtaken. Empty blocks lower a fee that load has raised far.
 //!
 //! The history is in a member's memory. It decides only what that member refuses or proposes, never
 //! how an entry is applied. A member that has not seen the earlier blocks queues.

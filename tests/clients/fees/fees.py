@@ -5,7 +5,19 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import combinations, product
 
-from chains import ADDRESSES, BINARY, BURNER, GWEI, PAYEE, UNLOCKED, Chain, genesis, run, running, sign
+from chains import (
+    ADDRESSES,
+    BINARY,
+    BURNER,
+    GWEI,
+    PAYEE,
+    UNLOCKED,
+    Chain,
+    genesis,
+    run,
+    running,
+    sign,
+)
 from support import Json, Process, until
 
 INSTANT = ("--block-time", 0)

@@ -269,6 +269,25 @@ fn prevalidated_transaction_batch_returns_results_in_submission_order() {
     );
 }
 
+#[test]
+fn leader_reports_a_known_transaction_instead_of_a_changed_rule() {
+    let fixture = PoolFixture::new(&[(0, LARGE_BALANCE)]);
+    let batch = vec![unsigned_value_transfer(0, 0, 10)];
+    let prechecked =
+        fixture.pool.precheck_batch(batch, |a| fixture.accounts[&a], |_| false, &rules());
+    for error in [
+        PoolError::BlockGasLimit,
+        PoolError::PriorityFee { tip: 1, needed: 2 },
+        PoolError::SenderNotAuthorized,
+        PoolError::DeploymentNotAllowed,
+    ] {
+        let verdicts =
+            |is_known| prechecked.clone().merge_verdicts(vec![Err(error.clone())], |_| is_known);
+        assert_eq!(verdicts(true), [Err(PoolError::AlreadyKnown)]);
+        assert_eq!(verdicts(false), [Err(error.clone())]);
+    }
+}
+
 /// Returns a blob transaction with the given fee caps for gas and for blob gas.
 fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
     let tx = TxEip4844 {
