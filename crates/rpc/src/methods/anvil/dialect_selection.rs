@@ -13,6 +13,7 @@ use blockraft_storage::Store;
 const ANVIL_RPC_RULES: RpcRules = RpcRules {
     calls: EthCallRules {
         gas_max: DEVELOPMENT_CALL_GAS_MAX,
+        priced_default_gas_max: None,
         adds_state_gas: false,
         defaults_to_block_gas: true,
         waives_base_fee: true,
@@ -52,11 +53,15 @@ pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
 pub(crate) fn rpc_rules_for_chain(store: &Store, gas_cap: Option<u64>) -> RpcRules {
     let mut rules = anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES);
     let is_development = store.settings().is_development_in_local_view();
-    rules.calls.gas_max = match gas_cap {
-        Some(0) => DEVELOPMENT_CALL_GAS_MAX,
-        Some(gas) => gas.min(DEVELOPMENT_CALL_GAS_MAX),
-        None if is_development => rules.calls.gas_max.max(RPC_DEVELOPMENT_GAS_CAP),
-        None => rules.calls.gas_max,
-    };
+    let calls = &mut rules.calls;
+    match gas_cap {
+        Some(0) => calls.gas_max = DEVELOPMENT_CALL_GAS_MAX,
+        Some(gas) => calls.gas_max = gas.min(DEVELOPMENT_CALL_GAS_MAX),
+        None if is_development && calls.gas_max < RPC_DEVELOPMENT_GAS_CAP => {
+            calls.priced_default_gas_max = Some(calls.gas_max);
+            calls.gas_max = RPC_DEVELOPMENT_GAS_CAP;
+        }
+        None => {}
+    }
     rules
 }
