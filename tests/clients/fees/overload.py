@@ -1,6 +1,6 @@
 """Overloads each kind of chain, with room in the pool and with a full one. Usage: overload.py BLOCKRAFT CAST
 
-With OVERLOAD=full the load lasts a minute, blocks are ten times as large, and every kind of chain has its pool filled.
+With OVERLOAD=full the load lasts a minute, timed blocks are ten times as large, and every kind of chain has its pool filled.
 """
 
 import os
@@ -14,7 +14,7 @@ from support import until
 
 CAST = sys.argv[2]
 IS_FULL = os.environ.get("OVERLOAD") == "full"
-LOAD_SECONDS, IDLE_SECONDS, BLOCK_TX_COUNT = (60, 30, 100) if IS_FULL else (1, 0, 10)
+LOAD_SECONDS, IDLE_SECONDS = (60, 30) if IS_FULL else (1, 0)
 SENDERS = KEYS[:4]
 # The command, the block time, and further flags.
 KINDS = {
@@ -24,6 +24,11 @@ KINDS = {
     "shared devnet": ("devnet", 0, ["--empty-block-time", 60, "--restart-members", "--faucet"]),
 }
 POOL_BYTES_MAX = 256 * 2**20
+
+
+def block_tx_count(block_time: float) -> int:
+    """Returns the transfers that fill a block. Instant blocks stay small, or they would outpace the signer."""
+    return 100 if IS_FULL and block_time else 10
 
 
 def highest_recent_base_fee(chain: Chain) -> int:
@@ -36,7 +41,7 @@ def send_load(chain: Chain, key: int, cap: int, block_time: float) -> int:
     The load lasts at least until the base fee has exceeded the cap.
     Instant blocks have no fixed rate, so there each account keeps two blocks of transactions waiting.
     """
-    batch_len = 2 * BLOCK_TX_COUNT // (len(SENDERS) if block_time else 1)
+    batch_len = 2 * block_tx_count(block_time) // (len(SENDERS) if block_time else 1)
     began = time.monotonic()
     count = 0
     while time.monotonic() < began + LOAD_SECONDS or highest_recent_base_fee(chain) <= cap:
@@ -68,7 +73,7 @@ def check_export_imports(chain: Chain) -> None:
 
 def overload_only_delays(kind: str) -> None:
     command, block_time, flags = KINDS[kind]
-    with running(command, genesis(21_000 * BLOCK_TX_COUNT), "--block-time", block_time, *flags, member_count=3) as chain:
+    with running(command, genesis(21_000 * block_tx_count(block_time)), "--block-time", block_time, *flags, member_count=3) as chain:
         cap = 100 * GWEI if IS_FULL else chain.number("eth_gasPrice") * 5 // 4
         with ThreadPoolExecutor(len(SENDERS)) as threads:
             counts = list(threads.map(lambda key: send_load(chain, key, cap, block_time), SENDERS))
