@@ -60,9 +60,6 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     tenderly::register(module);
     erc20_tokens::register(module);
     contract_names::register(module);
-    module.add_async("blockraft_failedEstimates", TEST_READ, |api, ()| async move {
-        Ok(api.collect_failed_estimates().await)
-    });
     faucet::register(module);
     register_replay_methods(module);
 }

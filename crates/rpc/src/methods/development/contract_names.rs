@@ -1,4 +1,5 @@
-//! Methods that upload a project's artifacts, and that name and list contracts by them.
+//! Methods that upload a project's artifacts, name and list its contracts, and list the failed
+//! estimates that those names explain.
 
 use crate::{
     context::{
@@ -40,6 +41,9 @@ pub(super) fn register(module: &mut MethodRegistry) {
             api.address_book(&search.unwrap_or_default(), cursor.unwrap_or(0))
         },
     );
+    module.add_async("blockraft_failedEstimates", TEST_READ, |api, ()| async move {
+        Ok(api.collect_failed_estimates().await)
+    });
     // An upload does not change the chain, and may be repeated.
     module.add(RpcMethodThreadPolicy::Scan, "blockraft_uploadArtifacts", TEST_READ, upload);
 }
