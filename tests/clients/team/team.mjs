@@ -18,7 +18,7 @@ const balance = async (address) => BigInt(await call(url, "eth_getBalance", addr
 
 /** Returns the manual's command, with the test's own directory and ports, on loopback. */
 function manualCommand() {
-  const commands = [...readFileSync(manual, "utf8").replaceAll("\\\n", "").matchAll(/blockraft (devnet --datadir .*)/g)].map(([, line]) => line);
+  const commands = [...readFileSync(manual, "utf8").replaceAll("\\\n", "").matchAll(/blockraft (devnet --datadir (?!.*--restore).*)/g)].map(([, line]) => line);
   assert.deepEqual(commands, [commands[0], commands[0]], "the unit runs the same command as the shell");
   const flags = commands[0].split(/ +/);
   for (const [flag, value] of [["--datadir", datadir], ["--host", "127.0.0.1"], ["--cluster-port", port]]) flags[flags.indexOf(flag) + 1] = value;
