@@ -9,6 +9,8 @@ import { call, until, withNode } from "./node.mjs";
 const [binary, port, ...folders] = process.argv.slice(2);
 const url = `http://127.0.0.1:${port}`;
 const TARGET = `0x${"42".repeat(20)}`;
+/** The signatures of library functions name their structs, so ethers computes selectors that the code does not have. */
+const LIBRARY_SIGNATURES = new Map([["constructTokenURI", "constructTokenURI(NFTDescriptor.ConstructTokenURIParams)"]]);
 
 /** Returns the distinct functions and events below the folders. */
 function readFragments() {
@@ -58,9 +60,11 @@ function sample(fragment) {
   const abi = new Interface([fragment]);
   const values = fragment.inputs.map(generate);
   if (fragment.type === "function") {
-    const data = abi.encodeFunctionData(fragment, values);
-    const text = fragment.name + formatAll(fragment.inputs, abi.decodeFunctionData(fragment, data));
-    return { tx: { to: TARGET, data }, text, selector: fragment.selector, decode: (names) => decodeCall(data, names, TARGET) };
+    const encoded = abi.encodeFunctionData(fragment, values);
+    const text = fragment.name + formatAll(fragment.inputs, abi.decodeFunctionData(fragment, encoded));
+    const selector = id(LIBRARY_SIGNATURES.get(fragment.name) ?? fragment.format()).slice(0, 10);
+    const data = selector + encoded.slice(10);
+    return { tx: { to: TARGET, data }, text, selector, decode: (names) => decodeCall(data, names, TARGET) };
   }
   const log = abi.encodeEventLog(fragment, values);
   const text = fragment.name + formatAll(fragment.inputs, abi.decodeEventLog(fragment, log.data, log.topics));
