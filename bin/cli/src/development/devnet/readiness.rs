@@ -38,7 +38,7 @@ struct ObservedCluster {
 }
 
 /// Waits until the devnet serves clients, and returns its leader. Nodes that exit meanwhile are
-/// added to `failures`. A new devnet needs all its nodes, and an existing one a majority.
+/// added to `failures`. A new or growing devnet needs all its nodes, and any other a majority.
 pub(super) async fn wait_for_start<'a>(
     plan: &DevnetLaunchPlan,
     directory: &DevDatadirGuard,
@@ -46,13 +46,12 @@ pub(super) async fn wait_for_start<'a>(
     failures: &mut Vec<StartupFailure<'a>>,
 ) -> anyhow::Result<NodeId> {
     let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
-    let existing_count = plan.last_run.node_count.filter(|_| !plan.is_new).unwrap_or(0);
+    let recorded_count = usize::from(plan.last_run.node_count.unwrap_or(0));
+    let needs_all_nodes = plan.is_new || plan.nodes.len() > recorded_count;
     let mut unready_reason = String::new();
     let outcome = loop {
-        if let Some(index) =
-            failures.iter().position(|it| it.node.id > NodeId::from(existing_count))
-        {
-            return Err(failures.swap_remove(index).error);
+        if needs_all_nodes && !failures.is_empty() {
+            return Err(failures.swap_remove(0).error);
         }
         let failed: Vec<_> = failures.iter().map(|failure| failure.node.id).collect();
         tokio::select! {
