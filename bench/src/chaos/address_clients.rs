@@ -43,7 +43,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HEIGHTS_PER_REQUEST: usize = 50;
 /// The number of reads whose order is checked after the faults have ended.
-const FINAL_READ_COUNT: usize = 300;
+const FINAL_READ_COUNT: usize = 600;
 
 /// The running clients of the cluster address.
 #[derive(Debug)]
@@ -154,7 +154,6 @@ impl AddressClients {
     pub(crate) fn begin_step(&self, step: &FaultPlanStep, is_mixed: bool) {
         self.history.send_modify(|history| {
             history.is_mixed = is_mixed;
-            history.has_member_fault = true;
             // Without its links, the forwarder cannot tell that a majority exists.
             history.order.is_suspended =
                 is_mixed || step.address_fault == Some(AddressFault::StalledLinks);
@@ -163,11 +162,7 @@ impl AddressClients {
 
     /// Records that the members have recovered from a step of faults.
     pub(crate) fn end_step(&self) {
-        self.history.send_modify(|history| {
-            history.has_member_fault = false;
-            history.order.is_suspended = history.is_mixed;
-            history.disturbed_at = Some(Instant::now());
-        });
+        self.history.send_modify(|history| history.order.is_suspended = history.is_mixed);
     }
 
     /// Waits until the order of further reads has been checked, so that no run passes without any.
@@ -396,11 +391,11 @@ impl RecordedStream {
         self.is_mixed != self.history.borrow().is_mixed
     }
 
-    fn record(&self, event: Value, may_repeat: bool) {
+    fn record(&self, event: Value) {
         let number = event.get("number").or_else(|| event.get("blockNumber"));
         let number = number.and_then(|number| U64::deserialize(number).ok());
         self.history.send_modify(|history| {
-            history.streams[self.index].events.push((to_event(event), may_repeat));
+            history.streams[self.index].events.push(to_event(event));
             if let Some(number) = number {
                 history.order.record_shown(MonotonicValue::BlockNumber, number.to());
             }
@@ -426,18 +421,12 @@ async fn poll_filter(mut client: RecordedClient, has_logs: bool) {
         let Ok(id) = installed else { continue };
 
         let stream = RecordedStream::new(&client, "filter", has_logs);
-        let mut previous_poll_at = Instant::now();
         while !stream.is_outdated() {
             sleep(POLL_INTERVAL).await;
-            let sent_at = Instant::now();
             match client.call::<Vec<Value>>("eth_getFilterChanges", vec![id.clone()]).await {
-                Ok(changes) => {
-                    let may_repeat = client.history.borrow().may_repeat_events(previous_poll_at);
-                    changes.into_iter().for_each(|it| stream.record(it, may_repeat));
-                    previous_poll_at = sent_at;
-                }
+                Ok(changes) => changes.into_iter().for_each(|event| stream.record(event)),
                 Err(error) if format!("{error:#}").contains("filter not found") => break,
-                Err(_) => client.history.send_modify(|it| it.disturbed_at = Some(Instant::now())),
+                Err(_) => {}
             }
         }
     }
@@ -460,7 +449,7 @@ async fn follow_subscription(client: RecordedClient, has_logs: bool) {
         while !stream.is_outdated()
             && let Some(Ok(event)) = subscription.next().await
         {
-            stream.record(event, false);
+            stream.record(event);
         }
     }
 }

@@ -6,15 +6,13 @@ use alloy_primitives::{B256, Bytes};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// The longest wait for a read at the cluster address, according to the manual.
 const READ_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The longest wait for a write at the cluster address, according to the manual.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(45);
-/// How long after a failed poll or a member's fault a filter may still repeat events.
-const REPEAT_WINDOW: Duration = Duration::from_secs(5);
 /// The number of violations that the report describes.
 const EXAMPLE_COUNT_MAX: usize = 10;
 
@@ -70,11 +68,10 @@ pub(crate) struct EventStream {
     /// The kind of the listener, for the report.
     pub(crate) name: String,
     pub(crate) has_logs: bool,
-    /// Each event, and whether the manual allows it to be a repeat.
-    pub(crate) events: Vec<(ChainEvent, bool)>,
+    pub(crate) events: Vec<ChainEvent>,
     /// Whether the listener was told that the stream has ended.
     pub(crate) has_ended: bool,
-    /// Whether a member ran an earlier release, which may lose events.
+    /// Whether a member ran an earlier release, which may lose or repeat events.
     pub(crate) is_mixed: bool,
 }
 
@@ -83,10 +80,6 @@ pub(crate) struct EventStream {
 pub(crate) struct AddressHistory {
     /// Whether a member runs an earlier release now.
     pub(crate) is_mixed: bool,
-    /// Whether a fault of members is in effect now.
-    pub(crate) has_member_fault: bool,
-    /// The last time at which a poll failed, or a fault of members ended.
-    pub(crate) disturbed_at: Option<Instant>,
     /// The payments, by the call data that marks them.
     pub(crate) payments: BTreeMap<Bytes, PaymentCalls>,
     pub(crate) streams: Vec<EventStream>,
@@ -123,7 +116,7 @@ pub(crate) struct AddressReport {
     pub(crate) paid_after_refusal: usize,
     pub(crate) events: usize,
     pub(crate) missed_events: usize,
-    /// Number of events that were repeated where the manual allows it.
+    /// Number of events that were repeated while a member ran an earlier release.
     pub(crate) allowed_repeats: usize,
     /// Number of other events that were repeated, or that are not in the chain.
     pub(crate) wrong_events: usize,
@@ -185,7 +178,7 @@ impl AddressReport {
     ) {
         let name = &stream.name;
         let mut next = None;
-        for (event, may_repeat) in &stream.events {
+        for event in &stream.events {
             self.events += 1;
             let Some(&index) = positions.get(event) else {
                 self.wrong_events += 1;
@@ -199,7 +192,7 @@ impl AddressReport {
                     "{name}: events {expected_index} to {} were missed",
                     index - 1
                 ));
-            } else if index < expected_index && (*may_repeat || stream.is_mixed) {
+            } else if index < expected_index && stream.is_mixed {
                 self.allowed_repeats += 1;
             } else if index < expected_index {
                 self.wrong_events += 1;
@@ -217,11 +210,6 @@ impl AddressReport {
 }
 
 impl AddressHistory {
-    /// Returns whether a filter may repeat events now, if its previous poll was sent at `sent_at`.
-    pub(crate) fn may_repeat_events(&self, sent_at: Instant) -> bool {
-        self.has_member_fault || self.disturbed_at.is_some_and(|at| sent_at < at + REPEAT_WINDOW)
-    }
-
     /// Records how long a request has waited. Members of an earlier release promise no limit.
     pub(crate) fn record_wait(&mut self, method: &str, wait: Duration, was_mixed: bool) {
         let waits = &mut self.waits;
@@ -295,17 +283,18 @@ mod tests {
         let event = |number| (B256::with_last_byte(number), None);
         let positions = (1..=5).map(event).zip(0..).collect();
         // The columns are missed events, allowed repeats and wrong events.
-        for (numbers, may_repeat, has_ended, expected) in [
+        for (numbers, is_mixed, has_ended, expected) in [
             (vec![2, 3, 4, 5], false, false, [0, 0, 0]),
             (vec![1, 2], false, true, [0, 0, 0]),
             (vec![1, 2], false, false, [2, 0, 0]),
-            (vec![1, 4], true, false, [2, 0, 0]),
+            (vec![1, 4], false, false, [2, 0, 0]),
+            (vec![2, 3, 2, 3, 4], false, false, [0, 0, 2]),
             (vec![2, 3, 2, 3, 4], true, false, [0, 2, 0]),
             (vec![2, 4, 3], false, false, [1, 0, 1]),
             (vec![0], false, true, [0, 0, 1]),
         ] {
-            let events = numbers.iter().map(|number| (event(*number), may_repeat)).collect();
-            let stream = EventStream { events, has_ended, ..EventStream::default() };
+            let events = numbers.iter().copied().map(event).collect();
+            let stream = EventStream { events, has_ended, is_mixed, ..EventStream::default() };
             let mut report = AddressReport::default();
             report.check_stream(&stream, &positions, 4);
             let found = [report.missed_events, report.allowed_repeats, report.wrong_events];
