@@ -1,6 +1,7 @@
 //! Replacements for revm's instructions. They check the transaction's time limit, record balance
 //! reads, or speed up common compiler output.
 
+pub(crate) mod call_evm;
 pub(crate) mod keccak_cache;
 mod superinstructions;
 
@@ -32,6 +33,18 @@ pub(crate) trait InstrumentedDatabase: Database<Error = DatabaseError> + fmt::De
     fn timer(&self) -> &TxExecutionTimer;
     /// Returns the tracker of balance reads, or `None` if they are not recorded.
     fn balance_reads(&mut self) -> Option<&mut BalanceReadTracker>;
+}
+
+/// A database that tells instructions when to abort the transaction.
+trait InterruptibleDatabase: Database<Error = DatabaseError> {
+    fn is_interrupted(&self) -> bool;
+}
+
+impl<DB: InstrumentedDatabase> InterruptibleDatabase for DB {
+    #[inline(always)]
+    fn is_interrupted(&self) -> bool {
+        self.timer().has_expired()
+    }
 }
 
 type BlockInstructionContext<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
@@ -141,10 +154,10 @@ fn self_destruct<DB: InstrumentedDatabase>(
 }
 
 #[inline(always)]
-fn check_tx_timeout<DB: InstrumentedDatabase>(
+fn check_tx_timeout<DB: InterruptibleDatabase>(
     host: &mut EthEvmContext<DB>,
 ) -> InstructionExecResult {
-    if host.journaled_state.database.timer().has_expired() {
+    if host.journaled_state.database.is_interrupted() {
         return Err(halt_on_timeout(host));
     }
     Ok(())
@@ -152,7 +165,7 @@ fn check_tx_timeout<DB: InstrumentedDatabase>(
 
 /// Aborts a transaction that has exceeded its time limit, from any call depth.
 #[cold]
-fn halt_on_timeout<DB: InstrumentedDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
+fn halt_on_timeout<DB: InterruptibleDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
     host.error = Err(ContextError::Db(DatabaseError::TX_TIMEOUT));
     InstructionResult::FatalExternalError
 }

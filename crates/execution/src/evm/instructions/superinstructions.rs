@@ -10,7 +10,7 @@
 //! The chosen pairs are frequent in solc's output. Adding more slows down short calls, because
 //! there is more code to load.
 
-use super::{BlockInstructionContext, InstrumentedDatabase, check_tx_timeout};
+use super::{BlockInstructionContext, InterruptibleDatabase, check_tx_timeout};
 use alloy_evm::eth::EthEvmContext;
 use revm::{
     bytecode::opcode,
@@ -31,7 +31,7 @@ const STATIC_GAS_TABLE: GasTable = gas_table();
 macro_rules! chain {
     ($name:ident $(<$n:ident>)?: $first:expr $(, $next:ident => $then:expr)*) => {
         #[inline]
-        fn $name<$(const $n: usize,)? DB: InstrumentedDatabase>(
+        fn $name<$(const $n: usize,)? DB: InterruptibleDatabase>(
             context: BlockInstructionContext<'_, DB>,
         ) -> InstructionExecResult {
             let InstructionContext { interpreter, host } = context;
@@ -62,7 +62,7 @@ chain!(dup<N>: stack::dup::<N, _, _>, AND => and, LT => lt, ADD => arithmetic::a
 chain!(push1: stack::push::<1, _, _>, ADD => arithmetic::add, DUP2 => dup::<2, _>, DUP3 => dup::<3, _>);
 
 /// Installs the superinstructions, which fuse common opcode sequences, in revm's instruction table.
-pub(crate) fn install_superinstructions<DB: InstrumentedDatabase>(
+pub(super) fn install_superinstructions<DB: InterruptibleDatabase>(
     table: &mut InstructionTable<EthInterpreter, EthEvmContext<DB>>,
 ) {
     let mut put = |code: u8, instruction| table[usize::from(code)] = Instruction::new(instruction);
@@ -90,7 +90,7 @@ pub(crate) fn install_superinstructions<DB: InstrumentedDatabase>(
 /// If the next instruction is `opcode`, advances past it, charges its static gas and returns
 /// `true`.
 #[inline(always)]
-fn consume_if_next<DB: InstrumentedDatabase>(
+fn consume_if_next<DB: InterruptibleDatabase>(
     context: &mut BlockInstructionContext<'_, DB>,
     opcode: u8,
 ) -> Result<bool, InstructionResult> {
@@ -107,7 +107,7 @@ fn consume_if_next<DB: InstrumentedDatabase>(
 
 /// JUMP that first checks the transaction's time limit.
 #[inline]
-fn jump_with_timeout_check<DB: InstrumentedDatabase>(
+fn jump_with_timeout_check<DB: InterruptibleDatabase>(
     context: BlockInstructionContext<'_, DB>,
 ) -> InstructionExecResult {
     check_tx_timeout(context.host)?;
@@ -115,7 +115,7 @@ fn jump_with_timeout_check<DB: InstrumentedDatabase>(
 }
 
 #[inline]
-fn jumpi_with_timeout_check<DB: InstrumentedDatabase>(
+fn jumpi_with_timeout_check<DB: InterruptibleDatabase>(
     context: BlockInstructionContext<'_, DB>,
 ) -> InstructionExecResult {
     check_tx_timeout(context.host)?;

@@ -1,7 +1,7 @@
 //! Tests that random contracts give the same result with the custom instructions as with revm's
 //! own.
 
-use super::new_instrumented_evm;
+use super::{call_evm::new_call_evm, new_instrumented_evm};
 use crate::{
     evm::{
         database::ParentBlock, execution_timeout::TxExecutionTimer, opcode_overrides::new_base_evm,
@@ -108,6 +108,12 @@ fn custom_instructions_match_revm_on_random_contracts() {
         env.block_env.gas_limit = 30_000_000;
         env.block_env.difficulty = U256::ZERO;
         let expected = new_base_evm(database(), env.clone()).transact_raw(tx.clone()).unwrap();
+        let call =
+            |stops| new_call_evm(database(), env.clone(), move || stops).transact_raw(tx.clone());
+        assert_eq!(call(false).unwrap(), expected, "program {number}: {code:02x?}");
+        let has_stored = expected.state.get(&CONTRACT).is_some_and(|it| !it.storage.is_empty());
+        assert!(!has_stored || call(true).is_err(), "program {number} is not cancelled");
+
         let actual = new_instrumented_evm(database(), env).transact_raw(tx).unwrap();
         assert_eq!(actual, expected, "program {number}: {code:02x?}");
         exit_reasons.insert(match expected.result {

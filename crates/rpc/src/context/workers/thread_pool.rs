@@ -107,7 +107,15 @@ impl CancelToken {
 
     /// Returns whether the work must stop. If other jobs wait, it first yields its thread and
     /// blocks until its next time slice.
+    #[inline]
     pub(crate) fn should_stop(&self) -> bool {
+        // The EVM calls this at every jump.
+        self.0.as_ref().is_some_and(|job| job.signal.load(Relaxed) != SIGNAL_CONTINUE)
+            && self.obey_signal()
+    }
+
+    #[cold]
+    fn obey_signal(&self) -> bool {
         let Some(job) = &self.0 else { return false };
         match job.signal.load(Relaxed) {
             SIGNAL_CONTINUE => false,

@@ -14,7 +14,7 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_eips::BlockId;
 use alloy_evm::{
-    Evm, EvmEnv, EvmFactory,
+    EthEvm, Evm, EvmEnv, EvmFactory,
     eth::{EthEvmContext, EthEvmFactory},
     overrides::{apply_block_overrides, apply_state_overrides},
     precompiles::{MovePrecompileError, PrecompilesMap},
@@ -22,7 +22,7 @@ use alloy_evm::{
 };
 use alloy_primitives::{Address, U256};
 use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
-use blockraft_execution::evm_env;
+use blockraft_execution::{evm_env, new_call_evm};
 use blockraft_primitives::ChainSpec;
 use blockraft_storage::StateView;
 use revm::{
@@ -325,14 +325,12 @@ impl<'a> CallSimulation<'a> {
 
     /// Runs a transaction without committing its state changes.
     pub(crate) fn run(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
-        Ok(self
-            .run_with_inspector(tx, &mut self.cancel_inspector())?
-            .map(|executed| executed.result))
+        Ok(self.run_uninspected(tx)?.map(|executed| executed.result))
     }
 
     /// Runs a transaction and commits its state changes.
     pub(crate) fn run_and_commit(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
-        Ok(self.run_with_inspector(tx, &mut self.cancel_inspector())?.map(|executed| {
+        Ok(self.run_uninspected(tx)?.map(|executed| {
             self.state.commit(executed.state);
             executed.result
         }))
@@ -352,6 +350,21 @@ impl<'a> CallSimulation<'a> {
         I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
     {
         let outcome = self.transact(tx.clone(), inspector)?;
+        self.record_unknown_opcode(tx, outcome)
+    }
+
+    fn run_uninspected(&mut self, tx: TxEnv) -> CallSimulationResult<ResultAndState> {
+        let cancel = self.cancel;
+        let evm = new_call_evm(&mut self.state, self.env.clone(), move || cancel.should_stop());
+        let outcome = transact_in(evm, tx.clone(), &self.overridden_accounts, cancel)?;
+        self.record_unknown_opcode(tx, outcome)
+    }
+
+    fn record_unknown_opcode(
+        &mut self,
+        tx: TxEnv,
+        outcome: Result<ResultAndState, InvalidTransaction>,
+    ) -> CallSimulationResult<ResultAndState> {
         self.unknown_opcode = None;
         if let Ok(ResultAndState { result: ExecutionResult::Halt { reason, .. }, .. }) = &outcome
             && matches!(reason, HaltReason::OpcodeNotFound | HaltReason::NotActivated)
@@ -371,23 +384,8 @@ impl<'a> CallSimulation<'a> {
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
-        let mut evm = blockraft_execution::with_block_execution_opcodes(evm, true);
-        if !self.overridden_accounts.is_empty() {
-            // As in geth, the standard precompile addresses are warm whatever runs there, and the
-            // target of a move is cold.
-            let standard_addresses = evm.precompiles().addresses().copied().collect();
-            evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
-            apply_precompile_overrides(evm.precompiles_mut(), &self.overridden_accounts)?;
-        }
-        let outcome = blockraft_execution::transact_as_in_block(&mut evm, tx);
-        self.check_not_cancelled()?;
-        match outcome {
-            Ok(executed) => Ok(Ok(executed)),
-            Err(EVMError::Transaction(invalid)) => Ok(Err(invalid)),
-            // A tracer has reached its memory limit.
-            Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
-            Err(error) => Err(RpcError::internal(error)),
-        }
+        let evm = blockraft_execution::with_block_execution_opcodes(evm, true);
+        transact_in(evm, tx, &self.overridden_accounts, self.cancel)
     }
 
     /// Returns geth's text for the reason why the last EVM execution halted.
@@ -447,6 +445,33 @@ impl<'a> CallSimulation<'a> {
     /// Returns an inspector that aborts execution when the request is cancelled.
     pub(crate) fn cancel_inspector(&self) -> CancelInspector {
         CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
+    }
+}
+
+/// Runs a transaction in a new EVM, with the precompiles that the overrides leave.
+fn transact_in<DB: alloy_evm::Database, I: Inspector<EthEvmContext<DB>>>(
+    mut evm: EthEvm<DB, I, PrecompilesMap>,
+    tx: TxEnv,
+    overridden: &[(Address, Option<Address>)],
+    cancel: &CancelToken,
+) -> CallSimulationResult<ResultAndState> {
+    if !overridden.is_empty() {
+        // As in geth, the standard precompile addresses are warm whatever runs there, and the
+        // target of a move is cold.
+        let standard_addresses = evm.precompiles().addresses().copied().collect();
+        evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
+        apply_precompile_overrides(evm.precompiles_mut(), overridden)?;
+    }
+    let outcome = blockraft_execution::transact_as_in_block(&mut evm, tx);
+    if cancel.should_stop() {
+        return Err(evm_timeout_error());
+    }
+    match outcome {
+        Ok(executed) => Ok(Ok(executed)),
+        Err(EVMError::Transaction(invalid)) => Ok(Err(invalid)),
+        // A tracer has reached its memory limit.
+        Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
+        Err(error) => Err(RpcError::internal(error)),
     }
 }
 
