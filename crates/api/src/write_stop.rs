@@ -131,8 +131,8 @@ impl WriteStop {
 
     /// Describes a cluster without a leader.
     pub fn no_leader() -> Self {
-        let reason = "no majority confirms a leader: start a majority of the voters, and check that \
-                      they reach each other";
+        let reason = "no majority confirms a leader: start a majority of the voters, or all of a \
+                      new cluster, and check that they reach each other";
         Self { cause: WriteStopCause::NoLeader, reason: reason.to_owned() }
     }
 }

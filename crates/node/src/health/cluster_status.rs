@@ -128,6 +128,7 @@ impl ClusterStatusTask {
         let waits_for_space = self.published_stop_cause() == Some(WriteStopCause::DiskFull);
         let stall =
             || raft.stalled_worker.filter(|_| !waits_for_space).map(|stall| stall.to_string());
+        let is_starting = self.faults.is_starting();
         let fault = self.faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
@@ -152,7 +153,7 @@ impl ClusterStatusTask {
         status.write_stop = if self.monitor.mode == BlockSourceMode::ReadOnly {
             Some(WriteStop::read_only())
         } else {
-            self.monitor.lock_table().write_stop(raft, &status, Instant::now())
+            self.monitor.lock_table().write_stop(raft, &status, is_starting, Instant::now())
         };
         self.report_write_stop(status.write_stop.as_ref());
 

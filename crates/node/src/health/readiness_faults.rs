@@ -75,6 +75,14 @@ impl ActiveReadinessFaults {
         self.0.borrow().contains_key(&fault)
     }
 
+    /// Returns whether the fault with the highest priority is a step of an ordinary start.
+    pub(crate) fn is_starting(&self) -> bool {
+        matches!(
+            self.0.borrow().keys().next(),
+            Some(ReadinessFault::SplitBrainCheckPending | ReadinessFault::NoRaftLog)
+        )
+    }
+
     /// Returns the message of the active fault with the highest priority.
     pub(crate) fn first_message(&self) -> Option<String> {
         self.0.borrow().values().next().cloned()

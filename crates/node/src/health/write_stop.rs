@@ -31,11 +31,12 @@ impl WriteImpediments {
 
 impl PeerTable {
     /// Returns why a write that is sent to this member cannot succeed. `status` must already have
-    /// the confirmed leader and this member's fault.
+    /// the confirmed leader and this member's fault. A starting member only lacks a leader.
     pub(super) fn write_stop(
         &self,
         raft: &RaftStatus,
         status: &ClusterStatus,
+        is_starting: bool,
         now: Instant,
     ) -> Option<WriteStop> {
         let voters = raft.members.iter().filter(|member| member.is_voter);
@@ -48,7 +49,8 @@ impl PeerTable {
             .collect();
         responding.sort_by_key(|(node, _)| *node);
 
-        stop_among_voters(&responding, majority).or_else(|| match (status.leader, &status.fault) {
+        let fault = status.fault.as_ref().filter(|_| !is_starting);
+        stop_among_voters(&responding, majority).or_else(|| match (status.leader, fault) {
             (Some(_), _) => None,
             (None, None) => Some(WriteStop::no_leader()),
             (None, Some(_)) => {

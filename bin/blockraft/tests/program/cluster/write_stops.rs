@@ -40,6 +40,25 @@ fn every_cause_that_stops_writes_is_named_everywhere_and_ends_with_its_remedy() 
     });
 }
 
+#[test]
+fn founder_that_waits_for_the_others_only_lacks_a_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    write_genesis(dir.path(), json!({"londonBlock": 0}));
+    let port = reserve_ports(4);
+    let [raft, rpc, peer_raft, peer_rpc] = [0, 1, 2, 3].map(|n| format!("127.0.0.1:{}", port + n));
+    let line = format!(
+        "node --genesis genesis.json --datadir net --drain 0 --node-id 1 --raft-addr {raft} \
+         --rpc-addr {rpc} --members 1={raft}/{rpc},2={peer_raft}/{peer_rpc}"
+    );
+    let _founder = spawn(dir.path(), &line);
+
+    let (_, body) = wait_until("the founder waits", || {
+        http_get(&format!("http://{rpc}/readyz")).ok().filter(|it| it.1.contains("node 2 is not"))
+    });
+    let body: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!(body["writeStop"], json!(WriteStop::no_leader()));
+}
+
 fn provoke_and_remedy(cause: Cause, folder: &Path, library: &Path) {
     let start = |flags| Subject::start_devnet(folder, library, flags);
     match cause {
