@@ -94,8 +94,8 @@ impl RequestEffect {
     }
 }
 
-/// Returns the filters whose events are missing from a response. A poll that has run can still fail,
-/// if its batch exceeds the limit on size or time.
+/// Returns the filters whose events are missing from a response. A poll that has run can still
+/// fail, if its batch exceeds the limit on size or time.
 pub(crate) fn filters_with_failed_polls(request: &[u8], response: &str) -> BTreeSet<U128> {
     #[derive(Deserialize)]
     struct CallResponse<'a> {

@@ -291,8 +291,8 @@ impl LocalEthFilters {
         Ok(filter.finish_call(response, None))
     }
 
-    /// Returns the changes since a filter's last poll. `barrier` says whether this member has passed
-    /// a read barrier for the poll. If it has not tried and needs one, the result is `None`.
+    /// Returns the changes since a filter's last poll. `barrier` says whether this member has
+    /// passed a read barrier for the poll. If it has not tried and needs one, the result is `None`.
     fn poll_changes(
         &self,
         api: &RpcApi,

@@ -1,6 +1,6 @@
 //! The forwarder: the HTTP and WebSocket proxy behind the cluster address. It sends traffic to one
-//! member, the primary, and fails over when that member fails (decision 0030). Under load it divides
-//! reads and signed transactions among the members (decision 0033).
+//! member, the primary, and fails over when that member fails (decision 0030). Under load it
+//! divides reads and signed transactions among the members (decision 0033).
 //!
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
 //! buffers requests and responses in order to retry, within the limits of a member's port.

@@ -34,9 +34,9 @@ pub(super) fn initial_cursor(api: &RpcApi, first: u64) -> RpcResult<FilterCursor
     Ok(FilterCursor { first_block: next_block, next_block, parent, log_index, repeated_end: None })
 }
 
-/// Returns the removed logs, newest first, and then as many new logs as fit into a response. Without
-/// criteria it returns the hashes of new blocks. Returns `None` while this member is behind the
-/// cursor or is replacing blocks. `has_caught_up` says that it has just passed a read barrier.
+/// Returns the removed logs, newest first, and then as many new logs as fit into a response.
+/// Without criteria it returns the hashes of new blocks. Returns `None` while this member is behind
+/// the cursor or is replacing blocks. `has_caught_up` says that it has just passed a read barrier.
 pub(super) fn read_changes(
     api: &RpcApi,
     criteria: Option<&LogFilter>,

@@ -52,7 +52,8 @@ impl FilterProgress {
         let start = self.start_poll(source);
         match (source, end) {
             (PollSource::Forwarder(_), _) => {
-                // A late poll brings an old cursor. After rolled-back disks, new ones are lower too.
+                // A late poll brings an old cursor. After rolled-back disks, new ones are lower
+                // too.
                 let is_rolled_back =
                     end.is_some_and(|end| end.log_index < self.confirmed.log_index);
                 if start.cursor.is_after(&self.confirmed) || is_rolled_back {
