@@ -161,6 +161,14 @@ impl RpcForwarderBackends {
         });
     }
 
+    /// Records that a member has not passed a read barrier in time.
+    pub(super) fn record_failed_barrier(&self, member: usize) {
+        self.update_routing(|routing| {
+            routing.record_failed_barrier(member, Instant::now());
+            false
+        });
+    }
+
     /// Completes when the members' health and the choice of the primary meet a condition.
     pub(super) async fn wait_for_routing(
         &self,
@@ -269,6 +277,9 @@ impl RpcForwarderBackends {
             response = connection.fetch(barrier, READ_BARRIER_CALL) => response?,
             () = self.wait_for_routing(|routing| routing.is_leaderless) => return None,
         };
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            self.record_failed_barrier(member);
+        }
         if !is_serving(&response) {
             return None;
         }

@@ -173,6 +173,7 @@ struct MemberPings {
 }
 
 struct PendingPing {
+    has_barrier: bool,
     epoch: u64,
     last_sequence: Option<u64>,
 }
@@ -323,7 +324,7 @@ impl WebSocketBridge {
             if barrier || !(request.attempts.may_repeat() || is_confirmed) {
                 self.unsent.push_front(request);
                 let last_sequence = self.unsent.iter().map(|it| it.attempts.sequence()).max();
-                pings.pending = Some(PendingPing { epoch, last_sequence });
+                pings.pending = Some(PendingPing { has_barrier: barrier, epoch, last_sequence });
                 return stream.send(ForwarderControlLine::Ping { barrier }, Bytes::new());
             }
 
@@ -412,6 +413,8 @@ impl WebSocketBridge {
                 pings.confirmed_sequence = ping.last_sequence;
                 if passed_barrier {
                     pings.barrier_epoch = Some(ping.epoch);
+                } else if ping.has_barrier {
+                    self.members.record_failed_barrier(member);
                 }
             }
         }

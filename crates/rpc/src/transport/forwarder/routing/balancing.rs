@@ -94,18 +94,35 @@ impl ForwarderRouting {
             return;
         }
         self.members[member].missed_index = missed.index;
+        if member == self.primary && missed.wait_ms == POSITION_WAIT_MS_MAX {
+            self.replace_lagging_primary(missed.index, now);
+        }
+    }
 
+    /// Records that a member has not passed a read barrier in time. A primary that is ready has a
+    /// leader, so it is behind, and under steady writes it would fail every further barrier too.
+    pub(in crate::transport::forwarder) fn record_failed_barrier(
+        &mut self,
+        member: usize,
+        now: Instant,
+    ) {
+        let failed = &self.members[member];
+        if member == self.primary && failed.is_ready() && failed.profile().is_some() {
+            self.replace_lagging_primary(failed.reported_index + 1, now);
+        }
+    }
+
+    /// Makes the freshest other member the primary, if it has reached `min_index`.
+    fn replace_lagging_primary(&mut self, min_index: u64, now: Instant) {
         let can_replace = |index: &usize| {
             let other = &self.members[*index];
-            *index != member
+            *index != self.primary
                 && other.is_ready()
-                && other.reported_index >= missed.index
+                && other.reported_index >= min_index
                 && self.may_be_primary(*index)
         };
-        if member == self.primary
-            && missed.wait_ms == POSITION_WAIT_MS_MAX
-            && let Some(next) = (0..self.members.len()).find(can_replace)
-        {
+        let candidates = (0..self.members.len()).rev().filter(can_replace);
+        if let Some(next) = candidates.max_by_key(|it| self.members[*it].reported_index) {
             self.change_primary(next, "behind");
             self.update_load_sharing(now);
         }

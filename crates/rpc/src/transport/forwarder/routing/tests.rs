@@ -141,6 +141,25 @@ fn member_that_is_behind_gets_nothing_until_it_has_caught_up() {
 }
 
 #[test]
+fn ready_primary_that_fails_a_barrier_is_replaced_by_a_member_that_is_ahead() {
+    for (probe, failed, other_index, primary) in [
+        (ready(0), 0, 11, 2),
+        (ready(0), 0, 10, 0),
+        (ready(0), 1, 11, 0),
+        (ProbeResult { health: Unready { block: 0 }, ..ready(0) }, 0, 11, 0),
+        (ProbeResult { profile: None, position: None, ..ready(0) }, 0, 11, 0),
+    ] {
+        let now = Instant::now();
+        let mut routing = started(&config(3));
+        let position = Some(VisibleLogPosition::at(other_index));
+        routing.record_probe(0, probe.clone(), now);
+        routing.record_probe(2, ProbeResult { position, ..ready(2) }, now);
+        routing.record_failed_barrier(failed, now);
+        assert_eq!(routing.primary, primary, "{probe:?}, {failed}, {other_index}");
+    }
+}
+
+#[test]
 fn only_a_later_barrier_covers_a_missing_or_unreachable_position() {
     for (position, min_index) in [(None, 50), (Some(VisibleLogPosition::at(5)), 12)] {
         let mut routing = started(&config(3));
