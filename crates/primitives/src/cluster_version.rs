@@ -27,7 +27,7 @@ pub enum ClusterVersion {
     /// are exact for the largest balances and for creations by impersonated senders.
     V6,
     /// From this version on, a development chain records the blocks that were loaded without their
-    /// states.
+    /// states, and unsigned transactions in them keep their saved hashes.
     V7,
 }
 

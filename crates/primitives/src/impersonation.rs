@@ -2,8 +2,10 @@
 //! any account.
 //!
 //! The sender's address is encoded in the signature fields, so that the transaction has an encoding
-//! and a hash like any other.
+//! and a hash like any other. One that is loaded from anvil's state has its saved hash there
+//! instead, because anvil's hash is not that of any encoding.
 
+use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, Signature, U256};
 
 /// The prefix of the `r` value of the placeholder signature that impersonates a sender on a
@@ -26,6 +28,26 @@ pub fn impersonated_sender(signature: &Signature) -> Option<Address> {
     let r = signature.r().to_be_bytes::<32>();
     let sender = r.strip_prefix(&IMPERSONATION_R_PREFIX)?;
     (signature.s() == IMPERSONATION_S_VALUE).then(|| Address::from_slice(sender))
+}
+
+/// Returns the placeholder signature with which a loaded transaction keeps `hash`. Its `s` is zero,
+/// so no sender can be recovered, and no client can submit it. It needs cluster version 7.
+pub fn saved_hash_signature(hash: B256) -> Signature {
+    Signature::new(hash.into(), U256::ZERO, false)
+}
+
+/// Returns the hash in the values of a [`saved_hash_signature`], or `None` for any others.
+pub fn saved_hash_in_signature(r: U256, s: U256) -> Option<B256> {
+    (s.is_zero() && !r.is_zero()).then(|| r.into())
+}
+
+/// Gives a stored transaction its saved hash, if it has one.
+pub(crate) fn with_saved_hash(tx: TxEnvelope) -> TxEnvelope {
+    let signature = *tx.signature();
+    match saved_hash_in_signature(signature.r(), signature.s()) {
+        Some(hash) => TxEnvelope::new_unchecked(tx.into_typed_transaction(), signature, hash),
+        None => tx,
+    }
 }
 
 #[cfg(test)]

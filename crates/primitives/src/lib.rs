@@ -79,7 +79,9 @@ pub use identifiers::{
     AppliedLogPosition, MonotonicMillis, NodeId, PoolAdmissionId, RaftLogPosition,
     generate_raft_id, node_number_from_raft_id,
 };
-pub use impersonation::{impersonated_sender, impersonated_signature};
+pub use impersonation::{
+    impersonated_sender, impersonated_signature, saved_hash_in_signature, saved_hash_signature,
+};
 pub use leadership_table::{LeadershipRecord, LeadershipTable};
 pub use log_entry::{
     BlockLogEntry, DroppedTransaction, InstantBlockLogEntry, LOG_ENTRY_VERSION_MAX,

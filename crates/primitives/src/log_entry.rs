@@ -16,6 +16,7 @@ use crate::{
         ExecutedPayloadLogEntry, ForkchoiceEntry, NewHeadLogEntry, RlpNewHeadEntry,
         RlpPayloadEntry, SubmittedPayload,
     },
+    impersonation::with_saved_hash,
 };
 use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope, transaction::Recovered};
 use alloy_eips::eip2718::{Decodable2718, Encodable2718};
@@ -465,7 +466,7 @@ fn encode_rlp_entry(tag: LogEntryTag, payload: &impl Encodable) -> Bytes {
 pub(crate) fn decode_transaction(
     rlp: RlpTransactionWithSender,
 ) -> Result<Transaction, LogEntryDecodeError> {
-    Ok(Arc::new(Recovered::new_unchecked(decode_envelope(&rlp.raw)?, rlp.sender)))
+    Ok(Arc::new(Recovered::new_unchecked(with_saved_hash(decode_envelope(&rlp.raw)?), rlp.sender)))
 }
 
 fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, LogEntryDecodeError> {

@@ -163,6 +163,7 @@ impl SlicedBlock {
         }
         let hash = |chunk| keccak256_batch(chunk, RlpTransactionView::write_hash_preimage);
         let hashes = parsed.chunks(HASH_CHUNK_LEN).flat_map(hash);
+        let hashes = hashes.zip(&parsed).map(|(hash, tx)| tx.saved_hash().unwrap_or(hash));
         let hash_tags = hashes.flat_map(|hash| tag_of_hash(&hash)).collect();
         Some(Self { outline: BlockSliceDirectory { slices: infos, hash_tags, margins }, slices })
     }

@@ -124,7 +124,8 @@ impl EventLogMatcher {
         }
 
         let hashes = keccak256_batch(&emitters, |(tx, _), out| tx.write_hash_preimage(out));
-        for ((_, positions), hash) in emitters.into_iter().zip(hashes) {
+        for ((tx, positions), hash) in emitters.into_iter().zip(hashes) {
+            let hash = tx.saved_hash().unwrap_or(hash);
             found[positions].iter_mut().for_each(|included| included.tx_hash = hash);
         }
         Some(())

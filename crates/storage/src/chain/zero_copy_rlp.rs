@@ -1,8 +1,9 @@
 //! Reads fields of stored transactions and receipts in place, without decoding or allocating.
 
 use alloy_eips::eip2718::EIP4844_TX_TYPE_ID;
-use alloy_primitives::{Address, B256};
-use alloy_rlp::{Decodable, EMPTY_LIST_CODE, Header};
+use alloy_primitives::{Address, B256, U256};
+use alloy_rlp::{Decodable, EMPTY_LIST_CODE, EMPTY_STRING_CODE, Header};
+use blockraft_primitives::saved_hash_in_signature;
 
 /// The items of an RLP list's payload, each with its header. Iteration stops at malformed bytes,
 /// which stay in the field.
@@ -43,6 +44,17 @@ impl<'a> RlpTransactionView<'a> {
         let (tx_type, fields) = self.split_type_and_fields();
         out.extend(tx_type);
         out.extend_from_slice(fields);
+    }
+
+    /// Returns the hash that a loaded, unsigned transaction has instead of that of its bytes.
+    pub(super) fn saved_hash(&self) -> Option<B256> {
+        // The last two fields are `r` and `s`, and the placeholder's `s` is zero.
+        let (_, fields @ [.., EMPTY_STRING_CODE]) = self.split_type_and_fields() else {
+            return None;
+        };
+        let fields = RlpItems(rlp_payload(fields)?);
+        let (mut r, mut s) = fields.clone().zip(fields.skip(1)).last()?;
+        saved_hash_in_signature(U256::decode(&mut r).ok()?, U256::decode(&mut s).ok()?)
     }
 
     pub(super) fn nonce(&self) -> Option<u64> {

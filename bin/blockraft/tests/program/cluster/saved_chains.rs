@@ -1,7 +1,10 @@
 //! Tests of chains that come from anvil's state files and from the backups of devnets.
 
-use super::harness::{blockraft_command, parse_quantity, reserve_ports};
-use alloy_primitives::hex;
+use super::{
+    harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
+    upgrade::{PREVIOUS_RELEASE, release_binary},
+};
+use alloy_primitives::{Address, B256, hex};
 use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
 use serde_json::{Value, json};
 use std::{fs, path::Path};
@@ -154,6 +157,69 @@ fn state_file_seeds_a_new_or_incomplete_chain_and_no_other() {
     assert!(run(folder, &format!("{dev} --port 0")).unwrap_err().contains("repeat that command"));
     Chain::start(folder, &format!("{dev} --load-state state.json")).assert_loaded(&hashes);
     assert!(!work.exists());
+}
+
+#[test]
+fn unsigned_transactions_keep_their_saved_hashes_through_a_dump_and_seeding() {
+    let dir = tempfile::tempdir().unwrap();
+    write_anvil_state(dir.path());
+    let file = dir.path().join("state.json");
+    let mut state: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let hashes = [B256::with_last_byte(1), B256::repeat_byte(0x80), B256::repeat_byte(0xff)];
+    let hashes = hashes.map(|hash| json!(hash));
+    for (index, hash) in hashes.iter().enumerate() {
+        let tx = &mut state["blocks"][index + 1]["transactions"][0]["transaction"];
+        tx["r"] = json!("0x0");
+        tx["s"] = json!("0x0");
+        let outcome = &mut state["transactions"][index];
+        outcome["info"]["transaction_hash"] = hash.clone();
+        outcome["receipt"]["logs"] = json!([{ "address": PAYEE, "topics": [], "data": "0x" }]);
+    }
+    fs::write(file, state.to_string()).unwrap();
+
+    for line in ["anvil --state state.json", "dev --datadir chain --load-state state.json"] {
+        let chain = Chain::start(dir.path(), line);
+        let logs = chain.rpc.call("eth_getLogs", json!([{ "fromBlock": "0x0" }]));
+        assert_eq!([0, 1, 2].map(|index| logs[index]["transactionHash"].clone()), hashes);
+        chain.assert_loaded(&hashes);
+        let raw = chain.rpc.call("eth_getRawTransactionByHash", json!([hashes[0]]));
+        chain.rpc.try_call("eth_sendRawTransaction", json!([raw])).unwrap_err();
+        chain.pay();
+        chain.stop();
+    }
+}
+
+#[test]
+fn last_loaded_block_has_the_accounts_despite_interval_mining() {
+    let dir = tempfile::tempdir().unwrap();
+    let account = json!({ "nonce": 0, "balance": "0x3", "code": "0x", "storage": {} });
+    let mut state = json!({ "block": { "number": "0x64", "timestamp": "0x1" } });
+    state["accounts"][PAYEE] = account.clone();
+    for nonce in 0..3_000 {
+        state["accounts"][Address::ZERO.create(nonce).to_string()] = account.clone();
+    }
+    let dump = json!([hex::encode_prefixed(state.to_string())]);
+
+    let chain = Chain::start(dir.path(), "dev --datadir chain -b 0.1");
+    chain.rpc.call("anvil_loadState", dump);
+    assert_eq!(chain.rpc.call("eth_getBalance", json!([PAYEE, "0x64"])), "0x3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_are_loaded_only_once_every_member_can_record_them() {
+    let Some(previous) = release_binary(PREVIOUS_RELEASE) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let (_, dump) = write_anvil_state(dir.path());
+    let mut net = Devnet::start_program(&previous, 3, &dir.path().join("net"), &["-b", "0"], &[]);
+    net.node(1).restart_gracefully().await;
+    let rpc = RpcClient::localhost(net.node(1).url.rsplit_once(':').unwrap().1.parse().unwrap());
+    assert!(rpc.try_call("anvil_loadState", dump.clone()).unwrap_err().contains("on all members"));
+    assert_eq!(rpc.call("eth_blockNumber", json!([])), "0x0");
+
+    net.node(2).restart_gracefully().await;
+    net.node(3).restart_gracefully().await;
+    rpc.call("anvil_loadState", dump);
+    assert!(rpc.try_call("anvil_rollback", json!([1])).unwrap_err().contains("not available"));
 }
 
 #[test]

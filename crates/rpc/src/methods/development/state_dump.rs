@@ -303,7 +303,6 @@ fn saved_outcome(block: &SealedBlock, index: usize) -> SavedTxOutcome {
     let tx = &block.transactions[index];
     let receipt = &block.receipts[index];
     let derived = [
-        ("transaction_hash", json!(tx.tx_hash())),
         ("to", json!(tx.to())),
         ("contract_address", json!(tx.is_create().then(|| tx.signer().create(tx.nonce())))),
         ("traces", json!([])),
@@ -314,7 +313,12 @@ fn saved_outcome(block: &SealedBlock, index: usize) -> SavedTxOutcome {
     ];
     let derived = derived.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
     SavedTxOutcome {
-        info: SavedTxInfo { transaction_index: index, from: tx.signer(), derived },
+        info: SavedTxInfo {
+            transaction_hash: Some(*tx.tx_hash()),
+            transaction_index: index,
+            from: tx.signer(),
+            derived,
+        },
         receipt: json_conversion::to_consensus_receipt(block, index),
         block_hash: block.hash(),
         block_number: block.number(),

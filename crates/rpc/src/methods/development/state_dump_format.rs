@@ -7,7 +7,7 @@ use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
     AccountEdit, LoadedBlockRange, Receipt, StateDumpBlock, Transaction, encode_stored_receipts,
-    encode_stored_transactions, impersonated_signature, without_blob_sidecar,
+    encode_stored_transactions, impersonated_signature, saved_hash_signature, without_blob_sidecar,
 };
 use blockraft_upstream::{ForkBackend, ForkOriginBlock};
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
@@ -112,6 +112,7 @@ pub(super) struct SavedTxOutcome {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedTxInfo {
+    pub(super) transaction_hash: Option<B256>,
     pub(super) transaction_index: usize,
     pub(super) from: Address,
     /// Fields that anvil requires. This node derives them, so they are written but not read.
@@ -124,7 +125,8 @@ impl SavedBlock {
     /// are receipts in `outcomes`.
     pub(super) fn into_restored_block(self, outcomes: Vec<SavedTxOutcome>) -> StateDumpBlock {
         let pair = |(tx, outcome): (SavedTransaction, SavedTxOutcome)| {
-            (tx.into_transaction(outcome.info.from), outcome.receipt.into_receipt())
+            let SavedTxInfo { from, transaction_hash, .. } = outcome.info;
+            (tx.into_transaction(from, transaction_hash), outcome.receipt.into_receipt())
         };
         let (transactions, receipts): (Vec<Transaction>, Vec<Receipt>) =
             self.transactions.into_iter().zip(outcomes).map(pair).unzip();
@@ -157,13 +159,16 @@ fn fill_earlier_hardfork_fields(mut header: Header) -> Header {
 }
 
 impl SavedTransaction {
-    /// Returns the transaction as a block holds it. One that anvil accepted without a signature
-    /// gets this node's placeholder, and so another hash: anvil's is the same for all senders.
-    fn into_transaction(self, sender: Address) -> Transaction {
+    /// Returns the transaction for storage. One that anvil accepted without a signature gets a
+    /// placeholder, by which it has `saved_hash` once it is stored.
+    fn into_transaction(self, sender: Address, saved_hash: Option<B256>) -> Transaction {
+        let is_impersonated = matches!(self, Self::WithSender { impersonated_sender: Some(_), .. });
         let (Self::WithSender { transaction, .. } | Self::Plain(transaction)) = self;
-        let signature = match transaction.signature() {
-            unsigned if unsigned.r().is_zero() => impersonated_signature(sender),
-            signature => *signature,
+        let is_unsigned = transaction.signature().r().is_zero();
+        let signature = match saved_hash {
+            Some(hash) if is_unsigned || is_impersonated => saved_hash_signature(hash),
+            None if is_unsigned => impersonated_signature(sender),
+            _ => *transaction.signature(),
         };
         let tx = TxEnvelope::new_unhashed(transaction.into_typed_transaction(), signature);
         without_blob_sidecar(&Arc::new(Recovered::new_unchecked(tx, sender)))
@@ -194,7 +199,7 @@ mod tests {
                 for saved in [json!({ "transaction": form, "impersonated_sender": null }), form] {
                     let read = SavedTransaction::deserialize(&saved)
                         .unwrap()
-                        .into_transaction(Address::ZERO);
+                        .into_transaction(Address::ZERO, None);
                     assert_eq!(read.tx_hash(), tx.tx_hash(), "{saved}");
                 }
             }

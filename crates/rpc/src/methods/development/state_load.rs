@@ -28,11 +28,16 @@ use std::{
     iter::once,
     mem::take,
     sync::Arc,
+    time::Duration,
 };
+use tokio::time::{Instant, sleep};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The approximate size of an account, or of a slot and its value, in a log entry.
 const EDIT_RECORD_BYTES: usize = 128;
+/// How long a load waits for cluster version 7. A leader checks its members every ten seconds.
+const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(12);
+const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const NEW_CHAIN_ADVICE: &str =
     "a new chain that starts with --load-state FILE has no such conflict";
 
@@ -110,7 +115,37 @@ pub(super) async fn apply_saved_state(
             head.timestamp.to::<u64>(),
         )
     });
+    if saved.is_some_and(|(height, _)| height > api.store.head_number()) {
+        wait_for_loaded_block_support(api).await?;
+    }
+    let load = Box::pin(load_blocks_and_accounts(api, state, saved));
+    if saved.is_some() { api.with_interval_mining_paused(load).await } else { load.await }
+}
+
+/// Waits until the cluster can record loaded blocks. Without that record, a rollback to one of them
+/// would erase the loaded accounts.
+async fn wait_for_loaded_block_support(api: &RpcApi) -> RpcResult<()> {
+    let deadline = Instant::now() + CLUSTER_VERSION_TIMEOUT;
+    while api.store.settings().cluster_version() < ClusterVersion::V7 {
+        if Instant::now() >= deadline {
+            return Err(RpcError::server(
+                "cannot load the state dump: its blocks require release 0.6.0 or later on all \
+                 members; upgrade or start the others, and load it again",
+            ));
+        }
+        sleep(CLUSTER_VERSION_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Advances the chain to the `saved` height and time, if any, and then writes the accounts.
+async fn load_blocks_and_accounts(
+    api: &Arc<RpcApi>,
+    state: IndexedStateDump,
+    saved: Option<(u64, u64)>,
+) -> RpcResult<StateLoadReport> {
     let (height, timestamp) = saved.unwrap_or_default();
+    let adds_blocks = height > api.store.head_number();
     let loader = SavedBlockLoader {
         api: api.clone(),
         state,
@@ -120,7 +155,7 @@ pub(super) async fn apply_saved_state(
     };
     let mut loader = run_blocking(move || loader.prepare(height)).await?;
     if saved.is_some() {
-        loader = api.with_interval_mining_paused(loader.advance_chain(height, timestamp)).await?;
+        loader = loader.advance_chain(height, timestamp).await?;
     }
     if loader.state.index.has_unloadable_history && loader.warnings.is_empty() {
         loader
@@ -134,10 +169,34 @@ pub(super) async fn apply_saved_state(
     for batch in run_blocking(move || batched_account_edits(&reader, accounts)).await? {
         api.edit_accounts(batch).await?;
     }
+    if adds_blocks {
+        extend_range_to_accounts(api, height).await?;
+    }
+
     let is_complete = !index.has_unloadable_history
         && restored_tx_count >= index.outcome_ranges.len()
         && api.store.head_number() >= height;
     Ok(StateLoadReport { is_complete, warnings })
+}
+
+/// Extends the loaded range that ends at `height` over the blocks that other clients have added
+/// before all accounts were written, because their states lack some.
+async fn extend_range_to_accounts(api: &RpcApi, height: u64) -> RpcResult<()> {
+    let development = api.store.development_state();
+    let last_edited = (height..=api.store.head_number())
+        .rfind(|block| development.account_edits_at_block(*block).is_some());
+    match last_edited {
+        Some(last) if last > height && development.loaded_blocks.ends_at(height) => {
+            mark_loaded(api, LoadedBlockRange { first: height, last }).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Records blocks as lacking their states. An earlier release could not apply that entry.
+async fn mark_loaded(api: &RpcApi, range: LoadedBlockRange) -> RpcResult<()> {
+    wait_for_loaded_block_support(api).await?;
+    api.execute_dev_command(Command::MarkLoaded(range)).await.map(drop)
 }
 
 /// Runs work on a blocking thread without a timeout, because its duration grows with the size of
@@ -210,24 +269,6 @@ impl SavedBlockLoader {
         Ok(())
     }
 
-    /// Records blocks as lacking their states. This precedes their addition, so that neither a
-    /// concurrent read nor a crash exposes a false state.
-    async fn mark_loaded(&mut self, range: LoadedBlockRange) -> RpcResult<()> {
-        if !self.api.store.settings().is_development_in_replicated_state() {
-            // A command waits until a new cluster has logged its version and its options.
-            self.api.edit_accounts(Vec::new()).await?;
-        }
-        if self.api.store.settings().cluster_version() >= ClusterVersion::V7 {
-            return self.api.execute_dev_command(Command::MarkLoaded(range)).await.map(drop);
-        }
-        self.warnings.push(format!(
-            "blocks {} to {} were loaded without the history of their states, which a cluster \
-             records only once all members are upgraded: do not read their states or roll them back",
-            range.first, range.last
-        ));
-        Ok(())
-    }
-
     /// Advances the chain to the state dump's height and time, and never moves either backwards.
     /// Blocks that are missing or cannot be restored are replaced by empty ones.
     async fn advance_chain(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
@@ -242,8 +283,9 @@ impl SavedBlockLoader {
                 "too many blocks are missing to restore its block number {height}"
             ));
         } else {
+            // The record comes first, so that no concurrent read sees a false state.
             for range in take(&mut self.without_states).as_slice() {
-                self.mark_loaded(*range).await?;
+                mark_loaded(&api, *range).await?;
             }
             while !self.state.index.block_ranges.is_empty() {
                 let (loader, (blocks, count)) = run_blocking(move || {
@@ -277,7 +319,7 @@ impl SavedBlockLoader {
 
             let first = api.store.head_number() + 1;
             if first <= height && self.state.index.has_unloadable_history {
-                self.mark_loaded(LoadedBlockRange { first, last: height }).await?;
+                mark_loaded(&api, LoadedBlockRange { first, last: height }).await?;
             }
             is_clock_moved |= mine_up_to(&api, height, timestamp).await?;
         }
