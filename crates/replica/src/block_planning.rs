@@ -13,6 +13,7 @@ use crate::{
     cluster_block_attributes, unapplied_blocks_above_head,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
+use alloy_eips::eip1559::{DEFAULT_ELASTICITY_MULTIPLIER, MIN_PROTOCOL_BASE_FEE};
 use alloy_primitives::{B256, Bytes};
 use blockraft_execution::{BlockAttributes, BlockBuildInput, BuiltBlock, next_block_header};
 use blockraft_primitives::{
@@ -95,6 +96,34 @@ pub struct BlockProposal {
     /// Whether the block neither removes a transaction from the pool nor brings a waiting one
     /// closer to inclusion.
     pub is_empty: bool,
+}
+
+impl BlockProposal {
+    /// Returns the selection that keeps this block at its gas target, if it would otherwise price
+    /// out its own senders for ever. EIP-1559 never lowers a base fee below 7 wei, so a fee of 0
+    /// does not return. A block that a test mines on demand stays whole.
+    pub fn selection_that_keeps_base_fee(
+        &self,
+        chain: &impl ChainView,
+        request: &BlockBuildRequest,
+    ) -> Option<TxSelectionLimit> {
+        let header = &self.block.header;
+        let base_fee = header.base_fee_per_gas.filter(|fee| *fee < MIN_PROTOCOL_BASE_FEE)?;
+        let settings = chain.settings();
+        let next_fee = settings.spec().next_base_fee(header).filter(|fee| *fee > base_fee)?;
+        let is_priced_out = |tx: &Transaction| tx.max_fee_per_gas() < next_fee.into();
+        if !settings.spec().rules().mines_empty_blocks_for_waiting_txs
+            || NextBlockOptions::read(chain, &request.local_options).block_timing().mines_on_demand
+            || !self.block.transactions.iter().any(is_priced_out)
+        {
+            return None;
+        }
+
+        let target = header.gas_limit / DEFAULT_ELASTICITY_MULTIPLIER;
+        let receipts = &self.block_entry.receipts;
+        let count = receipts.partition_point(|receipt| receipt.cumulative_gas_used <= target);
+        (1..receipts.len()).contains(&count).then_some(TxSelectionLimit::First(count))
+    }
 }
 
 /// The inputs of a new block, read from the chain at one log index.

@@ -205,17 +205,21 @@ impl BlockBuilder {
         let mut limit = TxSelectionLimit::FULL_BLOCK;
         loop {
             let (proposal, stages) = self.build_once(request, limit)?;
-            let Some(smaller) = self.limits.reduced_selection_limit(&*self.chain, &proposal) else {
+            if let Some(smaller) = self.limits.reduced_selection_limit(&*self.chain, &proposal) {
+                limit = smaller;
+                tracing::warn!(
+                    bytes = proposal.encoded_entry.len(),
+                    cut = ?limit,
+                    "the block's log entry or receipts exceed the size limit; rebuilding the block with fewer transactions"
+                );
+            } else if let Some(smaller) =
+                proposal.selection_that_keeps_base_fee(&*self.chain, request)
+            {
+                limit = smaller;
+            } else {
                 report_dropped_transactions(&proposal);
                 return Ok((proposal, stages));
-            };
-
-            limit = smaller;
-            tracing::warn!(
-                bytes = proposal.encoded_entry.len(),
-                cut = ?limit,
-                "the block's log entry or receipts exceed the size limit; rebuilding the block with fewer transactions"
-            );
+            }
             self.chain.trie.abandon_block(proposal.block.header.hash())?;
         }
     }

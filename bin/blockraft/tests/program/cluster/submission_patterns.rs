@@ -275,3 +275,33 @@ async fn single_node_refuses_a_transaction_that_precedes_its_funds_in_a_batch() 
     assert!(results[0].as_ref().unwrap_err().starts_with("insufficient funds"), "{results:?}");
     assert_eq!(results[1], Ok(funding.0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overload_at_a_base_fee_that_cannot_return_strands_nothing() {
+    for block_time in ["0", "0.1"] {
+        let dir = tempfile::tempdir().unwrap();
+        let flags = ["--block-time", block_time, "--gas-limit", "210000"];
+        let net = Devnet::start_nodes(1, dir.path(), &flags, &[]);
+        let client = net.nodes[0].client();
+        for (key, fee) in net.keys.iter().zip([0, 3]) {
+            rpc_call(&client, "anvil_setNextBlockBaseFeePerGas", vec![json!(fee)]).await.unwrap();
+            let mut batch = BatchRequestBuilder::new();
+            for nonce in 0..25 {
+                let tx = TxEip1559 {
+                    chain_id: CHAIN_ID,
+                    nonce,
+                    gas_limit: 21_000,
+                    max_fee_per_gas: fee,
+                    to: TxKind::Call(RECEIVER),
+                    ..TxEip1559::default()
+                };
+                batch
+                    .insert("eth_sendRawTransaction", rpc_params![sign_transaction(key, tx).1])
+                    .unwrap();
+            }
+            for hash in client.batch_request::<B256>(batch).await.unwrap() {
+                wait_for_receipt(&client, hash.unwrap()).await;
+            }
+        }
+    }
+}
