@@ -29,7 +29,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
-use blockraft_api::{Quantity, TxSubmitError, TxSubmitResult};
+use blockraft_api::{Quantity, TxSubmitError, TxSubmitResult, WriteStopCause};
 use blockraft_primitives::{StateReader, impersonated_signature, limits::NO_LEADER_TIMEOUT_MS};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
@@ -147,6 +147,11 @@ impl RpcApi {
         // Without a leader, queued calls fail together instead of waiting one after the other.
         if *timed_out_at > Some(arrived_at) {
             let status = self.cluster_status.borrow();
+            if let Some(stop) =
+                status.write_stop.clone().filter(|it| it.cause != WriteStopCause::NoLeader)
+            {
+                return Err(TxSubmitError::WritesStopped(stop).into());
+            }
             let (term, last_leader) = (status.term, status.leader);
             return Err(TxSubmitError::NoLeader { term, last_leader, retry_after_ms: 1000 }.into());
         }

@@ -206,6 +206,7 @@ impl HttpRelay {
                     continue;
                 }
                 Err(ForwardAttemptError::Refused) => {
+                    telemetry.report_abandoned(&self.members.address(member), true);
                     attempts.finish(issuer, member);
                     placement = Placement::Primary;
                     continue;

@@ -66,7 +66,7 @@ impl ProbeResult {
 pub(super) enum RoutingEvent {
     ClusterChanged,
     PrimaryChanged { from: Arc<str>, to: Arc<str>, reason: &'static str },
-    Discovered(Arc<str>),
+    Discovered(usize, Arc<str>),
     Forgotten(Arc<str>),
     Excluded(Arc<str>, Exclusion),
 }

@@ -118,6 +118,10 @@ impl ForwarderTelemetry {
     }
 
     pub(super) fn report_routing(&self, event: &RoutingEvent) {
+        if let RoutingEvent::Discovered(member, _) = event {
+            self.members[*member].requests.store(0, Relaxed);
+        }
+
         let counter = match event {
             RoutingEvent::PrimaryChanged { .. } => &self.primary_changes,
             RoutingEvent::Excluded(..) => &self.exclusions,
@@ -133,7 +137,7 @@ impl ForwarderTelemetry {
                 %from, %to, reason, omitted,
                 "the cluster address now forwards requests to a different member"
             ),
-            RoutingEvent::Discovered(address) => {
+            RoutingEvent::Discovered(_, address) => {
                 tracing::info!(%address, omitted, "the cluster address has discovered a member");
             }
             RoutingEvent::Forgotten(address) => {

@@ -86,9 +86,10 @@ impl ForwarderRouting {
     }
 
     fn add_discovered(&mut self, member: RoutedMember) {
-        let event = RoutingEvent::Discovered(member.address.clone());
         let vacant =
             (0..self.members.len()).find(|it| self.members[*it].is_vacant && *it != self.primary);
+        let event =
+            RoutingEvent::Discovered(vacant.unwrap_or(self.members.len()), member.address.clone());
         if let Some(index) = vacant {
             self.members[index] = member;
         } else if self.members.len() < self.given_count + RPC_FORWARDER_DISCOVERED_COUNT_MAX {
