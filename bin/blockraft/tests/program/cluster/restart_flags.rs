@@ -84,6 +84,10 @@ enum FlagEffect {
     MissingMetric(&'static str),
     /// The start succeeds with a warning that names the flag.
     Warning,
+    /// The start succeeds, and says that the flag applies only to a new chain.
+    IgnoredSeed,
+    /// The status of the cluster address contains this text.
+    ForwarderStatusText(&'static str),
     /// The start is refused with this remedy.
     Refusal(&'static str),
 }
@@ -168,6 +172,22 @@ async fn no_flag_is_silently_ignored_on_restart() {
             ("plain", vec![row("--raft-election-ms 1", Refusal("raise it"))]),
             ("plain", vec![row("--follow-header a:b", Refusal("need --follow"))]),
             ("plain", vec![row(&format!("--rpc.forwarder {relay}"), Refusal("need --follow"))]),
+            ("plain", vec![row("--restore other.json", IgnoredSeed)]),
+            (
+                "plain",
+                vec![
+                    row("--load-state other.json", IgnoredSeed),
+                    row("--no-balance", ForwarderStatusText(r#""balancing":false"#)),
+                    row(
+                        "--rpc.gascap 123456",
+                        EventualResponseText(
+                            "eth_estimateGas",
+                            vec![json!({ "data": "0x5b600056" })],
+                            "123456",
+                        ),
+                    ),
+                ],
+            ),
             ("plain", vec![row("--mnemonic PHRASE", Warning), row("--follow-lag 5", Warning)]),
             (
                 "plain",
@@ -341,6 +361,14 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     Warning => {
                         !run.banner.is_null()
                             && run.startup_stderr.contains(&format!("warning: {name}"))
+                    }
+                    IgnoredSeed => {
+                        !run.banner.is_null()
+                            && run.startup_stderr.contains(&format!("{name} is ignored"))
+                    }
+                    ForwarderStatusText(text) => {
+                        let url = run.banner["rpc"].as_str().unwrap();
+                        http_get(&format!("{url}/forwarder/status")).unwrap().1.contains(text)
                     }
                     Refusal(remedy) => {
                         run.banner.is_null()
