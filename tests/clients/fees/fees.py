@@ -179,9 +179,10 @@ def gas_cap_bounds_calls() -> None:
     returns_gas_left = {"data": "0x5a5f5260205ff3"}
     for command, flag, cap in [("node", None, 5 * 10**7), ("node", 0, 2**40), ("dev", None, 10**8), ("dev", 10**6, 10**6), ("devnet", 10**9, 10**9)]:
         with running(command, genesis(), *([] if flag is None else ["--rpc.gascap", flag])) as chain:
-            assert cap - 60_000 < chain.number("eth_call", returns_gas_left) < cap
-            priced = chain.number("eth_call", returns_gas_left | {"from": UNLOCKED, "gasPrice": hex(GWEI)})
-            assert 0 < (5 * 10**7 if flag is None else cap) - priced < 60_000
+            assert cap - 60_000 < chain.number("eth_call", returns_gas_left | {"gas": hex(2**50)}) < cap
+            for price in ["0x0", hex(GWEI)]:
+                default = chain.number("eth_call", returns_gas_left | {"from": UNLOCKED, "gasPrice": price})
+                assert 0 < (5 * 10**7 if flag is None else cap) - default < 60_000
 
 
 def load_waits_for_its_price_with_the_same_accounts() -> None:

@@ -60,9 +60,9 @@ pub(crate) struct RpcRules {
 pub(crate) struct EthCallRules {
     /// The maximum gas that one request may execute.
     pub(crate) gas_max: u64,
-    /// The most gas that a call with a price and without a gas limit gets, if that is below
-    /// `gas_max`. Its sender must afford all of it, and clients fund senders for geth's default.
-    pub(crate) priced_default_gas_max: Option<u64>,
+    /// The most gas that a call without a gas limit gets, if that is below `gas_max`. With a price,
+    /// its sender must afford all of it, and clients fund senders for geth's default.
+    pub(crate) default_gas_max: Option<u64>,
     /// State gas may raise a call's gas beyond `gas_max`, up to the block's limit (EIP-8037).
     pub(crate) adds_state_gas: bool,
     /// A call without a gas limit gets the block gas limit instead of the RPC gas cap.
@@ -85,7 +85,7 @@ impl RpcRules {
     pub(crate) const STANDARD: Self = Self {
         calls: EthCallRules {
             gas_max: RPC_GAS_CAP,
-            priced_default_gas_max: None,
+            default_gas_max: None,
             adds_state_gas: true,
             defaults_to_block_gas: false,
             waives_base_fee: false,

@@ -13,7 +13,7 @@ use blockraft_storage::Store;
 const ANVIL_RPC_RULES: RpcRules = RpcRules {
     calls: EthCallRules {
         gas_max: DEVELOPMENT_CALL_GAS_MAX,
-        priced_default_gas_max: None,
+        default_gas_max: None,
         adds_state_gas: false,
         defaults_to_block_gas: true,
         waives_base_fee: true,
@@ -58,7 +58,7 @@ pub(crate) fn rpc_rules_for_chain(store: &Store, gas_cap: Option<u64>) -> RpcRul
         Some(0) => calls.gas_max = DEVELOPMENT_CALL_GAS_MAX,
         Some(gas) => calls.gas_max = gas.min(DEVELOPMENT_CALL_GAS_MAX),
         None if is_development && calls.gas_max < RPC_DEVELOPMENT_GAS_CAP => {
-            calls.priced_default_gas_max = Some(calls.gas_max);
+            calls.default_gas_max = Some(calls.gas_max);
             calls.gas_max = RPC_DEVELOPMENT_GAS_CAP;
         }
         None => {}

@@ -191,10 +191,9 @@ impl<'a> CallSimulation<'a> {
 
     /// Returns the bound, besides the gas cap, on the gas of a call that names no gas limit. From
     /// Amsterdam on there is none, because the call also needs state gas.
-    pub(crate) fn default_gas_max(&self, request: &TransactionRequest) -> u64 {
-        let is_bounded =
-            self.env.cfg_env.spec < SpecId::AMSTERDAM && !request_fee_cap(request).is_zero();
-        self.call_rules.priced_default_gas_max.filter(|_| is_bounded).unwrap_or(u64::MAX)
+    pub(crate) fn default_gas_max(&self) -> u64 {
+        let is_bounded = self.env.cfg_env.spec < SpecId::AMSTERDAM;
+        self.call_rules.default_gas_max.filter(|_| is_bounded).unwrap_or(u64::MAX)
     }
 
     /// Applies overrides to the block environment that calls see. The hardfork follows the
@@ -279,7 +278,7 @@ impl<'a> CallSimulation<'a> {
         let default = if self.call_rules.defaults_to_block_gas {
             self.env.block_env.gas_limit
         } else {
-            self.default_gas_max(&request)
+            self.default_gas_max()
         };
         let gas = request.gas.unwrap_or(default).min(self.call_gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };

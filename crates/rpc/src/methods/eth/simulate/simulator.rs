@@ -338,7 +338,7 @@ impl<'a> BlockSimulator<'a> {
         call.sidecar = None;
         let block_gas_left = header.gas_limit - gas_used.header_gas_used();
         let required =
-            call.gas.unwrap_or_else(|| block_gas_left.min(self.simulation.default_gas_max(&call)));
+            call.gas.unwrap_or_else(|| block_gas_left.min(self.simulation.default_gas_max()));
         let cfg = &self.simulation.env.cfg_env;
         let cap = (cfg.spec >= SpecId::AMSTERDAM).then(|| cfg.tx_gas_limit_cap());
         gas_used.check_transaction_fits(header.gas_limit, required, cap).map_err(|remaining| {
