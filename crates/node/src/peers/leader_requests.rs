@@ -14,10 +14,6 @@ const LEADER_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// request itself may have caused the change.
 const DEPOSED_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a follower waits for the next append to commit its last entry, before it queries the
-/// leader.
-const READ_BARRIER_FALLBACK_DELAY: Duration = Duration::from_millis(1);
-
 /// A request that only the leader can serve.
 pub(crate) trait LeaderRequest: TypedPeerRequest {
     /// Whether the request may be sent again when its outcome is unknown.
@@ -117,20 +113,6 @@ impl PeerClient {
     pub(crate) fn has_unapplied_entries(&self) -> bool {
         let applied = *self.applied_index.borrow();
         self.raft.last_log_index() > Some(applied) && !self.raft.status().borrow().is_leader()
-    }
-
-    /// Completes when this member has applied the committed entries that are in its log, or at the
-    /// deadline. Under load this needs no request to the leader, unlike [`Self::read_barrier`].
-    pub(crate) async fn wait_for_logged_entries(&self, deadline: Instant) {
-        let query_leader = async {
-            sleep(READ_BARRIER_FALLBACK_DELAY).await;
-            self.read_barrier(deadline).await
-        };
-        tokio::select! {
-            biased;
-            _ = self.wait_for_index(self.raft.last_log_index().unwrap_or(0), deadline) => {}
-            _ = query_leader => {}
-        }
     }
 
     /// Completes when this member has applied the entry at `index`.

@@ -229,7 +229,8 @@ impl RpcBackend for NodeRpcBackend {
     }
 
     async fn apply_logged_entries(&self) {
-        self.peers.wait_for_logged_entries(Instant::now() + LOGGED_ENTRIES_TIMEOUT).await;
+        let last_index = self.peers.raft.last_log_index().unwrap_or(0);
+        self.catch_up_to(last_index, Instant::now() + LOGGED_ENTRIES_TIMEOUT).await;
     }
 
     async fn forward_to_member(&self, member: u64, request: String) -> Option<String> {
