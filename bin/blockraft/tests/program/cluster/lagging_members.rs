@@ -94,11 +94,11 @@ async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
     let follower_head = latest_block_number(&follower).await;
     assert_eq!(follower_head, Some(UNPERSISTED_BLOCK_COUNT_MAX as u64), "the follower lags");
 
-    // The leader's new rules refuse the transfer, although it has run.
+    // The transfer has run, so it is acknowledged although the leader's new rules refuse it.
     let set_gas_limit = |limit: u64| rpc_call(&leader, "evm_setBlockGasLimit", vec![json!(limit)]);
     set_gas_limit(20_000).await.unwrap();
-    let error = rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap_err();
-    assert!(error.to_string().contains("outcome unknown"), "{error}");
+    let hash = rpc_call(&follower, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+    assert_eq!(hash, json!(signed_transfer(&key, 0, RECEIVER).0));
     set_gas_limit(30_000_000).await.unwrap();
     hang_file.close().unwrap();
 
