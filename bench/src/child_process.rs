@@ -8,8 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Timeout for a program to exit after SIGTERM.
-const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a program to exit after SIGTERM. A node first drains for up to 10 s if `/readyz` was
+/// probed at long intervals, as it is by a forwarder that was paused.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A child process with its log file. It is killed on drop, so that a benchmark leaves no process
 /// behind.
