@@ -53,7 +53,7 @@ pub use evm::{
     env::{BlockAttributes, evm_env, next_block_header},
     error::{ExecutionError, HeaderMismatch},
     execution_timeout::{ExecutionDeadline, TxTimeoutWatchdog},
-    instructions::call_evm::{CancellableDatabase, new_call_evm},
+    instructions::call_evm::CallEvm,
     opcode_overrides::with_block_execution_opcodes,
     oversized_fee::transact_as_in_block,
     pre_post_execution::{

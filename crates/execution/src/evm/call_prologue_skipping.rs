@@ -8,13 +8,18 @@
 
 mod value_origins;
 
+use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, B256, U256};
 use revm::{
+    Database,
+    context_interface::result::EVMError,
+    handler::{EthFrame, EvmTr, FrameResult, ItemOrResult},
     interpreter::{
         Host, Interpreter,
         gas::MemoryGas,
         instruction_table,
         instructions::gas_table_spec,
+        interpreter_action::FrameInit,
         interpreter_types::{Jumps, StackTr},
     },
     primitives::hardfork::SpecId,
@@ -75,9 +80,45 @@ struct CachedFunctionPrologue {
     variable_memory_words: Vec<(usize, StackValueOrigin)>,
 }
 
+/// Runs revm's frame loop, except that calls skip their cached prologue.
+pub(crate) fn run_frames<DB: Database>(
+    evm: &mut impl EvmTr<Context = EthEvmContext<DB>, Frame = EthFrame>,
+    first_frame: FrameInit,
+) -> Result<FrameResult, EVMError<DB::Error>> {
+    if let Some(result) = start_frame(evm, first_frame)? {
+        return Ok(result);
+    }
+    loop {
+        let result = match evm.frame_run()? {
+            ItemOrResult::Result(result) => result,
+            ItemOrResult::Item(call) => match start_frame(evm, call)? {
+                Some(result) => result,
+                None => continue,
+            },
+        };
+        if let Some(result) = evm.frame_return_result(result)? {
+            return Ok(result);
+        }
+    }
+}
+
+/// Initialises a call frame and skips its cached prologue. Returns the call's result if it has no
+/// code to run.
+fn start_frame<DB: Database>(
+    evm: &mut impl EvmTr<Context = EthEvmContext<DB>, Frame = EthFrame>,
+    call: FrameInit,
+) -> Result<Option<FrameResult>, EVMError<DB::Error>> {
+    if let ItemOrResult::Result(result) = evm.frame_init(call)? {
+        return Ok(Some(result));
+    }
+    let (context, _, _, frames) = evm.all_mut();
+    skip_cached_prologue(&mut frames.get().interpreter, context);
+    Ok(None)
+}
+
 /// Advances a call that is about to start past its prologue (function dispatch and argument
 /// checks), if the prologue is cached.
-pub(crate) fn skip_cached_prologue(interpreter: &mut Interpreter, host: &mut impl Host) {
+fn skip_cached_prologue(interpreter: &mut Interpreter, host: &mut impl Host) {
     let Some(key) = FunctionPrologueCacheKey::from_interpreter(interpreter) else { return };
     PROLOGUE_CACHE.with_borrow_mut(|functions| match &mut functions[key.cache_position()] {
         Some(function) if function.key == key => match &mut function.prologue {

@@ -24,8 +24,7 @@ use revm::{
         result::{EVMError, HaltReason},
     },
     handler::{
-        EthFrame, EvmTr, FrameResult, Handler, ItemOrResult, MainnetHandler,
-        instructions::EthInstructions,
+        EthFrame, EvmTr, FrameResult, Handler, MainnetHandler, instructions::EthInstructions,
     },
     inspector::NoOpInspector,
     interpreter::{
@@ -211,21 +210,7 @@ impl<DB: InstrumentedDatabase> Handler for FastPathEvmHandler<'_, DB> {
         evm: &mut Self::Evm,
         first_frame: FrameInit,
     ) -> Result<FrameResult, Self::Error> {
-        if let Some(result) = start_frame(evm, first_frame)? {
-            return Ok(result);
-        }
-        loop {
-            let result = match evm.frame_run()? {
-                ItemOrResult::Result(result) => result,
-                ItemOrResult::Item(call) => match start_frame(evm, call)? {
-                    Some(result) => result,
-                    None => continue,
-                },
-            };
-            if let Some(result) = evm.frame_return_result(result)? {
-                return Ok(result);
-            }
-        }
+        call_prologue_skipping::run_frames(evm, first_frame)
     }
 
     fn reward_beneficiary(
@@ -279,22 +264,6 @@ impl CalldataGasPrices {
 fn count_zero_bytes(input: &[u8]) -> u64 {
     let count = |bytes: &[u8]| bytes.iter().map(|byte| u8::from(*byte == 0)).sum::<u8>();
     input.chunks(u8::MAX.into()).map(|bytes| u64::from(count(bytes))).sum()
-}
-
-/// Initialises a call frame and skips its cached prologue (function dispatch and argument checks).
-/// Returns the call's result if it has no code to run.
-fn start_frame<DB: InstrumentedDatabase>(
-    evm: &mut BlockEvm<DB>,
-    call: FrameInit,
-) -> Result<Option<FrameResult>, EVMError<DatabaseError>> {
-    if let ItemOrResult::Result(result) = evm.frame_init(call)? {
-        return Ok(Some(result));
-    }
-    call_prologue_skipping::skip_cached_prologue(
-        &mut evm.frame_stack.get().interpreter,
-        &mut evm.ctx,
-    );
-    Ok(None)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::{cell::Cell, sync::Arc, time::Duration};
 
 /// How long the reads of a request continue after the client has closed its side of the connection.
 const ABANDONMENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Interval between checks of whether the client of a running or queued read has disconnected.
+/// Interval between checks of whether to cancel the read of a client that has disconnected.
 pub(crate) const ABANDONMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
@@ -56,6 +56,10 @@ pub(crate) async fn cancel_if_abandoned<T>(
     read: impl Future<Output = RpcResult<T>> + Send,
 ) -> RpcResult<T> {
     let abandoned = async {
+        let Ok(connection) = REQUEST.try_with(|request| request.connection.clone()) else {
+            return std::future::pending().await;
+        };
+        connection.wait_for_input_closed().await;
         while !REQUEST.try_with(|request| request.is_abandoned(workers)).unwrap_or(false) {
             tokio::time::sleep(ABANDONMENT_CHECK_INTERVAL).await;
         }

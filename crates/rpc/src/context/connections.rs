@@ -8,12 +8,15 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::{Semaphore, SetOnce},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 /// The size in bytes from which a request or response counts against the port's memory budget.
@@ -22,6 +25,9 @@ pub(crate) const LARGE_BUFFER_BYTES: usize = 64 * 1024;
 const STALL_EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a response may wait for memory. Stalled clients are evicted by then.
 const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which a request wakes its connection's task to look for a disconnect. The socket
+/// reports one at once, unless it has unread data.
+const CLOSED_INPUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between attempts to reserve memory.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval between scans for stalled clients.
@@ -69,7 +75,7 @@ pub(crate) struct ClientConnection {
     /// Whether the last request got its response before its body had been read.
     pub(crate) has_unread_body: AtomicBool,
     /// When the client closed the connection, or its sending side.
-    pub(crate) input_closed_at: OnceLock<Instant>,
+    pub(crate) input_closed_at: SetOnce<Instant>,
     /// Whether the last request, or the handshake of a WebSocket, had the test key.
     pub(crate) has_test_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
@@ -136,7 +142,7 @@ impl RpcPortConnections {
             has_sent_request: AtomicBool::new(false),
             has_subscriptions: AtomicBool::new(false),
             has_unread_body: AtomicBool::new(false),
-            input_closed_at: OnceLock::new(),
+            input_closed_at: SetOnce::new(),
             has_test_key: AtomicBool::new(false),
             has_admin_key: AtomicBool::new(false),
             is_resumable: AtomicBool::new(false),
@@ -206,6 +212,13 @@ impl Drop for ConnectionPermit {
 }
 
 impl ClientConnection {
+    /// Completes when the client has closed its sending side. It must run in the connection's task.
+    pub(crate) async fn wait_for_input_closed(&self) {
+        let wait =
+            || tokio::time::timeout(CLOSED_INPUT_CHECK_INTERVAL, self.input_closed_at.wait());
+        while wait().await.is_err() {}
+    }
+
     fn evict(&self, reason: &'static str) {
         counter!("blockraft_rpc_server_connections_cut_total", "reason" => reason).increment(1);
         self.close_token.cancel();

@@ -36,6 +36,9 @@ const HEAD_QUEUE_LEN_MAX: usize = 1024;
 /// The maximum number of batches of admitted transactions queued for one subscriber.
 const PENDING_TX_QUEUE_LEN_MAX: usize = 16 * 1024;
 
+/// The hash and the JSON of a block.
+type BlockJson = (B256, Box<RawValue>);
+
 /// The first argument of every RPC method: the node's [`RpcContext`], and the server's own threads,
 /// keys and caches.
 pub(crate) struct RpcApi {
@@ -65,9 +68,9 @@ pub(crate) struct RpcApi {
     pub(crate) suggested_tip_cache: Mutex<Option<(B256, u128)>>,
     /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
     pub(crate) upstream_fee_cache: Mutex<BTreeMap<String, (B256, Value)>>,
-    /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll
-    /// for the same one.
-    pub(crate) block_json_cache: Mutex<Option<(B256, Box<RawValue>)>>,
+    /// Cache of the last block that was returned with transaction hashes, and of the last head
+    /// block with whole transactions. Wallets poll for the same one.
+    pub(crate) block_json_cache: [Mutex<Option<BlockJson>>; 2],
     /// Cache of the last pending block that was built.
     pub(crate) pending_cache: Mutex<Option<PendingBlock>>,
     pub(crate) caches: RpcCaches,
@@ -127,7 +130,7 @@ impl RpcApi {
             dev_chain: config.dev_chain.clone(),
             suggested_tip_cache: Mutex::new(None),
             upstream_fee_cache: Mutex::default(),
-            block_json_cache: Mutex::new(None),
+            block_json_cache: Default::default(),
             pending_cache: Mutex::new(None),
         }
     }

@@ -81,7 +81,7 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
         |api, ()| suggested_tip(api).map(U256::from),
     );
     module.add_cancellable(
-        RpcMethodThreadPolicy::EvmCall,
+        super::eth::call::EVM_CALL_OR_TRANSFER,
         "eth_estimateGas",
         Replacement,
         gas_estimation::serve_estimate,

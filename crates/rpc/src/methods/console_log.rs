@@ -3,7 +3,7 @@
 
 mod call_decoder;
 
-pub(super) use call_decoder::ConsoleLogInspector;
+pub(super) use call_decoder::{CONSOLE_LOG_ADDRESS, ConsoleLogInspector};
 
 use crate::context::{
     contract_abi::{ContractNameQuery, ContractNames, well_known_function_signature},

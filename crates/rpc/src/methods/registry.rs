@@ -63,6 +63,9 @@ pub(crate) enum RpcMethodThreadPolicy {
     Search(fn(&RpcApi, &Params<'_>, SearchLimits) -> bool),
     /// Runs on a call worker, within the time limit of `eth_call`. For the EVM and the trie.
     EvmCall,
+    /// Runs like [`Self::EvmCall`], after an attempt as a [`Self::ShortRead`] if the predicate
+    /// holds. Only a success counts there, and [`CancelToken::ensure_on_worker`] guards long work.
+    EvmCallUnless(fn(&Params<'_>) -> bool),
     /// Runs like [`Self::EvmCall`], for methods that obey `timeout`. Fewer of them are started at
     /// once.
     Trace,
@@ -469,6 +472,7 @@ impl BoundSyncMethod {
             RpcMethodThreadPolicy::ShortReadIf(is_short)
             | RpcMethodThreadPolicy::TransactionRead(is_short)
             | RpcMethodThreadPolicy::BulkRead(is_short) => is_short(api, &params),
+            RpcMethodThreadPolicy::EvmCallUnless(may_be_short) => may_be_short(&params),
             RpcMethodThreadPolicy::Read
             | RpcMethodThreadPolicy::Scan
             | RpcMethodThreadPolicy::Search(_)
@@ -483,9 +487,10 @@ impl BoundSyncMethod {
                     self.handle(&params, &CancelToken::NEVER, &responder)
                 }))
             };
+            let repeats_errors = matches!(run_mode, RpcMethodThreadPolicy::EvmCallUnless(_));
             match api.workers.try_read_inline(read).await {
-                Ok(Some(response)) => return response,
-                Ok(None) => {}
+                Ok(Some(response)) if response.is_success() || !repeats_errors => return response,
+                Ok(_) => {}
                 Err(error) => return responder.error_response(error),
             }
         }
@@ -538,7 +543,9 @@ impl BoundSyncMethod {
         };
         let response = async {
             let class = match self.run_mode {
-                RpcMethodThreadPolicy::EvmCall => return workers.run_call(work).await,
+                RpcMethodThreadPolicy::EvmCall | RpcMethodThreadPolicy::EvmCallUnless(_) => {
+                    return workers.run_call(work).await;
+                }
                 RpcMethodThreadPolicy::Trace => return workers.run_trace(work).await,
                 _ if is_short => ReadCostClass::Lookup,
                 RpcMethodThreadPolicy::TransactionRead(_) => ReadCostClass::SingleTransaction,

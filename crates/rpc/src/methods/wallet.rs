@@ -10,6 +10,7 @@ use crate::{
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
     methods::{
         eth::{
+            call::EVM_CALL_OR_TRANSFER,
             gas_estimation::estimate_gas,
             send_transaction::{receipt_timeout_ms, wait_for_receipt_with_timeout},
         },
@@ -45,7 +46,7 @@ const SIGNING_DELAY_STEP: Duration = Duration::from_millis(2);
 /// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
 pub(crate) fn register_fill_transaction(module: &mut MethodRegistry) {
     module.add_cancellable(
-        RpcMethodThreadPolicy::EvmCall,
+        EVM_CALL_OR_TRANSFER,
         "eth_fillTransaction",
         POOL_READ,
         fill_transaction,
@@ -59,6 +60,10 @@ fn fill_transaction(
     (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
+    // On such a chain, the suggested tip comes from the bodies of recent blocks.
+    if api.finality().is_some() {
+        cancel.ensure_on_worker()?;
+    }
     let request = fill_geth_defaults(api, request.into_request_with_sidecar()?, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));

@@ -34,6 +34,8 @@ pub(crate) struct ClientStream {
     socket: MaybeTlsSocket,
     connection: Arc<ClientConnection>,
     transferred_bytes: usize,
+    /// Whether a read waits for the socket, which has room for only one such waker.
+    is_read_pending: bool,
     stall_timeout: Duration,
     /// Timer that runs while the client is not reading.
     stall_timer: Option<Pin<Box<Sleep>>>,
@@ -51,6 +53,7 @@ impl ClientStream {
             socket,
             connection,
             transferred_bytes: 0,
+            is_read_pending: false,
             stall_timeout,
             stall_timer: None,
             linger_timer: None,
@@ -65,16 +68,20 @@ impl ClientStream {
         }
     }
 
-    /// Records whether the client has closed its sending side, without a read or a system call.
-    fn detect_closed_input(&self) {
+    /// Records whether the client has closed its sending side, without a read or a system call. If
+    /// it has not, and no data is waiting, the task is woken when it does.
+    fn detect_closed_input(&self, context: &mut Context<'_>) {
         let socket = match &self.socket {
             Either::Left(socket) => socket,
             Either::Right(tls) => tls.get_ref().0,
         };
+        if !self.is_read_pending && socket.poll_read_ready(context).is_pending() {
+            return;
+        }
         if let Some(Ok(ready)) = socket.ready(Interest::READABLE).now_or_never()
             && ready.is_read_closed()
         {
-            self.connection.input_closed_at.get_or_init(Instant::now);
+            let _already_set = self.connection.input_closed_at.set(Instant::now());
         }
     }
 
@@ -103,7 +110,9 @@ impl AsyncRead for ClientStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+        let read = Pin::new(&mut self.socket).poll_read(context, buffer);
+        self.is_read_pending = read.is_pending();
+        ready!(read)?;
         self.record_transferred(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
@@ -139,7 +148,7 @@ impl AsyncWrite for ClientStream {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper does not read while a request is running, but it flushes whenever the request's
         // task wakes.
-        self.detect_closed_input();
+        self.detect_closed_input(context);
         let flushed = Pin::new(&mut self.socket).poll_flush(context);
         self.apply_stall_timeout(context, flushed)
     }

@@ -1,49 +1,151 @@
 //! An EVM for clients' calls, which can be cancelled without an inspector. With an inspector, revm
 //! takes its slow loop, and superinstructions cannot be used.
 
+mod precompile_cache;
+
 use super::{
     BlockInstructionContext, InterruptibleDatabase, check_tx_timeout,
-    superinstructions::install_superinstructions,
+    keccak_cache::keccak_with_call_cache, superinstructions::install_superinstructions,
 };
 use crate::evm::{
-    create_collision, database::DatabaseError, opcode_overrides::with_block_execution_opcodes,
+    call_prologue_skipping::run_frames,
+    create_collision,
+    database::DatabaseError,
+    opcode_overrides::install_block_execution_opcodes,
+    oversized_fee::{OversizedFeeTransfer, is_fee_overflow},
 };
-use alloy_evm::{
-    EthEvm, EvmEnv,
-    eth::{EthEvmBuilder, EthEvmContext},
-    precompiles::PrecompilesMap,
-};
+use alloy_evm::{EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, B256, U256};
+use precompile_cache::CachingPrecompiles;
 use revm::{
     bytecode::opcode,
+    context::{ContextSetters, Evm as RevmEvm, FrameStack, JournalTr, TxEnv},
+    context_interface::result::{EVMError, HaltReason, ResultAndState},
     database_interface::Database,
+    handler::{EthFrame, FrameResult, Handler, instructions::EthInstructions},
     inspector::NoOpInspector,
     interpreter::{
-        Instruction, InstructionExecResult, instruction_table, interpreter::EthInterpreter,
+        Instruction, InstructionExecResult, InstructionTable, instruction_table,
+        interpreter::EthInterpreter, interpreter_action::FrameInit,
     },
     state::{AccountInfo, Bytecode},
 };
-use std::fmt;
+use std::{fmt, marker::PhantomData};
 
-/// The database of [`new_call_evm`], with the function that cancels its calls.
-pub struct CancellableDatabase<DB, F> {
+/// An EVM with the results of [`with_block_execution_opcodes`](crate::with_block_execution_opcodes)
+/// and the fast paths of blocks. It commits nothing, so it can repeat a call on the same state.
+pub struct CallEvm<DB: Database<Error = DatabaseError>, F>(InnerEvm<CancellableDatabase<DB, F>>);
+
+type InnerEvm<DB> = RevmEvm<
+    EthEvmContext<DB>,
+    NoOpInspector,
+    EthInstructions<EthInterpreter, EthEvmContext<DB>>,
+    CachingPrecompiles,
+    EthFrame,
+>;
+
+/// A database, with the function that cancels its calls.
+struct CancellableDatabase<DB, F> {
     inner: DB,
     should_stop: F,
+    /// The account whose first read cancels the call.
+    breakpoint: Option<Address>,
+    has_reached_breakpoint: bool,
 }
 
-/// Creates an EVM with the results of [`with_block_execution_opcodes`]. It calls `should_stop` at
-/// each jump and before each slow instruction, and fails with a database error if that is `true`.
-pub fn new_call_evm<DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
-    database: DB,
-    env: EvmEnv,
-    should_stop: F,
-) -> EthEvm<CancellableDatabase<DB, F>, NoOpInspector, PrecompilesMap> {
-    let database = CancellableDatabase { inner: database, should_stop };
-    let mut evm = EthEvmBuilder::new(database, env).build().into_inner();
-    let table = evm.instruction.instruction_table_mut();
-    install_superinstructions(table);
+impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
+    /// Creates an EVM that calls `should_stop` at each jump and before each slow instruction, and
+    /// fails with a database error if that is `true`.
+    pub fn new(inner: DB, EvmEnv { cfg_env, block_env }: EvmEnv, should_stop: F) -> Self {
+        let spec = cfg_env.spec;
+        let mut instruction = EthInstructions::new_mainnet_with_spec(spec);
+        let table = instruction.instruction_table_mut();
+        install_superinstructions(table);
+        install_cancellation_checks(table);
+        install_block_execution_opcodes(table, &cfg_env, &block_env);
+        table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(checked_extcodehash);
 
-    // Code without a jump can still take long, if it reads the disk or works on large memory.
+        let database = CancellableDatabase {
+            inner,
+            should_stop,
+            breakpoint: None,
+            has_reached_breakpoint: false,
+        };
+        Self(RevmEvm {
+            ctx: EthEvmContext::new(database, spec).with_block(block_env).with_cfg(cfg_env),
+            inspector: NoOpInspector,
+            instruction,
+            precompiles: CachingPrecompiles::new(spec),
+            // revm's builder allocates eight frames, which takes longer than a token transfer.
+            frame_stack: FrameStack::new(),
+        })
+    }
+
+    /// Returns the context and the precompiles, for overrides before the first transaction.
+    pub fn context_and_precompiles(
+        &mut self,
+    ) -> (&mut EthEvmContext<impl Database + use<DB, F>>, &mut PrecompilesMap) {
+        (&mut self.0.ctx, &mut self.0.precompiles.inner)
+    }
+
+    /// Makes a transaction fail with a database error when it reads this account.
+    pub fn set_breakpoint(&mut self, account: Address) {
+        self.0.ctx.journaled_state.database.breakpoint = Some(account);
+    }
+
+    /// Returns whether a transaction has failed because of [`Self::set_breakpoint`].
+    pub fn has_reached_breakpoint(&self) -> bool {
+        self.0.ctx.journaled_state.database.has_reached_breakpoint
+    }
+
+    /// Runs a transaction like [`transact_as_in_block`](crate::transact_as_in_block).
+    pub fn transact(&mut self, tx: TxEnv) -> Result<ResultAndState, EVMError<DatabaseError>> {
+        let result = self.run_handler(tx);
+        if !result.as_ref().is_err_and(is_fee_overflow) {
+            return result;
+        }
+        match OversizedFeeTransfer::from_rejected(&mut self.0.ctx)? {
+            Some(transfer) => transfer.execute(|tx| self.run_handler(tx)),
+            None => result,
+        }
+    }
+
+    fn run_handler(&mut self, tx: TxEnv) -> Result<ResultAndState, EVMError<DatabaseError>> {
+        self.0.ctx.set_tx(tx);
+        let result = CallHandler(PhantomData).run(&mut self.0);
+        let state = self.0.ctx.journaled_state.finalize();
+        Ok(ResultAndState::new(result?, state))
+    }
+}
+
+impl<DB: Database<Error = DatabaseError>, F> fmt::Debug for CallEvm<DB, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallEvm").finish_non_exhaustive()
+    }
+}
+
+/// revm's handler, except that calls skip their cached prologue.
+struct CallHandler<DB>(PhantomData<DB>);
+
+impl<DB: Database<Error = DatabaseError> + fmt::Debug> Handler for CallHandler<DB> {
+    type Evm = InnerEvm<DB>;
+    type Error = EVMError<DatabaseError>;
+    type HaltReason = HaltReason;
+
+    fn run_exec_loop(
+        &mut self,
+        evm: &mut Self::Evm,
+        first_frame: FrameInit,
+    ) -> Result<FrameResult, Self::Error> {
+        run_frames(evm, first_frame)
+    }
+}
+
+/// Adds a check to slow instructions. Code without a jump can still take long, if it reads the disk
+/// or works on large memory.
+fn install_cancellation_checks<DB: InterruptibleDatabase>(
+    table: &mut InstructionTable<EthInterpreter, EthEvmContext<DB>>,
+) {
     macro_rules! check_before {
         ($($name:ident)*) => {
             $(table[usize::from(opcode::$name)] = Instruction::new(checked::<{ opcode::$name }, _>);)*
@@ -51,11 +153,15 @@ pub fn new_call_evm<DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
     }
     check_before!(CALL CALLCODE DELEGATECALL STATICCALL CREATE CREATE2);
     check_before!(SLOAD SSTORE BALANCE EXTCODESIZE EXTCODECOPY BLOCKHASH);
-    check_before!(KECCAK256 EXP MCOPY CODECOPY CALLDATACOPY RETURNDATACOPY);
-    let mut evm = with_block_execution_opcodes(EthEvm::new(evm, false), false).into_inner();
-    evm.instruction.instruction_table_mut()[usize::from(opcode::EXTCODEHASH)] =
-        Instruction::new(checked_extcodehash);
-    EthEvm::new(evm, false)
+    check_before!(EXP MCOPY CODECOPY CALLDATACOPY RETURNDATACOPY);
+    table[usize::from(opcode::KECCAK256)] = Instruction::new(checked_keccak);
+}
+
+fn checked_keccak<DB: InterruptibleDatabase>(
+    context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    check_tx_timeout(context.host)?;
+    keccak_with_call_cache(context)
 }
 
 /// Runs revm's instruction for an opcode, unless the call is cancelled.
@@ -84,10 +190,14 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> InterruptibleDatabase
     }
 }
 
-impl<DB: Database, F> Database for CancellableDatabase<DB, F> {
+impl<DB: Database<Error = DatabaseError>, F> Database for CancellableDatabase<DB, F> {
     type Error = DB::Error;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, DB::Error> {
+        if self.breakpoint == Some(address) {
+            self.has_reached_breakpoint = true;
+            return Err(DatabaseError::TX_TIMEOUT);
+        }
         self.inner.basic(address)
     }
 

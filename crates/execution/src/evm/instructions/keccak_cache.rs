@@ -7,11 +7,12 @@
 //! cache. A larger second-level cache serves calls with the same input, which hash the same
 //! hundreds of keys and cannot run in parallel if they write the same slots.
 
-use super::{BlockInstructionContext, InstrumentedDatabase};
+use super::BlockInstructionContext;
 use crate::rwset::FIBONACCI_HASH_MULTIPLIER;
 use alloy_primitives::B256;
 use blockraft_keccak::keccak256_single;
 use revm::{
+    Database,
     context_interface::Host,
     interpreter::{
         InstructionContext, InstructionExecResult, InstructionResult, instructions::system,
@@ -32,6 +33,9 @@ const FIRST_LEVEL_CACHE_LEN: usize = 64;
 /// each other in every call.
 const SECOND_LEVEL_SET_COUNT: usize = 2048;
 
+/// Size of a thread's cache of keccak256 results in clients' calls, a power of two.
+const CALL_CACHE_LEN: usize = 256;
+
 /// Maximum number of cache misses that a thread records between calls of [`drain_cache_misses`].
 const RECORDED_MISSES_MAX: usize = 16;
 
@@ -49,6 +53,8 @@ thread_local! {
         second_level: vec![[initial_cache_entry(); 2]; SECOND_LEVEL_SET_COUNT].into(),
         misses: Vec::with_capacity(RECORDED_MISSES_MAX),
     });
+    static CALL_CACHE: RefCell<Box<[(MappingSlotPreimage, B256)]>> =
+        RefCell::new(vec![initial_cache_entry(); CALL_CACHE_LEN].into());
 }
 
 /// Inserts the predicted keccak256 hashes of Solidity mapping entries into this thread's cache.
@@ -71,8 +77,32 @@ pub(crate) fn drain_cache_misses(on_miss: impl FnMut(&MappingSlotPreimage)) {
 }
 
 /// The KECCAK256 instruction, which takes the hash of a mapping entry from the cache if possible.
-pub(crate) fn keccak_with_cache<DB: InstrumentedDatabase>(
+pub(crate) fn keccak_with_cache<DB: Database>(
     context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    keccak(context, hash_preimage_cached)
+}
+
+/// The KECCAK256 instruction of clients' calls. Their threads are short-lived, so its cache is
+/// small.
+pub(super) fn keccak_with_call_cache<DB: Database>(
+    context: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    keccak(context, |preimage| {
+        CALL_CACHE.with_borrow_mut(|cache| {
+            let entry = &mut cache[cache_position(preimage) % CALL_CACHE_LEN];
+            if !preimages_equal(&entry.0, preimage) {
+                *entry = (*preimage, keccak256_single(preimage));
+            }
+            entry.1
+        })
+    })
+}
+
+#[inline(always)]
+fn keccak<DB: Database>(
+    context: BlockInstructionContext<'_, DB>,
+    hash_preimage: impl FnOnce(&MappingSlotPreimage) -> B256,
 ) -> InstructionExecResult {
     let InstructionContext { interpreter, host } = context;
     let memory_size = interpreter.memory.size();
@@ -92,7 +122,7 @@ pub(crate) fn keccak_with_cache<DB: InstrumentedDatabase>(
     let hash = {
         let message = interpreter.memory.slice_len(offset, len);
         let preimage = <&MappingSlotPreimage>::try_from(&*message);
-        preimage.map_or_else(|_| keccak256_single(&*message), hash_preimage_cached)
+        preimage.map_or_else(|_| keccak256_single(&*message), hash_preimage)
     };
     let [_] = interpreter.stack.popn().expect("two were seen above");
     *interpreter.stack.top().expect("two were seen above") = hash.into();

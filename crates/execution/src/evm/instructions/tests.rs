@@ -1,10 +1,12 @@
 //! Tests that random contracts give the same result with the custom instructions as with revm's
 //! own.
 
-use super::{call_evm::new_call_evm, new_instrumented_evm};
+use super::{call_evm::CallEvm, new_instrumented_evm};
 use crate::{
     evm::{
-        database::ParentBlock, execution_timeout::TxExecutionTimer, opcode_overrides::new_base_evm,
+        database::{ParentBlock, StateDatabase},
+        execution_timeout::TxExecutionTimer,
+        opcode_overrides::new_base_evm,
         recording_database::ReadRecordingDatabase,
     },
     state::cached_state::CachedBlockState,
@@ -16,8 +18,9 @@ use blockraft_primitives::{Account, MemoryState};
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use revm::{
     bytecode::opcode::*,
-    context::TxEnv,
+    context::{BlockEnv, CfgEnv, TxEnv},
     context_interface::result::ExecutionResult,
+    database::CacheDB,
     interpreter::instructions::{gas_table, gas_table_spec},
     primitives::hardfork::SpecId,
 };
@@ -109,7 +112,7 @@ fn custom_instructions_match_revm_on_random_contracts() {
         env.block_env.difficulty = U256::ZERO;
         let expected = new_base_evm(database(), env.clone()).transact_raw(tx.clone()).unwrap();
         let call =
-            |stops| new_call_evm(database(), env.clone(), move || stops).transact_raw(tx.clone());
+            |stops| CallEvm::new(database(), env.clone(), move || stops).transact(tx.clone());
         assert_eq!(call(false).unwrap(), expected, "program {number}: {code:02x?}");
         let has_stored = expected.state.get(&CONTRACT).is_some_and(|it| !it.storage.is_empty());
         assert!(!has_stored || call(true).is_err(), "program {number} is not cancelled");
@@ -135,4 +138,43 @@ fn custom_instructions_match_revm_on_random_contracts() {
         "success",
     ];
     assert!(exit_reasons.iter().eq(all), "{exit_reasons:?}");
+}
+
+#[test]
+fn reused_call_evm_matches_a_new_evm_at_every_gas_limit() {
+    // Copies its input, calls `ecrecover` and `ecmul` twice with it, and logs each output's hash
+    // with the remaining gas.
+    let mut code = vec![PUSH1, 0x80, PUSH1, 0x40, MSTORE, CALLDATASIZE, PUSH0, PUSH0, CALLDATACOPY];
+    for precompile in [1, 7, 1, 7] {
+        code.extend([PUSH1, 64, PUSH1, 128, CALLDATASIZE, PUSH0, PUSH1, precompile, GAS]);
+        code.extend([STATICCALL, PUSH1, 64, PUSH1, 128, KECCAK256, GAS, PUSH0, PUSH0, LOG3]);
+    }
+    code.extend([GAS, PUSH0, TLOAD, GAS, PUSH0, TSTORE, SSTORE]);
+    let mut state = MemoryState::default();
+    let code_hash = keccak256(&code);
+    state.accounts.insert(CONTRACT, Account { code_hash, ..Account::default() });
+    state.codes.insert(code_hash, code.into());
+
+    for spec in [SpecId::CANCUN, SpecId::OSAKA, SpecId::AMSTERDAM] {
+        let env = EvmEnv::new(CfgEnv::new_with_spec(spec), BlockEnv::default());
+        let database = || CacheDB::new(StateDatabase::new(state.clone(), spec));
+        let mut reused = CallEvm::new(database(), env.clone(), || false);
+        let mut success_count = 0;
+        for gas_limit in [20_000_000, 1_000_000].into_iter().chain((15_000..75_000).step_by(997)) {
+            // Two points with a scalar, and a signature that is no point.
+            for words in [[1, 2, 3, 0], [1, 2, 4, 0], [5, 27, 1, 1]] {
+                let data = words.map(|word| U256::from(word).to_be_bytes::<32>()).concat().into();
+                let tx = TxEnv { kind: CONTRACT.into(), gas_limit, data, ..TxEnv::default() };
+                let expected = new_base_evm(database(), env.clone()).transact_raw(tx.clone());
+                success_count +=
+                    usize::from(expected.as_ref().is_ok_and(|it| it.result.is_success()));
+                assert_eq!(
+                    reused.transact(tx).map_err(|error| error.to_string()),
+                    expected.map_err(|error| error.to_string()),
+                    "{spec:?}, {gas_limit} gas, {words:?}"
+                );
+            }
+        }
+        assert!(success_count >= 2, "{spec:?}");
+    }
 }

@@ -3,6 +3,7 @@
 use super::{job_queue::JobQueue, semaphore::TrackedSemaphore};
 use crate::error::{RpcError, RpcResult, UNAVAILABLE_CODE};
 use blockraft_primitives::limits::{RPC_CONCURRENT_CALL_COUNT_MAX, RPC_WORKER_QUEUE_TIMEOUT_MS};
+use futures::{FutureExt, future::Shared};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     any::Any,
@@ -15,7 +16,7 @@ use std::{
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
-    time::{sleep, timeout},
+    time::{Instant, Sleep, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -36,6 +37,8 @@ pub(super) struct WorkerPool {
     /// Lets only one yielded job at a time queue for a thread, so that a new job waits behind at
     /// most one of them.
     resume_permit: Semaphore,
+    /// The timer that new jobs share, and its deadline. See [`Self::next_tick`].
+    tick: Mutex<Option<(Instant, Shared<Sleep>)>>,
 }
 
 /// Signals running work to stop, or to yield its thread.
@@ -85,6 +88,20 @@ const SIGNAL_STOP: u8 = 2;
 impl CancelToken {
     /// The token that is never cancelled, for work that runs on the caller's thread.
     pub(crate) const NEVER: Self = Self(None);
+
+    /// Returns whether the work runs on a worker thread, where it may take long.
+    pub(crate) fn is_on_worker(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Fails if the work runs on the caller's thread. The caller then repeats it on a worker.
+    pub(crate) fn ensure_on_worker(&self) -> RpcResult<()> {
+        if self.is_on_worker() {
+            Ok(())
+        } else {
+            Err(RpcError::internal("the call needs a worker thread"))
+        }
+    }
 
     /// Returns how long the job has run, without the time that it has waited for a thread.
     pub(crate) fn running_time(&self) -> Duration {
@@ -190,7 +207,17 @@ impl WorkerPool {
             thread_permits: TrackedSemaphore::new(count),
             start_permits: TrackedSemaphore::new(RPC_CONCURRENT_CALL_COUNT_MAX.max(count)),
             resume_permit: Semaphore::new(1),
+            tick: Mutex::default(),
         })
+    }
+
+    /// Returns a timer that fires within one time slice. Most jobs end before it and so need none
+    /// of their own, which would cost a system call to wake the runtime's driver.
+    fn next_tick(&self, now: Instant) -> Shared<Sleep> {
+        let mut tick = self.tick.lock();
+        tick.take_if(|(deadline, _)| *deadline <= now);
+        let deadline = now + TIME_SLICE;
+        tick.get_or_insert_with(|| (deadline, sleep_until(deadline).shared())).1.clone()
     }
 
     /// Waits for the next time slice of a job that has yielded.
@@ -242,9 +269,15 @@ impl WorkerPool {
 
         let mut waited = Duration::ZERO;
         loop {
+            let time_slice = async {
+                let now = Instant::now();
+                self.next_tick(now).await;
+                sleep_until(now + TIME_SLICE).await;
+            };
             tokio::select! {
+                biased;
                 result = &mut receiver => return result.unwrap_or_else(|_| Err(shutdown_error())),
-                () = sleep(TIME_SLICE) => {}
+                () = time_slice => {}
             }
             if !job.is_running() {
                 waited += TIME_SLICE;

@@ -7,19 +7,13 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        call_simulation::{CallSimulation, EthCallParams, request_fee_cap},
+        call_simulation::{CallFailure, CallSimulation, EthCallParams, request_fee_cap},
     },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, TxKind, U64};
 use alloy_rpc_types_eth::TransactionRequest;
-use revm::{
-    context::{
-        TxEnv,
-        result::{ExecutionResult, HaltReason, InvalidTransaction},
-    },
-    primitives::hardfork::SpecId,
-};
+use revm::{context::TxEnv, primitives::hardfork::SpecId};
 
 /// The gas cost of a plain value transfer.
 const VALUE_TRANSFER_GAS: u64 = 21_000;
@@ -64,43 +58,39 @@ pub(super) fn estimate_gas(
     }
     let allowance = affordable_gas(&mut simulation, &request);
     let tx = simulation.build_tx_env(request)?;
-    let mut high = tx.gas_limit.min(allowance?);
-    let with_gas = |gas_limit| TxEnv { gas_limit, ..tx.clone() };
-    let out_of_gas = || {
-        RpcError::new(
+    let high = tx.gas_limit.min(allowance?);
+    let tx = TxEnv { gas_limit: high, ..tx };
+    let estimate = simulation.search_gas_limit(&tx, |gas, succeeds| {
+        lowest_gas_limit(eth::gas_estimation::peak_gas(gas), high, succeeds)
+    })?;
+    estimate.map(U64::from).map_err(|failure| match failure {
+        CallFailure::OutOfGas => RpcError::new(
             TX_REJECTED_CODE,
             format!("Out of gas: gas required exceeds allowance: {high}"),
-        )
-    };
-    let peak = match simulation.run(with_gas(high))? {
-        Ok(ExecutionResult::Success { gas, .. }) => gas.total_gas_spent().max(gas.floor_gas()),
-        Ok(ExecutionResult::Revert { output, .. }) => return Err(RpcError::revert(&output)),
-        Ok(ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. })
-        | Err(
-            InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
-            | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
-        ) => return Err(out_of_gas()),
-        Ok(ExecutionResult::Halt { reason, .. }) => {
-            return Err(simulation.halt_error(&reason));
+        ),
+        CallFailure::Revert(output) => RpcError::revert(&output),
+        CallFailure::Halt(reason) => simulation.halt_error(&reason),
+        CallFailure::Invalid(invalid) => {
+            RpcError::server(simulation.invalid_tx_text(&invalid, &tx)).with_kind(&invalid)
         }
-        Err(invalid) => {
-            return Err(
-                RpcError::server(simulation.invalid_tx_text(&invalid, &tx)).with_kind(&invalid)
-            );
-        }
-    };
+    })
+}
+
+/// Returns the lowest sufficient limit of a transaction that uses `peak` gas with the limit `high`.
+fn lowest_gas_limit(
+    peak: u64,
+    mut high: u64,
+    succeeds: &mut dyn FnMut(u64) -> RpcResult<bool>,
+) -> RpcResult<u64> {
     // Most transactions need what they spend, or a little more for the gas that calls hold back
     // (EIP-150).
     let mut guesses = [peak, peak + peak / 16 + 2_300].into_iter();
     let mut low = peak.saturating_sub(1);
     while low + 1 < high {
         let gas = guesses.next().filter(|gas| *gas < high).unwrap_or_else(|| low.midpoint(high));
-        match simulation.run(with_gas(gas))? {
-            Ok(ExecutionResult::Success { .. }) => high = gas,
-            _ => low = gas,
-        }
+        if succeeds(gas)? { high = gas } else { low = gas }
     }
-    Ok(U64::from(high))
+    Ok(high)
 }
 
 /// Returns whether the request runs no code. anvil does not check the sender's balance for such a

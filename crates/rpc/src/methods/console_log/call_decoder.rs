@@ -12,7 +12,8 @@ use revm::{
 use std::{collections::BTreeMap, sync::LazyLock};
 
 /// The address that receives `console.log` calls. Its last bytes spell that name in ASCII.
-const CONSOLE_LOG_ADDRESS: Address = address!("000000000000000000636f6e736f6c652e6c6f67");
+pub(crate) const CONSOLE_LOG_ADDRESS: Address =
+    address!("000000000000000000636f6e736f6c652e6c6f67");
 /// Maximum number of `console.log` lines collected for one transaction or call.
 const CONSOLE_LOG_LINES_MAX: usize = 1_000;
 

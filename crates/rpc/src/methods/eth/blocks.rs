@@ -18,6 +18,9 @@ use jsonrpsee::types::Params;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
+/// The maximum RLP size of a head block whose JSON is cached with its transactions.
+const CACHED_FULL_BLOCK_BYTES_MAX: u64 = 512 * 1024;
+
 pub(crate) fn register(module: &mut MethodRegistry) {
     let whole_block = RpcMethodProperties {
         response_limit: ResponseSizeLimit::WholeBlock,
@@ -87,7 +90,7 @@ fn is_short_or_cached_block_read(api: &RpcApi, params: &Params<'_>) -> bool {
 #[serde(untagged)]
 enum BlockResponse {
     Full(Box<Block>),
-    WithHashes(Box<RawValue>),
+    Encoded(Box<RawValue>),
     /// The pending block as JSON, because it has `null` in fields where alloy's type does not allow
     /// it.
     Pending(Value),
@@ -117,17 +120,21 @@ fn sealed_block_response(
     full: bool,
 ) -> RpcResult<Option<BlockResponse>> {
     let Some(block) = api.block(id)? else { return Ok(None) };
-    if full {
-        return Ok(Some(BlockResponse::Full(json_conversion::to_rpc_block(&block, true).into())));
-    }
-    if let Some((hash, json)) = &*api.block_json_cache.lock()
+    let cache = &api.block_json_cache[usize::from(full)];
+    if let Some((hash, json)) = &*cache.lock()
         && *hash == block.hash()
     {
-        return Ok(Some(BlockResponse::WithHashes(json.clone())));
+        return Ok(Some(BlockResponse::Encoded(json.clone())));
     }
-    let json = to_raw_json(&json_conversion::to_rpc_block(&block, false))?;
-    *api.block_json_cache.lock() = Some((block.hash(), json.clone()));
-    Ok(Some(BlockResponse::WithHashes(json)))
+
+    let converted = json_conversion::to_rpc_block(&block, full);
+    let is_small = converted.header.size.is_some_and(|size| size <= CACHED_FULL_BLOCK_BYTES_MAX);
+    if full && !(is_small && block.number() == api.store.head_number()) {
+        return Ok(Some(BlockResponse::Full(converted.into())));
+    }
+    let json = to_raw_json(&converted)?;
+    *cache.lock() = Some((block.hash(), json.clone()));
+    Ok(Some(BlockResponse::Encoded(json)))
 }
 
 fn get_header_by_number(api: &RpcApi, (tag,): (BlockNumberOrTag,)) -> RpcResult<Option<Value>> {

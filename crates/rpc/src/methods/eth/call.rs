@@ -4,7 +4,7 @@ use crate::{
     context::{forked_state_reads, shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
-        console_log::{ConsoleLogInspector, format_reverted_call},
+        console_log::{CONSOLE_LOG_ADDRESS, ConsoleLogInspector, format_reverted_call},
         eth::call_simulation::{CallSimulation, EthCallParams},
         method_metadata::state_read_at_param,
         registry::{MethodRegistry, RpcMethodThreadPolicy},
@@ -12,18 +12,39 @@ use crate::{
 };
 use alloy_primitives::Bytes;
 use blockraft_api::DevConsoleLineKind;
+use jsonrpsee::types::Params;
 use revm::context::{
     TxEnv,
     result::{ExecutionResult, InvalidTransaction},
 };
+use serde::Deserialize;
+
+/// The thread policy of the methods with which wallets prepare a transaction.
+pub(crate) const EVM_CALL_OR_TRANSFER: RpcMethodThreadPolicy =
+    RpcMethodThreadPolicy::EvmCallUnless(may_be_plain_transfer);
+
+/// The maximum length of the parameters of a plain transfer. It excludes blobs and long lists.
+const TRANSFER_PARAM_BYTES_MAX: usize = 512;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add_cancellable(
-        RpcMethodThreadPolicy::EvmCall,
-        "eth_call",
-        state_read_at_param(1),
-        eth_call,
-    );
+    module.add_cancellable(EVM_CALL_OR_TRANSFER, "eth_call", state_read_at_param(1), eth_call);
+}
+
+/// Returns whether a request has no calldata, and runs on the newest state.
+fn may_be_plain_transfer(params: &Params<'_>) -> bool {
+    #[derive(Deserialize)]
+    struct Calldata<'a> {
+        data: Option<&'a str>,
+        input: Option<&'a str>,
+    }
+
+    if params.len_bytes() > TRANSFER_PARAM_BYTES_MAX {
+        return false;
+    }
+    let mut params = params.sequence();
+    let Ok(Calldata { data, input }) = params.next() else { return false };
+    [data, input].iter().flatten().all(|hex| *hex == "0x")
+        && matches!(params.optional_next(), Ok(None | Some("latest" | "pending")))
 }
 
 fn eth_call(
@@ -37,9 +58,13 @@ fn eth_call(
     let tx = simulation.build_tx_env(request.into_call_request()?)?;
     let mut inspectors = (ConsoleLogInspector::default(), simulation.cancel_inspector());
     let outcome = if api.activity_sender.is_some() {
-        simulation
-            .run_with_inspector(tx.clone(), &mut inspectors)
-            .map(|outcome| outcome.map(|executed| executed.result))
+        // An inspector is slow, so a call gets one only if it uses `console.log`.
+        match simulation.run_unless_it_uses(CONSOLE_LOG_ADDRESS, tx.clone())? {
+            Some(outcome) => Ok(outcome),
+            None => simulation
+                .run_with_inspector(tx.clone(), &mut inspectors)
+                .map(|outcome| outcome.map(|executed| executed.result)),
+        }
     } else {
         simulation.run(tx.clone())
     };

@@ -14,15 +14,15 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_eips::BlockId;
 use alloy_evm::{
-    EthEvm, Evm, EvmEnv, EvmFactory,
+    Evm, EvmEnv, EvmFactory,
     eth::{EthEvmContext, EthEvmFactory},
     overrides::{apply_block_overrides, apply_state_overrides},
     precompiles::{MovePrecompileError, PrecompilesMap},
     rpc::TryIntoTxEnv,
 };
-use alloy_primitives::{Address, U256};
+use alloy_primitives::{Address, Bytes, TxKind, U256, map::AddressSet};
 use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
-use blockraft_execution::{evm_env, new_call_evm};
+use blockraft_execution::{CallEvm, DatabaseError, evm_env};
 use blockraft_primitives::ChainSpec;
 use blockraft_storage::StateView;
 use revm::{
@@ -30,7 +30,9 @@ use revm::{
     bytecode::opcode::OpCode,
     context::{
         JournalTr, TxEnv,
-        result::{EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState},
+        result::{
+            EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState, ResultGas,
+        },
     },
     database::CacheDB,
     interpreter::{InstructionResult, Interpreter, interpreter_types::Jumps},
@@ -72,6 +74,15 @@ pub(crate) struct CallSimulation<'a> {
 /// include, which each method reports in its own way. The outer error ends the request.
 pub(crate) type CallSimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
 
+/// The reason why a transaction has no gas estimate.
+pub(crate) enum CallFailure {
+    /// The gas limit is too low, for the execution or for the intrinsic gas.
+    OutOfGas,
+    Revert(Bytes),
+    Halt(HaltReason),
+    Invalid(InvalidTransaction),
+}
+
 /// A type-erased inspector for a [`CallSimulation`].
 pub(crate) type DynInspector<'a> =
     dyn for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + 'a;
@@ -85,6 +96,7 @@ impl<'a> CallSimulation<'a> {
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         if id.is_pending() && api.pool.read().executable_and_queued_counts().0 > 0 {
+            cancel.ensure_on_worker()?;
             let (view, header) = api.pending_state()?;
             return Self::with_overrides(
                 api,
@@ -352,11 +364,86 @@ impl<'a> CallSimulation<'a> {
         self.record_unknown_opcode(tx, outcome)
     }
 
-    fn run_uninspected(&mut self, tx: TxEnv) -> CallSimulationResult<ResultAndState> {
+    /// Runs a transaction like [`Self::run`], but returns `None` as soon as it uses `account`.
+    pub(crate) fn run_unless_it_uses(
+        &mut self,
+        account: Address,
+        tx: TxEnv,
+    ) -> RpcResult<Option<Result<ExecutionResult, InvalidTransaction>>> {
+        let mut evm = self.new_evm_for(&tx)?;
+        evm.set_breakpoint(account);
+        let outcome = evm.transact(tx.clone());
+        if evm.has_reached_breakpoint() {
+            return Ok(None);
+        }
+        drop(evm);
+
+        let outcome = self.record_unknown_opcode(tx, classify_outcome(outcome, self.cancel)?)?;
+        Ok(Some(outcome.map(|executed| executed.result)))
+    }
+
+    /// Runs a transaction. If it succeeds, `search` gets its gas, and a function that returns
+    /// whether it also succeeds with another gas limit. All runs share one EVM.
+    pub(crate) fn search_gas_limit(
+        &mut self,
+        tx: &TxEnv,
+        search: impl FnOnce(&ResultGas, &mut dyn FnMut(u64) -> RpcResult<bool>) -> RpcResult<u64>,
+    ) -> RpcResult<Result<u64, CallFailure>> {
         let cancel = self.cancel;
-        let evm = new_call_evm(&mut self.state, self.env.clone(), move || cancel.should_stop());
-        let outcome = transact_in(evm, tx.clone(), &self.overridden_accounts, cancel)?;
-        self.record_unknown_opcode(tx, outcome)
+        let mut evm = self.new_evm_for(tx)?;
+        let mut run =
+            |gas_limit| classify_outcome(evm.transact(TxEnv { gas_limit, ..tx.clone() }), cancel);
+        let outcome = run(tx.gas_limit)?;
+        let failure = match outcome.as_ref().map(|executed| &executed.result) {
+            Ok(ExecutionResult::Success { gas, .. }) => {
+                let mut succeeds = |limit| Ok(run(limit)?.is_ok_and(|it| it.result.is_success()));
+                return search(gas, &mut succeeds).map(Ok);
+            }
+            Ok(ExecutionResult::Revert { output, .. }) => CallFailure::Revert(output.clone()),
+            Ok(ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. })
+            | Err(
+                InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
+                | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
+            ) => CallFailure::OutOfGas,
+            Ok(ExecutionResult::Halt { reason, .. }) => CallFailure::Halt(reason.clone()),
+            Err(invalid) => CallFailure::Invalid(invalid.clone()),
+        };
+        drop(evm);
+
+        let _same_outcome = self.record_unknown_opcode(tx.clone(), outcome)?;
+        Ok(Err(failure))
+    }
+
+    fn run_uninspected(&mut self, tx: TxEnv) -> CallSimulationResult<ResultAndState> {
+        let outcome = self.new_evm_for(&tx)?.transact(tx.clone());
+        self.record_unknown_opcode(tx, classify_outcome(outcome, self.cancel)?)
+    }
+
+    /// Creates an EVM without an inspector. Only a worker thread may run code.
+    fn new_evm_for(
+        &mut self,
+        tx: &TxEnv,
+    ) -> RpcResult<CallEvm<&mut CachedCallState, impl Fn() -> bool + use<'a>>> {
+        let cancel = self.cancel;
+        if !cancel.is_on_worker() && !self.is_plain_value_transfer(tx)? {
+            cancel.ensure_on_worker()?;
+        }
+
+        let mut evm = CallEvm::new(&mut self.state, self.env.clone(), move || cancel.should_stop());
+        let (context, precompiles) = evm.context_and_precompiles();
+        if let Some(warm) = override_precompiles(precompiles, &self.overridden_accounts)? {
+            context.journaled_state.warm_precompiles(&warm);
+        }
+        Ok(evm)
+    }
+
+    /// Returns whether the transaction is a plain transfer, which executes no code.
+    pub(crate) fn is_plain_value_transfer(&mut self, tx: &TxEnv) -> RpcResult<bool> {
+        let TxKind::Call(to) = tx.kind else { return Ok(false) };
+        if !tx.data.is_empty() || !tx.authorization_list.is_empty() {
+            return Ok(false);
+        }
+        Ok(self.account(to)?.is_empty_code_hash())
     }
 
     fn record_unknown_opcode(
@@ -380,11 +467,16 @@ impl<'a> CallSimulation<'a> {
     where
         I: for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + ?Sized,
     {
+        self.cancel.ensure_on_worker()?;
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
         let evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
-        let evm = blockraft_execution::with_block_execution_opcodes(evm, true);
-        transact_in(evm, tx, &self.overridden_accounts, self.cancel)
+        let mut evm = blockraft_execution::with_block_execution_opcodes(evm, true);
+        if let Some(warm) = override_precompiles(evm.precompiles_mut(), &self.overridden_accounts)?
+        {
+            evm.ctx_mut().journaled_state.warm_precompiles(&warm);
+        }
+        classify_outcome(blockraft_execution::transact_as_in_block(&mut evm, tx), self.cancel)
     }
 
     /// Returns geth's text for the reason why the last EVM execution halted.
@@ -447,21 +539,11 @@ impl<'a> CallSimulation<'a> {
     }
 }
 
-/// Runs a transaction in a new EVM, with the precompiles that the overrides leave.
-fn transact_in<DB: alloy_evm::Database, I: Inspector<EthEvmContext<DB>>>(
-    mut evm: EthEvm<DB, I, PrecompilesMap>,
-    tx: TxEnv,
-    overridden: &[(Address, Option<Address>)],
+/// Separates the errors that end a request from the outcomes of its transaction.
+fn classify_outcome(
+    outcome: Result<ResultAndState, EVMError<DatabaseError>>,
     cancel: &CancelToken,
 ) -> CallSimulationResult<ResultAndState> {
-    if !overridden.is_empty() {
-        // As in geth, the standard precompile addresses are warm whatever runs there, and the
-        // target of a move is cold.
-        let standard_addresses = evm.precompiles().addresses().copied().collect();
-        evm.ctx_mut().journaled_state.warm_precompiles(&standard_addresses);
-        apply_precompile_overrides(evm.precompiles_mut(), overridden)?;
-    }
-    let outcome = blockraft_execution::transact_as_in_block(&mut evm, tx);
     if cancel.should_stop() {
         return Err(evm_timeout_error());
     }
@@ -472,6 +554,21 @@ fn transact_in<DB: alloy_evm::Database, I: Inspector<EthEvmContext<DB>>>(
         Err(EVMError::Custom(text)) => Err(RpcError::server(text)),
         Err(error) => Err(RpcError::internal(error)),
     }
+}
+
+/// Applies the overrides to the precompiles, if there are any, and returns the addresses to warm.
+/// As in geth, the standard addresses are warm whatever runs there, and the target of a move is
+/// cold.
+fn override_precompiles(
+    precompiles: &mut PrecompilesMap,
+    overridden: &[(Address, Option<Address>)],
+) -> RpcResult<Option<AddressSet>> {
+    if overridden.is_empty() {
+        return Ok(None);
+    }
+    let standard_addresses = precompiles.addresses().copied().collect();
+    apply_precompile_overrides(precompiles, overridden)?;
+    Ok(Some(standard_addresses))
 }
 
 /// Moves precompiles as the overrides specify, and removes those at overridden addresses.

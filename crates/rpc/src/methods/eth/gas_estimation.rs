@@ -8,22 +8,23 @@ use crate::{
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
         console_log::{ConsoleLogInspector, format_reverted_call},
-        eth::call_simulation::{
-            AMSTERDAM_TX_GAS_LIMIT_MAX, CallSimulation, EthCallParams, request_fee_cap,
+        eth::{
+            call::EVM_CALL_OR_TRANSFER,
+            call_simulation::{
+                AMSTERDAM_TX_GAS_LIMIT_MAX, CallFailure, CallSimulation, EthCallParams,
+                request_fee_cap,
+            },
         },
         method_metadata::state_read_at_param,
-        registry::{MethodRegistry, RpcMethodThreadPolicy},
+        registry::MethodRegistry,
     },
 };
 use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
-use alloy_primitives::{TxKind, U64, U256};
+use alloy_primitives::{U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::DevConsoleLineKind;
 use revm::{
-    context::{
-        TxEnv,
-        result::{ExecutionResult, HaltReason, InvalidTransaction},
-    },
+    context::{TxEnv, result::ResultGas},
     primitives::hardfork::SpecId,
 };
 
@@ -36,7 +37,7 @@ const CALL_STIPEND_GAS: u64 = 2_300;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
-        RpcMethodThreadPolicy::EvmCall,
+        EVM_CALL_OR_TRANSFER,
         "eth_estimateGas",
         state_read_at_param(1),
         estimate_gas,
@@ -59,7 +60,8 @@ pub(crate) fn estimate_and_record_failure(
     cancel: &CancelToken,
     estimate: fn(&RpcApi, EthCallParams, &CancelToken) -> RpcResult<U64>,
 ) -> RpcResult<U64> {
-    if !api.has_test_methods() {
+    // A worker repeats an estimate that fails on the connection's task.
+    if !api.has_test_methods() || !cancel.is_on_worker() {
         return estimate(api, params, cancel);
     }
     let call = EstimatedCall::from(params.0.fields());
@@ -124,12 +126,12 @@ pub(crate) fn find_gas_limit(
     let tx = simulation.build_tx_env(request)?;
     let mut search = GasLimitSearch { simulation, tx };
 
-    if search.is_plain_value_transfer()?
+    if search.simulation.is_plain_value_transfer(&search.tx)?
         && let Some(gas) = search.value_transfer_gas(high)?
     {
         return Ok(U64::from(gas));
     }
-    let estimate = search.bisect(high);
+    let estimate = search.estimate(high);
     if api.activity_sender.is_some()
         && let Err(error) = &estimate
         && let RpcErrorKind::Revert(output) = error.kind()
@@ -162,17 +164,6 @@ fn affordable_gas_limit(
     Ok((available / fee_cap).saturating_to())
 }
 
-/// The result of executing a transaction with one candidate gas limit during gas estimation.
-enum GasEstimateAttemptOutcome {
-    /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest
-    /// usage.
-    Sufficient { used: u64, peak: u64 },
-    /// The gas limit is too low.
-    OutOfGas,
-    /// The transaction fails for a reason other than its gas limit.
-    Failed(RpcError),
-}
-
 /// Searches for the lowest gas limit with which a transaction succeeds.
 struct GasLimitSearch<'a> {
     simulation: CallSimulation<'a>,
@@ -180,63 +171,35 @@ struct GasLimitSearch<'a> {
 }
 
 impl GasLimitSearch<'_> {
-    fn try_gas_limit(&mut self, gas_limit: u64) -> RpcResult<GasEstimateAttemptOutcome> {
+    /// Returns the transaction's highest use of gas; `None` if it fails with this limit.
+    fn peak_gas_within(&mut self, gas_limit: u64) -> RpcResult<Option<u64>> {
         let tx = TxEnv { gas_limit, ..self.tx.clone() };
-        match self.simulation.run(tx.clone())? {
-            Ok(result) => Ok(classify_execution_result(&self.simulation, &result)),
-            Err(
-                InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
-                | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
-            ) => Ok(GasEstimateAttemptOutcome::OutOfGas),
-            Err(invalid) => {
-                let text = self.simulation.invalid_tx_text(&invalid, &tx);
-                let text = format!("failed with {gas_limit} gas: {text}");
-                Ok(GasEstimateAttemptOutcome::Failed(RpcError::server(text).with_kind(&invalid)))
-            }
-        }
-    }
-
-    /// Returns whether the transaction is a plain transfer, which executes no code.
-    fn is_plain_value_transfer(&mut self) -> RpcResult<bool> {
-        let TxKind::Call(to) = self.tx.kind else { return Ok(false) };
-        if !self.tx.data.is_empty() || !self.tx.authorization_list.is_empty() {
-            return Ok(false);
-        }
-        Ok(self.simulation.account(to)?.is_empty_code_hash())
+        Ok(self.simulation.search_gas_limit(&tx, |gas, _| Ok(peak_gas(gas)))?.ok())
     }
 
     /// Returns the gas of a transfer to an account without code; `None` if it fails with the
     /// highest limit.
     fn value_transfer_gas(&mut self, high: u64) -> RpcResult<Option<u64>> {
         for gas in [VALUE_TRANSFER_GAS.min(high), high] {
-            if let GasEstimateAttemptOutcome::Sufficient { peak, .. } = self.try_gas_limit(gas)? {
+            if let Some(peak) = self.peak_gas_within(gas)? {
                 return Ok(Some(peak));
             }
         }
         Ok(None)
     }
 
-    fn bisect(&mut self, mut high: u64) -> RpcResult<u64> {
-        let (used, peak) = match self.try_gas_limit(high)? {
-            GasEstimateAttemptOutcome::Sufficient { used, peak } => (used, peak),
-            GasEstimateAttemptOutcome::Failed(error) => return Err(error),
-            GasEstimateAttemptOutcome::OutOfGas => return Err(self.allowance_error(high)?),
-        };
-        let mut low = used.saturating_sub(1);
-        // The usual result: the peak, and the 1/64 that each call holds back (EIP-150).
-        let likely = (peak + CALL_STIPEND_GAS) * 64 / 63;
-        if likely < high {
-            self.narrow_bounds(likely, &mut low, &mut high)?;
-        }
-        while low + 1 < high {
-            // geth's error ratio of 1.5 %: an exact result is not worth further runs.
-            if u128::from(high - low) * 1_000 < u128::from(high) * 15 {
-                break;
+    fn estimate(&mut self, high: u64) -> RpcResult<u64> {
+        let tx = TxEnv { gas_limit: high, ..self.tx.clone() };
+        match self.simulation.search_gas_limit(&tx, |gas, succeeds| bisect(gas, high, succeeds))? {
+            Ok(estimate) => Ok(estimate),
+            Err(CallFailure::OutOfGas) => Err(self.allowance_error(high)?),
+            Err(CallFailure::Revert(output)) => Err(RpcError::revert(&output)),
+            Err(CallFailure::Halt(reason)) => Err(self.simulation.halt_error(&reason)),
+            Err(CallFailure::Invalid(invalid)) => {
+                let text = self.simulation.invalid_tx_text(&invalid, &tx);
+                Err(RpcError::server(format!("failed with {high} gas: {text}")).with_kind(&invalid))
             }
-            let middle = low.midpoint(high).min(low.saturating_mul(2));
-            self.narrow_bounds(middle, &mut low, &mut high)?;
         }
-        Ok(high)
     }
 
     /// Returns the error for a transaction that runs out of gas during estimation even with the
@@ -246,8 +209,7 @@ impl GasLimitSearch<'_> {
         let env = &self.simulation.env;
         if env.cfg_env.spec >= SpecId::AMSTERDAM
             && high == env.block_env.gas_limit
-            && let GasEstimateAttemptOutcome::Sufficient { peak, .. } =
-                self.try_gas_limit(AMSTERDAM_TX_GAS_LIMIT_MAX)?
+            && let Some(peak) = self.peak_gas_within(AMSTERDAM_TX_GAS_LIMIT_MAX)?
         {
             let text = format!("{text}: the transaction needs {peak} gas; raise --gas-limit");
             return Ok(RpcError::server(text).with_kind(RpcErrorKind::EstimateAboveBlockLimit));
@@ -270,35 +232,30 @@ impl GasLimitSearch<'_> {
             );
         }
     }
-
-    fn narrow_bounds(&mut self, gas: u64, low: &mut u64, high: &mut u64) -> RpcResult<()> {
-        match self.try_gas_limit(gas)? {
-            GasEstimateAttemptOutcome::Sufficient { .. } => *high = gas,
-            GasEstimateAttemptOutcome::OutOfGas | GasEstimateAttemptOutcome::Failed(_) => {
-                *low = gas
-            }
-        }
-        Ok(())
-    }
 }
 
-fn classify_execution_result(
-    simulation: &CallSimulation<'_>,
-    result: &ExecutionResult,
-) -> GasEstimateAttemptOutcome {
-    match result {
-        ExecutionResult::Success { gas, .. } => {
-            let peak = gas.total_gas_spent().max(gas.floor_gas());
-            GasEstimateAttemptOutcome::Sufficient { used: gas.tx_gas_used(), peak }
-        }
-        ExecutionResult::Revert { output, .. } => {
-            GasEstimateAttemptOutcome::Failed(RpcError::revert(output))
-        }
-        ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => {
-            GasEstimateAttemptOutcome::OutOfGas
-        }
-        ExecutionResult::Halt { reason, .. } => {
-            GasEstimateAttemptOutcome::Failed(simulation.halt_error(reason))
-        }
+/// Returns the highest use of gas during a transaction, which is before its refund.
+pub(crate) fn peak_gas(gas: &ResultGas) -> u64 {
+    gas.total_gas_spent().max(gas.floor_gas())
+}
+
+/// Runs geth's search for a transaction that has succeeded with the limit `high`, and used `gas`.
+fn bisect(
+    gas: &ResultGas,
+    mut high: u64,
+    succeeds: &mut dyn FnMut(u64) -> RpcResult<bool>,
+) -> RpcResult<u64> {
+    let mut low = gas.tx_gas_used().saturating_sub(1);
+    // The usual result: the peak, and the 1/64 that each call holds back (EIP-150).
+    let likely = (peak_gas(gas) + CALL_STIPEND_GAS) * 64 / 63;
+    if likely < high {
+        if succeeds(likely)? { high = likely } else { low = likely }
     }
+
+    // geth's error ratio of 1.5 %: an exact result is not worth further runs.
+    while low + 1 < high && u128::from(high - low) * 1_000 >= u128::from(high) * 15 {
+        let middle = low.midpoint(high).min(low.saturating_mul(2));
+        if succeeds(middle)? { high = middle } else { low = middle }
+    }
+    Ok(high)
 }

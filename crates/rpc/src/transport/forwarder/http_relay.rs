@@ -387,8 +387,9 @@ impl HttpRelay {
     /// Completes when the client has closed its sending side, and the whole `body` has been sent to
     /// the member.
     async fn wait_for_input_closed(&self, body: &Bytes) {
+        self.client.wait_for_input_closed().await;
         // hyper holds a reference to the body until it has written the last byte.
-        while self.client.input_closed_at.get().is_none() || body.is_empty() || !body.is_unique() {
+        while body.is_empty() || !body.is_unique() {
             sleep(ABANDONMENT_CHECK_INTERVAL).await;
         }
     }
