@@ -20,6 +20,7 @@ mod help;
 mod import_export_args;
 mod interactive_command_args;
 mod node;
+mod resources;
 mod team;
 pub(crate) mod transactions;
 
@@ -49,6 +50,7 @@ pub(crate) use import_export_args::{
 };
 pub(crate) use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
 pub(crate) use node::{ExecutionAuditModeArg, NodeArgs};
+pub(crate) use resources::ResourceArgs;
 pub(crate) use team::{ArtifactUploadArgs, TeamArgs};
 
 use crate::system::terminal_output::OutputFormat;

@@ -11,6 +11,7 @@ pub(crate) mod ports;
 pub(crate) mod progress_bar;
 pub(crate) mod rpc_client;
 pub(crate) mod running_program;
+pub(crate) mod runtimes;
 pub(crate) mod signal_cleanup;
 pub(crate) mod signals;
 pub(crate) mod startup_notes;

@@ -24,6 +24,7 @@ pub(crate) async fn start_rpc_servers(
         RpcRuntime::Overflow(overflow) => (Handle::current(), Some(overflow)),
         RpcRuntime::Dedicated(runtime) => (runtime, None),
     };
+    let budget = blockraft_storage::ResourceBudget::current();
     let rpc_config = RpcConfig {
         cors_origins: config.rpc.cors_domains.clone(),
         allowed_hosts: config.rpc.virtual_hosts.iter().chain(member_names).cloned().collect(),
@@ -51,6 +52,9 @@ pub(crate) async fn start_rpc_servers(
         finality_hashes: services.subscribe_finality(),
         engine,
         compared_flags: compared_flags(config),
+        read_worker_count: budget.read_thread_count(),
+        call_worker_count: budget.call_thread_count(),
+        script_host_count: budget.script_host_count(),
         ..RpcConfig::new(config.rpc.listen)
     };
     let start = RpcServer::start(rpc_config, services.rpc_context());

@@ -102,11 +102,13 @@ pub(crate) fn open_chain(
     trie_memory_bytes: usize,
 ) -> Result<(Arc<ReplicatedChain>, Arc<BlockBuilder>), NodeError> {
     system_contracts::warn_of_missing_system_contracts(&store)?;
-    let workers = Arc::new(block_builder::start_block_thread_pool(options.threads)?);
+    let thread_count =
+        options.threads.unwrap_or_else(|| blockraft_storage::ResourceBudget::current().cores);
+    let workers = Arc::new(block_threads::BlockThreadPool::start(thread_count)?);
     let trie = HeadStateTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
     let chain = Arc::new(ReplicatedChain {
         pool: Arc::default(),
-        pool_threads: TxPoolUpdateThreads::start(workers.current_num_threads())?,
+        pool_threads: TxPoolUpdateThreads::new(thread_count),
         local_options: options.local,
         head_changes: broadcast::channel(1024).0,
         head_history: HeadHistory::new(&store),
@@ -280,6 +282,7 @@ mod block_builder;
 mod block_capacity_estimate;
 pub(crate) mod block_path;
 mod block_replay;
+mod block_threads;
 mod chain_mode;
 mod chain_view_adapter;
 mod distributed_execution;
@@ -287,6 +290,7 @@ mod engine_payloads;
 mod fault_injection;
 mod fork_backend;
 mod head_journal;
+mod lazy_thread_pool;
 mod remote_execution;
 mod settings_logging;
 mod state_divergence;

@@ -50,6 +50,8 @@ pub struct RpcConfig {
     pub read_worker_count: usize,
     /// The number of threads that EVM calls (such as `eth_call`) and proofs may occupy at once.
     pub call_worker_count: usize,
+    /// The number of processes that may run JavaScript tracers at once.
+    pub script_host_count: usize,
     /// Renders `GET /metrics`; `None` disables that endpoint.
     pub metrics: Option<Arc<MetricsSource>>,
     /// Whether to serve the cluster's web UI at `/`, and its event stream.
@@ -112,6 +114,7 @@ impl RpcConfig {
             git_commit: String::new(),
             read_worker_count: 8,
             call_worker_count: 4,
+            script_host_count: 4,
             metrics: None,
             serves_ui: false,
             finality_hashes: None,

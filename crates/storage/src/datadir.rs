@@ -38,6 +38,7 @@ pub(crate) mod marker_file;
 pub(crate) mod mounted_volumes;
 mod node_identity;
 pub(crate) mod open_file_limit;
+pub(crate) mod resource_budget;
 pub(crate) mod retired_generations;
 pub(crate) mod system_resources;
 pub(crate) mod unflushed_directory;

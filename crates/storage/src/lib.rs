@@ -56,11 +56,12 @@ pub use datadir::durable_write::{
 pub use datadir::file_removal::remove_file_if_exists;
 pub use datadir::marker_file::MarkerFile;
 pub use datadir::open_file_limit::raise_open_file_limit;
+pub use datadir::resource_budget::{ResourceBudget, budgeted_cache_bytes};
 pub use datadir::retired_generations::{
     RetiredDataKind, RetiredGenerationCopy, RetiredGenerationInfo, RetiredGenerationOrFile,
 };
 pub use datadir::system_resources::{
-    free_disk_bytes, major_page_fault_count, memory_limit_bytes, thread_major_page_fault_count,
+    free_disk_bytes, major_page_fault_count, thread_major_page_fault_count,
 };
 pub use datadir::unflushed_directory::UnflushedDirectory;
 pub use error::StorageError;

@@ -144,6 +144,8 @@ pub(crate) struct AnvilArgs {
     /// differences are reported. Defaults to `sample`.
     #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
     pub(crate) audit: Option<ExecutionAuditModeArg>,
+    #[command(flatten)]
+    pub(crate) resources: super::ResourceArgs,
     /// The chain that this one continues.
     #[command(flatten)]
     pub(crate) fork: ForkArgs,
@@ -240,7 +242,7 @@ const ANVIL_COMPAT_FLAGS: &[AnvilCompatFlag] = &[
     compat_flag(
         "threads -j jobs",
         FlagArity::One,
-        AnvilFlagSupport::Ignored("the thread count follows the available cores"),
+        AnvilFlagSupport::Ignored("the thread count follows --cores"),
     ),
     compat_flag("max-persisted-states", FlagArity::One, IGNORED_HISTORY_FLAG),
     compat_flag("prune-history", FlagArity::Optional, IGNORED_HISTORY_FLAG),

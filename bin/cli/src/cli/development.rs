@@ -63,6 +63,8 @@ pub(crate) struct DevChainArgs {
     /// `full`; `--history` cannot exceed it.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
     pub(crate) blocks: Option<BlockRetention>,
+    #[command(flatten)]
+    pub(crate) resources: super::ResourceArgs,
 }
 
 /// The value of `--timestamp`.

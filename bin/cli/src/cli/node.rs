@@ -159,15 +159,16 @@ pub(crate) struct NodeArgs {
     /// `full`; `--history` cannot exceed it.
     #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_retention)]
     pub(crate) blocks: Option<BlockRetention>,
-    /// Memory limit of the state trie, in MiB. Defaults to a quarter of the machine's or
-    /// container's memory.
+    #[command(flatten)]
+    pub(crate) resources: super::ResourceArgs,
+    /// Memory limit of the state trie, in MiB. Defaults to a quarter of `--memory`.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
     /// Has no effect: the state trie's upper levels are always on disk.
     #[arg(long, env = "BLOCKRAFT_TRIE_CHECKPOINT", value_parser = BoolishValueParser::new())]
     pub(crate) trie_checkpoint: Option<bool>,
-    /// Number of threads that execute blocks and compute state roots. The default and maximum is
-    /// the number of cores.
+    /// Number of threads that execute blocks and compute state roots. Defaults to `--cores`; the
+    /// maximum is the machine's number of cores.
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) threads: Option<u16>,
     /// When to let other members execute some transactions of the blocks that this node builds as
@@ -331,6 +332,7 @@ impl NodeArgs {
             raft_log_entries_kept: self.raft_log_entries_kept.or(file.raft_log_entries_kept),
             history: self.history.or(file.history),
             blocks: self.blocks.or(file.blocks),
+            resources: self.resources.or(file.resources),
             trie_memory: self.trie_memory.or(file.trie_memory),
             trie_checkpoint: self.trie_checkpoint.or(file.trie_checkpoint),
             threads: self.threads.or(file.threads),

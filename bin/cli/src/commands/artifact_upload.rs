@@ -1,11 +1,12 @@
 //! `blockraft artifacts`: sends the names, ABIs and deployment records of a project's contracts to
 //! a development chain.
 
-use super::{artifact_store::ArtifactDirectories, node::create_runtime};
+use super::artifact_store::ArtifactDirectories;
 use crate::{
     cli::ArtifactUploadArgs,
     system::{
         rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error, redact_url},
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

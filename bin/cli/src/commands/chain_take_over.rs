@@ -5,8 +5,10 @@ mod stopped_node;
 
 use crate::{
     cli::ChainTakeOverArgs,
-    commands::node::create_runtime,
-    system::terminal_output::{self, OutputFormat},
+    system::{
+        runtimes::create_runtime,
+        terminal_output::{self, OutputFormat},
+    },
 };
 use blockraft_node::operator_api::{self, ChainTakeOverReport};
 use std::process::ExitCode;

@@ -3,9 +3,9 @@
 
 use crate::{
     cli::CheckUpgradeArgs,
-    commands::node::create_runtime,
     system::{
         rpc_client::RpcEndpoint,
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

@@ -4,11 +4,11 @@ use crate::{
     cli::{MemberCommand, RunningNodeArgs, SYSTEM_SERVICE_DATADIR},
     commands::{
         init::{cluster_name_flag, listen_address_for},
-        node::create_runtime,
         status::write_member_table,
     },
     system::{
         datadir::resolve_running_member_dir,
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

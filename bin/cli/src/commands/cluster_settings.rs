@@ -2,8 +2,10 @@
 
 use crate::{
     cli::SettingsCommand,
-    commands::node::create_runtime,
-    system::terminal_output::{self, OutputFormat},
+    system::{
+        runtimes::create_runtime,
+        terminal_output::{self, OutputFormat},
+    },
 };
 use blockraft_node::{
     operator_api::{self, OperatorRequestError},

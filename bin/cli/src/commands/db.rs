@@ -3,9 +3,9 @@
 
 use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
-    commands::node::create_runtime,
     system::{
         progress_bar::copy_progress_printer,
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

@@ -3,10 +3,10 @@
 
 use crate::{
     cli::RpcForwarderArgs,
-    commands::node::create_standalone_runtime,
     system::{
         logging::start_logging,
         ports::{explain_bind_error, locally_reachable_address},
+        runtimes::create_forwarder_runtime,
         signals,
         tls_certificate::certificate_source_from_files,
     },
@@ -32,7 +32,7 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
         certificate: certificate_source_from_files(args.http_tls_cert, args.http_tls_key)?,
     };
 
-    create_standalone_runtime()?.block_on(async {
+    create_forwarder_runtime()?.block_on(async {
         let stop = signals::wait_for_stop_signal(false);
         let listener = TcpListener::bind(address).await;
         let listener =

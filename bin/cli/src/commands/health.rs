@@ -3,10 +3,10 @@
 
 use crate::{
     cli::{self, Cli, CliCommand, HealthCheckArgs, config_file},
-    commands::node::create_runtime,
     system::{
         ports::locally_reachable_address,
         rpc_client::{ReadinessResponse, RpcEndpoint},
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

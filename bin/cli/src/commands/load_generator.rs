@@ -15,8 +15,8 @@ pub(crate) use round_robin_client::RoundRobinClient;
 use crate::{
     accounts::DevAccount,
     cli::transactions::LoadGeneratorArgs,
-    commands::node::create_runtime,
     system::{
+        runtimes::create_runtime,
         signals,
         terminal_output::{self, OutputFormat, escape_for_terminal},
     },

@@ -8,7 +8,7 @@ use crate::{
     },
     system::{
         datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging, ports,
-        running_program, signals, terminal_output, thread_count, tls_certificate,
+        running_program, runtimes, signals, terminal_output, thread_count, tls_certificate,
     },
     version,
 };
@@ -25,10 +25,7 @@ use blockraft_upstream::UpstreamClient;
 use std::{
     net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc, time::Duration,
 };
-use tokio::{
-    runtime::{Builder, Runtime},
-    time::Instant,
-};
+use tokio::time::Instant;
 
 /// A node exits if its chain diverges from the cluster's again within this time after rejoining.
 const REJOIN_INTERVAL_MIN: Duration = Duration::from_secs(60);
@@ -49,6 +46,7 @@ pub(crate) fn run(
     let _owner = args.datadir.as_deref().and_then(DatadirOwnerGuard::for_datadir);
     start_logging(args.log_json.unwrap_or(false));
     huge_pages::disable_transparent_huge_pages();
+    runtimes::install_budget(args.resources.budget())?;
     let exit_with_parent = args.exit_with_parent;
     let artifact_roots = args.team.artifacts.take();
     let mut config = build_node_config(args)?;
@@ -60,13 +58,7 @@ pub(crate) fn run(
     config.rpc.activity_log = devnet.activity_sender.take();
     config.rpc.dev_chain.warning_sender = devnet.warning_sender.take();
     warn_of_unauthenticated_raft_port(&config, devnet.root_dir.is_some());
-    let rpc_runtime = build_named_runtime(
-        Builder::new_multi_thread(),
-        "blockraft-rpc",
-        BLOCKING_THREAD_KEEP_ALIVE,
-    )?;
-    let runtime =
-        build_named_runtime(Builder::new_multi_thread(), "blockraft", MEMBER_THREAD_KEEP_ALIVE)?;
+    let (runtime, rpc_runtime) = runtimes::create_member_runtimes()?;
     config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
     if let Some(upstream) = config.fork.upstream.clone()
         && let Some(genesis) = blockraft_storage::read_stored_genesis(&config.datadir)?
@@ -191,43 +183,6 @@ pub(crate) async fn serve_until_stopped(
         None => Ok(ExitCode::SUCCESS),
         Some(error) => Err(error.into()),
     }
-}
-
-/// Stack size of a thread that serves RPC calls. Decoding a blob from JSON puts many copies of its
-/// 128 KiB there.
-const RUNTIME_THREAD_STACK_BYTES: usize = 8 << 20;
-/// How long an idle blocking thread stays alive. Idle threads take turns, so with tokio's default
-/// of 10 seconds a few jobs a second keep all threads of the largest burst alive, and the allocator
-/// retains several MiB for each.
-const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(300);
-/// How long an idle blocking thread stays alive in the runtime that replicates a member's chain.
-/// Under load, blocking jobs start there so often that a longer time keeps dozens of threads alive.
-const MEMBER_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
-
-/// Starts a runtime with a worker thread for each core.
-pub(crate) fn create_runtime() -> anyhow::Result<Runtime> {
-    build_named_runtime(Builder::new_multi_thread(), "blockraft", BLOCKING_THREAD_KEEP_ALIVE)
-}
-
-/// Starts the async runtime of a single-member cluster. It has one worker thread, so that a
-/// request passes from task to task without a context switch. Members of a larger cluster need
-/// more, or a slow disk would delay their heartbeats (decision 0025).
-pub(crate) fn create_standalone_runtime() -> anyhow::Result<Runtime> {
-    // `block_in_place` panics on a current-thread runtime.
-    let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(1);
-    build_named_runtime(builder, "blockraft", BLOCKING_THREAD_KEEP_ALIVE)
-}
-
-fn build_named_runtime(
-    mut builder: Builder,
-    thread_name: &str,
-    keep_alive: Duration,
-) -> anyhow::Result<Runtime> {
-    blockraft_storage::raise_open_file_limit();
-    builder.enable_all().thread_name(thread_name).thread_stack_size(RUNTIME_THREAD_STACK_BYTES);
-    builder.thread_keep_alive(keep_alive);
-    builder.build().context("cannot start the async runtime")
 }
 
 fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
@@ -386,7 +341,9 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             block_time_ms: args.block_time.map(|block_time| block_time.0),
             empty_block_time_ms: args.team.empty_block_time.map(|time| time.0),
             fee_recipient: args.fee_recipient,
-            threads: Some(thread_count::worker_thread_count(args.threads.map(usize::from))),
+            threads: args
+                .threads
+                .map(|count| thread_count::worker_thread_count(Some(count.into()))),
             execution_distribution: args.distribution.unwrap_or_default().into(),
             root_sharing_flag_given: args.root_sharing.is_some(),
             sender_recovery_policy: args.recover_at.unwrap_or_default().into(),
@@ -421,33 +378,4 @@ fn standalone_node_id(datadir: &Path, has_upstream: bool) -> anyhow::Result<Opti
     let is_standalone =
         is_read_only_chain(&store) || (is_foreign && is_new_or_single_member(&store)?);
     Ok(is_standalone.then(|| node_number_from_raft_id(store.identity().node_id)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use blockraft_test_support::wait_until;
-    use std::sync::{
-        Arc, Barrier,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    };
-
-    #[test]
-    fn threads_of_a_burst_exit_while_occasional_jobs_continue() {
-        const BURST_LEN: usize = 128;
-        static EXITED: AtomicUsize = AtomicUsize::new(0);
-        let mut builder = Builder::new_current_thread();
-        builder.on_thread_stop(|| {
-            EXITED.fetch_add(1, Relaxed);
-        });
-        let runtime = build_named_runtime(builder, "burst", BLOCKING_THREAD_KEEP_ALIVE).unwrap();
-        let all_started = Arc::new(Barrier::new(BURST_LEN));
-        for barrier in std::iter::repeat_n(all_started, BURST_LEN) {
-            runtime.spawn_blocking(move || barrier.wait());
-        }
-        wait_until("the exit of half of the threads", || {
-            runtime.spawn_blocking(|| ());
-            (EXITED.load(Relaxed) >= BURST_LEN / 2).then_some(())
-        });
-    }
 }

@@ -22,9 +22,9 @@ mod text_report;
 
 use crate::{
     cli::{BlockReplayArgs, connect_upstream},
-    commands::node::create_runtime,
     system::{
         output_file,
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
         thread_count,
     },

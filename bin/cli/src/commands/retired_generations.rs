@@ -3,9 +3,9 @@
 
 use crate::{
     cli::{RetiredGenerationsArgs, RetiredGenerationsCommand},
-    commands::node::create_runtime,
     system::{
         progress_bar::copy_progress_printer,
+        runtimes::create_runtime,
         signal_cleanup,
         terminal_output::{self, OutputFormat, escape_for_terminal, shell_quote},
     },

@@ -2,9 +2,9 @@
 
 use crate::{
     cli::ClusterStatusArgs,
-    commands::node::create_runtime,
     system::{
         rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error},
+        runtimes::create_runtime,
         terminal_output::{
             self, OutputFormat, bold_style, dim_style, error_style, escape_for_terminal,
             style_for_terminal,

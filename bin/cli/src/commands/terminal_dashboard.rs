@@ -6,9 +6,9 @@ mod rendering;
 
 use crate::{
     cli::TopDashboardArgs,
-    commands::node::create_runtime,
     system::{
         rpc_client::{RpcEndpoint, explain_request_error, redact_url},
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

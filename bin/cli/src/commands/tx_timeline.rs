@@ -3,9 +3,10 @@
 
 use crate::{
     cli::transactions::{TxLookupArgs, TxLookupTarget},
-    commands::{node::create_runtime, tx_result::TxResultReport},
+    commands::tx_result::TxResultReport,
     system::{
         rpc_client::{RpcEndpoint, explain_request_error, redact_url},
+        runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };

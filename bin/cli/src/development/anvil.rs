@@ -7,10 +7,7 @@ mod genesis;
 use crate::{
     accounts::{self, DevAccount},
     cli::{AnvilArgs, BlockRetention, TransactionOrder},
-    commands::{
-        artifact_store::ArtifactDirectories,
-        node::{create_runtime, create_standalone_runtime},
-    },
+    commands::artifact_store::ArtifactDirectories,
     development::{
         datadir::create_temp_datadir,
         fork::{self, ForkedChain},
@@ -24,6 +21,7 @@ use crate::{
         logging::start_quiet_logging,
         output_file,
         ports::{self, locally_reachable_address},
+        runtimes::{create_runtime, create_standalone_runtime, install_budget},
         signals,
         startup_notes::StartupNoteLabels,
         terminal_output::{self, OutputFormat},
@@ -60,6 +58,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         terminal_output::print_progress(&note);
     }
     huge_pages::disable_transparent_huge_pages();
+    install_budget(args.resources.budget())?;
     let local_addr = SocketAddr::new(
         *args.host.first().context("--host does not specify an address")?,
         args.port,

@@ -18,7 +18,6 @@ use crate::{
         devnet_control_socket::is_devnet_running,
         last_run_settings::LastRunSettings,
         load_generator::{LoadGenerator, RoundRobinClient},
-        node::create_runtime,
     },
     development::{
         datadir::DevDatadirGuard,
@@ -30,6 +29,7 @@ use crate::{
         datadir::devnet_node_dirs,
         logging,
         ports::{self, locally_reachable_address},
+        runtimes::{create_runtime, start_compute_threads},
         signals,
         terminal_output::{self, OutputFormat},
     },
@@ -60,6 +60,10 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
     if let Some(DevnetCommand::Restart(args)) = &args.command {
         return restart::run(args);
     }
+    let budget = args.chain.resources.budget();
+    budget.install();
+    // This process computes only before its nodes start, so it needs no more threads than one.
+    start_compute_threads(budget.divided_among(DevnetArgs::NODE_COUNT_DEFAULT.into()))?;
     let directory = DevDatadirGuard::new(args.chain.datadir.clone(), "devnet")?;
     let runtime = create_runtime()?;
     runtime.block_on(ensure_devnet_stopped(&directory.path))?;

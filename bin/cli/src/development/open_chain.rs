@@ -189,6 +189,7 @@ fn ignored_flag_warnings(
         datadir: _,
         history: _,
         blocks: _,
+        resources: _,
     } = args;
     let stored_hardfork = format!("{:?}", stored.spec.active_hardfork(&stored.header));
     let first = accounts.first().and_then(|account| stored.accounts.get(account.address));

@@ -3,11 +3,7 @@
 use crate::{
     accounts,
     cli::{BlockRetention, DevNodeArgs},
-    commands::{
-        artifact_store::ArtifactDirectories,
-        engine_api, init,
-        node::{create_runtime, create_standalone_runtime, serve_until_stopped},
-    },
+    commands::{artifact_store::ArtifactDirectories, engine_api, init, node::serve_until_stopped},
     development::{
         datadir::DevDatadirGuard,
         fork::PersistentForkSetup,
@@ -21,6 +17,7 @@ use crate::{
         huge_pages,
         logging::{start_logging, start_quiet_logging},
         ports::{self, locally_reachable_address},
+        runtimes::{create_runtime, create_standalone_runtime, install_budget},
         signals,
         terminal_output::{self, OutputFormat},
     },
@@ -48,6 +45,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         BlockRetention::Full,
     )?;
     huge_pages::disable_transparent_huge_pages();
+    install_budget(args.chain.resources.budget())?;
     let rpc_addr = SocketAddr::new(args.host, args.port);
     ports::check_port_is_free(rpc_addr, "--port")?;
     let directory = &DevDatadirGuard::new(args.chain.datadir.clone(), "dev")?;

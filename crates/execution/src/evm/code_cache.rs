@@ -9,9 +9,12 @@ use revm::state::Bytecode;
 use std::sync::{Arc, RwLock};
 
 /// A cache of analysed bytecode by code hash, valid for all blocks and states. Clones share the
-/// cache. It holds at most [`CODE_CACHE_BYTES_MAX`] and evicts entries that were not used recently.
-#[derive(Clone, Debug, Default)]
-pub struct CodeCache(Arc<RwLock<GenerationalBytecodeCache>>);
+/// cache. It evicts entries that were not used recently.
+#[derive(Clone, Debug)]
+pub struct CodeCache {
+    generations: Arc<RwLock<GenerationalBytecodeCache>>,
+    bytes_max: usize,
+}
 
 /// The two generations of the bytecode cache. When the young one fills half of the cache, it
 /// replaces the old one, which is dropped.
@@ -27,7 +30,18 @@ struct GenerationalBytecodeCache {
 /// two maps.
 const CODE_ENTRY_OVERHEAD_BYTES: usize = 512;
 
+impl Default for CodeCache {
+    fn default() -> Self {
+        Self::new(CODE_CACHE_BYTES_MAX)
+    }
+}
+
 impl CodeCache {
+    /// Creates a cache of at most `bytes_max`.
+    pub fn new(bytes_max: usize) -> Self {
+        Self { generations: Arc::default(), bytes_max }
+    }
+
     /// Returns analysed code by hash, from the cache or else from `reader`.
     pub fn get_or_load(
         &self,
@@ -39,13 +53,13 @@ impl CodeCache {
 
     /// Returns the estimated memory of the cached code, in bytes.
     pub fn memory_usage_bytes(&self) -> usize {
-        let generations = self.0.read().expect(LOCK_NOT_POISONED);
+        let generations = self.generations.read().expect(LOCK_NOT_POISONED);
         generations.young_bytes + generations.old_bytes
     }
 
     fn get(&self, code_hash: &B256) -> Option<Bytecode> {
         let code = {
-            let generations = self.0.read().expect(LOCK_NOT_POISONED);
+            let generations = self.generations.read().expect(LOCK_NOT_POISONED);
             if let Some(code) = generations.young.get(code_hash) {
                 return Some(code.clone());
             }
@@ -57,11 +71,11 @@ impl CodeCache {
 
     fn put(&self, code_hash: B256, code: Bytecode) {
         let bytes = code.len() + CODE_ENTRY_OVERHEAD_BYTES;
-        let mut generations = self.0.write().expect(LOCK_NOT_POISONED);
+        let mut generations = self.generations.write().expect(LOCK_NOT_POISONED);
         if generations.young.insert(code_hash, code).is_none() {
             generations.young_bytes += bytes;
         }
-        if generations.young_bytes > CODE_CACHE_BYTES_MAX / 2 {
+        if generations.young_bytes > self.bytes_max / 2 {
             let young = std::mem::take(&mut generations.young);
             let old_bytes = generations.young_bytes;
             *generations = GenerationalBytecodeCache {
@@ -117,7 +131,7 @@ mod tests {
                 let code = load_bytecode(Some(&cache), &state, hash(wanted)).unwrap();
                 assert_eq!(code.original_bytes(), state.codes[&hash(wanted)]);
             }
-            let generations = cache.0.read().unwrap();
+            let generations = cache.generations.read().unwrap();
             let held = generations.young.len() + generations.old.len();
             assert!(held * CODE_LEN <= CODE_CACHE_BYTES_MAX, "{held} are held");
         }

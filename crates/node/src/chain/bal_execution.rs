@@ -20,7 +20,7 @@ impl BlockBuilder {
         on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
     ) -> Result<Option<(ExecutedBlock, T)>, NodeError> {
         let code_cache = Some(self.code_cache.clone());
-        let read = self.workers.install(|| {
+        let read = self.workers.for_block(input.transactions.len()).install(|| {
             BalExecutableBlock::load_parent_values(input, access_list, state, code_cache)
         });
         let Some(bal_block) = read.map_err(ExecutionError::from)? else { return Ok(None) };

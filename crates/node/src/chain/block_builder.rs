@@ -5,6 +5,7 @@ use super::{
     ReplicatedChain,
     account_prefetch::PrefetchedStateReader,
     block_capacity_estimate::BlockCapacityEstimator,
+    block_threads::BlockThreadPool,
     distributed_execution::{DistributedExecution, source_if_state_is_shared},
     uploaded_replay_block::{DeferredReplayMeasurements, StagedReplayBlock},
 };
@@ -25,15 +26,15 @@ use blockraft_execution::{
 };
 use blockraft_primitives::{
     ChainSpec, ReplicatedSettings, StateReader, Transaction, TransactionDropReason,
-    limits::{ENGINE_PAYLOAD_BUILD_MS_MAX, TX_EXECUTION_SECONDS_MAX},
+    limits::{CODE_CACHE_BYTES_MAX, ENGINE_PAYLOAD_BUILD_MS_MAX, TX_EXECUTION_SECONDS_MAX},
 };
 use blockraft_replica::{
     BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, LocalBlockOptions,
     TxSelectionLimit, state_after_unapplied_blocks,
 };
 use blockraft_scheduler::{ExecutionJobBlockSource, ExecutionTime, PoolBlockBuildParams};
+use blockraft_storage::budgeted_cache_bytes;
 use parking_lot::Mutex;
-use rayon::ThreadPool;
 use std::{
     fmt,
     sync::{Arc, OnceLock},
@@ -57,7 +58,7 @@ pub(crate) struct BlockBuilder {
     pub(super) capacity: Mutex<BlockCapacityEstimator>,
     /// The block-building threads. Sender recovery uses a different pool, so that neither queues
     /// behind the other.
-    pub(super) workers: Arc<ThreadPool>,
+    pub(super) workers: Arc<BlockThreadPool>,
     /// Cache of the contract bytecode that recent blocks have executed.
     pub(crate) code_cache: CodeCache,
     /// A block that exceeds these limits is built again with fewer transactions.
@@ -96,15 +97,6 @@ fn verify_header_round_trip(header: &Header) -> Result<(), NodeError> {
     }
 }
 
-/// Starts the pool of block-building threads.
-pub(super) fn start_block_thread_pool(threads: Option<usize>) -> Result<ThreadPool, NodeError> {
-    rayon::ThreadPoolBuilder::new()
-        .num_threads(threads.unwrap_or_else(rayon::current_num_threads))
-        .thread_name(|index| format!("block-{index}"))
-        .build()
-        .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))
-}
-
 /// Returns `spec` adjusted for payloads, which are all post-merge regardless of the merge's height.
 fn post_merge_spec(spec: &ChainSpec) -> ChainSpec {
     let mut config = spec.config().clone();
@@ -132,13 +124,13 @@ pub(super) fn spec_for_external_block(
 }
 
 impl BlockBuilder {
-    pub(super) fn new(chain: Arc<ReplicatedChain>, workers: Arc<ThreadPool>) -> Self {
+    pub(super) fn new(chain: Arc<ReplicatedChain>, workers: Arc<BlockThreadPool>) -> Self {
         Self {
             chain,
             payload_spec: Mutex::default(),
             capacity: Mutex::default(),
             workers,
-            code_cache: CodeCache::default(),
+            code_cache: CodeCache::new(budgeted_cache_bytes(CODE_CACHE_BYTES_MAX)),
             limits: BlockSizeLimits::default(),
             watchdog: TxTimeoutWatchdog::new(TX_EXECUTION_SECONDS_MAX),
             staged_replay_block: Mutex::default(),
@@ -186,7 +178,7 @@ impl BlockBuilder {
 
     /// Returns the number of block-building threads.
     pub(crate) fn thread_count(&self) -> usize {
-        self.workers.current_num_threads()
+        self.workers.thread_count_max()
     }
 
     /// Builds a block from the pool, and returns it with the times of its stages.
@@ -485,8 +477,9 @@ impl BlockBuilder {
             return Ok((result, time));
         }
 
-        let threads = self.thread_count();
-        let (result, time) = self.workers.install(|| measure_run_time(threads, run));
+        let workers = self.workers.for_block(transactions.len());
+        let threads = workers.current_num_threads();
+        let (result, time) = workers.install(|| measure_run_time(threads, run));
         Ok((result?, time))
     }
 

@@ -97,7 +97,8 @@ impl BlockBuilder {
         let run_local = |indices: &[usize]| {
             execute_tx_subset(&input, state, indices, self.base_execution_options())
         };
-        let (outcomes, record) = distributor.distribute_block(work, &self.workers, run_local);
+        let workers = self.workers.for_block(input.transactions.len());
+        let (outcomes, record) = distributor.distribute_block(work, workers, run_local);
         let (remote_tx_outcomes, samples) = self.workers.install(|| outcomes.decode());
         let dispatch = dispatch.elapsed();
         let outcome_count = remote_tx_outcomes.len();

@@ -64,7 +64,8 @@ impl BlockBuilder {
         let run_local = |indices: &[usize]| {
             execute_tx_subset(input, state, indices, self.base_execution_options())
         };
-        let (outcomes, record) = distributor.distribute_block(work, &self.workers, run_local);
+        let workers = self.workers.for_block(input.transactions.len());
+        let (outcomes, record) = distributor.distribute_block(work, workers, run_local);
         let (outcomes, samples) = self.workers.install(|| outcomes.decode());
         let mut execution = DistributedExecution { outcomes, samples, record };
 

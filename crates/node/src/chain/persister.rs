@@ -1,7 +1,7 @@
 //! The write-behind thread, which persists applied blocks in batches, with one MDBX transaction per
 //! shard.
 
-use super::block_path::BlockPath;
+use super::{block_path::BlockPath, lazy_thread_pool::start_thread_pool};
 use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{
     UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
@@ -175,11 +175,8 @@ impl PersistenceService {
     /// and with it applying, until there is free space.
     pub(crate) fn run(&self, store: &Store, block_path: &BlockPath) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
-        let pool = rayon::ThreadPoolBuilder::new()
-            .num_threads(usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX))
-            .thread_name(|n| format!("persister-{n}"))
-            .build()
-            .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
+        let thread_count = usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX);
+        let pool = start_thread_pool("persister", thread_count)?;
         let mut rounds = 0;
         let mut since_last_write = Stopwatch::start();
         let mut batching = WriteBatchingPolicy::new(self.trie_memory_bytes);

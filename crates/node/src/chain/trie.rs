@@ -5,7 +5,6 @@ mod head_trie;
 mod historical_reads;
 mod historical_trie;
 mod integrity_check;
-mod lazy_thread_pool;
 mod maintenance;
 mod open;
 mod proofs;

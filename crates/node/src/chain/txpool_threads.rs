@@ -3,9 +3,8 @@
 //! They are separate from those that execute blocks and recover senders. The pool is locked while
 //! they run, so their tasks must not queue behind others.
 
-use crate::error::NodeError;
+use super::lazy_thread_pool::LazyThreadPool;
 use blockraft_txpool::{PoolTaskRunner, PoolUpdateTask};
-use rayon::{ThreadPool, ThreadPoolBuilder};
 
 /// The fewest cores on which the transaction pool is updated in parallel. With fewer, its threads
 /// would wait for a core while the pool is locked.
@@ -16,21 +15,19 @@ const PARALLEL_UPDATE_TX_COUNT_MIN: usize = 512;
 
 /// The threads that apply large log entries to the transaction pool. Only a node with enough cores
 /// has them.
-pub(super) struct TxPoolUpdateThreads(ThreadPool);
+pub(super) struct TxPoolUpdateThreads {
+    pool: LazyThreadPool,
+    thread_count: usize,
+}
 
 impl TxPoolUpdateThreads {
-    /// Starts the transaction pool's update threads, or returns `None` if the node has too few
-    /// block-building threads.
-    pub(super) fn start(block_threads: usize) -> Result<Option<Self>, NodeError> {
-        if block_threads < POOL_THREAD_COUNT_MIN {
-            return Ok(None);
-        }
-        let threads = ThreadPoolBuilder::new()
-            .num_threads(block_threads.min(POOL_THREAD_COUNT_MAX))
-            .thread_name(|index| format!("pool-{index}"))
-            .build()
-            .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
-        Ok(Some(Self(threads)))
+    /// Returns `None` if the node has too few block-building threads. The first large entry starts
+    /// the threads.
+    pub(super) fn new(block_threads: usize) -> Option<Self> {
+        (block_threads >= POOL_THREAD_COUNT_MIN).then(|| Self {
+            pool: LazyThreadPool::default(),
+            thread_count: block_threads.min(POOL_THREAD_COUNT_MAX),
+        })
     }
 
     /// Returns the transaction pool's update threads if a log entry with this number of
@@ -42,6 +39,13 @@ impl TxPoolUpdateThreads {
 
 impl PoolTaskRunner for TxPoolUpdateThreads {
     fn run(&self, tasks: Vec<PoolUpdateTask<'_>>) {
-        self.0.in_place_scope(|scope| tasks.into_iter().for_each(|task| scope.spawn(|_| task())));
+        match self.pool.get_or_start("pool", self.thread_count) {
+            Ok(pool) => pool
+                .in_place_scope(|scope| tasks.into_iter().for_each(|task| scope.spawn(|_| task()))),
+            Err(error) => {
+                tracing::warn!(%error, "updating the transaction pool on one thread");
+                tasks.into_iter().for_each(|task| task());
+            }
+        }
     }
 }

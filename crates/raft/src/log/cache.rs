@@ -150,7 +150,7 @@ impl RaftLogCache {
     }
 
     fn evict(&mut self) {
-        while self.cached_bytes > LOG_CACHE_BYTES_MAX
+        while self.cached_bytes > blockraft_storage::budgeted_cache_bytes(LOG_CACHE_BYTES_MAX)
             && self
                 .entries
                 .front()

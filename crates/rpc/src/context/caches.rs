@@ -4,8 +4,10 @@
 use super::call_database::BlockWrites;
 use alloy_primitives::B256;
 use blockraft_execution::CodeCache;
-use blockraft_primitives::limits::{RPC_FEE_CACHE_BYTES_MAX, RPC_TRACE_STATE_CACHE_BYTES_MAX};
-use blockraft_storage::{BoundedCache, ChainHistoryEpoch};
+use blockraft_primitives::limits::{
+    CODE_CACHE_BYTES_MAX, RPC_FEE_CACHE_BYTES_MAX, RPC_TRACE_STATE_CACHE_BYTES_MAX,
+};
+use blockraft_storage::{BoundedCache, ChainHistoryEpoch, budgeted_cache_bytes};
 use parking_lot::RwLock;
 
 /// The caches of one RPC server's read methods.
@@ -26,10 +28,10 @@ pub(crate) struct RpcCaches {
 impl RpcCaches {
     pub(super) fn new() -> Self {
         Self {
-            code: CodeCache::default(),
-            block_tips: BoundedCache::new(RPC_FEE_CACHE_BYTES_MAX),
-            fee_rewards: BoundedCache::new(RPC_FEE_CACHE_BYTES_MAX),
-            block_writes: BoundedCache::new(RPC_TRACE_STATE_CACHE_BYTES_MAX),
+            code: CodeCache::new(budgeted_cache_bytes(CODE_CACHE_BYTES_MAX)),
+            block_tips: BoundedCache::within_budget(RPC_FEE_CACHE_BYTES_MAX),
+            fee_rewards: BoundedCache::within_budget(RPC_FEE_CACHE_BYTES_MAX),
+            block_writes: BoundedCache::within_budget(RPC_TRACE_STATE_CACHE_BYTES_MAX),
         }
     }
 

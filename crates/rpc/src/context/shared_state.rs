@@ -98,7 +98,12 @@ impl RpcApi {
         let read_worker_count = config.read_worker_count;
         let call_worker_count = config.call_worker_count;
         let runtime = config.runtime.clone().unwrap_or_else(Handle::current);
-        let mut workers = RpcWorkers::new(runtime, read_worker_count, call_worker_count);
+        let mut workers = RpcWorkers::new(
+            runtime,
+            read_worker_count,
+            call_worker_count,
+            config.script_host_count,
+        );
         workers.has_extended_call_timeout = rules.calls.has_extended_timeout;
         Self {
             caches: RpcCaches::new(),

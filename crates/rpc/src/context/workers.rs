@@ -9,8 +9,7 @@ pub(crate) use thread_pool::{CancelToken, read_timeout_error};
 
 use crate::error::{RpcError, RpcResult};
 use blockraft_primitives::limits::{
-    RPC_CONCURRENT_CALL_COUNT_MAX, RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS,
-    RPC_WORKER_QUEUE_TIMEOUT_MS,
+    RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_WORKER_QUEUE_TIMEOUT_MS,
 };
 use semaphore::TrackedSemaphore;
 use std::{
@@ -18,7 +17,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use thread_pool::{WorkerPool, panic_error};
+use thread_pool::{WorkerPool, panic_error, started_job_count_max};
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -67,15 +66,20 @@ pub(crate) struct RpcWorkers {
 }
 
 impl RpcWorkers {
-    pub(crate) fn new(runtime: Handle, read_count: usize, call_count: usize) -> Self {
+    pub(crate) fn new(
+        runtime: Handle,
+        read_count: usize,
+        call_count: usize,
+        script_host_count: usize,
+    ) -> Self {
         let short_read_count = runtime.metrics().num_workers() - 1;
         Self {
             inline_read_permits: Arc::new(Semaphore::new(short_read_count)),
             read_pools: std::array::from_fn(|_| WorkerPool::new(&runtime, read_count)),
             call_pool: WorkerPool::new(&runtime, call_count),
             runtime,
-            trace_permits: Arc::new(TrackedSemaphore::new(RPC_CONCURRENT_CALL_COUNT_MAX / 2)),
-            script_host_permits: Arc::new(TrackedSemaphore::new(call_count)),
+            trace_permits: Arc::new(TrackedSemaphore::new(started_job_count_max(call_count) / 2)),
+            script_host_permits: Arc::new(TrackedSemaphore::new(script_host_count)),
             has_extended_call_timeout: false,
         }
     }

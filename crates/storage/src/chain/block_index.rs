@@ -140,7 +140,7 @@ impl BlockSearchIndex {
     pub(super) fn new() -> Self {
         Self {
             state: RwLock::default(),
-            page_cache: BoundedCache::new(BLOCK_INDEX_CACHE_BYTES_MAX),
+            page_cache: BoundedCache::within_budget(BLOCK_INDEX_CACHE_BYTES_MAX),
         }
     }
 

@@ -98,9 +98,9 @@ impl BlockStore {
             damaged_blocks: Mutex::default(),
             are_older_blocks_unavailable: AtomicBool::new(false),
             unwind_count: AtomicU64::new(0),
-            decoded_blocks: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
-            sliced_blocks: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
-            unpersisted_keys: BoundedCache::new(BLOCK_INDEX_CACHE_BYTES_MAX),
+            decoded_blocks: BoundedCache::within_budget(BLOCK_CACHE_BYTES_MAX),
+            sliced_blocks: BoundedCache::within_budget(BLOCK_CACHE_BYTES_MAX),
+            unpersisted_keys: BoundedCache::within_budget(BLOCK_INDEX_CACHE_BYTES_MAX),
         };
         // A damaged list of runs is treated as empty, so the index is rebuilt.
         let runs = block_location_catalog::read_run_entries(&blocks.env.begin_read()?)?

@@ -37,7 +37,7 @@ impl RecentBlocks {
         let mut total = 0;
         let excess = self.blocks.range(..=persisted).rev().find(|(_, (_, bytes))| {
             total += BLOCK_BYTES_MIN.max(*bytes);
-            total > RECENT_BLOCK_BYTES_MAX
+            total > crate::budgeted_cache_bytes(RECENT_BLOCK_BYTES_MAX)
         });
         let Some((&last_evicted, _)) = excess else { return };
         while let Some(oldest) =

@@ -207,8 +207,8 @@ impl SegmentReader {
         Self {
             folder: folder.to_owned(),
             files: BoundedCache::with_count_limit(OPEN_SEGMENT_COUNT_MAX),
-            frames: BoundedCache::new(BLOCK_CACHE_BYTES_MAX),
-            outlines: BoundedCache::new(BLOCK_INDEX_CACHE_BYTES_MAX),
+            frames: BoundedCache::within_budget(BLOCK_CACHE_BYTES_MAX),
+            outlines: BoundedCache::within_budget(BLOCK_INDEX_CACHE_BYTES_MAX),
         }
     }
 

@@ -28,8 +28,12 @@ impl<K, V> Weighter<K, (V, usize)> for CappedBytesWeighter {
 }
 
 impl<K: Clone + Eq + Hash, V> BoundedCache<K, V> {
-    /// Creates a cache of at most `bytes_max`.
-    pub fn new(bytes_max: usize) -> Self {
+    /// Creates a cache of at most `bytes_max`, or less on a node with little memory.
+    pub fn within_budget(bytes_max: usize) -> Self {
+        Self::new(crate::budgeted_cache_bytes(bytes_max))
+    }
+
+    fn new(bytes_max: usize) -> Self {
         // Each shard has its own limit, which large values would exceed.
         let options = OptionsBuilder::new()
             .shards(1)

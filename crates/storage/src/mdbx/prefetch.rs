@@ -9,7 +9,7 @@ use super::{
     PAGE_BYTES,
     env::{MdbxReadTx, TableCursor, TableRecord},
 };
-use crate::{StorageError, memory_limit_bytes, tables::TableDefinition};
+use crate::{ResourceBudget, StorageError, tables::TableDefinition};
 use parking_lot::Mutex;
 use signet_libmdbx::Ro;
 use std::{collections::BTreeMap, fs::File, ops::Bound, os::unix::fs::FileExt};
@@ -50,8 +50,8 @@ impl PagePrefetcher {
     /// Creates a prefetcher for a pass at full speed. Its windows are a small fraction of the
     /// available memory.
     pub fn for_bulk_scan() -> Self {
-        let pages = memory_limit_bytes()
-            .map_or(0, |bytes| bytes / WINDOW_MEMORY_DIVISOR / PAGE_BYTES as u64);
+        let pages =
+            ResourceBudget::current().memory_bytes / WINDOW_MEMORY_DIVISOR / PAGE_BYTES as u64;
         Self::new((pages as usize).clamp(WINDOW_PAGES_MIN, WINDOW_PAGES_MAX))
     }
 

@@ -2,10 +2,7 @@
 //! reads.
 
 use super::{block_pack_reader::BlockWithPreState, chain_config};
-use crate::{
-    commands::node::create_runtime,
-    system::{ports, terminal_output},
-};
+use crate::system::{ports, runtimes::create_runtime, terminal_output};
 use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, B256, Bytes, keccak256};

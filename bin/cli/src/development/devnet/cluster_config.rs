@@ -175,7 +175,7 @@ impl DevnetLaunchPlan {
             args.follow.to_options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
         let authrpc = engine_api::shared_devnet_authrpc_args(&args.authrpc, &root_dir)?;
-        let nodes = (0..)
+        let nodes: Vec<_> = (0..)
             .zip(listen_addresses::choose_node_ports(args, args.nodes.unwrap_or(recorded_count))?)
             .map(|(offset, (rpc_port, raft_port)): (u16, _)| {
                 let id = NodeId::from(offset) + 1;
@@ -199,6 +199,8 @@ impl DevnetLaunchPlan {
         } else {
             ExecutionDistributionPolicy::Auto
         };
+        let budget = blockraft_storage::ResourceBudget::current().divided_among(nodes.len());
+        env_vars.extend(crate::cli::ResourceArgs::env_vars_for(budget));
         Ok(Self {
             block_time_ms,
             warns_if_block_time_ignored: builds_blocks

@@ -8,8 +8,7 @@ use super::{
 use crate::{
     accounts::DevAccount,
     cli::{DevChainArgs, ForkArgs, NewGenesisArgs},
-    commands::node::create_runtime,
-    system::terminal_output,
+    system::{runtimes::create_runtime, terminal_output},
 };
 use anyhow::{Context, ensure};
 use blockraft_node::PersistentForkOptions;

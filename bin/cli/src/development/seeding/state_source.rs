@@ -4,9 +4,8 @@
 use super::work_directory::SeedWorkDirectory;
 use crate::{
     cli::{BlockRetention, DevChainArgs, ForkArgs, GenesisTime},
-    commands::node::create_runtime,
     development::{node_config::DevNodeConfig, state_file::AnvilStateFile},
-    system::{progress_bar::copy_progress_printer, terminal_output},
+    system::{progress_bar::copy_progress_printer, runtimes::create_runtime, terminal_output},
     version,
 };
 use blockraft_launch::LaunchedNode;

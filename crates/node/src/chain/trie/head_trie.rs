@@ -7,12 +7,14 @@
 
 use super::{
     historical_trie::HistoricalTrieCache,
-    lazy_thread_pool::LazyThreadPool,
     maintenance::TrieMaintenance,
     open::open_state_trie,
     reverse_diff::{compute_undo_diff, diff_wipes_storage},
 };
-use crate::error::NodeError;
+use crate::{
+    chain::{block_threads::BlockThreadPool, lazy_thread_pool::LazyThreadPool},
+    error::NodeError,
+};
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::{
@@ -23,7 +25,6 @@ use blockraft_replica::{UnappliedBlock, unapplied_blocks_above_head};
 use blockraft_storage::Store;
 use blockraft_trie::{StateTrie, SubtrieRoot};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use rayon::ThreadPool;
 use std::{collections::VecDeque, sync::Arc};
 
 /// This node's state trie at the head, with the changes of its unapplied blocks on top.
@@ -31,7 +32,7 @@ use std::{collections::VecDeque, sync::Arc};
 pub(crate) struct HeadStateTrie {
     pub(crate) store: Store,
     /// The thread pool for block production.
-    workers: Arc<ThreadPool>,
+    workers: Arc<BlockThreadPool>,
     /// The trie's memory limit.
     memory_bytes_max: usize,
     /// The trie and its state. This lock is acquired before the pool's.
@@ -205,7 +206,7 @@ impl HeadStateTrie {
     /// Opens the trie of the store's head.
     pub(crate) fn open(
         store: Store,
-        workers: Arc<ThreadPool>,
+        workers: Arc<BlockThreadPool>,
         memory_bytes_max: usize,
     ) -> Result<Self, NodeError> {
         let (trie, maintenance) = open_state_trie(&store, memory_bytes_max)?;

@@ -1,11 +1,8 @@
 //! Temporary tries of historical blocks, for proofs, witnesses and simulated roots. Each is opened
 //! from the trie table and the keys that differ between the table and the block.
 
-use super::{
-    database_node_source::{StoredTrieSource, request_cancelled_error},
-    lazy_thread_pool::LazyThreadPool,
-};
-use crate::error::NodeError;
+use super::database_node_source::{StoredTrieSource, request_cancelled_error};
+use crate::{chain::lazy_thread_pool::LazyThreadPool, error::NodeError};
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::StateReadError;

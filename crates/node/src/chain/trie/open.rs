@@ -8,7 +8,7 @@ use super::{
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::AccountPartitionSet;
-use blockraft_storage::{Store, TrieStore, TrieTableLock, memory_limit_bytes};
+use blockraft_storage::{ResourceBudget, Store, TrieStore, TrieTableLock};
 use blockraft_trie::{StateTrie, TrieMemoryBudget};
 use rayon::prelude::*;
 use std::{
@@ -19,8 +19,6 @@ use std::{
     time::Duration,
 };
 
-/// The trie's default memory limit is the available memory divided by this.
-const DEFAULT_TRIE_MEMORY_DIVISOR: u64 = 4;
 /// Maximum number of stale keys (keys that differ between the stored trie and the head) when the
 /// trie is opened, which equals several rounds of flushes. Above it, the partitions with the most
 /// stale keys are rebuilt from the flat state.
@@ -28,9 +26,9 @@ const STALE_KEY_COUNT_MAX: usize = 1_000_000;
 /// Duration after which loading the trie starts to report its progress.
 const PROGRESS_REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// Returns the trie's default memory limit, a fraction of the machine's or the container's memory.
+/// Returns the trie's default memory limit, its share of the process's budget.
 pub(crate) fn default_trie_memory_bytes() -> usize {
-    memory_limit_bytes().map_or(usize::MAX, |bytes| (bytes / DEFAULT_TRIE_MEMORY_DIVISOR) as usize)
+    ResourceBudget::current().trie_memory_bytes()
 }
 
 /// Opens the trie of the store's head, which must be on disk, on the rayon pool of the caller.

@@ -55,7 +55,7 @@ impl HeadTrieFixture {
         self.head = None;
         let store = Store::open_with_options(self.dir.path(), self.options).unwrap();
         self.reference_tries.truncate(store.head_number() as usize + 1);
-        let workers = Arc::new(rayon::ThreadPoolBuilder::new().num_threads(2).build().unwrap());
+        let workers = Arc::new(crate::chain::block_threads::BlockThreadPool::start(2).unwrap());
         self.head = Some(HeadStateTrie::open(store, workers, self.memory_bytes_max).unwrap());
         self.store().trie_store().read_count()
     }

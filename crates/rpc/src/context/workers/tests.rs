@@ -1,5 +1,6 @@
 use super::{thread_pool::TIME_SLICE, *};
 use crate::error::INTERNAL_ERROR_CODE;
+use blockraft_primitives::limits::RPC_CONCURRENT_CALL_COUNT_MAX;
 use parking_lot::Mutex;
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
@@ -17,7 +18,7 @@ fn spin_until_cancelled(cancel: &CancelToken) -> RpcResult<()> {
 
 #[tokio::test]
 async fn call_is_cancelled_when_its_caller_is_dropped() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let (stopped_sender, stopped_receiver) = oneshot::channel();
     let mut call = Box::pin(workers.run_call(move |cancel| {
         spin_until_cancelled(cancel)?;
@@ -33,7 +34,7 @@ async fn call_is_cancelled_when_its_caller_is_dropped() {
 
 #[tokio::test]
 async fn read_is_not_blocked_by_the_workers_of_costlier_classes() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let mut busy = vec![workers.call_pool.thread_permits.acquire().await];
     use ReadCostClass::{Bulk, General, Lookup, QuickSearch, SingleTransaction, SmallSearch};
     for class in [Bulk, General, SmallSearch, QuickSearch, SingleTransaction, Lookup] {
@@ -46,7 +47,7 @@ async fn read_is_not_blocked_by_the_workers_of_costlier_classes() {
 
 #[tokio::test]
 async fn exhausted_script_hosts_count_as_contention_only_while_a_job_waits() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let _only_permit =
         workers.acquire_script_host_permit(&CancelToken::NEVER).expect("none is taken");
     assert!(!workers.is_contended());
@@ -58,7 +59,7 @@ async fn exhausted_script_hosts_count_as_contention_only_while_a_job_waits() {
 
 #[tokio::test]
 async fn cancelled_job_counts_as_started_until_its_thread_is_free() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let (release, released) = oneshot::channel::<()>();
     let mut call = Box::pin(workers.run_call(|_| Ok(released.blocking_recv())));
     assert!(futures::poll!(&mut call).is_pending());
@@ -72,7 +73,7 @@ async fn cancelled_job_counts_as_started_until_its_thread_is_free() {
 
 #[tokio::test]
 async fn cancelled_jobs_stop_waiting_for_a_script_host_or_a_lock() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let _only_permit =
         workers.acquire_script_host_permit(&CancelToken::NEVER).expect("none is taken");
     let mutex = Arc::new(Mutex::new(()));
@@ -100,7 +101,7 @@ async fn cancelled_jobs_stop_waiting_for_a_script_host_or_a_lock() {
 
 #[tokio::test]
 async fn queued_traces_leave_room_for_a_call_to_start() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let _busy = workers.call_pool.thread_permits.acquire().await;
     let traces = (0..2 * RPC_CONCURRENT_CALL_COUNT_MAX)
         .map(|_| Box::pin(workers.run_trace(spin_until_cancelled)));
@@ -116,7 +117,7 @@ async fn queued_traces_leave_room_for_a_call_to_start() {
 
 #[tokio::test]
 async fn call_that_waits_for_a_script_host_frees_its_thread() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let only_permit =
         workers.acquire_script_host_permit(&CancelToken::NEVER).expect("none is taken");
     let shared_workers = workers.clone();
@@ -131,7 +132,7 @@ async fn call_that_waits_for_a_script_host_frees_its_thread() {
 
 #[tokio::test]
 async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let mutex = Arc::new(Mutex::new(()));
     let started = Arc::new(AtomicUsize::new(0));
     let read = || {
@@ -152,7 +153,7 @@ async fn job_that_waits_for_a_lock_lets_the_yielding_holder_resume() {
 
 #[tokio::test]
 async fn slow_read_times_out_and_is_cancelled() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let (stopped_sender, stopped_receiver) = oneshot::channel();
     let work = move |cancel: &CancelToken| {
         spin_until_cancelled(cancel)?;
@@ -166,7 +167,7 @@ async fn slow_read_times_out_and_is_cancelled() {
 
 #[tokio::test]
 async fn long_calls_yield_to_short_calls_without_losing_their_time_budget() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let long = || workers.call_pool.run(400, Box::new(spin_until_cancelled), evm_timeout_error);
     let short = async {
         // The long calls occupy the thread, and without yielding each would keep it until its
@@ -192,7 +193,7 @@ async fn long_calls_yield_to_short_calls_without_losing_their_time_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_reads_run_inline_and_leave_one_thread_free() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let here = std::thread::current().id();
     let thread = || Ok(Some(std::thread::current().id()));
     // Run as a task, the future may move at an await, but there is none before the read.
@@ -210,7 +211,7 @@ async fn short_reads_run_inline_and_leave_one_thread_free() {
 
 #[tokio::test]
 async fn handler_panic_becomes_an_error_response() {
-    let workers = RpcWorkers::new(Handle::current(), 1, 1);
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let panicked =
         workers.run_read(|| -> RpcResult<()> { panic!("as asked for by the test") }).await;
     let error = panicked.expect_err("panicked");

@@ -205,7 +205,7 @@ impl WorkerPool {
             runtime: runtime.clone(),
             job_queue: Arc::default(),
             thread_permits: TrackedSemaphore::new(count),
-            start_permits: TrackedSemaphore::new(RPC_CONCURRENT_CALL_COUNT_MAX.max(count)),
+            start_permits: TrackedSemaphore::new(started_job_count_max(count)),
             resume_permit: Semaphore::new(1),
             tick: Mutex::default(),
         })
@@ -315,6 +315,11 @@ impl WorkerPool {
         self.job_queue.submit(&self.runtime, move || work(&cancel), finish);
         receiver
     }
+}
+
+/// Returns the number of jobs that may take turns on a pool of `thread_count` threads.
+pub(super) fn started_job_count_max(thread_count: usize) -> usize {
+    RPC_CONCURRENT_CALL_COUNT_MAX.max(2 * thread_count)
 }
 
 /// Cancels a worker job when the future that waits for its result is dropped.

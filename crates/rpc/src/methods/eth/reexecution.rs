@@ -82,7 +82,8 @@ pub(crate) fn state_before_transaction<'a>(
             let mut writes = writes.write();
             // Another request may be re-executing the same block.
             if writes.tx_count == earlier.index
-                && writes.bytes < RPC_TRACE_STATE_CACHE_BYTES_MAX / 2
+                && writes.bytes
+                    < blockraft_storage::budgeted_cache_bytes(RPC_TRACE_STATE_CACHE_BYTES_MAX) / 2
             {
                 writes.push(&executed.state);
             }

@@ -19,11 +19,18 @@ impl LazyThreadPool {
         if let Some(pool) = &*pool {
             return Ok(pool.clone());
         }
-        let started = rayon::ThreadPoolBuilder::new()
-            .num_threads(threads)
-            .thread_name(move |index| format!("{name}-{index}"))
-            .build()
-            .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))?;
-        Ok(pool.insert(Arc::new(started)).clone())
+        Ok(pool.insert(Arc::new(start_thread_pool(name, threads)?)).clone())
     }
+}
+
+/// Starts a pool whose threads are called `name-0`, `name-1` and so on.
+pub(super) fn start_thread_pool(
+    name: &'static str,
+    threads: usize,
+) -> Result<ThreadPool, NodeError> {
+    rayon::ThreadPoolBuilder::new()
+        .num_threads(threads)
+        .thread_name(move |index| format!("{name}-{index}"))
+        .build()
+        .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))
 }
