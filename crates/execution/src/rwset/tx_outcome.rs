@@ -62,6 +62,11 @@ impl UnpackedTxOutcome {
 }
 
 impl SpeculativeTxOutcome {
+    /// Returns the gas that the sender pays for.
+    pub fn paid_gas(&self) -> u64 {
+        self.result.gas_used.paid_gas
+    }
+
     /// Returns the state locations that the transaction wrote: a slot, or `None` for the account
     /// itself. The sender's account is always among them. Balance deltas never conflict and are
     /// omitted.

@@ -12,7 +12,8 @@ mod speculative_calls;
 
 use crate::clock::Stopwatch;
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{Address, U256};
+use alloy_primitives::{Address, U256, map::AddressSet};
+use blockraft_execution::CodeCache;
 use blockraft_primitives::{LogEntry, StateDiff, StateReader, Transaction, TxAdmissionBatch};
 use blockraft_raft::TaskSpawner;
 use blockraft_storage::{Store, major_page_fault_count, thread_major_page_fault_count};
@@ -29,6 +30,8 @@ use tokio::runtime::Handle;
 const READ_AHEAD_THREAD_COUNT_MAX: usize = 16;
 /// Maximum number of queued read-ahead jobs. Further keys are read only when they are needed.
 const READ_AHEAD_QUEUE_LEN_MAX: usize = 100_000;
+/// Maximum number of keys or calls that a reader takes at once. They share a view and an EVM.
+const READ_AHEAD_BATCH_LEN_MAX: usize = 32;
 /// Interval between checks of whether pages are being read from disk.
 const DISK_READ_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of keys used per page read from disk above which read-ahead is off, because reading every
@@ -36,9 +39,11 @@ const DISK_READ_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const KEYS_PER_PAGE_MAX: u64 = 32;
 /// The gas of a plain value transfer, which runs no code.
 const VALUE_TRANSFER_GAS: u64 = 21_000;
+/// The highest gas limit of a call whose trial run reads its slots one after the other.
+const CHEAP_CALL_GAS_MAX: u64 = 500_000;
 /// Maximum number of contract calls that wait for a trial run, which finds the storage slots to
 /// prefetch. Further calls get none.
-const TRIAL_RUN_QUEUE_LEN_MAX: usize = 4096;
+const TRIAL_RUN_QUEUE_LEN_MAX: usize = 16_384;
 /// Gas added to the budget for prefetching trial runs of calls, for each page read from disk.
 /// Executing it takes about as long as reading the page.
 const TRIAL_RUN_GAS_PER_PAGE: u64 = 1 << 17;
@@ -58,14 +63,14 @@ type StatePrefetchKey = (Address, Option<U256>);
 enum ReadAheadJob {
     /// Reads an account or a storage slot.
     ReadKey(StatePrefetchKey),
-    /// Reads the pages that the state root needs when a slot changes.
-    ReadTrieNodes(Address, U256),
-    /// Executes a contract call to find the slots that it uses, and discards the result.
-    TrialRun(Transaction, PrefetchSlotReadMode),
+    /// Reads the pages that the state root needs when an account or a slot changes.
+    ReadTrieNodes(StatePrefetchKey),
+    /// Executes contract calls to find the slots that they use, and discards the results.
+    TrialRun(Vec<Transaction>, PrefetchSlotReadMode),
 }
 
-/// A function that runs a read-ahead job and returns its follow-up jobs.
-type ReadAheadJobFn = Box<dyn Fn(ReadAheadJob) -> Vec<ReadAheadJob> + Send + Sync>;
+/// A function that runs a batch of read-ahead jobs and returns their follow-up jobs.
+type ReadAheadJobFn = Box<dyn Fn(Vec<ReadAheadJob>) -> Vec<ReadAheadJob> + Send + Sync>;
 
 /// Prefetches state into the page cache, but only while reads are reaching the disk. It is idle
 /// until [`Self::start`].
@@ -107,11 +112,12 @@ struct ColdPageCacheDetector {
 
 impl StateReadAhead {
     /// Enables read-ahead on `store`. Must be called within the tokio runtime.
-    pub(crate) fn start(&self, store: Store, spawner: TaskSpawner) {
+    pub(crate) fn start(&self, store: Store, code_cache: CodeCache, spawner: TaskSpawner) {
         let detector = Arc::new(Mutex::new(ColdPageCacheDetector::new(major_page_fault_count())));
         let shared = detector.clone();
-        let run =
-            move |job| run_read_ahead_job(&store, &shared, job, &thread_major_page_fault_count);
+        let run = move |jobs| {
+            run_read_ahead_jobs(&store, &code_cache, &shared, jobs, &thread_major_page_fault_count)
+        };
         self.0.get_or_init(|| (ReadAheadWorkers::new(Box::new(run), spawner), detector));
     }
 
@@ -127,9 +133,10 @@ impl StateReadAhead {
     /// slots of its calls.
     pub(super) fn prefetch_for_entry(&self, entry: &LogEntry) {
         let LogEntry::Admit(TxAdmissionBatch { transactions }) = entry else { return };
-        self.prefetch_senders(transactions);
-        let recipients = transactions.iter().filter_map(|tx| Some((tx.to()?, None)));
-        self.prefetch_keys(transactions.len(), recipients);
+        let mut seen = AddressSet::default();
+        let accounts = transactions.iter().flat_map(|tx| [Some(tx.signer()), tx.to()]).flatten();
+        let keys = accounts.filter(|address| seen.insert(*address)).map(|address| (address, None));
+        self.prefetch_keys(2 * transactions.len(), keys);
         if let Some((readers, detector)) = self.0.get()
             && detector.lock().trial_gas_budget > 0
         {
@@ -157,42 +164,53 @@ impl StateReadAhead {
     }
 }
 
-/// Runs a read-ahead job and returns its follow-up jobs. `page_count` returns how many pages the
-/// calling thread has read from disk.
-fn run_read_ahead_job(
+/// Runs a batch of read-ahead jobs and returns their follow-up jobs. `page_count` returns how many
+/// pages the calling thread has read from disk.
+fn run_read_ahead_jobs(
     store: &Store,
+    code_cache: &CodeCache,
     detector: &Mutex<ColdPageCacheDetector>,
-    job: ReadAheadJob,
+    jobs: Vec<ReadAheadJob>,
     page_count: &dyn Fn() -> u64,
 ) -> Vec<ReadAheadJob> {
-    let is_new_call =
-        matches!(job, ReadAheadJob::TrialRun(_, PrefetchSlotReadMode::AssumeZeroSlots));
-    if is_new_call && detector.lock().trial_gas_budget == 0 {
-        return Vec::new();
-    }
-
     // Errors are ignored, because the real read will report them.
+    let Ok(view) = store.state_view(store.head_number()) else { return Vec::new() };
+    // A fork's base state is not on this disk.
+    let view = view.without_fork_base();
+    let trie_store = store.trie_store();
+
     let pages_before = page_count();
     let mut follow_ups = Vec::new();
+    let mut accounts = Vec::new();
     let mut gas = 0;
-    match job {
-        ReadAheadJob::ReadKey((address, slot)) => {
-            // A fork's base state is not on this disk.
-            let _ = store.state_view(store.head_number()).and_then(|view| match slot {
-                None => view.without_fork_base().account(address).map(drop),
-                Some(slot) => view.without_fork_base().storage(address, slot).map(drop),
-            });
-        }
-        ReadAheadJob::ReadTrieNodes(address, slot) => {
-            drop(store.trie_store().prefetch_slot(&address, slot))
-        }
-        ReadAheadJob::TrialRun(tx, mode) => {
-            (follow_ups, gas) = speculative_calls::execute_trial_run(store, &tx, mode);
+    for job in jobs {
+        match job {
+            ReadAheadJob::ReadKey((address, Some(slot))) => drop(view.storage(address, slot)),
+            ReadAheadJob::ReadKey((address, None)) => {
+                drop(view.account(address));
+                accounts.push(ReadAheadJob::ReadTrieNodes((address, None)));
+            }
+            ReadAheadJob::ReadTrieNodes((address, slot)) => {
+                drop(trie_store.prefetch_path(&address, slot))
+            }
+            ReadAheadJob::TrialRun(calls, mode)
+                if mode == PrefetchSlotReadMode::RepeatWithStoredSlots
+                    || detector.lock().trial_gas_budget > 0 =>
+            {
+                let run = speculative_calls::execute_trial_run(store, code_cache, calls, mode);
+                follow_ups.extend(run.0);
+                gas += run.1;
+            }
+            ReadAheadJob::TrialRun(..) => {}
         }
     }
 
     let pages = page_count().saturating_sub(pages_before);
     detector.lock().settle_trial_gas(pages, gas);
+    // The trie nodes of accounts that were in memory are likely to be there too.
+    if pages > 0 {
+        follow_ups.append(&mut accounts);
+    }
     follow_ups
 }
 
@@ -236,28 +254,43 @@ impl ReadAheadWorkers {
     }
 
     fn run(self: &Arc<Self>) {
-        while let Some(job) = self.next_job() {
-            let follow_ups = (self.run_job)(job);
+        while let Some(jobs) = self.next_batch() {
+            let follow_ups = (self.run_job)(jobs);
             if !follow_ups.is_empty() {
                 self.enqueue(follow_ups.into_iter(), &[]);
             }
         }
     }
 
-    /// Returns a reader's next job. If there is none, the reader is no longer counted and must
+    /// Returns a reader's next jobs. If there are none, the reader is no longer counted and must
     /// exit.
-    fn next_job(&self) -> Option<ReadAheadJob> {
+    fn next_batch(&self) -> Option<Vec<ReadAheadJob>> {
         let mut queue = self.queue.lock();
-        let job = queue.jobs.pop_front();
-        let job = job.or_else(|| {
-            Some(ReadAheadJob::TrialRun(
-                queue.calls.pop_front()?,
-                PrefetchSlotReadMode::AssumeZeroSlots,
-            ))
-        });
-        let job = job.filter(|_| !self.spawner.shutdown.is_cancelled());
-        queue.reader_count -= usize::from(job.is_none());
-        job
+        let batch = queue.take_batch().filter(|_| !self.spawner.shutdown.is_cancelled());
+        queue.reader_count -= usize::from(batch.is_none());
+        batch
+    }
+}
+
+impl ReadAheadQueue {
+    /// Removes one reader's share of the jobs, or else of the calls.
+    fn take_batch(&mut self) -> Option<Vec<ReadAheadJob>> {
+        let share =
+            |len: usize| len.div_ceil(READ_AHEAD_THREAD_COUNT_MAX).min(READ_AHEAD_BATCH_LEN_MAX);
+        if !self.jobs.is_empty() {
+            return Some(self.jobs.drain(..share(self.jobs.len())).collect());
+        }
+
+        // A call with much gas may read hundreds of slots, which all readers share. Cheap calls
+        // keep the readers busy by their number.
+        let is_cheap = |call: &&Transaction| call.gas_limit() <= CHEAP_CALL_GAS_MAX;
+        let count = self.calls.iter().take(share(self.calls.len())).take_while(is_cheap).count();
+        let (calls, mode) = if count == 0 {
+            (vec![self.calls.pop_front()?], PrefetchSlotReadMode::AssumeZeroSlots)
+        } else {
+            (self.calls.drain(..count).collect(), PrefetchSlotReadMode::ReadStoredSlots)
+        };
+        Some(vec![ReadAheadJob::TrialRun(calls, mode)])
     }
 }
 
@@ -319,10 +352,12 @@ mod tests {
         let disk = Arc::new(RwLock::new(()));
         let (started, mut reads) = mpsc::unbounded_channel();
         let hanging = disk.clone();
-        let read = move |job| {
-            let ReadAheadJob::ReadKey(key) = job else { unreachable!("only keys are queued") };
-            started.send(key).unwrap();
-            drop(hanging.read());
+        let read = move |jobs| {
+            for job in jobs {
+                let ReadAheadJob::ReadKey(key) = job else { unreachable!("only keys are queued") };
+                started.send(key).unwrap();
+                drop(hanging.read());
+            }
             Vec::new()
         };
         let readers = ReadAheadWorkers::new(Box::new(read), spawner.clone());
@@ -356,6 +391,26 @@ mod tests {
     }
 
     #[test]
+    fn cheap_calls_share_a_trial_run_and_a_costly_one_runs_alone() {
+        let call = |gas_limit| speculative_calls::tests::contract_call(3, gas_limit);
+        let mut calls = VecDeque::from(vec![call(CHEAP_CALL_GAS_MAX); 1000]);
+        calls[40] = call(CHEAP_CALL_GAS_MAX + 1);
+        let mut queue = ReadAheadQueue { calls, ..ReadAheadQueue::default() };
+        let runs: Vec<_> = std::iter::from_fn(|| match &queue.take_batch()?[..] {
+            [ReadAheadJob::TrialRun(calls, mode)] => Some((calls.len(), *mode)),
+            other => panic!("{other:?}"),
+        })
+        .collect();
+
+        let stored = PrefetchSlotReadMode::ReadStoredSlots;
+        assert_eq!(
+            runs[..3],
+            [(32, stored), (8, stored), (1, PrefetchSlotReadMode::AssumeZeroSlots)]
+        );
+        assert_eq!(runs.iter().map(|(len, _)| len).sum::<usize>(), 1000);
+    }
+
+    #[test]
     fn prefetch_runs_only_while_many_reads_hit_disk() {
         let mut detector = ColdPageCacheDetector::new(500);
         for (keys, pages, is_reading) in
@@ -378,12 +433,18 @@ mod tests {
             let runs = |number: &u64| {
                 detector.lock().update(process_pages * (2 + number));
                 let mut jobs = vec![ReadAheadJob::TrialRun(
-                    speculative_calls::tests::contract_call(3, 100_000),
+                    vec![speculative_calls::tests::contract_call(3, 100_000)],
                     PrefetchSlotReadMode::AssumeZeroSlots,
                 )];
                 let mut count = 0;
                 while let Some(job) = jobs.pop() {
-                    jobs.extend(run_read_ahead_job(&store, &detector, job, &page_count));
+                    jobs.extend(run_read_ahead_jobs(
+                        &store,
+                        &CodeCache::default(),
+                        &detector,
+                        vec![job],
+                        &page_count,
+                    ));
                     count += 1;
                 }
                 // The test covers one interval between samples, however slow the machine is.
@@ -431,6 +492,6 @@ mod tests {
     async fn shutdown_does_not_wait_for_the_prefetch_queue() {
         let spawner = TaskSpawner::default();
         let keys = keys_read_after_disk_stall(spawner.clone(), || spawner.shutdown.cancel()).await;
-        assert_eq!(keys.len(), READ_AHEAD_THREAD_COUNT_MAX);
+        assert_eq!(keys.len(), READ_AHEAD_THREAD_COUNT_MAX * READ_AHEAD_BATCH_LEN_MAX);
     }
 }

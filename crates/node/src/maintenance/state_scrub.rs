@@ -7,6 +7,8 @@
 //! no other member could lead, it stops. A damaged table of the trie is only a cache, and is
 //! rebuilt.
 
+mod pacing;
+
 use crate::{
     chain::ReplicatedChain,
     clock::Stopwatch,
@@ -18,8 +20,9 @@ use blockraft_primitives::StateReadError;
 use blockraft_raft::{RaftNode, RaftStatus, TaskSpawner};
 use blockraft_storage::Store;
 use blockraft_trie::{SubtrieRoot, TrieError};
+use pacing::{PauseAfterWork, ScrubPacer};
 use std::{sync::Arc, time::Duration};
-use tokio::{sync::oneshot, time::sleep};
+use tokio::{runtime::Handle, sync::oneshot, time::sleep};
 
 /// The delays that limit the CPU use of the background state scrub.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +49,8 @@ impl Default for StateScrubThrottle {
 /// The time after which a state scrub step starts no further partition. Small partitions share a
 /// step, because waking the threads costs more than checking one.
 const STEP_TIME_BUDGET: Duration = Duration::from_millis(5);
+/// The time after which the scrub pauses within a partition.
+const SLICE_TIME: Duration = Duration::from_millis(20);
 /// The maximum number of state partitions that one step of the scrub checks.
 const STEP_PARTITION_COUNT_MAX: usize = 32;
 /// Polling interval while waiting for the block whose state is to be checked to be persisted.
@@ -75,7 +80,7 @@ struct StateScrubRound {
 
 /// The block whose state one pass of the background state check verifies.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ScrubTargetBlock {
+struct ScrubTargetBlock {
     number: u64,
     hash: B256,
     /// The store's count of unwinds before the roots were recorded.
@@ -87,6 +92,7 @@ struct ScrubStepResult {
     intact_count: u8,
     /// The damage or the error at the partition after the intact ones, if the step ended there.
     damage: Result<Option<String>, NodeError>,
+    /// The time of work since the last pause.
     elapsed: Duration,
 }
 
@@ -100,7 +106,13 @@ impl StateScrubRound {
 
     /// Checks state partition `first` for damage, and the following ones until `time_budget` is
     /// used up.
-    fn step(&self, chain: &ReplicatedChain, first: u8, time_budget: Duration) -> ScrubStepResult {
+    fn step(
+        &self,
+        chain: &ReplicatedChain,
+        first: u8,
+        time_budget: Duration,
+        pacer: &Arc<ScrubPacer>,
+    ) -> ScrubStepResult {
         let stopwatch = Stopwatch::start();
         let mut intact_count = 0;
         let mut damage = Ok(None);
@@ -110,6 +122,7 @@ impl StateScrubRound {
                 prefix,
                 self.block,
                 &self.subtrie_roots[usize::from(prefix)],
+                pacer.clone(),
             );
             if !matches!(damage, Ok(None)) {
                 break;
@@ -119,7 +132,7 @@ impl StateScrubRound {
                 break;
             }
         }
-        ScrubStepResult { intact_count, damage, elapsed: stopwatch.elapsed() }
+        ScrubStepResult { intact_count, damage, elapsed: pacer.slice_elapsed() }
     }
 }
 
@@ -209,10 +222,19 @@ impl StateScrubTask {
             let chain = self.chain.clone();
             let round = round.clone();
             let first = *next_partition;
-            let reading =
-                move || chain.trie.on_scrub_thread(|| round.step(&chain, first, STEP_TIME_BUDGET));
+            let pause = self.pause_after_work();
+            let reading = move || {
+                let pacer = Arc::new(ScrubPacer::start(
+                    &chain.store,
+                    round.block.number,
+                    SLICE_TIME,
+                    pause,
+                )?);
+                let step = || round.step(&chain, first, STEP_TIME_BUDGET, &pacer);
+                Ok((chain.trie.on_scrub_thread(step)?, pacer.has_delayed_pruning()))
+            };
             let read = self.spawner.tasks.spawn_blocking(reading).await;
-            let ScrubStepResult { intact_count, damage, elapsed } =
+            let (ScrubStepResult { intact_count, damage, elapsed }, has_delayed_pruning) =
                 read.unwrap_or(Err(NodeError::TaskEnded("state scrub task")))?;
             *next_partition = first.wrapping_add(intact_count);
             metrics::gauge!("blockraft_scrub_partitions")
@@ -225,10 +247,26 @@ impl StateScrubTask {
             if *next_partition == 0 {
                 break;
             }
+            // The round resumes with a newer block, after a delay in which pruning catches up.
+            if has_delayed_pruning {
+                return Ok(None);
+            }
         }
         metrics::counter!("blockraft_scrub_rounds_total").increment(1);
         tracing::debug!(block = round.block.number, "state scrub finished without finding damage");
         Ok(None)
+    }
+
+    /// Returns the function that blocks the scrub's thread between two slices.
+    fn pause_after_work(&self) -> PauseAfterWork {
+        let runtime = Handle::current();
+        let stop = self.spawner.shutdown.clone();
+        let factor = self.throttle.delay_factor;
+        Box::new(move |work| {
+            runtime
+                .block_on(async { stop.run_until_cancelled(sleep(work * factor)).await })
+                .is_some()
+        })
     }
 
     /// Reports damaged state as a fault, which prevents this member from leading. Stops the node if
@@ -255,14 +293,19 @@ impl StateScrubTask {
 
 /// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is
 /// `expected`, and [`StateReadError::UnknownBlock`] if the block has left the chain.
-pub(crate) fn verify_partition(
+fn verify_partition(
     chain: &ReplicatedChain,
     prefix: u8,
     block: ScrubTargetBlock,
     expected: &SubtrieRoot,
+    pacer: Arc<ScrubPacer>,
 ) -> Result<Option<String>, NodeError> {
     let store = &chain.store;
-    let root = chain.trie.partition_root_from_flat_state(prefix, block.number);
+    let root = chain.trie.partition_root_from_flat_state(
+        prefix,
+        block.number,
+        Box::new(move || pacer.pause_if_due()),
+    );
     if !block.has_stayed_canonical(store)? {
         return Err(StateReadError::UnknownBlock(block.number).into());
     }
@@ -322,6 +365,24 @@ mod tests {
         io::{Seek, SeekFrom, Write},
     };
 
+    fn unpaced(chain: &ReplicatedChain) -> Arc<ScrubPacer> {
+        Arc::new(ScrubPacer::start(&chain.store, 0, Duration::MAX, Box::new(|_| true)).unwrap())
+    }
+
+    #[test]
+    fn shutdown_during_a_pause_within_a_partition_is_not_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        let round = StateScrubRound::start(&world.chain).unwrap();
+        let step = |is_running| {
+            let pause = Box::new(move |_| is_running);
+            let pacer = ScrubPacer::start(&world.chain.store, 0, Duration::ZERO, pause).unwrap();
+            round.step(&world.chain, 0, Duration::ZERO, &Arc::new(pacer)).damage
+        };
+        assert!(matches!(step(true), Ok(None)));
+        assert!(matches!(step(false), Err(NodeError::State(StateReadError::UnknownBlock(0)))));
+    }
+
     #[test]
     fn scrub_does_not_report_a_reapplied_block_as_corruption() {
         let dir = tempfile::tempdir().unwrap();
@@ -347,7 +408,7 @@ mod tests {
             ..StateMachineUpdate::applied_position_only(store.applied_position())
         });
         for (prefix, root) in (0..=u8::MAX).zip(&subtrie_roots) {
-            let checked = verify_partition(chain, prefix, block, root);
+            let checked = verify_partition(chain, prefix, block, root, unpaced(chain));
             assert!(matches!(checked, Err(NodeError::State(StateReadError::UnknownBlock(1)))));
         }
     }
@@ -368,7 +429,9 @@ mod tests {
             let step = world
                 .chain
                 .trie
-                .on_scrub_thread(|| round.step(&world.chain, first, time_budget))
+                .on_scrub_thread(|| {
+                    round.step(&world.chain, first, time_budget, &unpaced(&world.chain))
+                })
                 .unwrap();
             assert_eq!((step.intact_count, step.damage.unwrap().is_some()), expected, "{first}");
         }
@@ -398,8 +461,9 @@ mod tests {
         let damaged = |world: &ChainTestHarness,
                        StateScrubRound { block, subtrie_roots }: &StateScrubRound|
          -> Vec<String> {
-            let check =
-                |(prefix, root)| verify_partition(&world.chain, prefix, *block, root).unwrap();
+            let check = |(prefix, root)| {
+                verify_partition(&world.chain, prefix, *block, root, unpaced(&world.chain)).unwrap()
+            };
             (0..=u8::MAX).zip(subtrie_roots).filter_map(check).collect()
         };
         assert_eq!(damaged(&world, &round), Vec::<String>::new());

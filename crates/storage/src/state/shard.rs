@@ -31,7 +31,7 @@ pub use integrity_scan::StateRecordCounts;
 use parking_lot::Mutex;
 use range_reads::StorageSlotCursor;
 use signet_libmdbx::SyncMode;
-use std::path::Path;
+use std::{cell::Cell, path::Path};
 pub(crate) use trie_table::TrieRecord;
 pub use trie_table::{StaleTrieKeys, TrieTableWrite, TrieWriteKind};
 
@@ -405,6 +405,17 @@ pub(crate) fn hash_slot(slot: U256) -> B256 {
 /// Returns the keccak256 hash of an address.
 pub(crate) fn hash_address(address: &Address) -> B256 {
     keccak256(address)
+}
+
+/// Returns the keccak256 hash of an address whose slots are read, usually several in a row.
+pub(crate) fn hash_contract_address(address: &Address) -> B256 {
+    thread_local! {
+        static LAST: Cell<Option<(Address, B256)>> = const { Cell::new(None) };
+    }
+    let last = LAST.get().filter(|(last, _)| last == address);
+    let hashed = last.map_or_else(|| hash_address(address), |(_, hashed)| hashed);
+    LAST.set(Some((*address, hashed)));
+    hashed
 }
 
 fn parse_hashed_key(key: &[u8], table: &str) -> Result<B256, StorageError> {

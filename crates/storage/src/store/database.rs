@@ -345,7 +345,7 @@ impl GenerationDatabase {
         if let Some(value) = self.overlay.storage(address, &slot, number) {
             return Ok(value);
         }
-        let hashed = hash_address(address);
+        let hashed = crate::state::shard::hash_contract_address(address);
         self.shard_of_key(&hashed).slot_at(&hashed, &crate::state::shard::hash_slot(slot), number)
     }
 

@@ -25,9 +25,9 @@ use std::{
     time::Duration,
 };
 
-/// Maximum number of slots that [`TrieStore::prefetch_slot`] reads. A node without a record
-/// normally has no more than 64.
-const SIBLING_SLOTS_MAX: usize = 128;
+/// Maximum number of accounts or slots that [`TrieStore::prefetch_path`] reads. A node without a
+/// record normally has no more than 64.
+const SIBLING_COUNT_MAX: usize = 128;
 
 /// The state trie's handle to one database's flat state and its table of stored trie nodes. It
 /// reads only persisted blocks; a higher block number reads the newest persisted state.
@@ -60,26 +60,36 @@ impl TrieStore {
         Self { prefetcher: Some(Arc::new(PagePrefetcher::for_background_scan())), ..self }
     }
 
-    /// Reads the pages from which a trie reloads its evicted nodes above a slot: the records on the
-    /// slot's path, and the slots below the first node without a record.
-    pub fn prefetch_slot(&self, address: &Address, slot: U256) -> Result<(), StateReadError> {
+    /// Reads the pages from which a trie reloads its evicted nodes above an account or a slot: the
+    /// lowest records on its path, and the leaves below the first node without a record.
+    pub fn prefetch_path(
+        &self,
+        address: &Address,
+        slot: Option<U256>,
+    ) -> Result<(), StateReadError> {
         let account = hash_address(address);
-        let slot = hash_slot(slot);
+        let slot = slot.map(hash_slot);
         let shard = self.database.shard_of_key(&account);
-        let bytes = account.iter().chain(slot.iter());
+        let bytes = account.iter().chain(slot.iter().flatten());
         let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
-        let mut len = 64;
-        while len < path.len() && shard.first_trie_record(&path[..len])?.is_some() {
-            len += 1;
-        }
-        let suffix_mask = B256::from(U256::MAX >> (4 * (len - 64)));
-        let from = slot & !suffix_mask;
-        let to = slot | suffix_mask;
+        let light_depth = shard.prefetch_trie_records(&path)? + 1;
+
+        let range_around = |key: B256, depth: usize| {
+            let suffix_mask = B256::from(U256::MAX >> (4 * depth));
+            (key & !suffix_mask, key | suffix_mask)
+        };
         let mut count = 0;
-        shard.visit_slot_range(u64::MAX, &account, &from, &to, None, &mut |_, _| {
+        let mut has_room = || {
             count += 1;
-            count < SIBLING_SLOTS_MAX
-        })
+            count < SIBLING_COUNT_MAX
+        };
+        if let Some(slot) = slot {
+            let (from, to) = range_around(slot, light_depth.saturating_sub(64));
+            shard.visit_slot_range(u64::MAX, &account, &from, &to, None, &mut |_, _| has_room())
+        } else {
+            let (from, to) = range_around(account, light_depth.max(2));
+            shard.visit_account_range(u64::MAX, &from, &to, None, &mut |_, _, _| has_room())
+        }
     }
 
     /// Visits the accounts after a block in an inclusive range within one partition, until the

@@ -4,7 +4,10 @@
 use super::ReadAheadJob;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_execution::{BlockAttributes, execute_transaction, next_block_header};
+use blockraft_execution::{
+    BlockAttributes, BlockExecutionInput, CodeCache, ExecutionOptions, execute_tx_subset,
+    next_block_header,
+};
 use blockraft_primitives::{Account, StateReadError, StateReader, Transaction};
 use blockraft_storage::{StateView, Store};
 use parking_lot::Mutex;
@@ -19,76 +22,83 @@ pub(super) enum PrefetchSlotReadMode {
     /// Assumes that every slot is zero without waiting for the disk, so that all of them can be
     /// read at once afterwards.
     AssumeZeroSlots,
-    /// Reads the stored values, which finds the slots that depend on other slots.
+    /// Follows [`Self::AssumeZeroSlots`], and finds the slots that depend on other slots.
+    RepeatWithStoredSlots,
+    /// Reads the stored values in a single run.
     ReadStoredSlots,
 }
 
-/// Runs a call on the head's state to find the storage slots to prefetch. Returns the follow-up
-/// jobs, and the gas to charge for the call's runs, which is zero until the last one.
+/// Runs calls on the head's state to find the storage slots to prefetch. Returns the follow-up
+/// jobs, and the gas to charge for the run.
 pub(super) fn execute_trial_run(
     store: &Store,
-    tx: &Transaction,
+    code_cache: &CodeCache,
+    mut calls: Vec<Transaction>,
     mode: PrefetchSlotReadMode,
 ) -> (Vec<ReadAheadJob>, u64) {
-    let head = store.head();
+    let head = store.head_arc();
     let settings = store.settings();
     // A fork has its own trial runs, which fetch from the other chain.
     let view = store.state_view(head.number).ok().filter(|view| view.fork_block_hash().is_none());
-    let is_pending = |view: &StateView| {
+    let Some(view) = view else { return (Vec::new(), 0) };
+    calls.retain(|tx| {
         view.account(tx.signer()).is_ok_and(|sender| sender.unwrap_or_default().nonce <= tx.nonce())
-    };
-    let Some(view) = view.filter(is_pending) else { return (Vec::new(), 0) };
+    });
+    if calls.is_empty() {
+        return (Vec::new(), 0);
+    }
+
     let attributes = BlockAttributes {
         timestamp: head.timestamp.saturating_add(1),
-        gas_limit: head.gas_limit.max(tx.gas_limit()),
+        gas_limit: head.gas_limit.max(TRIAL_RUN_GAS_LIMIT_MAX),
         use_exact_gas_limit: true,
         base_fee: Some(0),
         ..BlockAttributes::default()
     };
     let header = next_block_header(settings.spec(), &head, &attributes);
-    let state = PrefetchExecutionStateReader {
-        view,
-        tx,
-        deferred_reads: (mode == PrefetchSlotReadMode::AssumeZeroSlots).then(Mutex::default),
+    let input = BlockExecutionInput {
+        spec: settings.spec(),
+        header: &header,
+        transactions: &calls,
+        ommers: &[],
+        withdrawals: &[],
     };
-    let Ok((receipt, diff)) = execute_transaction(settings.spec(), &state, &header, tx) else {
-        return (Vec::new(), tx.gas_limit());
-    };
-    let gas = receipt.cumulative_gas_used;
+    let deferred_reads = (mode == PrefetchSlotReadMode::AssumeZeroSlots).then(Mutex::default);
+    let state = PrefetchExecutionStateReader { view, deferred_reads };
+    let options =
+        ExecutionOptions { code_cache: Some(code_cache.clone()), ..ExecutionOptions::default() };
+    let indices = Vec::from_iter(0..calls.len());
+    let outcomes = execute_tx_subset(&input, &state, &indices, options).unwrap_or_default();
+
+    // A call without an outcome is charged its gas limit.
+    let unused_gas = outcomes.iter().map(|(index, it)| calls[*index].gas_limit() - it.paid_gas());
+    let gas = calls.iter().map(|tx| tx.gas_limit()).sum::<u64>() - unused_gas.sum::<u64>();
     match state.deferred_reads.map(Mutex::into_inner) {
         Some(reads) if reads.is_empty() => (reads, gas),
         Some(mut reads) => {
-            reads.push(ReadAheadJob::TrialRun(tx.clone(), PrefetchSlotReadMode::ReadStoredSlots));
+            // Charging now could use up the budget before the reads have added to it.
+            reads.push(ReadAheadJob::TrialRun(calls, PrefetchSlotReadMode::RepeatWithStoredSlots));
             (reads, 0)
         }
         None => {
-            let written = diff.accounts.iter().flat_map(|account| {
-                account
-                    .storage
-                    .iter()
-                    .map(|change| ReadAheadJob::ReadTrieNodes(account.address, change.slot))
-            });
-            (written.collect(), 2 * gas)
+            let written = outcomes.iter().flat_map(|(_, outcome)| outcome.written_locations());
+            let slots = written.filter(|(_, slot)| slot.is_some());
+            let run_count = if mode == PrefetchSlotReadMode::RepeatWithStoredSlots { 2 } else { 1 };
+            (slots.map(ReadAheadJob::ReadTrieNodes).collect(), run_count * gas)
         }
     }
 }
 
-/// The head's state for a prefetching trial run of a call, with the sender's nonce set to that of
-/// the call.
-struct PrefetchExecutionStateReader<'a> {
+/// The head's state for a prefetching trial run.
+struct PrefetchExecutionStateReader {
     view: StateView,
-    tx: &'a Transaction,
     /// A read job for each slot that was assumed to be zero; `None` if stored slots are read.
     deferred_reads: Option<Mutex<Vec<ReadAheadJob>>>,
 }
 
-impl StateReader for PrefetchExecutionStateReader<'_> {
+impl StateReader for PrefetchExecutionStateReader {
     fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
-        let account = self.view.account(address)?;
-        if address != self.tx.signer() {
-            return Ok(account);
-        }
-        Ok(Some(Account { nonce: self.tx.nonce(), ..account.unwrap_or_default() }))
+        self.view.account(address)
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
@@ -163,14 +173,27 @@ pub(super) mod tests {
                 read(1),
                 read(2),
                 read(0),
-                ReadAheadJob::TrialRun(tx.clone(), PrefetchSlotReadMode::ReadStoredSlots),
+                ReadAheadJob::TrialRun(
+                    vec![tx.clone()],
+                    PrefetchSlotReadMode::RepeatWithStoredSlots,
+                ),
             ];
             assert_eq!(
-                execute_trial_run(&store, &tx, PrefetchSlotReadMode::AssumeZeroSlots),
+                execute_trial_run(
+                    &store,
+                    &CodeCache::default(),
+                    vec![tx.clone()],
+                    PrefetchSlotReadMode::AssumeZeroSlots
+                ),
                 (expected, 0)
             );
-            let (jobs, gas) = execute_trial_run(&store, &tx, PrefetchSlotReadMode::ReadStoredSlots);
-            assert_eq!(jobs, [ReadAheadJob::ReadTrieNodes(CONTRACT, U256::from(9))]);
+            let (jobs, gas) = execute_trial_run(
+                &store,
+                &CodeCache::default(),
+                vec![tx.clone()],
+                PrefetchSlotReadMode::RepeatWithStoredSlots,
+            );
+            assert_eq!(jobs, [ReadAheadJob::ReadTrieNodes((CONTRACT, Some(U256::from(9))))]);
             assert!((80_000..200_000).contains(&gas), "{gas}");
         }
         assert_eq!(
@@ -180,7 +203,8 @@ pub(super) mod tests {
         assert_eq!(
             execute_trial_run(
                 &store,
-                &contract_call(2, 100_000),
+                &CodeCache::default(),
+                vec![contract_call(2, 100_000)],
                 PrefetchSlotReadMode::AssumeZeroSlots
             ),
             (Vec::new(), 0),

@@ -10,6 +10,7 @@ use blockraft_trie::{
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,14 +20,17 @@ use std::{
 /// Number of trie records that are buffered before they are written, in one transaction per shard.
 const RECORD_WRITE_BATCH_LEN: usize = 16_384;
 
+/// A function that runs before each read of a trie's source, and may delay it or fail it.
+pub(crate) type TrieReadHook = Box<dyn Fn() -> Result<(), StateReadError> + Send + Sync>;
+
 /// Loads trie nodes from the store: from the flat state after one block, and from the trie table.
-#[derive(Debug)]
 pub(super) struct StoredTrieSource {
     store: TrieStore,
     block_number: u64,
     stale_keys: Arc<StaleTrieKeys>,
     /// When set, makes every further read fail.
     pub(super) is_cancelled: Arc<AtomicBool>,
+    pub(super) before_read: Option<TrieReadHook>,
     /// The first error of the store; the trie passes on only its text.
     first_error: Mutex<Option<StateReadError>>,
 }
@@ -43,6 +47,7 @@ impl StoredTrieSource {
             block_number,
             stale_keys,
             is_cancelled: Arc::default(),
+            before_read: None,
             first_error: Mutex::default(),
         }
     }
@@ -97,11 +102,20 @@ impl StoredTrieSource {
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(request_cancelled_error());
         }
-        read().map_err(|error| {
+        let permitted = self.before_read.as_ref().map_or(Ok(()), |hook| hook());
+        permitted.and_then(|()| read()).map_err(|error| {
             let text = error.to_string();
             self.first_error.lock().get_or_insert(error);
             TrieError::SourceFailed(text)
         })
+    }
+}
+
+impl fmt::Debug for StoredTrieSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredTrieSource")
+            .field("block", &self.block_number)
+            .finish_non_exhaustive()
     }
 }
 

@@ -2,7 +2,7 @@
 //! its trie table. Both stream on one thread, in little memory.
 
 use super::{
-    database_node_source::{StoredTrieSource, TrieRecordWriter},
+    database_node_source::{StoredTrieSource, TrieReadHook, TrieRecordWriter},
     head_trie::HeadStateTrie,
 };
 use crate::error::NodeError;
@@ -11,14 +11,18 @@ use blockraft_storage::{TrieTableWrite, TrieWriteKind};
 use blockraft_trie::{BuiltSubtrie, SubtrieRoot, TrieMemoryBudget};
 
 impl HeadStateTrie {
-    /// Computes the root of a partition from the flat state after a block that is on disk.
+    /// Computes the root of a partition from the flat state after a block that is on disk. It
+    /// calls `before_read` at least every thousand leaves, outside any MDBX transaction, and fails
+    /// with its error.
     pub(crate) fn partition_root_from_flat_state(
         &self,
         prefix: u8,
         number: u64,
+        before_read: TrieReadHook,
     ) -> Result<SubtrieRoot, NodeError> {
-        let source =
+        let mut source =
             StoredTrieSource::flat_state_only(&self.store.trie_store().with_read_ahead(), number);
+        source.before_read = Some(before_read);
         let load = || BuiltSubtrie::load(prefix, &source, &TrieMemoryBudget::new(0), None);
         let built = self.on_scrub_thread(load)?;
         Ok(built.map_err(|error| source.to_node_error(error))?.root())
