@@ -1,6 +1,7 @@
 //! `blockraft-bench age`: measures how performance changes when a chain has ten times as much
 //! history, or ten times as much state.
 
+mod beyond_memory;
 mod chain_filler;
 mod measured_node;
 mod report;
@@ -27,7 +28,11 @@ use measured_node::{MeasuredNode, MeasuredNodeConfig, TransactionLoadCost};
 use rayon::prelude::*;
 use report::{ChainAgeBenchThreshold, ChainAgeReport};
 use serde_json::{Value, json};
-use std::{fs, path::PathBuf, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// Number of recipients on the chains whose history grows while their state does not.
 const AGED_CHAIN_RECIPIENT_COUNT: u64 = 10_000;
@@ -63,6 +68,10 @@ pub(crate) struct ChainAgeBenchArgs {
     /// Memory limit of the trie in the last run on the large chain, in MiB.
     #[arg(long, default_value_t = 256, default_value_if("short", "true", "8"))]
     trie_memory: u32,
+    /// Memory of the control group in which a node runs on a state that is larger, in MiB. Needs
+    /// root; 0 leaves this measurement out.
+    #[arg(long, default_value_t = 1024, default_value_if("short", "true", "0"))]
+    memory_limit: u32,
     /// Use small sizes, so that the run takes half a minute. Times are printed, but only sizes on
     /// disk affect the exit code.
     #[arg(long)]
@@ -148,7 +157,6 @@ pub(crate) async fn run(
     let [young, old] = bench.measure_chain_age().await?;
     let [small, large] = bench.measure_state_size().await?;
     let empty_bytes = bench.measure_empty_block_bytes()?;
-    fs::remove_dir_all(&bench.dir)?;
 
     let mut report = ChainAgeReport::default();
     let age = format!("{} transfers old", args.age);
@@ -245,6 +253,16 @@ pub(crate) async fn run(
     .map(|(description, bytes, bytes_max)| {
         report.add_row(description, None, bytes, ChainAgeBenchThreshold::AtMost(bytes_max))
     });
+
+    if args.memory_limit > 0 {
+        match bench.memory_cgroups() {
+            Ok(cgroups) => bench.measure_beyond_memory(cgroups, &mut report).await?,
+            Err(reason) => format.print_progress(format_args!(
+                "SKIPPED: the state beyond the memory limit: {reason:#}"
+            )),
+        }
+    }
+    fs::remove_dir_all(&bench.dir)?;
     format.print_result(&report);
     Ok(if args.short { size_checks == [true; 2] } else { report.meets_all_limits() })
 }
@@ -449,16 +467,20 @@ impl ChainAgeBenchmark<'_> {
         &self,
         name: &str,
     ) -> anyhow::Result<(MeasuredNodeConfig, SyntheticBlockAppender)> {
+        let node_config = self.init_datadir_from(name, &self.dir.join("genesis.json"))?;
+        Ok((node_config, SyntheticBlockAppender::new(&self.genesis, self.format)))
+    }
+
+    fn init_datadir_from(&self, name: &str, genesis: &Path) -> anyhow::Result<MeasuredNodeConfig> {
         self.format.print_progress(format_args!("filling: {name}"));
         let datadir = self.dir.join(name);
         let mut init = Command::new(&self.binary);
-        init.args(["init", "--node-id", "1", "--genesis"]).arg(self.dir.join("genesis.json"));
+        init.args(["init", "--node-id", "1", "--genesis"]).arg(genesis);
         let output = init.arg("--datadir").arg(&datadir).output()?;
         anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let binary = self.binary.clone();
         let port = self.args.port;
-        let node_config = MeasuredNodeConfig { binary, datadir, port, trie_memory_mib: None };
-        Ok((node_config, SyntheticBlockAppender::new(&self.genesis, self.format)))
+        Ok(MeasuredNodeConfig { binary, datadir, port, trie_memory_mib: None, cgroup: None })
     }
 
     /// Signs the transfers of a chain's next measured load. Senders are used round-robin, and `to`

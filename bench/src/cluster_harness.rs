@@ -17,7 +17,7 @@ use alloy_genesis::GenesisAccount;
 use alloy_primitives::Address;
 use anyhow::{Context, bail, ensure};
 use blockraft_storage::disk_space;
-use cgroup::{CgroupTree, CpuCgroup};
+use cgroup::{Cgroup, CgroupTree};
 use clap::Args;
 use serde::Serialize;
 use std::{
@@ -174,7 +174,7 @@ impl ScenarioRunner {
 #[derive(Debug)]
 pub(crate) struct ScenarioCpuQuotas {
     cgroups: CgroupTree,
-    load_generator_cgroup: CpuCgroup,
+    load_generator_cgroup: Cgroup,
 }
 
 impl ScenarioCpuQuotas {
@@ -205,7 +205,7 @@ impl ScenarioCpuQuotas {
 pub(crate) struct ScenarioCluster {
     pub(crate) cluster: LocalCluster,
     /// The control group of each node, in the order of node ids; empty without quotas.
-    pub(crate) cgroups: Vec<CpuCgroup>,
+    pub(crate) cgroups: Vec<Cgroup>,
     dir: PathBuf,
 }
 
@@ -231,7 +231,7 @@ impl ScenarioCluster {
         cores: u64,
         contracts: &BTreeMap<Address, GenesisAccount>,
     ) -> anyhow::Result<Self> {
-        let cgroups: Vec<CpuCgroup> = match quotas {
+        let cgroups: Vec<Cgroup> = match quotas {
             Some(quotas) => (1..=voter_count)
                 .map(|node| quotas.cgroups.create_child(&format!("node{node}")))
                 .collect::<anyhow::Result<_>>()?,

@@ -9,7 +9,7 @@ mod workloads;
 use crate::{
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
-        cgroup::CpuCgroup, metrics_scraper, verify_chain_agreement,
+        cgroup::Cgroup, metrics_scraper, verify_chain_agreement,
     },
     http_client::HttpEndpoint,
     state_storage::clock_seconds,
@@ -246,11 +246,8 @@ impl<'a> ClusterScalingBenchmark<'a> {
         let send_result = send_workload(measured, gateways, &options, &nodes.cluster.pids()).await;
         nodes.set_cpu_quota(None)?;
 
-        let throttled = nodes
-            .cgroups
-            .iter()
-            .map(CpuCgroup::throttled_periods)
-            .collect::<Result<Vec<_>, _>>()?;
+        let throttled =
+            nodes.cgroups.iter().map(Cgroup::throttled_periods).collect::<Result<Vec<_>, _>>()?;
         let loader_throttled =
             self.quotas.as_ref().map_or(Ok(0), ScenarioCpuQuotas::leave_load_generator_cgroup)?;
         let sent = send_result?;

@@ -437,7 +437,7 @@ impl LocalCluster {
 }
 
 /// Returns a command that joins the cgroups given by `files` and then runs `binary`.
-fn command_in_cgroups(files: &[PathBuf], binary: &Path) -> Command {
+pub(crate) fn command_in_cgroups(files: &[PathBuf], binary: &Path) -> Command {
     if files.is_empty() {
         return Command::new(binary);
     }

@@ -23,6 +23,7 @@ mod genesis;
 mod http_client;
 mod local_cluster;
 mod node_launcher;
+mod page_cache;
 mod paper_experiments;
 mod performance_targets;
 mod predeploys;

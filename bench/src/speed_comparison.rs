@@ -216,7 +216,7 @@ impl SpeedBenchmark<'_> {
         }
         if matches!(row, SpeedBenchCase::Backup | SpeedBenchCase::Scrub | SpeedBenchCase::ColdSlots)
         {
-            if !cold_cache::can_evict_page_cache(&self.scenario.dir)? {
+            if !crate::page_cache::can_evict_page_cache(&self.scenario.dir)? {
                 return Ok(SpeedBenchOutcome::Skipped(
                     "needs Linux, and TMPDIR on a disk".to_owned(),
                 ));

@@ -1,7 +1,8 @@
 //! Runs one node on a pre-filled data directory and measures it.
 
 use crate::{
-    local_cluster::RAFT_PORT_OFFSET,
+    cluster_harness::cgroup::Cgroup,
+    local_cluster::{RAFT_PORT_OFFSET, command_in_cgroups},
     node_launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
     stats::median,
     workload_file::{SignedTx, SignedWorkload},
@@ -35,6 +36,8 @@ pub(super) struct MeasuredNodeConfig {
     pub(super) port: u16,
     /// The value of `--trie-memory`, in MiB.
     pub(super) trie_memory_mib: Option<u32>,
+    /// The control group that the node starts in.
+    pub(super) cgroup: Option<Cgroup>,
 }
 
 /// A running node whose resource use is measured.
@@ -54,7 +57,8 @@ impl MeasuredNodeConfig {
     pub(super) async fn start(&self) -> anyhow::Result<MeasuredNode> {
         let [rpc, raft] =
             [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset));
-        let mut command = Command::new(&self.binary);
+        let cgroup_file = self.cgroup.as_ref().map(Cgroup::procs_file);
+        let mut command = command_in_cgroups(cgroup_file.as_slice(), &self.binary);
         command.args(["node", "--exit-with-parent", "--rpc-addr", &rpc, "--raft-addr", &raft]);
         command.args(["--members", &format!("1={raft}/{rpc}"), "--datadir"]).arg(&self.datadir);
         if let Some(mib) = self.trie_memory_mib {

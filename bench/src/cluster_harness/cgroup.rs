@@ -1,7 +1,7 @@
-//! Control groups that limit each process to a share of a core. They are removed on drop, or by the
-//! next run if this one is killed.
+//! Control groups that limit each process to a share of a core, or to an amount of memory. They are
+//! removed on drop, or by the next run if this one is killed.
 //!
-//! Supports cgroup v1 (a `cpu` hierarchy) and v2 (a unified hierarchy with the `cpu` controller). A
+//! Supports cgroup v1 (a hierarchy for each controller) and v2 (a unified hierarchy). A
 //! short period makes a small quota behave like a slow processor, and not like one that stalls for
 //! most of every 100 ms.
 
@@ -41,55 +41,57 @@ pub(crate) struct CgroupTree {
     child_paths: Vec<PathBuf>,
 }
 
-/// A control group that limits the CPU time of its processes.
+/// A control group that limits the CPU time or the memory of its processes.
 #[derive(Clone, Debug)]
-pub(crate) struct CpuCgroup {
+pub(crate) struct Cgroup {
     version: CgroupVersion,
     path: PathBuf,
 }
 
 impl CgroupTree {
-    /// Finds the system's `cpu` controller, removes the groups that killed runs left behind, and
-    /// creates the parent group.
+    /// Creates the parent group for CPU quotas.
     pub(crate) fn new() -> anyhow::Result<Self> {
+        Self::with_controller("cpu", "pass --quota 0 to run without quotas")
+    }
+
+    /// Finds a controller, removes the groups that killed runs left behind, and creates the parent
+    /// group. Errors end with `remedy`.
+    pub(crate) fn with_controller(controller: &str, remedy: &str) -> anyhow::Result<Self> {
         let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
-        let (version, root) = find_cpu_controller(&mounts).context(
-            "this system has no cpu cgroup controller: pass --quota 0 to run without quotas",
-        )?;
+        let (version, root) = find_controller(controller, &mounts).with_context(|| {
+            format!("this system has no {controller} cgroup controller: {remedy}")
+        })?;
         remove_stale_cgroups(&root);
         let parent_path = root.join(format!("{PARENT_CGROUP_PREFIX}{}", std::process::id()));
         fs::create_dir(&parent_path).with_context(|| {
-            format!(
-                "cannot create the cgroup {}: run as root, or pass --quota 0 to run without quotas",
-                parent_path.display()
-            )
+            format!("cannot create the cgroup {}: run as root, or {remedy}", parent_path.display())
         })?;
         let groups = Self {
             version,
-            original_path: current_cgroup_dir(version, &root),
+            original_path: current_cgroup_dir(controller, version, &root),
             parent_path,
             child_paths: Vec::new(),
         };
         if version == CgroupVersion::V2 {
             for parent in [root.as_path(), &groups.parent_path] {
-                fs::write(parent.join("cgroup.subtree_control"), "+cpu").with_context(|| {
-                    format!("the cpu cgroup controller is not available under {}: enable it, or pass --quota 0 to run without quotas", parent.display())
+                fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}")).with_context(|| {
+                    format!("the {controller} cgroup controller is not available under {}: enable it, or {remedy}", parent.display())
                 })?;
             }
         }
         Ok(groups)
     }
 
-    /// Creates a child control group without a CPU limit.
-    pub(crate) fn create_child(&mut self, name: &str) -> anyhow::Result<CpuCgroup> {
+    /// Creates a child control group without a limit.
+    pub(crate) fn create_child(&mut self, name: &str) -> anyhow::Result<Cgroup> {
         let path = self.parent_path.join(name);
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         self.child_paths.push(path.clone());
-        Ok(CpuCgroup { version: self.version, path })
+        Ok(Cgroup { version: self.version, path })
     }
 
     /// Moves this process into the given cgroup.
-    pub(crate) fn enter(&self, group: &CpuCgroup) -> anyhow::Result<()> {
+    pub(crate) fn enter(&self, group: &Cgroup) -> anyhow::Result<()> {
         join_cgroup(&group.path)
     }
 
@@ -99,7 +101,7 @@ impl CgroupTree {
     }
 
     /// Removes a cgroup whose processes have exited.
-    pub(crate) fn remove(&mut self, group: &CpuCgroup) -> anyhow::Result<()> {
+    pub(crate) fn remove(&mut self, group: &Cgroup) -> anyhow::Result<()> {
         self.child_paths.retain(|path| *path != group.path);
         remove_cgroup(&group.path)
     }
@@ -116,7 +118,7 @@ impl Drop for CgroupTree {
     }
 }
 
-impl CpuCgroup {
+impl Cgroup {
     /// Returns the path of `cgroup.procs`, to which a process id is written to join the group.
     pub(crate) fn procs_file(&self) -> PathBuf {
         self.path.join("cgroup.procs")
@@ -136,6 +138,15 @@ impl CpuCgroup {
                 self.write("cpu.max", &format!("{quota} {period}"))
             }
         }
+    }
+
+    /// Limits the memory of the cgroup, including its page cache.
+    pub(crate) fn set_memory_limit(&self, mib: u64) -> anyhow::Result<()> {
+        let file = match self.version {
+            CgroupVersion::V1 => "memory.limit_in_bytes",
+            CgroupVersion::V2 => "memory.max",
+        };
+        self.write(file, &(mib << 20).to_string())
     }
 
     /// Returns the number of periods in which the cgroup was throttled by its CPU quota.
@@ -203,12 +214,12 @@ fn remove_stale_cgroups(root: &Path) {
     }
 }
 
-/// Returns the mount point of the first cgroup v1 `cpu` hierarchy, or else of the cgroup v2
+/// Returns the mount point of a controller's cgroup v1 hierarchy, or else of the cgroup v2
 /// hierarchy.
-fn find_cpu_controller(mounts: &str) -> Option<(CgroupVersion, PathBuf)> {
+fn find_controller(controller: &str, mounts: &str) -> Option<(CgroupVersion, PathBuf)> {
     let fields = || mounts.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let v1_mount = fields().find(|mount| {
-        matches!(mount[..], [_, _, "cgroup", options, ..] if options.split(',').any(|o| o == "cpu"))
+        matches!(mount[..], [_, _, "cgroup", options, ..] if options.split(',').any(|o| o == controller))
     });
     let v2_mount = || fields().find(|mount| matches!(mount[..], [_, _, "cgroup2", ..]));
     v1_mount
@@ -216,21 +227,25 @@ fn find_cpu_controller(mounts: &str) -> Option<(CgroupVersion, PathBuf)> {
         .or_else(|| v2_mount().map(|mount| (CgroupVersion::V2, mount[1].into())))
 }
 
-fn current_cgroup_dir(version: CgroupVersion, root: &Path) -> PathBuf {
+fn current_cgroup_dir(controller: &str, version: CgroupVersion, root: &Path) -> PathBuf {
     let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    root.join(parse_cgroup_path(version, &text).unwrap_or("").trim_start_matches('/'))
+    root.join(parse_cgroup_path(controller, version, &text).unwrap_or("").trim_start_matches('/'))
 }
 
 /// Parses this process's cgroup path from the text of `/proc/self/cgroup`.
-fn parse_cgroup_path(version: CgroupVersion, text: &str) -> Option<&str> {
+fn parse_cgroup_path<'a>(
+    controller: &str,
+    version: CgroupVersion,
+    text: &'a str,
+) -> Option<&'a str> {
     text.lines().find_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
-        let is_cpu_hierarchy = match version {
-            CgroupVersion::V1 => controllers.split(',').any(|name| name == "cpu"),
+        let has_controller = match version {
+            CgroupVersion::V1 => controllers.split(',').any(|name| name == controller),
             CgroupVersion::V2 => controllers.is_empty(),
         };
-        is_cpu_hierarchy.then_some(path)
+        has_controller.then_some(path)
     })
 }
 
@@ -246,11 +261,11 @@ mod tests {
     fn cpu_controller_is_found_in_cgroup_v1_and_v2() {
         let both = "cgroup /sys/fs/cgroup/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n\
                     cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        let found = find_cpu_controller(both);
+        let found = find_controller("cpu", both);
         assert_eq!(found, Some((CgroupVersion::V1, "/sys/fs/cgroup/cpu,cpuacct".into())));
-        let found = find_cpu_controller("cgroup2 /sys/fs/cgroup cgroup2 rw,nosuid 0 0\n");
+        let found = find_controller("cpu", "cgroup2 /sys/fs/cgroup cgroup2 rw,nosuid 0 0\n");
         assert_eq!(found, Some((CgroupVersion::V2, "/sys/fs/cgroup".into())));
-        assert_eq!(find_cpu_controller("proc /proc proc rw 0 0\n"), None);
+        assert_eq!(find_controller("cpu", "proc /proc proc rw 0 0\n"), None);
     }
 
     #[test]
@@ -264,8 +279,8 @@ mod tests {
     #[test]
     fn cgroup_path_and_throttle_count_are_parsed() {
         let text = "5:cpuset:/\n4:cpu,cpuacct:/a/b\n0::/c\n";
-        assert_eq!(parse_cgroup_path(CgroupVersion::V1, text), Some("/a/b"));
-        assert_eq!(parse_cgroup_path(CgroupVersion::V2, text), Some("/c"));
+        assert_eq!(parse_cgroup_path("cpu", CgroupVersion::V1, text), Some("/a/b"));
+        assert_eq!(parse_cgroup_path("cpu", CgroupVersion::V2, text), Some("/c"));
         assert_eq!(
             parse_throttled_periods("nr_periods 10\nnr_throttled 7\nthrottled_time 5\n"),
             Some(7)

@@ -2,7 +2,7 @@
 //! cluster.
 
 use crate::{
-    cluster_harness::cgroup::CpuCgroup,
+    cluster_harness::cgroup::Cgroup,
     cpu_time::precise_cpu_ms,
     http_client::HttpEndpoint,
     local_cluster::{LocalCluster, LocalClusterConfig},
@@ -62,14 +62,14 @@ pub(super) struct ClusterMembers {
     /// The members' child processes; `None` for an external cluster.
     cluster: Option<LocalCluster>,
     /// The cgroup that limits each member's CPU time; empty without CPU quotas.
-    cgroups: Vec<CpuCgroup>,
+    cgroups: Vec<Cgroup>,
 }
 
 impl ClusterMembers {
     /// Starts the members of a local cluster, whose configuration puts them into the given cgroups.
     pub(super) async fn start(
         plan: &LocalClusterConfig<'_>,
-        cgroups: Vec<CpuCgroup>,
+        cgroups: Vec<Cgroup>,
     ) -> anyhow::Result<Self> {
         let cluster = LocalCluster::start(plan).await?;
         let live_clients =

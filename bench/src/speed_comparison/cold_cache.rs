@@ -7,15 +7,20 @@ use super::{
     workload_measurements::{BATCHED_SENDING, send_and_verify},
 };
 use crate::{
-    anvil_comparison::TxSendConcurrency, child_process::ChildProcess, funded_accounts,
-    genesis::CHAIN_ID, workload_file::SignedTx, workload_generator,
+    anvil_comparison::TxSendConcurrency,
+    child_process::ChildProcess,
+    funded_accounts,
+    genesis::CHAIN_ID,
+    page_cache::{self, list_files_recursively},
+    workload_file::SignedTx,
+    workload_generator,
 };
 use alloy_primitives::{Address, B256, U64, U256};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
+    fs,
     ops::Range,
     path::{Path, PathBuf},
     process::Command,
@@ -241,18 +246,7 @@ impl SpeedBenchmark<'_> {
     /// Removes a program's data directory from the page cache, and returns its path.
     fn evicted_datadir(&self, program: &BenchmarkedProgram) -> anyhow::Result<PathBuf> {
         let datadir = self.datadir(program);
-        for path in list_files_recursively(&datadir)? {
-            let file = File::open(path)?;
-            // The kernel keeps dirty pages.
-            file.sync_data()?;
-            #[cfg(target_os = "linux")]
-            nix::fcntl::posix_fadvise(
-                &file,
-                0,
-                0,
-                nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
-            )?;
-        }
+        page_cache::evict_folder(&datadir)?;
         Ok(datadir)
     }
 }
@@ -260,19 +254,6 @@ impl SpeedBenchmark<'_> {
 /// Returns the address of the counter contract with this index.
 pub(super) const fn counter_address(index: u64) -> Address {
     Address::repeat_byte(0x70 + index as u8)
-}
-
-/// Returns whether files in a folder can be removed from the page cache.
-#[cfg(target_os = "linux")]
-pub(super) fn can_evict_page_cache(dir: &Path) -> anyhow::Result<bool> {
-    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-    Ok(statfs(dir)?.filesystem_type() != TMPFS_MAGIC)
-}
-
-/// Returns false, because only Linux has the call that removes a file from the page cache.
-#[cfg(not(target_os = "linux"))]
-pub(super) fn can_evict_page_cache(_: &Path) -> anyhow::Result<bool> {
-    Ok(false)
 }
 
 /// Runs a `blockraft` command that must succeed, and returns its JSON result and its duration in
@@ -293,18 +274,4 @@ async fn run_timed(mut command: Command, log: &Path) -> anyhow::Result<(Value, f
         })?,
         seconds,
     ))
-}
-
-/// Returns the regular files in a folder and below it.
-fn list_files_recursively(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut all = Vec::new();
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            all.extend(list_files_recursively(&path)?);
-        } else if path.is_file() {
-            all.push(path);
-        }
-    }
-    Ok(all)
 }
