@@ -61,7 +61,7 @@ pub use datadir::retired_generations::{
     RetiredDataKind, RetiredGenerationCopy, RetiredGenerationInfo, RetiredGenerationOrFile,
 };
 pub use datadir::system_resources::{
-    free_disk_bytes, major_page_fault_count, thread_major_page_fault_count,
+    free_disk_bytes, major_page_fault_count, memory_limit_bytes, thread_major_page_fault_count,
 };
 pub use datadir::unflushed_directory::UnflushedDirectory;
 pub use error::StorageError;

@@ -194,7 +194,7 @@ fn run_read_ahead_jobs(
                 drop(trie_store.prefetch_path(&address, slot))
             }
             ReadAheadJob::TrialRun(calls, mode)
-                if mode == PrefetchSlotReadMode::RepeatWithStoredSlots
+                if mode == PrefetchSlotReadMode::RepeatAfterReads
                     || detector.lock().trial_gas_budget > 0 =>
             {
                 let run = speculative_calls::execute_trial_run(store, code_cache, calls, mode);

@@ -50,7 +50,7 @@ pub fn thread_major_page_fault_count() -> u64 {
 
 /// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit
 /// such as a container's.
-pub(super) fn memory_limit_bytes() -> Option<u64> {
+pub fn memory_limit_bytes() -> Option<u64> {
     let machine = machine_memory_bytes()?;
     let groups = read_kernel_file("/proc/self/cgroup").unwrap_or_default();
     let limits = cgroup_limit_files(&groups).into_iter().filter_map(|file| {

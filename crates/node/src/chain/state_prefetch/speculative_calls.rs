@@ -23,7 +23,7 @@ pub(super) enum PrefetchSlotReadMode {
     /// read at once afterwards.
     AssumeZeroSlots,
     /// Follows [`Self::AssumeZeroSlots`], and finds the slots that depend on other slots.
-    RepeatWithStoredSlots,
+    RepeatAfterReads,
     /// Reads the stored values in a single run.
     ReadStoredSlots,
 }
@@ -77,13 +77,13 @@ pub(super) fn execute_trial_run(
         Some(reads) if reads.is_empty() => (reads, gas),
         Some(mut reads) => {
             // Charging now could use up the budget before the reads have added to it.
-            reads.push(ReadAheadJob::TrialRun(calls, PrefetchSlotReadMode::RepeatWithStoredSlots));
+            reads.push(ReadAheadJob::TrialRun(calls, PrefetchSlotReadMode::RepeatAfterReads));
             (reads, 0)
         }
         None => {
             let written = outcomes.iter().flat_map(|(_, outcome)| outcome.written_locations());
             let slots = written.filter(|(_, slot)| slot.is_some());
-            let run_count = if mode == PrefetchSlotReadMode::RepeatWithStoredSlots { 2 } else { 1 };
+            let run_count = if mode == PrefetchSlotReadMode::RepeatAfterReads { 2 } else { 1 };
             (slots.map(ReadAheadJob::ReadTrieNodes).collect(), run_count * gas)
         }
     }
@@ -173,10 +173,7 @@ pub(super) mod tests {
                 read(1),
                 read(2),
                 read(0),
-                ReadAheadJob::TrialRun(
-                    vec![tx.clone()],
-                    PrefetchSlotReadMode::RepeatWithStoredSlots,
-                ),
+                ReadAheadJob::TrialRun(vec![tx.clone()], PrefetchSlotReadMode::RepeatAfterReads),
             ];
             assert_eq!(
                 execute_trial_run(
@@ -191,7 +188,7 @@ pub(super) mod tests {
                 &store,
                 &CodeCache::default(),
                 vec![tx.clone()],
-                PrefetchSlotReadMode::RepeatWithStoredSlots,
+                PrefetchSlotReadMode::RepeatAfterReads,
             );
             assert_eq!(jobs, [ReadAheadJob::ReadTrieNodes((CONTRACT, Some(U256::from(9))))]);
             assert!((80_000..200_000).contains(&gas), "{gas}");

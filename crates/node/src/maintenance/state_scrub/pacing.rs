@@ -4,7 +4,7 @@
 
 use crate::clock::Stopwatch;
 use blockraft_primitives::StateReadError;
-use blockraft_storage::{HistoryRetentionGuard, StateView, Store};
+use blockraft_storage::{StateView, Store, state_transfer::HistoryRetentionGuard};
 use parking_lot::Mutex;
 use std::time::Duration;
 
