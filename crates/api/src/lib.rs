@@ -67,3 +67,6 @@ pub use tx_timeline::{TxLocalExecutionReason, TxStageTimes, TxTimeline};
 pub use upstream_following::{ChainFollowBackend, ChainFollowStatus};
 pub use visible_position::VisibleLogPosition;
 pub use write_stop::{WriteStop, WriteStopCause};
+
+/// The `RUST_LOG` target of the debug lines that follow a transaction by its hash.
+pub const TX_LOG_TARGET: &str = "blockraft_tx";

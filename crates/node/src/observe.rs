@@ -5,3 +5,4 @@ pub(crate) mod execution_attribution;
 pub(crate) mod pool_lock_timing;
 pub(crate) mod remote_work_totals;
 pub(crate) mod telemetry;
+pub(crate) mod transaction_log;

@@ -178,6 +178,16 @@ impl TransactionPool {
         self.removal_history.get(hash)
     }
 
+    /// Returns the number of transactions that have left this pool without being included.
+    pub fn removal_count(&self) -> u64 {
+        self.removal_history.count()
+    }
+
+    /// Returns the removals after the first `count`, as far as they are retained.
+    pub fn removals_since(&self, count: u64) -> Vec<(B256, PoolRemovalReason)> {
+        self.removal_history.since(count)
+    }
+
     /// Returns the first nonce that is neither used in the state nor executable here; `None` if the
     /// sender has nothing in the pool. Clients get [`Self::pending_nonce`].
     pub fn next_nonce(&self, sender: Address) -> Option<u64> {

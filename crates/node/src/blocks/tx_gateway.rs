@@ -17,14 +17,15 @@ use crate::{
     blocks::producer::BlockProducerHandle,
     chain::ReplicatedChain,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    observe::transaction_log::log_step,
     peers::{PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
 use blockraft_api::{
-    ClusterStatus, RequestDeadline, TxSubmission, TxSubmitError, TxSubmitResult, WriteStop,
-    WriteStopCause,
+    ClusterStatus, RequestDeadline, TX_LOG_TARGET, TxSubmission, TxSubmitError, TxSubmitResult,
+    WriteStop, WriteStopCause,
 };
 use blockraft_primitives::{
     NodeId, Transaction, TxAdmissionBatch,
@@ -302,6 +303,7 @@ impl TransactionGateway {
         let mut refused = Vec::new();
         for (raw, error, responder) in deferred.transactions {
             let hash = raw_transaction_hash(&raw);
+            tracing::debug!(target: TX_LOG_TARGET, %hash, %error, "validating again after a read barrier");
             if responder.needs_unused_nonce || !is_transaction_known(&*self.chain, &hash) {
                 raw_transactions.push(raw);
                 refused.push((error, responder));
@@ -397,6 +399,7 @@ impl TransactionGateway {
     /// Responds to transactions that are sent again. The leader decides on those that this member
     /// cannot acknowledge.
     async fn respond_to_known_transactions(&self, mut batch: DecodedTransactionBatch) {
+        log_step(&batch.transactions, format_args!("already pooled or included"));
         self.acknowledge_known_transactions(&mut batch).await;
         join_all(self.split_and_submit(batch).await).await;
     }
@@ -432,6 +435,9 @@ impl TransactionGateway {
         };
         let not_proposed =
             || futures::future::ready(Err(TxBatchRefusal::NotLeader { leader })).boxed();
+        if let Some(node) = leader.map(node_number_from_raft_id) {
+            log_step(transactions, format_args!("submitting to the leader, node {node}"));
+        }
 
         match leader {
             None => not_proposed(),
@@ -473,6 +479,16 @@ impl TransactionGateway {
             let attempt_deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
             let response = timeout_at(attempt_deadline, pending).await;
             let mut response = response.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown));
+            match &response {
+                Ok(_) => {}
+                Err(TxBatchRefusal::NotLeader { leader: None }) => {
+                    log_step(
+                        &part.transactions,
+                        format_args!("attempt failed: there is no leader"),
+                    );
+                }
+                Err(cause) => log_step(&part.transactions, format_args!("attempt failed: {cause}")),
+            }
             let is_late = Instant::now() >= deadline
                 || self.is_removed_from_cluster()
                 || self.lasting_write_stop().is_some();
@@ -490,6 +506,10 @@ impl TransactionGateway {
                     return;
                 }
                 part = to_repeat;
+                log_step(
+                    &part.transactions,
+                    format_args!("retrying: the leader's verdict may be stale"),
+                );
             } else {
                 tokio::time::sleep(SUBMIT_RETRY_DELAY).await;
             }

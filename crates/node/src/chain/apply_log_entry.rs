@@ -5,7 +5,11 @@
 //! step, so that the three are always at the same head.
 
 use super::{ReplicatedChain, state_divergence::FailedLogEntry, trie::TrieBlockUpdate};
-use crate::{clock::Stopwatch, error::NodeError, observe::pool_lock_timing::TimedLockGuard};
+use crate::{
+    clock::Stopwatch,
+    error::NodeError,
+    observe::{pool_lock_timing::TimedLockGuard, transaction_log},
+};
 use alloy_eips::BlockNumHash;
 use blockraft_api::{HeadChange, VisibleLogPosition};
 use blockraft_primitives::{
@@ -40,7 +44,9 @@ impl ReplicatedChain {
     ) -> Result<AppliedEntryResult, NodeError> {
         let stopwatch = Stopwatch::start();
         let index = position.index;
-        let result = self.run_transition(position, bytes);
+        let result = transaction_log::with_removals_logged(&self.pool, || {
+            self.run_transition(position, bytes)
+        });
         stopwatch.record_stage("apply");
         self.record_pool_metrics();
 
@@ -277,6 +283,7 @@ impl ReplicatedChain {
     /// Notifies subscribers of an event of the entry at `index`. A message without subscribers is
     /// dropped.
     fn publish_event(&self, event: ChainEvent, index: u64, is_local_proposal: bool) {
+        transaction_log::log_chain_event(&event, index);
         match event {
             ChainEvent::TransactionsAdmitted { entered, executable } => {
                 self.timelines.record_admission(entered.iter(), index, is_local_proposal);

@@ -300,6 +300,12 @@ impl BlockBuilder {
             self.execute_candidates(&input, distribute, request.execution_time_max, &state)?;
         built.diff = plan.diff_with_dev_edits(&*self.chain, built.diff, &state)?;
 
+        let number = built.header.number;
+        crate::observe::transaction_log::log_step(
+            &built.transactions,
+            format_args!("executed for block {number}"),
+        );
+
         if let Some(base) = &base {
             base.block_until_replicated()?;
         }

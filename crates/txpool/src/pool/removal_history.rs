@@ -45,7 +45,7 @@ pub(super) struct PoolRemovalHistory {
 
 impl PoolRemovalHistory {
     pub(super) fn record(&mut self, hash: B256, reason: PoolRemovalReason) {
-        let sequence = self.order.back().map_or(0, |(last, _)| last + 1);
+        let sequence = self.count();
         if self.order.len() == POOL_REMOVAL_REASON_COUNT_MAX
             && let Some((oldest, hash)) = self.order.pop_front()
             && self.by_hash.get(&hash).is_some_and(|(latest, _)| *latest == oldest)
@@ -54,6 +54,15 @@ impl PoolRemovalHistory {
         }
         self.order.push_back((sequence, hash));
         self.by_hash.insert(hash, (sequence, reason));
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.order.back().map_or(0, |(last, _)| last + 1)
+    }
+
+    pub(super) fn since(&self, count: u64) -> Vec<(B256, PoolRemovalReason)> {
+        let first = self.order.partition_point(|(sequence, _)| *sequence < count);
+        self.order.range(first..).filter_map(|(_, hash)| Some((*hash, self.get(hash)?))).collect()
     }
 
     pub(super) fn get(&self, hash: &B256) -> Option<PoolRemovalReason> {

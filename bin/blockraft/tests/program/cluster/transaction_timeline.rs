@@ -1,7 +1,9 @@
 //! Tests of `blockraft_txTimeline`, with which each node reports the stages of a transaction that
 //! it observed.
 
-use crate::cluster::harness::{Devnet, eventually, rpc_call, signed_transfer, wait_for_receipt};
+use crate::cluster::harness::{
+    Devnet, eventually, http_client, rpc_call, signed_transfer, wait_for_receipt,
+};
 use alloy_primitives::Address;
 use serde_json::Value;
 use std::time::Duration;
@@ -83,4 +85,45 @@ async fn automined_transaction_and_its_block_share_one_log_entry() {
         (timeline["admitLogIndex"].as_u64()? == timeline["blockLogIndex"].as_u64()?).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn debug_log_follows_transactions_by_hash_and_has_no_key() {
+    const TEST_KEY: &str = "test-key-that-must-not-be-logged";
+    let dir = tempfile::tempdir().unwrap();
+    let net =
+        Devnet::start_with_env(dir.path(), &["--test-key", TEST_KEY], &[("RUST_LOG", "debug")]);
+    let gateway = net.nodes.iter().find(|node| node.id != net.leader).unwrap();
+    let client = http_client(&format!("{}/{TEST_KEY}", gateway.url));
+    let send = async |nonce, recipient| {
+        let (hash, raw) = signed_transfer(&net.keys[0], nonce, Address::repeat_byte(recipient));
+        let _verdict = rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await;
+        hash
+    };
+
+    let included = send(0, 1).await;
+    wait_for_receipt(&client, included).await;
+    let refused = send(0, 2).await;
+    let dropped = send(5, 1).await;
+    rpc_call(&client, "anvil_dropTransaction", vec![dropped.to_string().into()]).await.unwrap();
+
+    let log = std::fs::read_to_string(gateway.datadir.join("node.log")).unwrap();
+    for (hash, steps) in [
+        (
+            included,
+            ["received", "submitting to the leader", "added to the pool", "included in block"],
+        ),
+        (refused, ["received", "submitting to the leader", "retrying", "nonce too low"]),
+        (
+            dropped,
+            ["received", "submitting to the leader", "acknowledged", "removed from the pool"],
+        ),
+    ] {
+        let hash = hash.to_string();
+        let lines: Vec<_> = log.lines().filter(|line| line.contains(&hash)).collect();
+        let mut remaining = lines.iter();
+        assert!(steps.iter().all(|step| remaining.any(|line| line.contains(step))), "{lines:#?}");
+    }
+    assert!(!log.contains(TEST_KEY));
+    assert!(!log.contains(&format!("{:x}", net.keys[0].to_bytes())));
 }

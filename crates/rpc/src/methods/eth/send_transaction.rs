@@ -13,8 +13,8 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes, U64};
 use alloy_rpc_types_eth::TransactionReceipt;
 use blockraft_api::{
-    HeadChange, Quantity, RequestDeadline, TxQueuedReason, TxStatus, TxSubmission, TxSubmitError,
-    TxSubmitResult,
+    HeadChange, Quantity, RequestDeadline, TX_LOG_TARGET, TxQueuedReason, TxStatus, TxSubmission,
+    TxSubmitError, TxSubmitResult,
 };
 use blockraft_primitives::{
     SealedBlock,
@@ -145,6 +145,32 @@ impl RpcApi {
     /// admission result once they are in a committed log entry. For `needs_unused_nonce`, see
     /// [`TxSubmission::needs_unused_nonce`].
     pub(crate) async fn admit_transactions(
+        self: &Arc<Self>,
+        raw_transactions: Vec<Bytes>,
+        needs_unused_nonce: bool,
+    ) -> Vec<TxSubmitResult> {
+        let mut logged_hashes = Vec::new();
+        if tracing::enabled!(target: TX_LOG_TARGET, tracing::Level::DEBUG) {
+            logged_hashes.extend(raw_transactions.iter().map(|raw| raw_transaction_hash(raw)));
+        }
+        for hash in &logged_hashes {
+            tracing::debug!(target: TX_LOG_TARGET, %hash, is_retry = is_retried_request(), "received");
+        }
+
+        let verdicts = self.send_to_gateway(raw_transactions, needs_unused_nonce).await;
+        for (hash, verdict) in logged_hashes.iter().zip(&verdicts) {
+            match verdict {
+                Ok(_) => tracing::debug!(target: TX_LOG_TARGET, %hash, "acknowledged"),
+                // A string is logged with escapes. It may hold the text of an upstream node.
+                Err(error) => {
+                    tracing::debug!(target: TX_LOG_TARGET, %hash, error = error.to_string(), "not acknowledged")
+                }
+            }
+        }
+        verdicts
+    }
+
+    async fn send_to_gateway(
         self: &Arc<Self>,
         raw_transactions: Vec<Bytes>,
         needs_unused_nonce: bool,
