@@ -42,6 +42,7 @@ pub(crate) struct RequestClass {
     pub(crate) is_balanced: bool,
     /// Whether a call may depend on the transaction pool.
     pub(crate) reads_pool: bool,
+    pub(crate) signed_transaction_count: usize,
     pub(crate) polled_filters: BTreeSet<U128>,
 }
 
@@ -51,6 +52,7 @@ impl RequestClass {
         effect: RequestEffect::Read,
         is_balanced: false,
         reads_pool: false,
+        signed_transaction_count: 0,
         polled_filters: BTreeSet::new(),
     };
 
@@ -59,8 +61,10 @@ impl RequestClass {
         let mut class = Self { is_balanced: true, ..Self::PAGE };
         for entry in parse_request(text, None).entries().iter().flatten() {
             let method = ALL_METHODS.get(entry.method_name()).map(|method| &method.declaration);
-            class.effect =
-                class.effect.max(method.map_or(RequestEffect::Command, RequestEffect::of_method));
+            let effect = method.map_or(RequestEffect::Command, RequestEffect::of_method);
+            class.effect = class.effect.max(effect);
+            class.signed_transaction_count +=
+                usize::from(effect == RequestEffect::SignedTransaction);
 
             class.polled_filters.extend(polled_filter(entry));
             let balanced = method.filter(|method| method.is_balanced());

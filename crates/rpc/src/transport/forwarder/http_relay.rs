@@ -171,10 +171,12 @@ impl HttpRelay {
         let has_freshness_header = [MIN_BLOCK_HEADER, CONSISTENCY_HEADER]
             .iter()
             .any(|it| request.headers().contains_key(it));
-        let mut placement = if class.is_balanced && !has_freshness_header {
-            Placement::LeastBusy
-        } else {
+        let mut placement = if !class.is_balanced || has_freshness_header {
             Placement::Primary
+        } else if class.signed_transaction_count == 1 {
+            Placement::Leader
+        } else {
+            Placement::LeastBusy
         };
 
         while Instant::now() < attempts.gives_up_at() {

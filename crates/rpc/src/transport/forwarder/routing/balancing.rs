@@ -7,6 +7,9 @@ use tokio::time::Instant;
 
 /// The number of requests in flight at the primary from which further ones are divided.
 const PRIMARY_IN_FLIGHT_COUNT_MAX: usize = 4;
+/// The number of requests in flight by which the leader may exceed another member, before that one
+/// gets single transactions too.
+const LEADER_EXTRA_IN_FLIGHT_COUNT: usize = 128;
 /// How long a member may take to reach a position if another could serve the request.
 const SHORT_POSITION_WAIT_MS: u64 = 250;
 
@@ -16,6 +19,9 @@ pub(in crate::transport::forwarder) enum Placement {
     Primary,
     /// The primary while it has little to do, and otherwise the member with the fewest requests.
     LeastBusy,
+    /// Like [`Self::LeastBusy`], but prefers the leader. For a single signed transaction, which
+    /// another member would only pass on, in smaller batches.
+    Leader,
     /// The member with the highest position, other than one that has just been behind.
     Freshest {
         except: usize,
@@ -52,18 +58,24 @@ impl ForwarderRouting {
 
         let chosen = match placement {
             Placement::Primary => None,
-            Placement::LeastBusy => {
+            Placement::LeastBusy | Placement::Leader => {
                 let primary = &self.members[self.primary];
                 let has_room = in_flight(self.primary) < PRIMARY_IN_FLIGHT_COUNT_MAX
                     && primary.reported_index >= primary.missed_index;
-                if has_room { None } else { candidates.min_by_key(|it| in_flight(*it)) }
+                let load = |index: &usize| {
+                    let is_leader =
+                        self.members[*index].probe.as_ref().is_some_and(|it| it.is_leader);
+                    let is_detour = placement == Placement::Leader && !is_leader;
+                    in_flight(*index) + if is_detour { LEADER_EXTRA_IN_FLIGHT_COUNT } else { 0 }
+                };
+                if has_room { None } else { candidates.min_by_key(load) }
             }
             Placement::Freshest { except } => candidates
                 .filter(|it| *it != except)
                 .max_by_key(|it| self.members[*it].reported_index),
         };
         let member = chosen.unwrap_or(self.primary);
-        let wait_ms = if placement == Placement::LeastBusy {
+        let wait_ms = if matches!(placement, Placement::LeastBusy | Placement::Leader) {
             SHORT_POSITION_WAIT_MS
         } else {
             POSITION_WAIT_MS_MAX

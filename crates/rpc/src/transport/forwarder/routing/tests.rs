@@ -98,6 +98,31 @@ fn requests_are_divided_only_under_load_and_if_balancing_is_on() {
 }
 
 #[test]
+fn single_transactions_go_to_the_leader_under_load_until_it_is_far_busier() {
+    let mut routing = started(&config(3));
+    for (leader, health, in_flight, expected) in [
+        (2, Ready, [3, 0, 0], 0),
+        (2, Ready, [4, 0, 127], 2),
+        (2, Ready, [4, 0, 129], 1),
+        (0, Ready, [100, 1, 0], 0),
+        (0, Ready, [200, 1, 0], 2),
+        (2, Down, [4, 1, 0], 1),
+    ] {
+        for member in 0..3 {
+            let is_leader = member == leader;
+            let health = if is_leader { health } else { Ready };
+            routing.record_probe(
+                member,
+                ProbeResult { is_leader, health, ..ready(member) },
+                Instant::now(),
+            );
+        }
+        let route = routing.route(Placement::Leader, false, |member| in_flight[member]);
+        assert_eq!(route.member, expected, "{leader}, {in_flight:?}");
+    }
+}
+
+#[test]
 fn requests_are_divided_only_among_members_that_serve_them_as_the_primary_does() {
     for (member, probe, expected) in [
         (2, with_profile(2, |it| it.access = setting("key")), [15, 15, 0]),
