@@ -1,11 +1,12 @@
 //! An EVM for clients' calls, which can be cancelled without an inspector. With an inspector, revm
-//! takes its slow loop, and superinstructions cannot be used.
+//! takes its slow loop, and no instructions can be combined.
 
 mod precompile_cache;
+mod stack_loop;
 
 use super::{
     BlockInstructionContext, InterruptibleDatabase, check_tx_timeout,
-    keccak_cache::keccak_with_call_cache, superinstructions::install_superinstructions,
+    keccak_cache::keccak_with_call_cache,
 };
 use crate::evm::{
     call_prologue_skipping::run_frames,
@@ -25,8 +26,8 @@ use revm::{
     handler::{EthFrame, FrameResult, Handler, instructions::EthInstructions},
     inspector::NoOpInspector,
     interpreter::{
-        Instruction, InstructionExecResult, InstructionTable, instruction_table,
-        interpreter::EthInterpreter, interpreter_action::FrameInit,
+        Instruction, InstructionContext, InstructionExecResult, InstructionTable,
+        instruction_table, interpreter::EthInterpreter, interpreter_action::FrameInit,
     },
     state::{AccountInfo, Bytecode},
 };
@@ -54,13 +55,13 @@ struct CancellableDatabase<DB, F> {
 }
 
 impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
-    /// Creates an EVM that calls `should_stop` at each jump and before each slow instruction, and
+    /// Creates an EVM that calls `should_stop` every few thousand instructions and before each slow instruction, and
     /// fails with a database error if that is `true`.
     pub fn new(inner: DB, EvmEnv { cfg_env, block_env }: EvmEnv, should_stop: F) -> Self {
         let spec = cfg_env.spec;
         let mut instruction = EthInstructions::new_mainnet_with_spec(spec);
         let table = instruction.instruction_table_mut();
-        install_superinstructions(table);
+        install_stack_loop(table);
         install_cancellation_checks(table);
         install_block_execution_opcodes(table, &cfg_env, &block_env);
         table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(checked_extcodehash);
@@ -139,6 +140,27 @@ impl<DB: Database<Error = DatabaseError> + fmt::Debug> Handler for CallHandler<D
     ) -> Result<FrameResult, Self::Error> {
         run_frames(evm, first_frame)
     }
+}
+
+/// Enters the [`stack_loop`] after frequent instructions. Every endless loop passes one of the
+/// jumps, and so its check.
+fn install_stack_loop<DB: InterruptibleDatabase>(
+    table: &mut InstructionTable<EthInterpreter, EthEvmContext<DB>>,
+) {
+    macro_rules! enter_after {
+        ($($name:ident)*) => {
+            $(table[usize::from(opcode::$name)] = Instruction::new(then_loop::<{ opcode::$name }, _>);)*
+        };
+    }
+    enter_after!(JUMP JUMPI PUSH1 PUSH2 DUP1 DUP2 DUP3 SWAP1 POP);
+}
+
+fn then_loop<const OPCODE: u8, DB: InterruptibleDatabase>(
+    InstructionContext { interpreter, host }: BlockInstructionContext<'_, DB>,
+) -> InstructionExecResult {
+    checked::<OPCODE, DB>(InstructionContext { interpreter: &mut *interpreter, host })?;
+    stack_loop::run_sequence(interpreter);
+    Ok(())
 }
 
 /// Adds a check to slow instructions. Code without a jump can still take long, if it reads the disk
