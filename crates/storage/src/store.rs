@@ -10,6 +10,7 @@ pub(crate) mod generation_retirement;
 pub(crate) mod genesis;
 mod hashed_state_diffs;
 pub(crate) mod head_change_lock;
+mod head_value_cache;
 mod imported_chain_marker;
 pub(crate) mod maintenance;
 pub(crate) mod persist;

@@ -32,7 +32,11 @@ impl CallDatabase {
         // A forked chain must observe every read, to fetch and log the values that a transaction
         // needs.
         let code_cache = view.fork_block_hash().is_none().then(|| api.caches.code.clone());
-        Self { state: StateDatabase::new(view, spec_id), code_cache, block_writes: None }
+        Self {
+            state: StateDatabase::new(view.with_shared_reads(), spec_id),
+            code_cache,
+            block_writes: None,
+        }
     }
 
     /// Returns the underlying stored state, without the writes of re-executed transactions.

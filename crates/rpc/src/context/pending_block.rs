@@ -160,7 +160,7 @@ impl RpcApi {
         let options = ExecutionOptions { deadline, code_cache, ..ExecutionOptions::default() };
         let built = build_block_parallel(
             input,
-            &SystemSlotSkippingReader::new(view, is_fork.then_some(input)),
+            &SystemSlotSkippingReader::new(view.with_shared_reads(), is_fork.then_some(input)),
             options,
         );
         Ok((built.map_err(RpcError::internal)?.block, Instant::now() >= expires_at))

@@ -14,7 +14,10 @@ use crate::{
             hash_address, shard_index_of,
         },
     },
-    store::{genesis, trie_table::TrieTableState, unwind_tracker::ChainUnwindTracker},
+    store::{
+        genesis, head_value_cache::HeadValueCache, trie_table::TrieTableState,
+        unwind_tracker::ChainUnwindTracker,
+    },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
@@ -55,6 +58,7 @@ pub(crate) struct GenerationDatabase {
     pub(crate) write_lock: Mutex<()>,
     /// Records past unwinds, so that views can detect that their block was removed.
     pub(crate) unwind_tracker: ChainUnwindTracker,
+    pub(super) head_values: HeadValueCache,
     /// The number of state transfers and backups that are reading this database. No history is
     /// pruned unless it is zero.
     pub(crate) history_hold_count: AtomicU64,
@@ -210,6 +214,7 @@ impl GenerationDatabase {
             oldest_state_block: AtomicU64::new(oldest),
             write_lock: Mutex::default(),
             unwind_tracker: ChainUnwindTracker::default(),
+            head_values: HeadValueCache::default(),
             history_hold_count: AtomicU64::new(0),
             fork_base: OnceLock::new(),
             raft_log: OnceLock::new(),

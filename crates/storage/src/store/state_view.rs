@@ -1,6 +1,6 @@
 //! A consistent, read-only view of the state at one block.
 
-use crate::store::{Store, database::GenerationDatabase};
+use crate::store::{Store, database::GenerationDatabase, head_value_cache::BlockValues};
 use alloy_eips::eip2935;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_keccak::keccak256_batch;
@@ -33,6 +33,7 @@ pub struct StateView {
     /// Whether `has_storage` is always false. If so, storage does not prevent a deployment
     /// (EIP-7610).
     allows_creation_over_storage: bool,
+    cached_values: Option<Arc<BlockValues>>,
 }
 
 impl StateView {
@@ -53,7 +54,16 @@ impl StateView {
             edits,
             fork_base,
             allows_creation_over_storage,
+            cached_values: None,
         })
+    }
+
+    /// Returns the same view. If its block is the head, it shares the stored values that it reads
+    /// with other such views.
+    pub fn with_shared_reads(self) -> Self {
+        let head = self.database.live_state.read().head.clone();
+        let is_head = head.number == self.block_number;
+        Self { cached_values: is_head.then(|| self.database.head_values.values_at(head)), ..self }
     }
 
     /// Returns the same view for applying the account edits of test RPC methods, which must see an
@@ -84,8 +94,11 @@ impl StateView {
         &self,
         read: impl FnOnce(&dyn StateReader) -> Result<T, StateReadError>,
     ) -> Result<T, StateReadError> {
-        let local_changes =
-            StoredStateReader { database: &self.database, number: self.block_number };
+        let local_changes = StoredStateReader {
+            database: &self.database,
+            number: self.block_number,
+            cache: self.cached_values.as_deref(),
+        };
         match &self.fork_base {
             None => read(&local_changes),
             Some(base) => read(&ForkedState {
@@ -188,15 +201,18 @@ impl StateReader for StateView {
 struct StoredStateReader<'a> {
     database: &'a GenerationDatabase,
     number: u64,
+    cache: Option<&'a BlockValues>,
 }
 
 impl StateReader for StoredStateReader<'_> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
-        self.database.account(&address, self.number)
+        let load = || self.database.account(&address, self.number);
+        self.cache.map_or_else(load, |cache| cache.accounts.get_or_load(address, load))
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
-        self.database.storage(&address, slot, self.number)
+        let load = || self.database.storage(&address, slot, self.number);
+        self.cache.map_or_else(load, |cache| cache.slots.get_or_load((address, slot), load))
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {

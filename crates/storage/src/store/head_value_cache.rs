@@ -1,0 +1,60 @@
+//! The accounts and slots that calls have read at the head block. Most calls read the same few of
+//! a popular contract, and each read of MDBX hashes its key and searches a tree.
+
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{Address, U256, map::HashMap};
+use blockraft_primitives::{Account, StateReadError};
+use parking_lot::{Mutex, RwLock};
+use std::{hash::Hash, sync::Arc};
+
+/// The number of accounts, and of slots, at which their cache is emptied. Both take 2 MiB then.
+const CACHED_VALUE_COUNT_MAX: usize = 7_000;
+
+/// Holds the cache of the current head.
+#[derive(Debug, Default)]
+pub(crate) struct HeadValueCache(Mutex<Option<Arc<BlockValues>>>);
+
+/// Stored values after one block.
+#[derive(Debug)]
+pub(super) struct BlockValues {
+    /// The block, which is compared by address: after an unwind, the same one may return.
+    head: Arc<Sealed<Header>>,
+    pub(super) accounts: ValueMap<Address, Option<Account>>,
+    pub(super) slots: ValueMap<(Address, U256), U256>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ValueMap<K, V>(RwLock<HashMap<K, V>>);
+
+impl HeadValueCache {
+    /// Returns the values of a head, and drops those of any other.
+    pub(super) fn values_at(&self, head: Arc<Sealed<Header>>) -> Arc<BlockValues> {
+        let mut current = self.0.lock();
+        current.take_if(|values| !Arc::ptr_eq(&values.head, &head));
+        let empty =
+            || BlockValues { head, accounts: ValueMap::default(), slots: ValueMap::default() };
+        current.get_or_insert_with(|| Arc::new(empty())).clone()
+    }
+}
+
+impl<K: Eq + Hash, V: Copy> ValueMap<K, V> {
+    /// Returns a value from the cache, or else from `load`. It never waits for another thread.
+    pub(super) fn get_or_load(
+        &self,
+        key: K,
+        load: impl FnOnce() -> Result<V, StateReadError>,
+    ) -> Result<V, StateReadError> {
+        if let Some(value) = self.0.try_read().and_then(|values| values.get(&key).copied()) {
+            return Ok(value);
+        }
+
+        let value = load()?;
+        if let Some(mut values) = self.0.try_write() {
+            if values.len() == CACHED_VALUE_COUNT_MAX {
+                values.clear();
+            }
+            values.insert(key, value);
+        }
+        Ok(value)
+    }
+}
