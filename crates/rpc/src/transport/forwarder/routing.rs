@@ -100,8 +100,8 @@ pub(super) struct ForwarderRouting {
     /// A counter that increases whenever a member may lack something that a client has seen and
     /// that no position covers, so that a read barrier is needed.
     pub(super) epoch: u64,
-    /// Whether the cluster has no leader and is not about to elect one, so that a read barrier
-    /// cannot succeed.
+    /// Whether the probes show no leader and no election, so that requests wait for no read
+    /// barrier. A leader may still exist beyond the forwarder's reach.
     pub(super) is_leaderless: bool,
     pub(super) identity: ClusterIdentity,
     /// The changes that the caller has not logged yet.
@@ -113,6 +113,9 @@ pub(super) struct ForwarderRouting {
     given_profile: Option<MemberProfile>,
     /// The highest position of a response or notification.
     shown_position: VisibleLogPosition,
+    /// Whether requests carry no position, because the primary has failed to reach it without a
+    /// leader.
+    is_position_waived: bool,
     /// The last epoch in which `shown_position` has taken in the position of a read barrier.
     barrier_epoch: Option<u64>,
     /// The time since which a majority has been running without a ready member.
@@ -164,6 +167,7 @@ impl ForwarderRouting {
             given_count: config.members.len(),
             given_profile: None,
             shown_position: VisibleLogPosition::default(),
+            is_position_waived: false,
             barrier_epoch: None,
             electing_since: None,
         }
@@ -204,6 +208,7 @@ impl ForwarderRouting {
         self.fail_over_if_needed(now);
         self.update_load_sharing(now);
         self.update_leaderless(now);
+        self.prefer_freshest_if_leaderless(now);
         before != awaited(self)
     }
 
@@ -294,6 +299,7 @@ impl ForwarderRouting {
         let [from, to] = [self.primary, member].map(|it| self.members[it].address.clone());
         self.events.push(RoutingEvent::PrimaryChanged { from, to, reason });
         self.primary = member;
+        self.is_position_waived = false;
         self.epoch += 1;
     }
 
@@ -308,6 +314,7 @@ impl ForwarderRouting {
         self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
         self.is_leaderless =
             !has_ready && self.electing_since.is_none_or(|since| now - since >= LEADERLESS_TIMEOUT);
+        self.is_position_waived &= self.is_leaderless;
     }
 }
 

@@ -95,6 +95,7 @@ impl ForwarderRouting {
 
     /// Records that a member has not reached a position in time. It gets no divided request until
     /// it has. After the longest wait, a member that has the position replaces the primary.
+    /// Without a leader the primary is the freshest member already, so it serves what it has.
     pub(in crate::transport::forwarder) fn record_behind(
         &mut self,
         member: usize,
@@ -106,8 +107,24 @@ impl ForwarderRouting {
             return;
         }
         self.members[member].missed_index = missed.index;
-        if member == self.primary && missed.wait_ms == POSITION_WAIT_MS_MAX {
+        if member != self.primary || missed.wait_ms != POSITION_WAIT_MS_MAX {
+            return;
+        }
+
+        if self.is_leaderless {
+            self.is_position_waived = self.members[member].is_running();
+        } else {
             self.replace_lagging_primary(missed.index, now);
+        }
+    }
+
+    /// Replaces a primary that lacks something that clients have seen, and has no leader to get it
+    /// from, by a member that is further ahead.
+    pub(super) fn prefer_freshest_if_leaderless(&mut self, now: Instant) {
+        let primary = &self.members[self.primary];
+        let index = primary.reported_index;
+        if self.is_leaderless && primary.profile().is_some() && index < self.shown_position.pool {
+            self.replace_lagging_primary(index + 1, now);
         }
     }
 
@@ -129,7 +146,7 @@ impl ForwarderRouting {
         let can_replace = |index: &usize| {
             let other = &self.members[*index];
             *index != self.primary
-                && other.is_ready()
+                && (other.is_ready() || (self.is_leaderless && other.is_running()))
                 && other.reported_index >= min_index
                 && self.may_be_primary(*index)
         };

@@ -7,13 +7,13 @@ use super::ForwarderRouting;
 use blockraft_api::VisibleLogPosition;
 
 impl ForwarderRouting {
-    /// Returns the log index that a member must apply before it serves a request. Without a leader
-    /// there is none, because no member could catch up.
+    /// Returns the log index that a member must apply before it serves a request. There is none
+    /// once the primary has failed to catch up without a leader.
     pub(in crate::transport::forwarder) fn min_index(&self, reads_pool: bool) -> Option<u64> {
         let VisibleLogPosition { chain, pool } = self.shown_position;
         let profile = self.members[self.primary].profile();
         let reads_pool = reads_pool || profile.is_some_and(|it| it.defaults_to_pending);
-        (!self.is_leaderless).then_some(if reads_pool { pool } else { chain })
+        (!self.is_position_waived).then_some(if reads_pool { pool } else { chain })
     }
 
     /// Records the position of a response or a notification, before a client gets it. `min_index`

@@ -204,18 +204,55 @@ fn only_a_later_barrier_covers_a_missing_or_unreachable_position() {
 }
 
 #[test]
-fn position_belongs_to_one_cluster_and_needs_a_majority() {
-    let other_cluster = |member| ProbeResult { membership: membership(2), ..ready(member) };
-    let lone = ProbeResult { health: Unready { block: 1 }, ..ready(2) };
-    for (probes, min_index) in [
-        ([0, 1, 2].map(other_cluster), Some(0)),
-        ([ProbeResult::DOWN, ProbeResult::DOWN, lone], None),
-    ] {
-        let mut routing = started(&config(3));
-        for (member, probe) in probes.into_iter().enumerate() {
-            routing.record_probe(member, probe, Instant::now());
+fn position_belongs_to_one_cluster() {
+    let mut routing = started(&config(3));
+    for member in 0..3 {
+        let probe = ProbeResult { membership: membership(2), ..ready(member) };
+        routing.record_probe(member, probe, Instant::now());
+    }
+    assert_eq!(routing.min_index(true), Some(0));
+}
+
+fn unready_at(member: usize, index: u64) -> ProbeResult {
+    let position = Some(VisibleLogPosition::at(index));
+    ProbeResult { health: Unready { block: 1 }, position, ..ready(member) }
+}
+
+/// Returns a routing that has shown position 10, and reaches only two of five members.
+fn minority_at(indexes: [u64; 2]) -> ForwarderRouting {
+    let mut routing = started(&config(5));
+    for member in (0..5).rev() {
+        let probe = indexes.get(member).map_or(ProbeResult::DOWN, |it| unready_at(member, *it));
+        routing.record_probe(member, probe, Instant::now());
+    }
+    assert!(routing.is_leaderless);
+    routing
+}
+
+#[test]
+fn without_a_leader_a_primary_that_lacks_the_position_yields_to_a_fresher_member() {
+    for (indexes, primary) in [([8, 10], 1), ([8, 9], 1), ([8, 8], 0), ([9, 8], 0), ([10, 11], 0)] {
+        let routing = minority_at(indexes);
+        assert_eq!((routing.primary, routing.min_index(true)), (primary, Some(10)), "{indexes:?}");
+    }
+}
+
+#[test]
+fn position_is_waived_only_after_the_longest_wait_and_until_a_better_member_returns() {
+    for (probe, min_index) in
+        [(unready_at(2, 8), None), (unready_at(2, 10), Some(10)), (ready(2), Some(10))]
+    {
+        let mut routing = minority_at([8, 8]);
+        for (placement, expected) in [(Placement::LeastBusy, Some(10)), (Placement::Primary, None)]
+        {
+            let missed = routing.route(placement, true, |_| 0).min_position.unwrap();
+            routing.record_behind(0, missed, Instant::now());
+            assert_eq!(routing.min_index(true), expected, "{placement:?}");
         }
-        assert_eq!(routing.min_index(true), min_index);
+
+        routing.record_probe(1, ProbeResult::DOWN, Instant::now());
+        routing.record_probe(2, probe.clone(), Instant::now());
+        assert_eq!(routing.min_index(true), min_index, "{probe:?}");
     }
 }
 
