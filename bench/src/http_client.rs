@@ -1,10 +1,21 @@
 //! A minimal HTTP/1.1 client for JSON-RPC. The load generator shares the machine with the node and
 //! must cost less CPU than it, so each request is one write and responses are parsed in place.
 
-use std::{fmt, io, str::FromStr};
+use std::{
+    fmt, io,
+    str::FromStr,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::{
+    TlsConnector,
+    client::TlsStream,
+    rustls::{ClientConfig, RootCertStore, pki_types::ServerName},
 };
 
 /// Maximum size of a response, in bytes.
@@ -13,10 +24,12 @@ const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 const RESPONSE_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// Minimum free buffer space for each read from the socket, in bytes.
 const READ_BUFFER_BYTES_MIN: usize = 16 * 1024;
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The JSON-RPC address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HttpEndpoint {
+    uses_tls: bool,
     host: String,
     port: u16,
     path: String,
@@ -25,7 +38,7 @@ pub(crate) struct HttpEndpoint {
 impl HttpEndpoint {
     /// Returns the endpoint of a port on the loopback interface.
     pub(crate) fn localhost(port: u16) -> Self {
-        Self { host: "127.0.0.1".into(), port, path: "/".into() }
+        Self { uses_tls: false, host: "127.0.0.1".into(), port, path: "/".into() }
     }
 
     /// Returns the host and port to connect to.
@@ -36,7 +49,8 @@ impl HttpEndpoint {
 
 impl fmt::Display for HttpEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}:{}{}", self.host, self.port, self.path)
+        let scheme = if self.uses_tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}:{}{}", self.host, self.port, self.path)
     }
 }
 
@@ -44,23 +58,51 @@ impl FromStr for HttpEndpoint {
     type Err = String;
 
     fn from_str(url: &str) -> Result<Self, String> {
-        let rest = url.strip_prefix("http://").ok_or("the URL must start with http://")?;
+        let (uses_tls, default_port, rest) = match url.split_once("://") {
+            Some(("http", rest)) => (false, "80", rest),
+            Some(("https", rest)) => (true, "443", rest),
+            _ => return Err("the URL must start with http:// or https://".to_owned()),
+        };
         let (authority, path) = match rest.find('/') {
             Some(slash) => rest.split_at(slash),
             None => (rest, "/"),
         };
-        let (host, port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
+        let (host, port) = authority.rsplit_once(':').unwrap_or((authority, default_port));
         let port = port
             .parse()
             .map_err(|_| format!("invalid port `{port}`: expected a number up to 65535"))?;
-        Ok(Self { host: host.trim_matches(['[', ']']).into(), port, path: path.into() })
+        Ok(Self { uses_tls, host: host.trim_matches(['[', ']']).into(), port, path: path.into() })
     }
+}
+
+/// A TCP connection, with or without TLS.
+trait ByteStream: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin {}
+
+impl ByteStream for TcpStream {}
+impl ByteStream for TlsStream<TcpStream> {}
+
+/// Runs the TLS handshake. It trusts the system's certificate authorities, or those in
+/// `SSL_CERT_FILE`.
+async fn start_tls(host: &str, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    static CONNECTOR: LazyLock<TlsConnector> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        TlsConnector::from(Arc::new(config))
+    });
+
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let handshake = Box::pin(CONNECTOR.connect(name, socket));
+    timeout(TLS_HANDSHAKE_TIMEOUT, handshake).await?.map_err(|error| {
+        let advice = "check that the port serves HTTPS, and name a private CA in SSL_CERT_FILE";
+        io::Error::new(error.kind(), format!("the TLS handshake failed: {error}; {advice}"))
+    })
 }
 
 /// A keep-alive HTTP connection. It must not be used again after an error.
 #[derive(Debug)]
 pub(crate) struct HttpConnection {
-    stream: TcpStream,
+    stream: Box<dyn ByteStream>,
     /// Request head up to the value of Content-Length.
     request_prefix: Vec<u8>,
     /// The request being written.
@@ -99,9 +141,16 @@ impl HttpConnection {
         endpoint: &HttpEndpoint,
         header: &str,
     ) -> io::Result<Self> {
-        let stream = TcpStream::connect(endpoint.host_and_port()).await?;
-        stream.set_nodelay(true)?;
-        let HttpEndpoint { host, port, path } = endpoint;
+        let HttpEndpoint { uses_tls, host, port, path } = endpoint;
+        let socket = TcpStream::connect(endpoint.host_and_port()).await?;
+        socket.set_nodelay(true)?;
+        let stream: Box<dyn ByteStream> = if *uses_tls {
+            let encrypted = start_tls(host, socket).await?;
+            Box::new(encrypted)
+        } else {
+            Box::new(socket)
+        };
+
         let head = format!(
             "POST {path} HTTP/1.1\r\nHost: {host}:{port}\r\n{header}Content-Type: application/json\r\nContent-Length: "
         );
@@ -129,6 +178,7 @@ impl HttpConnection {
         self.request_buffer.extend_from_slice(b"\r\n\r\n");
         self.request_buffer.extend_from_slice(body);
         self.stream.write_all(&self.request_buffer).await?;
+        self.stream.flush().await?;
         self.response_buffer.clear();
         let head = self.read_head().await?;
         self.is_closing = head.is_closing;
@@ -307,6 +357,22 @@ mod tests {
         assert_eq!(garbage, [Err("the response is not HTTP/1.x".into())]);
     }
 
+    #[tokio::test]
+    async fn https_url_starts_a_tls_handshake_and_reports_its_failure() {
+        const TLS_HANDSHAKE_RECORD: u8 = 22;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint: HttpEndpoint =
+            format!("https://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let server = async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap()
+        };
+
+        let (first_byte, opened) = tokio::join!(server, HttpConnection::open(&endpoint));
+        assert_eq!(first_byte, TLS_HANDSHAKE_RECORD);
+        assert!(opened.unwrap_err().to_string().starts_with("the TLS handshake failed"));
+    }
+
     #[test]
     fn benchmark_http_client_parses_endpoint_urls() {
         let endpoint =
@@ -314,7 +380,8 @@ mod tests {
         for (text, expected) in [
             ("http://127.0.0.1:8545", Ok("http://127.0.0.1:8545/".to_owned())),
             ("http://node/rpc", Ok("http://node:80/rpc".to_owned())),
-            ("https://node", Err("the URL must start with http://".to_owned())),
+            ("https://node", Ok("https://node:443/".to_owned())),
+            ("ws://node", Err("the URL must start with http:// or https://".to_owned())),
             ("http://node:x", Err("invalid port `x`: expected a number up to 65535".to_owned())),
         ] {
             assert_eq!(endpoint(text), expected, "{text}");
