@@ -80,7 +80,8 @@ pub(super) struct RaftTestNode {
 
 impl RaftTestNode {
     pub(super) async fn start(id: NodeId, config: RaftConfig) -> Self {
-        let listener = PeerTransport::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("127.0.0.1:{}", blockraft_test_support::reserve_ports(1));
+        let listener = PeerTransport::bind(&address).await.unwrap();
         let application = Arc::new(MemoryApplication::new());
         Self::run(id, config, listener, application, tempfile::tempdir().unwrap()).await
     }
