@@ -251,3 +251,31 @@ async fn raw_encodings_decode_to_the_same_hashes() {
     let bad = node.client.error_code_and_message("debug_getRawHeader", json!(["2"])).await;
     assert_eq!(bad.0, -32602);
 }
+
+#[tokio::test]
+async fn cached_block_json_follows_the_head_and_the_requested_form() {
+    let node = start_node().await;
+    let parent = node.append_block(&[transfer(0, 1)]);
+    // Each head replaces the last, and the first one returns.
+    for wei in [2, 3, 2] {
+        let head = node.append_block(&[transfer(1, wei)]);
+        for block in [&head, &parent, &head] {
+            let number = format!("{:#x}", block.header.number);
+            for full in [true, false, true] {
+                let json = node.client.call("eth_getBlockByNumber", json!([number, full])).await;
+                let tx = &json["transactions"][0];
+                let tx_hash = if full { &tx["hash"] } else { tx };
+                assert_eq!(json["hash"], json!(block.hash()));
+                assert_eq!(*tx_hash, json!(block.transactions[0].tx_hash()));
+                let by_hash = json!([block.hash(), full]);
+                assert_eq!(node.client.call("eth_getBlockByHash", by_hash).await, json);
+            }
+        }
+
+        node.unwind_block();
+        for full in [true, false] {
+            let unwound = node.client.call("eth_getBlockByHash", json!([head.hash(), full])).await;
+            assert_eq!(unwound, Value::Null);
+        }
+    }
+}

@@ -2,9 +2,9 @@
 
 use crate::fixture::{
     ABSENT_ACCOUNT, BOB, ECHO_CODE, ENDLESS_LOOP_CODE, STORE_CODE, alice, start_node,
-    start_node_with_genesis,
+    start_node_with_genesis, transfer,
 };
-use alloy_primitives::U64;
+use alloy_primitives::{Address, U64};
 use blockraft_primitives::ClusterGenesis;
 use serde_json::{Value, json};
 
@@ -230,4 +230,43 @@ async fn state_gas_lets_a_call_use_up_to_the_block_gas_limit() {
     let refusal =
         client.error_code_and_message("eth_call", json!([{"input": "0x5f6261a80052"}])).await;
     assert_eq!(refusal, (-32000, "out of gas".to_owned()));
+}
+
+// A runtime with one thread runs nothing on the connection's task.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn attempt_on_the_connection_task_matches_a_worker() {
+    let node = start_node().await;
+    let contracts = [node.deploy(0, STORE_CODE), node.deploy(1, ECHO_CODE)];
+    // Without input, SHA-256 succeeds and BLAKE2 fails.
+    let precompiles = [2, 9].map(Address::with_last_byte);
+    let overrides = json!({BOB.to_string(): {"code": "0x0c"}});
+    let mut requests = Vec::new();
+    for to in [contracts, precompiles, [BOB, ABSENT_ACCOUNT]].concat() {
+        for from in [alice().address(), ABSENT_ACCOUNT] {
+            let tx = json!({"from": from, "to": to, "value": "0x1"});
+            requests.push(("eth_fillTransaction", tx.to_string()));
+            for method in ["eth_call", "eth_estimateGas"] {
+                requests.push((method, tx.to_string()));
+                requests.push((method, format!(r#"{tx},"pending""#)));
+                requests.push((method, format!(r#"{tx},"latest",{overrides}"#)));
+            }
+        }
+    }
+
+    // The first round has an empty pool.
+    for nonce in [2, 3] {
+        let mut success_count = 0;
+        for (method, params) in &requests {
+            // Long parameters go straight to a worker.
+            let [short, long] = [0, 1024].map(|len| {
+                let params = format!("[{}{params}]", " ".repeat(len));
+                format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":{params}}}"#)
+            });
+            let response = node.client.post(&short).await.json();
+            assert_eq!(response, node.client.post(&long).await.json(), "{short}");
+            success_count += usize::from(response.get("result").is_some());
+        }
+        assert!((20..requests.len() / 2).contains(&success_count), "{success_count}");
+        node.admit(transfer(nonce, 1)).expect("admitted");
+    }
 }

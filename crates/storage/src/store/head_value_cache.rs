@@ -58,3 +58,27 @@ impl<K: Eq + Hash, V: Copy> ValueMap<K, V> {
         Ok(value)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_map_retains_only_successful_reads_within_its_limit() {
+        let map = ValueMap::<usize, usize>::default();
+        let fail = || Err(StateReadError::UnknownBlock(1));
+        for key in 0..=2 * CACHED_VALUE_COUNT_MAX {
+            assert!(map.get_or_load(key, fail).is_err());
+            assert_eq!(map.get_or_load(key, || Ok(key + 1)).unwrap(), key + 1);
+            assert_eq!(map.get_or_load(key, fail).unwrap(), key + 1);
+            assert!(map.0.read().len() <= CACHED_VALUE_COUNT_MAX);
+        }
+    }
+
+    #[test]
+    fn value_map_loads_instead_of_waiting_for_its_lock() {
+        let map = ValueMap::<usize, usize>::default();
+        let _writer = map.0.write();
+        assert_eq!(map.get_or_load(1, || Ok(2)).unwrap(), 2);
+    }
+}

@@ -120,3 +120,49 @@ fn unwind_is_limited_to_retained_history() {
     }
     chain.check_store(&store, 7);
 }
+
+#[test]
+fn shared_reads_match_their_block_after_any_three_changes_of_the_store() {
+    #[derive(Clone, Copy)]
+    enum Change {
+        Extend,
+        Persist,
+        Unwind,
+        /// Replaces the head with another block, without a read in between.
+        Replace,
+    }
+    let changes = [Change::Extend, Change::Persist, Change::Unwind, Change::Replace];
+    let mut chain = ModelChain::new(11, 1);
+    let datadir = tempfile::tempdir().unwrap();
+    chain.init(datadir.path());
+    let store = Store::open_with_options(datadir.path(), options(1000)).unwrap();
+    for _ in 0..20 {
+        store.apply(chain.extend());
+    }
+
+    // This de Bruijn sequence contains every triple of changes.
+    let sequence = "000100200301101201302102202303103203311121131221231321332223233300";
+    for (index, digit) in (1000..).zip(sequence.bytes()) {
+        let change = changes[usize::from(digit - b'0')];
+        let earlier_head = chain.head();
+        let earlier_view = store.state_view(earlier_head).unwrap().with_shared_reads();
+        let is_unwound = matches!(change, Change::Unwind | Change::Replace);
+        if is_unwound {
+            let pool_changes = unwind_model(&mut chain, earlier_head - 1);
+            let step = StateMachineUpdate::applied_position_only(position(&chain, index));
+            store.unwind(earlier_head - 1, StateMachineUpdate { pool_changes, ..step }).unwrap();
+        }
+        if matches!(change, Change::Extend | Change::Replace) {
+            store.apply(chain.extend());
+        }
+        if matches!(change, Change::Persist) {
+            store.persist().unwrap();
+        }
+
+        let earlier_read = chain.try_check_state(&earlier_view, earlier_head.min(chain.head()));
+        assert_eq!(earlier_read.is_err(), is_unwound, "change {index}");
+        for number in [chain.head(), chain.head() - 1, chain.head()] {
+            chain.check_state(&store.state_view(number).unwrap().with_shared_reads(), number);
+        }
+    }
+}

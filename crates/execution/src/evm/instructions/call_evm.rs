@@ -55,8 +55,8 @@ struct CancellableDatabase<DB, F> {
 }
 
 impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
-    /// Creates an EVM that calls `should_stop` every few thousand instructions and before each slow instruction, and
-    /// fails with a database error if that is `true`.
+    /// Creates an EVM that calls `should_stop` every few thousand instructions and before each slow
+    /// instruction, and fails with a database error if that is `true`.
     pub fn new(inner: DB, EvmEnv { cfg_env, block_env }: EvmEnv, should_stop: F) -> Self {
         let spec = cfg_env.spec;
         let mut instruction = EthInstructions::new_mainnet_with_spec(spec);

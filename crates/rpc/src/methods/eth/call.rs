@@ -97,3 +97,36 @@ pub(crate) fn invalid_call_error(
     };
     RpcError::server(format!("err: {text} (supplied gas {})", tx.gas_limit)).with_kind(kind)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_short_request_without_calldata_on_the_newest_state_may_be_a_plain_transfer() {
+        let long = format!("{{{}}}", " ".repeat(TRANSFER_PARAM_BYTES_MAX));
+        let calls = [
+            ("{}", true),
+            (r#"{"value":"0x1","data":"0x","input":null}"#, true),
+            (r#"{"data":"0x00"}"#, false),
+            (r#"{"data":"0x","input":"0x00"}"#, false),
+            ("7", false),
+            (long.as_str(), false),
+        ];
+        let blocks = [
+            ("", true),
+            (",null", true),
+            (r#","latest""#, true),
+            (r#","pending""#, true),
+            (r#","0x1""#, false),
+            (r#",{"blockNumber":"0x1"}"#, false),
+        ];
+        for (call, is_plain) in calls {
+            for (block, is_newest) in blocks {
+                let json = format!("[{call}{block}]");
+                let params = Params::new(Some(json.as_str()));
+                assert_eq!(may_be_plain_transfer(&params), is_plain && is_newest, "{json}");
+            }
+        }
+    }
+}
