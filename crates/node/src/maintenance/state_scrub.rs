@@ -18,7 +18,7 @@ use crate::{
 use alloy_primitives::B256;
 use blockraft_primitives::StateReadError;
 use blockraft_raft::{RaftNode, RaftStatus, TaskSpawner};
-use blockraft_storage::Store;
+use blockraft_storage::{Store, state_transfer::HistoryRetentionGuard};
 use blockraft_trie::{SubtrieRoot, TrieError};
 use pacing::{PauseAfterWork, ScrubPacer};
 use std::{sync::Arc, time::Duration};
@@ -163,8 +163,8 @@ impl StateScrubTask {
             sleep(self.throttle.round_delay).await;
             let first = next_partition;
             let checked = match self.start_round().await {
-                Ok(Some(round)) => {
-                    self.verify_partitions(Arc::new(round), &mut next_partition).await
+                Ok(Some((round, hold))) => {
+                    self.verify_partitions(Arc::new(round), hold, &mut next_partition).await
                 }
                 // The block was never persisted or the trie is unavailable; the node handles both
                 // elsewhere.
@@ -180,7 +180,7 @@ impl StateScrubTask {
                         partition = next_partition,
                         "state scrub interrupted: the block being checked was pruned or unwound"
                     );
-                    // Skip a partition whose check alone outlasts the history, so that it does not
+                    // Skip a partition whose check alone outlasts its block, so that it does not
                     // starve the others.
                     if next_partition == first {
                         next_partition = next_partition.wrapping_add(1);
@@ -189,22 +189,27 @@ impl StateScrubTask {
                 // Treat an unreadable state as damaged.
                 Err(error) => return self.report_damage(format!("cannot be read: {error}")).await,
             }
+            pacing::wait_for_pruning(&self.chain.store).await;
         }
     }
 
-    async fn start_round(&self) -> Result<Option<StateScrubRound>, NodeError> {
+    /// Returns a round whose block is on disk, and the guard that keeps it for the first step.
+    async fn start_round(
+        &self,
+    ) -> Result<Option<(StateScrubRound, Option<HistoryRetentionGuard>)>, NodeError> {
         let chain = self.chain.clone();
         let start = move || {
+            let hold = pacing::hold_short_history(&chain.store);
             let round = StateScrubRound::start(&chain);
             chain.store.persist_queued_empty_blocks();
-            round
+            round.map(|round| (round, hold))
         };
         let started = self.spawner.tasks.spawn_blocking(start).await;
-        let round = started
+        let (round, hold) = started
             .unwrap_or(Err(NodeError::TaskEnded("scrub task that records partition roots")))?;
         for _ in 0..PERSIST_POLL_COUNT_MAX {
             if self.chain.store.persisted_head_number() >= round.block.number {
-                return Ok(Some(round));
+                return Ok(Some((round, hold)));
             }
             sleep(PERSIST_POLL_INTERVAL).await;
         }
@@ -216,6 +221,7 @@ impl StateScrubTask {
     async fn verify_partitions(
         &self,
         round: Arc<StateScrubRound>,
+        mut first_step_hold: Option<HistoryRetentionGuard>,
         next_partition: &mut u8,
     ) -> Result<Option<String>, NodeError> {
         loop {
@@ -234,6 +240,7 @@ impl StateScrubTask {
                 Ok((chain.trie.on_scrub_thread(step)?, pacer.has_delayed_pruning()))
             };
             let read = self.spawner.tasks.spawn_blocking(reading).await;
+            drop(first_step_hold.take());
             let (ScrubStepResult { intact_count, damage, elapsed }, has_delayed_pruning) =
                 read.unwrap_or(Err(NodeError::TaskEnded("state scrub task")))?;
             *next_partition = first.wrapping_add(intact_count);
@@ -247,7 +254,7 @@ impl StateScrubTask {
             if *next_partition == 0 {
                 break;
             }
-            // The round resumes with a newer block, after a delay in which pruning catches up.
+            // The round resumes with a newer block, once pruning has caught up.
             if has_delayed_pruning {
                 return Ok(None);
             }
