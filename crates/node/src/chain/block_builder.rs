@@ -486,6 +486,7 @@ impl BlockBuilder {
         let workers = self.workers.for_block(transactions.len());
         let threads = workers.current_num_threads();
         let (result, time) = workers.install(|| measure_run_time(threads, run));
+        self.workers.record_block(transactions.len(), time.wall_ns);
         Ok((result?, time))
     }
 

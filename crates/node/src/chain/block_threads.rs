@@ -9,6 +9,8 @@ use std::{ops::Deref, sync::OnceLock};
 const INITIAL_THREAD_COUNT_MAX: usize = 4;
 /// The most transactions of a block that runs on the initial threads.
 const SMALL_BLOCK_TX_COUNT_MAX: usize = 32;
+/// The longest execution of a block after which the initial threads still suffice.
+const SMALL_BLOCK_WALL_NS_MAX: u64 = 20_000_000;
 
 /// A pool that has few threads until its first large block. rayon cannot add threads to a pool, so
 /// a second one then takes over.
@@ -33,7 +35,21 @@ impl BlockThreadPool {
 
     /// Returns the pool for a block of `tx_count` transactions.
     pub(crate) fn for_block(&self, tx_count: usize) -> &ThreadPool {
-        if tx_count > SMALL_BLOCK_TX_COUNT_MAX && self.thread_count_max > INITIAL_THREAD_COUNT_MAX {
+        if tx_count > SMALL_BLOCK_TX_COUNT_MAX {
+            self.grow();
+        }
+        self
+    }
+
+    /// Starts all threads if a block was slow and had more transactions than threads.
+    pub(crate) fn record_block(&self, tx_count: usize, wall_ns: u64) {
+        if tx_count > INITIAL_THREAD_COUNT_MAX && wall_ns > SMALL_BLOCK_WALL_NS_MAX {
+            self.grow();
+        }
+    }
+
+    fn grow(&self) {
+        if self.thread_count_max > INITIAL_THREAD_COUNT_MAX {
             self.full.get_or_init(|| {
                 let started = start_thread_pool("block", self.thread_count_max);
                 started.inspect_err(|error| {
@@ -41,7 +57,6 @@ impl BlockThreadPool {
                 }).ok()
             });
         }
-        self
     }
 }
 
@@ -56,6 +71,15 @@ impl Deref for BlockThreadPool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pool_grows_after_a_slow_block_that_more_threads_could_share() {
+        let pool = BlockThreadPool::start(6).unwrap();
+        for (tx_count, wall_ns, expected) in [(32, 1, 4), (4, u64::MAX, 4), (5, u64::MAX, 6)] {
+            pool.record_block(tx_count, wall_ns);
+            assert_eq!(pool.current_num_threads(), expected);
+        }
+    }
 
     #[test]
     fn pool_grows_at_its_first_large_block() {
