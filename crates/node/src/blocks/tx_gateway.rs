@@ -13,23 +13,25 @@
 //! has caught up with its leader: a hardfork or setting that it has not applied yet may allow the
 //! transaction. One that is then pooled or in a block gets its hash, whatever rule has changed.
 
+mod batches;
+
 use crate::{
     blocks::producer::BlockProducerHandle,
     chain::ReplicatedChain,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     observe::transaction_log::log_step,
-    peers::{PeerClient, TxAdmissionConditions, TxAdmissionResultsFuture},
+    peers::{PeerClient, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
+use batches::{DecodedTransactionBatch, TransactionResponder, split_into_entry_batches};
 use blockraft_api::{
-    ClusterStatus, RequestDeadline, TX_LOG_TARGET, TxSubmission, TxSubmitError, TxSubmitResult,
-    WriteStop, WriteStopCause,
+    ClusterStatus, TX_LOG_TARGET, TxSubmission, TxSubmitError, WriteStop, WriteStopCause,
 };
 use blockraft_primitives::{
     NodeId, Transaction, TxAdmissionBatch,
-    limits::{ADMISSION_BATCH_BYTES_MAX, ADMISSION_BATCH_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
+    limits::{ADMISSION_BATCH_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
     node_number_from_raft_id,
 };
 use blockraft_raft::RaftStatus;
@@ -44,10 +46,9 @@ use futures::{
     future::{BoxFuture, FutureExt, join_all},
     stream::{FuturesOrdered, FuturesUnordered, StreamExt},
 };
-use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot, watch},
+    sync::{Semaphore, mpsc, watch},
     time::{Instant, timeout_at},
 };
 
@@ -75,124 +76,6 @@ pub(crate) struct TransactionGateway {
     pub(crate) faults: ActiveReadinessFaults,
     pub(crate) submission_rules: LocalTxSubmissionRules,
     pub(crate) sender_recovery: Arc<SenderRecoveryService>,
-}
-
-/// Collects the admission results of the transactions that a client submitted together, and
-/// responds to the client when the last one has arrived.
-struct SubmissionResultCollector {
-    verdicts: Vec<Option<TxSubmitResult>>,
-    missing_count: usize,
-    response_sender: Option<oneshot::Sender<Vec<TxSubmitResult>>>,
-}
-
-/// Delivers the admission result of one transaction to its position in the submission's response.
-struct TransactionResponder {
-    collector: Arc<Mutex<SubmissionResultCollector>>,
-    index: usize,
-    /// The deadline of the submission, if it has one.
-    deadline: Option<RequestDeadline>,
-    /// See [`TxSubmission::needs_unused_nonce`].
-    needs_unused_nonce: bool,
-}
-
-impl TransactionResponder {
-    /// Creates one responder for each of a submission's `count` transactions. If one is dropped
-    /// without a verdict, the client's channel closes.
-    fn for_submission(
-        count: usize,
-        deadline: Option<RequestDeadline>,
-        needs_unused_nonce: bool,
-        response_sender: oneshot::Sender<Vec<TxSubmitResult>>,
-    ) -> impl Iterator<Item = Self> {
-        let verdicts = (0..count).map(|_| None).collect();
-        let collector = SubmissionResultCollector {
-            verdicts,
-            missing_count: count,
-            response_sender: Some(response_sender),
-        };
-        let collector = Arc::new(Mutex::new(collector));
-        (0..count).map(move |index| Self {
-            collector: collector.clone(),
-            index,
-            deadline: deadline.clone(),
-            needs_unused_nonce,
-        })
-    }
-
-    fn send(self, verdict: TxSubmitResult) {
-        let mut collector = self.collector.lock();
-        collector.verdicts[self.index] = Some(verdict);
-        collector.missing_count -= 1;
-        if collector.missing_count > 0 {
-            return;
-        }
-        let verdicts = std::mem::take(&mut collector.verdicts).into_iter().flatten().collect();
-        if let Some(response_sender) = collector.response_sender.take() {
-            // The client may be gone; that changes nothing.
-            let _ = response_sender.send(verdicts);
-        }
-    }
-}
-
-/// Transactions that passed all stateless checks, each with its responder.
-#[derive(Default)]
-struct DecodedTransactionBatch {
-    transactions: Vec<Transaction>,
-    responders: Vec<TransactionResponder>,
-}
-
-impl DecodedTransactionBatch {
-    fn push(&mut self, tx: Transaction, responder: TransactionResponder) {
-        self.transactions.push(tx);
-        self.responders.push(responder);
-    }
-
-    fn report_unknown_outcome(self) {
-        for (tx, responder) in self.transactions.iter().zip(self.responders) {
-            responder.send(Err(TxSubmitError::OutcomeUnknown { hash: *tx.tx_hash() }));
-        }
-    }
-
-    /// Returns whether the node has chosen the nonce. The batch must come from
-    /// [`split_into_entry_batches`], which gives such a transaction a batch of its own.
-    fn needs_unused_nonce(&self) -> bool {
-        self.responders.first().is_some_and(|responder| responder.needs_unused_nonce)
-    }
-
-    /// Returns the conditions of the next attempt to submit the batch. It has the earliest deadline
-    /// of its transactions, so that requests with different deadlines still share a message.
-    fn admission_conditions(&self) -> TxAdmissionConditions {
-        let deadlines = self.responders.iter().filter_map(|responder| responder.deadline.as_ref());
-        let earliest = deadlines.map(RequestDeadline::expires_at).min();
-        TxAdmissionConditions {
-            deadline: earliest.map(RequestDeadline::expiring_at),
-            needs_unused_nonce: self.needs_unused_nonce(),
-        }
-    }
-
-    /// Removes and returns the transactions whose deadline has passed.
-    fn take_expired(&mut self) -> Self {
-        self.take_if(|_, responder| {
-            responder.deadline.as_ref().is_some_and(RequestDeadline::is_expired)
-        })
-    }
-
-    /// Removes and returns the transactions whose position and responder satisfy `predicate`.
-    fn take_if(&mut self, predicate: impl Fn(usize, &TransactionResponder) -> bool) -> Self {
-        let mut taken = Self::default();
-        if !self.responders.iter().enumerate().any(|(at, responder)| predicate(at, responder)) {
-            return taken;
-        }
-
-        let all = std::mem::take(self);
-        for (position, (tx, responder)) in
-            all.transactions.into_iter().zip(all.responders).enumerate()
-        {
-            let batch = if predicate(position, &responder) { &mut taken } else { &mut *self };
-            batch.push(tx, responder);
-        }
-        taken
-    }
 }
 
 /// Raw transactions that are invalid at this node's head, and are validated again once the node has
@@ -682,29 +565,4 @@ fn refuse_invalid_transactions(
 fn may_be_admitted(chain: &ReplicatedChain, raw: &[u8], error: &PoolError) -> bool {
     matches!(error, PoolError::FeeCap { .. } | PoolError::Unprotected)
         || is_transaction_known(chain, &raw_transaction_hash(raw))
-}
-
-/// Splits a batch into parts that each fit one `Admit` entry. A transaction whose nonce the node
-/// has chosen gets a part of its own.
-fn split_into_entry_batches(decoded: DecodedTransactionBatch) -> Vec<DecodedTransactionBatch> {
-    let mut parts: Vec<DecodedTransactionBatch> = Vec::new();
-    let mut bytes = 0;
-    for (tx, responder) in decoded.transactions.into_iter().zip(decoded.responders) {
-        let length = alloy_eips::Encodable2718::encode_2718_len(tx.inner());
-        let fits = parts.last().is_some_and(|part| {
-            bytes + length <= ADMISSION_BATCH_BYTES_MAX
-                && part.transactions.len() < ADMISSION_BATCH_TX_COUNT_MAX
-                && !part.needs_unused_nonce()
-                && !responder.needs_unused_nonce
-        });
-        if !fits {
-            parts.push(DecodedTransactionBatch::default());
-            bytes = 0;
-        }
-
-        bytes += length;
-        let part = parts.last_mut().expect("one was pushed if there was none");
-        part.push(tx, responder);
-    }
-    parts
 }
