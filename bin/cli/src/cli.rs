@@ -90,8 +90,8 @@ pub(crate) enum CliCommand {
     /// Upload a project's compiled contracts to a running development chain, so that it can decode
     /// their calls, events and errors.
     Artifacts(ArtifactUploadArgs),
-    /// Run an RPC proxy that fails over between the nodes of a development cluster, as `devnet`
-    /// does. In production, use a load balancer instead.
+    /// Run a cluster address: an RPC proxy that divides requests among the members and fails over
+    /// between them.
     Forward(RpcForwarderArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),

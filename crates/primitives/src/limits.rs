@@ -467,7 +467,8 @@ pub const RPC_GAS_CAP: u64 = 50_000_000;
 /// default block. At the limit: clamps.
 pub const RPC_DEVELOPMENT_GAS_CAP: u64 = 100_000_000;
 /// Maximum number of started EVM calls over RPC that take turns on the worker threads, of which
-/// half may be `debug_trace*`; reads have the same limit. At the limit: waits.
+/// half may be `debug_trace*`; reads have the same limit. A pool of more than 32 threads allows
+/// two for each. At the limit: waits.
 pub const RPC_CONCURRENT_CALL_COUNT_MAX: usize = 64;
 /// Total time that an RPC call or read may wait for a worker thread, in milliseconds. At the limit:
 /// refuses.
