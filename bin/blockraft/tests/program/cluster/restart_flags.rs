@@ -84,6 +84,8 @@ enum FlagEffect {
     MissingMetric(&'static str),
     /// The start succeeds with a warning that names the flag.
     Warning,
+    /// The start succeeds, and says that the value exceeds the machine's resources.
+    LimitedToMachine,
     /// The start succeeds, and says that the flag applies only to a new chain.
     IgnoredSeed,
     /// The status of the cluster address contains this text.
@@ -173,6 +175,8 @@ async fn no_flag_is_silently_ignored_on_restart() {
             ("plain", vec![row("--follow-header a:b", Refusal("need --follow"))]),
             ("plain", vec![row(&format!("--rpc.forwarder {relay}"), Refusal("need --follow"))]),
             ("plain", vec![row("--restore other.json", IgnoredSeed)]),
+            ("plain", vec![row("--cores 60000", LimitedToMachine)]),
+            ("plain", vec![row("--memory 4000000000", LimitedToMachine)]),
             (
                 "plain",
                 vec![
@@ -361,6 +365,10 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     Warning => {
                         !run.banner.is_null()
                             && run.startup_stderr.contains(&format!("warning: {name}"))
+                    }
+                    LimitedToMachine => {
+                        !run.banner.is_null()
+                            && run.startup_stderr.contains("--cores and --memory are limited")
                     }
                     IgnoredSeed => {
                         !run.banner.is_null()
