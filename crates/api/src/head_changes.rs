@@ -40,15 +40,10 @@ pub enum HeadChange {
     /// A block became visible.
     BlockAdded(Arc<SealedBlock>),
     /// The last blocks were unwound, by a consensus client or a test method. Holds the unwound
-    /// blocks that have logs, oldest first.
+    /// blocks, oldest first.
     BlocksUnwound(Arc<[Arc<SealedBlock>]>),
     /// A state transfer added several blocks at once, all of which can be read.
-    StateTransferred {
-        /// The number of the head before the state transfer.
-        from: u64,
-        /// The number of the head after the state transfer.
-        to: u64,
-    },
+    StateTransferred,
 }
 
 /// The position of a change of the chain's head in the Raft log, which orders changes alike on all
@@ -176,15 +171,14 @@ impl HeadHistory {
         self.append_and_broadcast(record, HeadChange::BlocksUnwound(removed));
     }
 
-    /// Restarts the head history after a state transfer, which skips log entries. `from` is the
-    /// head before it.
-    pub fn record_state_transfer(&self, store: &Store, from: u64) {
+    /// Restarts the head history after a state transfer, which skips log entries.
+    pub fn record_state_transfer(&self, store: &Store) {
         *self.unwinds.lock() = UnwindHistory::starting_at(store.applied_index().unwrap_or(0));
         let empty = HeadHistoryWindow::starting_at_head(store);
         let cursor = empty.start;
         let mut window = self.window.lock();
         *window = empty;
-        let change = HeadChange::StateTransferred { from, to: cursor.head.number };
+        let change = HeadChange::StateTransferred;
         let _no_receiver = self.updates.send(HeadChangeNotification { change, cursor });
     }
 

@@ -2,8 +2,8 @@
 
 use crate::{
     BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus, DevelopmentBackend,
-    ExecutionEvidence, HeadChange, HeadHistory, RpcBackendError, TxSubmission, TxTimeline,
-    VisibleLogPosition, async_trait,
+    ExecutionEvidence, HeadHistory, RpcBackendError, TxSubmission, TxTimeline, VisibleLogPosition,
+    async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
@@ -29,9 +29,8 @@ pub struct RpcContext {
     pub pool: Arc<RwLock<TransactionPool>>,
     /// The channel for submitting raw transactions; the node's gateway task holds the receiver.
     pub tx_submissions: mpsc::Sender<TxSubmission>,
-    /// Broadcasts head changes in order: one for each block that became visible and for each
-    /// unwind.
-    pub head_changes: broadcast::Sender<HeadChange>,
+    /// The recent changes of the head, and the broadcast of new ones.
+    pub head_history: Arc<HeadHistory>,
     /// Transactions that became executable, one message for each applied log entry that admits
     /// transactions to the pool.
     pub pending_transactions: broadcast::Sender<Arc<[Transaction]>>,
@@ -104,11 +103,6 @@ pub trait RpcBackend: Send + Sync {
 
     /// Returns the connection to the upstream while the chain follows another one.
     fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {
-        None
-    }
-
-    /// Returns the recent changes of the head; `None` if this node has no Raft log.
-    fn head_history(&self) -> Option<&HeadHistory> {
         None
     }
 

@@ -21,7 +21,7 @@ use crate::{
     peers::request_deadline::InFlightLeaderWrites,
 };
 use alloy_primitives::{Address, B256, U256};
-use blockraft_api::{BadBlockCache, HeadChange, HeadHistory, TxTimeline, VisibleLogPosition};
+use blockraft_api::{BadBlockCache, HeadHistory, TxTimeline, VisibleLogPosition};
 use blockraft_membership::AppliedHeadHistory;
 use blockraft_primitives::{
     AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
@@ -55,10 +55,8 @@ pub(crate) struct ReplicatedChain {
     pool_threads: Option<TxPoolUpdateThreads>,
     /// This node's block-building options, which the replicated settings override.
     pub(crate) local_options: LocalBlockOptions,
-    /// Broadcasts each block that is added to or removed from the canonical chain.
-    pub(crate) head_changes: broadcast::Sender<HeadChange>,
-    /// The recent changes of the head, for subscriptions that continue here after a failover.
-    pub(crate) head_history: HeadHistory,
+    /// The recent changes of the head, and the broadcast of new ones.
+    pub(crate) head_history: Arc<HeadHistory>,
     /// The entries that clients may have seen. It advances before an entry changes anything.
     pub(crate) visible_position: Mutex<VisibleLogPosition>,
     /// Broadcasts the pool's transactions that became executable with an `Admit` entry.
@@ -110,8 +108,7 @@ pub(crate) fn open_chain(
         pool: Arc::default(),
         pool_threads: TxPoolUpdateThreads::new(thread_count),
         local_options: options.local,
-        head_changes: broadcast::channel(1024).0,
-        head_history: HeadHistory::new(&store),
+        head_history: Arc::new(HeadHistory::new(&store)),
         visible_position: Mutex::new(VisibleLogPosition::at(store.applied_index().unwrap_or(0))),
         pending_transactions: broadcast::channel(16 * 1024).0,
         shared_work: WorkForPeersTotals::default(),
@@ -240,7 +237,6 @@ impl ReplicatedChain {
     pub(crate) fn install_snapshot(&self, staged: StagedGeneration) -> Result<(), NodeError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
-        let from = self.store.head().number;
         let _replacement = self.head_history.begin_replacement();
         *self.visible_position.lock() =
             VisibleLogPosition::at(staged.store().applied_index().unwrap_or(0));
@@ -249,8 +245,7 @@ impl ReplicatedChain {
         self.finality.send_replace(self.store.finality());
         self.trie.reopen(&mut trie)?;
         let before = std::mem::replace(&mut *pool, self.load_stored_pool()?);
-        let to = self.store.head().number;
-        tracing::info!(block = to, "snapshot installed");
+        tracing::info!(block = self.store.head_number(), "snapshot installed");
         let executable = pool.content().into_values().flat_map(|sender| sender.executable);
         let arrived: Arc<[Transaction]> =
             executable.filter(|tx| before.get_by_hash(tx.tx_hash()).is_none()).collect();
@@ -258,10 +253,7 @@ impl ReplicatedChain {
         if !arrived.is_empty() {
             let _ = self.pending_transactions.send(arrived);
         }
-        self.head_history.record_state_transfer(&self.store, from);
-        if to > from {
-            let _ = self.head_changes.send(HeadChange::StateTransferred { from, to });
-        }
+        self.head_history.record_state_transfer(&self.store);
         Ok(())
     }
 }

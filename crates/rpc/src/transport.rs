@@ -23,8 +23,8 @@ use crate::{
     config::{RpcConfig, RpcTimeouts},
     context::{
         admin_api_key::AdminKey, connections::RpcPortConnections,
-        dev_method_auth::TestMethodAuthenticator, head_event::ResumableHeadRelay,
-        proxy_retry::idempotency_key::RequestDeadlines, shared_state::RpcApi,
+        dev_method_auth::TestMethodAuthenticator, proxy_retry::idempotency_key::RequestDeadlines,
+        shared_state::RpcApi,
     },
     dispatch::{ForwardedRpcHandler, RpcDispatcher},
     methods::{
@@ -113,7 +113,6 @@ impl RpcServer {
         if let Some(admin) = &config.admin {
             methods::permissioning::register(&mut module, &admin.allowlists);
         }
-        let cursor_relay = Arc::new(ResumableHeadRelay::from_history(api.backend.head_history()));
         let public = RpcPortHandle::start(RpcPortConfig {
             listen: config.listen,
             filter: HttpAccessMiddleware {
@@ -124,7 +123,6 @@ impl RpcServer {
                 metrics: config.metrics,
                 ui: config.serves_ui.then(|| WebUi::new(api.clone())),
                 deadlines: RequestDeadlines::default(),
-                cursor_relay: cursor_relay.clone(),
             },
             cors: Some(cors),
             engine_auth: None,
@@ -150,8 +148,6 @@ impl RpcServer {
         }
         public.tasks.spawn(public.shutdown.run_critical(api.clone().run_relays()));
         public.tasks.spawn(public.shutdown.run_critical(api.clone().run_key_exchange()));
-        let relay = cursor_relay.clone();
-        public.tasks.spawn(public.shutdown.run_critical(async move { relay.run().await }));
         let Some(config) = config.engine else {
             return Ok(RpcServerHandle { api, drain_state, public, engine: None });
         };
@@ -167,7 +163,6 @@ impl RpcServer {
                 metrics: None,
                 ui: None,
                 deadlines: RequestDeadlines::default(),
-                cursor_relay: cursor_relay.clone(),
             },
             cors: None,
             engine_auth: Some(EngineJwtAuth { secret: config.secret, clock: config.clock }),

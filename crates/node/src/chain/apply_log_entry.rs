@@ -11,7 +11,7 @@ use crate::{
     observe::{pool_lock_timing::TimedLockGuard, transaction_log},
 };
 use alloy_eips::BlockNumHash;
-use blockraft_api::{HeadChange, VisibleLogPosition};
+use blockraft_api::VisibleLogPosition;
 use blockraft_primitives::{
     AppliedLogPosition, LogEntry, RaftLogPosition, SealedBlock, StateMachineUpdate,
     is_tx_admission_entry,
@@ -21,7 +21,6 @@ use blockraft_replica::{
     LogEntryStepEffects, NonBlockUpdateStep, PendingLogEntrySteps, TxPoolLockStage,
     UnwindChainStep,
 };
-use std::sync::Arc;
 
 /// The event to publish and the entry's result, if any, after one step of applying a log entry has
 /// been stored.
@@ -301,28 +300,17 @@ impl ReplicatedChain {
                      senders with nonce gaps or reduce the load"
                 );
             }
-            ChainEvent::BlockAdded(block) => self.publish_block(block, index),
+            ChainEvent::BlockAdded(block) => self.head_history.record_block(index, &block),
             ChainEvent::InstantBlockAdded(block) => {
                 if self.pending_transactions.receiver_count() > 0 {
                     let _ = self.pending_transactions.send(block.transactions.as_slice().into());
                 }
-                self.publish_block(block, index);
+                self.head_history.record_block(index, &block);
             }
-            ChainEvent::BlocksRemoved(mut blocks) => {
-                // One message carries all blocks with logs, so that a deep unwind cannot overrun
-                // the channel.
-                blocks.retain(|block| !block.header.logs_bloom.is_zero());
-                if !blocks.is_empty() {
-                    let _ = self.head_changes.send(HeadChange::BlocksUnwound(blocks.into()));
-                }
-            }
+            // The caller has recorded the unwind, with the head that it left.
+            ChainEvent::BlocksRemoved(_) => {}
             ChainEvent::SettingsChanged(content) => self.log_settings_change(&content),
         }
-    }
-
-    fn publish_block(&self, block: Arc<SealedBlock>, index: u64) {
-        self.head_history.record_block(index, &block);
-        let _ = self.head_changes.send(HeadChange::BlockAdded(block));
     }
 
     fn log_rejection(&self, index: u64, rejection: &LogEntryRejection) {

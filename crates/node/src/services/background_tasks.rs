@@ -418,7 +418,7 @@ impl TaskLauncher<'_> {
         let watcher = SchedulerEventSource {
             is_upgraded: Box::new(move |id| monitor.lock_table().supports(id, ClusterVersion::V6)),
             raft_status: self.peers.raft.status(),
-            head_changes: self.chain.head_changes.subscribe(),
+            head_changes: self.chain.head_history.updates.subscribe(),
             store: self.chain.store.clone(),
         };
         let distributor = ExecutionDistributor::new(

@@ -12,8 +12,8 @@ use crate::{
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
-    ExecutionEvidence, ExecutionWitness, ForkOpener, HeadHistory, ProofError, RpcBackend,
-    RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
+    ExecutionEvidence, ExecutionWitness, ForkOpener, ProofError, RpcBackend, RpcBackendError,
+    RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
@@ -54,7 +54,7 @@ pub(super) fn build_rpc_context(
         store: chain.store.clone(),
         pool: chain.pool.clone(),
         tx_submissions: tasks.submissions.clone(),
-        head_changes: chain.head_changes.clone(),
+        head_history: chain.head_history.clone(),
         pending_transactions: chain.pending_transactions.clone(),
         cluster_status: tasks.cluster.clone(),
         backend: Arc::new(NodeRpcBackend {
@@ -144,10 +144,6 @@ impl RpcBackend for NodeRpcBackend {
 
     fn follow_backend(&self) -> Option<&dyn ChainFollowBackend> {
         self.follow.is_following().then_some(&*self.follow as &dyn ChainFollowBackend)
-    }
-
-    fn head_history(&self) -> Option<&HeadHistory> {
-        Some(&self.chain.head_history)
     }
 
     fn raft_members(&self) -> Vec<(NodeId, String)> {

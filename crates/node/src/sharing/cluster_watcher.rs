@@ -1,6 +1,6 @@
 //! Watches the inputs of work distribution: leadership, members and applied blocks.
 
-use blockraft_api::HeadChange;
+use blockraft_api::HeadChangeNotification;
 use blockraft_primitives::{ClusterVersion, NodeId};
 use blockraft_raft::RaftStatus;
 use blockraft_scheduler::ExecutionJobEvent;
@@ -14,7 +14,7 @@ use tokio::sync::{
 /// block execution.
 pub(crate) struct SchedulerEventSource {
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
-    pub(crate) head_changes: broadcast::Receiver<HeadChange>,
+    pub(crate) head_changes: broadcast::Receiver<HeadChangeNotification>,
     pub(crate) store: Store,
     /// Returns whether a member's release supports cluster version 6, as far as this node knows.
     pub(crate) is_upgraded: Box<dyn Fn(NodeId) -> bool + Send + Sync>,

@@ -1,17 +1,12 @@
 //! Head change events, with derived values that are computed once for all subscribers.
 
-use super::subscription_events::SubscriptionEventRelay;
 use alloy_primitives::{B256, map::B256Map};
-use blockraft_api::{HeadChange, HeadChangeNotification, HeadHistory, HeadHistoryCursor};
+use blockraft_api::{HeadChange, HeadChangeNotification, HeadHistoryCursor};
 use blockraft_primitives::SealedBlock;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::broadcast;
 
 /// The number of log fields that a filter may constrain: its address, and four topics.
 const LOG_FILTER_FIELD_COUNT: usize = 5;
-/// The maximum number of head changes queued for one subscription that can be resumed on another
-/// member. After an overflow, it continues from the head history.
-const CURSOR_QUEUE_LEN_MAX: usize = 256;
 
 /// The values that a filter allows in each field, with addresses padded to words. An empty list
 /// allows all.
@@ -21,36 +16,12 @@ pub(crate) type LogFilterValues = [Vec<B256>; LOG_FILTER_FIELD_COUNT];
 /// when the first subscriber needs it.
 pub(crate) struct HeadEvent {
     pub(crate) change: HeadChange,
+    /// The position in the head history after the change.
+    pub(crate) cursor: HeadHistoryCursor,
     /// The `newHeads` notification of an added block.
     pub(crate) header_json: OnceLock<String>,
     /// One index per filter field, which maps a value to the added block's logs that have it.
     logs_by_field: [OnceLock<B256Map<Vec<EventLogPosition>>>; LOG_FILTER_FIELD_COUNT],
-}
-
-/// A change of the head with the cursor after it, for subscriptions that can continue on another
-/// member.
-#[derive(Clone)]
-pub(crate) struct ResumableHeadEvent {
-    pub(crate) event: Arc<HeadEvent>,
-    pub(crate) cursor: HeadHistoryCursor,
-}
-
-/// The source of head changes for block and log subscriptions that can be resumed on another
-/// member.
-pub(crate) type ResumableHeadRelay =
-    SubscriptionEventRelay<HeadChangeNotification, ResumableHeadEvent>;
-
-impl ResumableHeadRelay {
-    /// Creates the relay that delivers the head history's updates to subscribers. Without a history
-    /// it has no events.
-    pub(crate) fn from_history(history: Option<&HeadHistory>) -> Self {
-        let updates = history.map_or_else(|| broadcast::Sender::new(1), |it| it.updates.clone());
-        let prepare = |update: HeadChangeNotification| ResumableHeadEvent {
-            event: HeadEvent::new(update.change),
-            cursor: update.cursor,
-        };
-        Self::new(updates, prepare, CURSOR_QUEUE_LEN_MAX)
-    }
 }
 
 /// The position of a log in its block.
@@ -82,8 +53,15 @@ impl EventLogPosition {
 }
 
 impl HeadEvent {
-    pub(crate) fn new(change: HeadChange) -> Arc<Self> {
-        Arc::new(Self { change, header_json: OnceLock::new(), logs_by_field: Default::default() })
+    pub(crate) fn new(
+        HeadChangeNotification { change, cursor }: HeadChangeNotification,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            change,
+            cursor,
+            header_json: OnceLock::new(),
+            logs_by_field: Default::default(),
+        })
     }
 
     /// Returns the positions of the added block's logs that may match a filter, as lists from the

@@ -17,7 +17,8 @@ use crate::{
 };
 use alloy_primitives::{Address, B256};
 use blockraft_api::{
-    ClusterStatus, DevConsoleLine, DevConsoleLineKind, DevelopmentBackend, HeadChange, RpcContext,
+    ClusterStatus, DevConsoleLine, DevConsoleLineKind, DevelopmentBackend, HeadChangeNotification,
+    RpcContext,
 };
 use blockraft_primitives::{
     ChainSpec, ClusterOptions, FinalityHashes, Transaction, limits::TX_SUBMISSION_QUEUE_LEN_MAX,
@@ -31,7 +32,8 @@ use tokio::{
     time::Instant,
 };
 
-/// The maximum number of head changes queued for one subscriber.
+/// The maximum number of head changes queued for one subscriber. After an overflow, it continues
+/// from the head history.
 const HEAD_QUEUE_LEN_MAX: usize = 1024;
 /// The maximum number of batches of admitted transactions queued for one subscriber.
 const PENDING_TX_QUEUE_LEN_MAX: usize = 16 * 1024;
@@ -76,7 +78,7 @@ pub(crate) struct RpcApi {
     pub(crate) caches: RpcCaches,
     pub(crate) failed_estimates: Mutex<FailedEstimateLog>,
     /// The source of subscriptions to blocks and logs.
-    pub(crate) head_relay: SubscriptionEventRelay<HeadChange, Arc<HeadEvent>>,
+    pub(crate) head_relay: SubscriptionEventRelay<HeadChangeNotification, Arc<HeadEvent>>,
     /// The source of subscriptions to pending transactions.
     pub(crate) pending_tx_relay: SubscriptionEventRelay<Arc<[Transaction]>, Arc<[Transaction]>>,
     /// The source of subscriptions to the sync status.
@@ -109,7 +111,7 @@ impl RpcApi {
             caches: RpcCaches::new(),
             failed_estimates: Mutex::default(),
             head_relay: SubscriptionEventRelay::new(
-                node.head_changes.clone(),
+                node.head_history.updates.clone(),
                 HeadEvent::new,
                 HEAD_QUEUE_LEN_MAX,
             ),

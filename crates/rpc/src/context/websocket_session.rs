@@ -2,10 +2,7 @@
 
 pub(crate) mod resumption;
 
-use super::{
-    connections::{ClientConnection, MemoryReservation},
-    head_event::ResumableHeadRelay,
-};
+use super::connections::{ClientConnection, MemoryReservation};
 use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS_CODE};
 use alloy_primitives::{B128, U128};
 use blockraft_api::{HeadHistoryCursor, RpcBackend};
@@ -48,9 +45,9 @@ pub(crate) struct WebSocketSession {
     /// The queue of outgoing frames. The connection's task holds the receiver, and writes the
     /// frames.
     pub(crate) queue: mpsc::Sender<OutgoingFrame>,
-    /// The source of head changes for subscriptions if the client is a forwarding proxy, with which
-    /// the member speaks the protocol of [`resumption`].
-    cursor_relay: Option<Arc<ResumableHeadRelay>>,
+    /// Whether the client is a forwarding proxy, with which the member speaks the protocol of
+    /// [`resumption`].
+    is_resumable: bool,
     /// The source of the notifications' log positions, if the forwarding proxy knows them.
     position_source: Option<Arc<dyn RpcBackend>>,
     /// Held while a request waits for its log position, so that later requests do not overtake it.
@@ -87,7 +84,7 @@ pub(crate) enum SubscriptionEndReason {
     /// The client did not read its notifications fast enough.
     ClientTooSlow,
     /// Events were missed: a state transfer brought too many blocks to notify one by one, or the
-    /// changes since a failover are not known.
+    /// changes since its cursor are no longer known.
     MissedEvents,
 }
 
@@ -100,7 +97,7 @@ impl WebSocketSession {
         Self {
             connection,
             queue,
-            cursor_relay: None,
+            is_resumable: false,
             position_source: None,
             position_wait: AsyncMutex::default(),
             read_permits,
@@ -110,14 +107,10 @@ impl WebSocketSession {
 
     /// Marks the client as a forwarding proxy, whose subscriptions can be resumed on another
     /// member.
-    pub(crate) fn into_resumable(
-        self,
-        relay: Arc<ResumableHeadRelay>,
-        backend: &Arc<dyn RpcBackend>,
-    ) -> Self {
+    pub(crate) fn into_resumable(self, backend: &Arc<dyn RpcBackend>) -> Self {
         let position_source =
             self.connection.knows_positions.load(Relaxed).then(|| backend.clone());
-        Self { cursor_relay: Some(relay), position_source, ..self }
+        Self { is_resumable: true, position_source, ..self }
     }
 
     /// Queues a response. Without memory for it the connection is closed, or the client would wait
@@ -146,7 +139,7 @@ impl WebSocketMessageContext {
     /// Returns whether the message came from a forwarding proxy, on a WebSocket whose subscriptions
     /// can be resumed on another member.
     pub(crate) fn is_resumable(&self) -> bool {
-        self.session.cursor_relay.is_some()
+        self.session.is_resumable
     }
 
     /// Waits for a permit to run a read method, and until the client has read enough of its earlier
@@ -222,12 +215,6 @@ impl WebSocketMessageContext {
 }
 
 impl SubscriptionSender {
-    /// Returns the source of head changes, if the WebSocket's subscriptions can be resumed on
-    /// another member.
-    pub(crate) fn cursor_relay(&self) -> Option<&ResumableHeadRelay> {
-        self.session.cursor_relay.as_deref()
-    }
-
     /// Completes when the client has unsubscribed or disconnected.
     pub(crate) async fn wait_for_close(&self) {
         tokio::select! {
@@ -244,7 +231,7 @@ impl SubscriptionSender {
     ) -> Result<(), SubscriptionEndReason> {
         let reservation = self.reserve(bytes).await?;
         let mut text = self.encode_notification("result", &result());
-        if self.session.cursor_relay.is_some() {
+        if self.session.is_resumable {
             let source = self.session.position_source.as_ref();
             let line = match source.and_then(|backend| backend.visible_position()) {
                 Some(position) => MemberControlLine::NotificationAt(self.id, position),
@@ -260,6 +247,9 @@ impl SubscriptionSender {
         &self,
         cursor: HeadHistoryCursor,
     ) -> Result<(), SubscriptionEndReason> {
+        if !self.session.is_resumable {
+            return Ok(());
+        }
         let reservation = self.reserve(CONTROL_LINE_BYTES_MAX).await?;
         let line = MemberControlLine::Checkpoint { id: self.id, cursor };
         self.send(prepend_control_line(&line, String::new()), reservation).await
@@ -268,7 +258,7 @@ impl SubscriptionSender {
     /// Sends a last notification with the reason why the subscription ends.
     pub(crate) async fn close_with_error(self, reason: &str) {
         let text = self.encode_notification("error", &format!("{reason:?}"));
-        if self.session.cursor_relay.is_some() {
+        if self.session.is_resumable {
             self.session
                 .send(prepend_control_line(
                     &MemberControlLine::End { reason: reason.to_owned() },

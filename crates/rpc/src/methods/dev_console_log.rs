@@ -37,11 +37,11 @@ impl RpcApi {
     /// Prints every block from now on, until the node stops. In a cluster only the leader prints,
     /// so a block appears once, and a member that catches up repeats none.
     pub(crate) async fn print_block_activity(self: Arc<Self>) {
-        let mut heads = self.head_changes.subscribe();
+        let mut heads = self.head_history.updates.subscribe();
         loop {
-            let block = match heads.recv().await {
+            let block = match heads.recv().await.map(|update| update.change) {
                 Ok(HeadChange::BlockAdded(block)) => block,
-                Ok(HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred { .. })
+                Ok(HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred)
                 | Err(RecvError::Lagged(_)) => {
                     continue;
                 }

@@ -1,10 +1,8 @@
 //! `eth_subscribe` over WebSocket. Each subscription has a task. If a client does not keep up, its
 //! subscription is ended instead of being buffered.
 
+mod head_subscription;
 mod receipts;
-mod resumable;
-
-pub(crate) use resumable::resume_subscription;
 
 use crate::{
     context::{
@@ -12,7 +10,10 @@ use crate::{
         json_conversion,
         shared_state::RpcApi,
         subscription_events::next_event,
-        websocket_session::{SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext},
+        websocket_session::{
+            SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext,
+            resumption::ResumableSubscription,
+        },
     },
     error::{METHOD_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
@@ -25,9 +26,10 @@ use crate::{
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{U128, U256};
 use alloy_rpc_types_eth::Log;
-use blockraft_api::HeadChange;
-use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX};
+use blockraft_api::{HeadChange, HeadHistoryCursor};
+use blockraft_primitives::{SealedBlock, Transaction};
 use futures::{FutureExt, future::BoxFuture};
+use head_subscription::HeadSubscription;
 use jsonrpsee::{MethodCallback, types::Params};
 use receipts::{ReceiptQuery, ReceiptSubscription};
 use serde::Serialize;
@@ -38,18 +40,52 @@ use tokio::sync::{mpsc, watch};
 const NOTIFICATION_OVERHEAD_BYTES: usize = 2048;
 /// The error message for a subscriber that does not read its notifications fast enough.
 const TOO_SLOW_MESSAGE: &str = "subscriber is too slow";
+/// The error message for a subscription that ends because it has missed events.
+const MISSED_EVENTS_MESSAGE: &str =
+    "missed events are no longer available: subscribe again, and fetch what is missing";
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    add_websocket_method(module, "eth_subscribe", |api, message, params| {
-        if message.is_resumable() {
-            return resumable::subscribe(api, message, params);
-        }
-        let kind = SubscriptionKind::parse(api, params)?;
-        message.subscribe(|subscriber| subscription_task(api.clone(), subscriber, kind))
-    });
+    add_websocket_method(module, "eth_subscribe", subscribe);
     add_websocket_method(module, "eth_unsubscribe", |_, message, params| {
         params::parse_strict(params).map(|(id,): (U128,)| message.unsubscribe(&id))
     });
+}
+
+/// Serves `eth_subscribe`. A forwarding proxy also gets what it needs to resume the subscription on
+/// another member.
+fn subscribe(
+    api: &Arc<RpcApi>,
+    message: &WebSocketMessageContext,
+    params: &Params<'_>,
+) -> RpcResult<U128> {
+    let kind = SubscriptionKind::parse(api, params)?;
+    let follows_head = matches!(kind, SubscriptionKind::Blocks(_));
+    let cursor = follows_head.then(|| api.head_history.latest_cursor());
+    let id =
+        message.subscribe(|subscriber| subscription_task(api.clone(), subscriber, kind, cursor))?;
+
+    if message.is_resumable() {
+        let params = params.as_str().unwrap_or_default().to_owned();
+        message.record_subscription(ResumableSubscription { id, params, cursor });
+    }
+    Ok(id)
+}
+
+/// Continues a subscription that was made on another member, under the same id.
+pub(crate) fn resume_subscription(
+    api: &Arc<RpcApi>,
+    message: &WebSocketMessageContext,
+    subscription: &ResumableSubscription,
+) -> RpcResult<()> {
+    if !api.serves_namespace("eth") {
+        return Err(RpcError::server(
+            "this member does not serve subscriptions, because its --http.api does not include `eth`",
+        ));
+    }
+    let kind = SubscriptionKind::parse(api, &Params::new(Some(&subscription.params)))?;
+    message.subscribe_with_id(subscription.id, |subscriber| {
+        subscription_task(api.clone(), subscriber, kind, subscription.cursor)
+    })
 }
 
 /// Registers an RPC method that works only over a WebSocket, and fails over HTTP.
@@ -109,18 +145,18 @@ impl SubscriptionKind {
     }
 }
 
-/// Returns the task that serves a subscription. It subscribes immediately, so no event is missed if
-/// the task starts later.
+/// Returns the task that serves a subscription. One to blocks begins after `cursor`, if there is
+/// one. All others begin now, so no event is missed if the task starts later.
 fn subscription_task(
     api: Arc<RpcApi>,
     subscriber: SubscriptionSender,
     kind: SubscriptionKind,
+    cursor: Option<HeadHistoryCursor>,
 ) -> BoxFuture<'static, ()> {
     let source = match kind {
         SubscriptionKind::Blocks(content) => {
-            let subscription = content.clone();
-            let events = api.head_relay.subscribe(move |event| subscription.may_match(event));
-            SubscriptionReceiver::Heads(events, content)
+            let cursor = cursor.unwrap_or_else(|| api.head_history.latest_cursor());
+            SubscriptionReceiver::Heads(cursor, content)
         }
         SubscriptionKind::NewPendingTransactions { full } => {
             SubscriptionReceiver::PendingTransactions {
@@ -134,8 +170,8 @@ fn subscription_task(
     };
     async move {
         let result = match source {
-            SubscriptionReceiver::Heads(heads, content) => {
-                stream_head_changes(&api, &subscriber, heads, &content).await
+            SubscriptionReceiver::Heads(cursor, content) => {
+                HeadSubscription { api: &api, subscriber: &subscriber, content, cursor }.run().await
             }
             SubscriptionReceiver::PendingTransactions { arrivals, full } => {
                 stream_pending_transactions(&subscriber, arrivals, full).await
@@ -148,10 +184,7 @@ fn subscription_task(
         let reason = match end_reason {
             SubscriptionEndReason::ClientClosed => return,
             SubscriptionEndReason::ClientTooSlow => TOO_SLOW_MESSAGE,
-            SubscriptionEndReason::MissedEvents => {
-                "this node imported too many blocks at once to send their notifications: subscribe \
-                 again, and fetch what is missing"
-            }
+            SubscriptionEndReason::MissedEvents => MISSED_EVENTS_MESSAGE,
         };
         subscriber.close_with_error(reason).await;
     }
@@ -161,7 +194,7 @@ fn subscription_task(
 /// The one channel that a subscription reads. A receiver that is not read would keep every message
 /// of its channel in memory.
 enum SubscriptionReceiver {
-    Heads(mpsc::Receiver<Arc<HeadEvent>>, Arc<BlockSubscription>),
+    Heads(HeadHistoryCursor, Arc<BlockSubscription>),
     PendingTransactions { arrivals: mpsc::Receiver<Arc<[Transaction]>>, full: bool },
     ClusterStatus(watch::Receiver<()>),
 }
@@ -178,37 +211,6 @@ impl BlockSubscription {
     fn may_match(&self, event: &HeadEvent) -> bool {
         let Self::Logs { allowed_values, .. } = self else { return true };
         event.candidate_logs(allowed_values).is_none_or(|lists| !lists.is_empty())
-    }
-}
-
-/// Sends the notifications of every new block, including those that came with a state transfer.
-async fn stream_head_changes(
-    api: &Arc<RpcApi>,
-    subscriber: &SubscriptionSender,
-    mut heads: mpsc::Receiver<Arc<HeadEvent>>,
-    content: &BlockSubscription,
-) -> Result<Infallible, SubscriptionEndReason> {
-    loop {
-        let event = next_message(subscriber, &mut heads).await?;
-        let HeadChange::StateTransferred { from, to } = event.change else {
-            notify_head_change(api, subscriber, content, &event).await?;
-            continue;
-        };
-        if to - from > RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX {
-            return Err(SubscriptionEndReason::MissedEvents);
-        }
-        for number in from + 1..=to {
-            let reader = api.clone();
-            let read = api.workers.run_read(move || Ok(reader.store.block(number)?)).await;
-            let Ok(Some(block)) = read else { return Err(SubscriptionEndReason::MissedEvents) };
-            notify_head_change(
-                api,
-                subscriber,
-                content,
-                &HeadEvent::new(HeadChange::BlockAdded(block)),
-            )
-            .await?;
-        }
     }
 }
 
@@ -255,7 +257,7 @@ async fn notify_head_change(
             }
             Ok(())
         }
-        (_, HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred { .. }) => Ok(()),
+        (_, HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred) => Ok(()),
     }
 }
 

@@ -8,7 +8,6 @@ use super::{
 use crate::{
     config::MetricsSource,
     context::{
-        head_event::ResumableHeadRelay,
         member_profile::{MemberProfile, PROFILE_HEADER},
         proxy_retry::idempotency_key::{
             CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, RequestDeadlines,
@@ -57,8 +56,6 @@ pub(crate) struct HttpAccessMiddleware {
     /// The deadlines of the requests that came through the forwarding proxy, whose health probes
     /// extend them.
     pub(crate) deadlines: RequestDeadlines,
-    /// The source of head changes for subscriptions that came through the forwarding proxy.
-    pub(crate) cursor_relay: Arc<ResumableHeadRelay>,
 }
 
 impl HttpAccessMiddleware {

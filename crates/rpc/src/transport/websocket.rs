@@ -104,8 +104,7 @@ pub(crate) async fn serve_websocket(
     let is_resumable = connection.is_resumable.load(Relaxed);
     let mut session = WebSocketSession::new(connection, queue);
     if is_resumable {
-        session =
-            session.into_resumable(port.filter.cursor_relay.clone(), &port.filter.api.backend);
+        session = session.into_resumable(&port.filter.api.backend);
     }
     let session = Arc::new(session);
     let bytes_max =

@@ -14,9 +14,9 @@ use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{
     AuditedBlockDifference, BadBlockCache, BlockBuildReport, BlockReport, ClusterReport,
     ClusterStatus, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
-    ExecutionWitness, HeadChange, HeadHistory, MemberExecutionReport, MemberReport, MemberStatus,
-    NodeReport, NodeRole, ProofError, RpcBackend, RpcContext, TxStageTimes, TxSubmission,
-    TxSubmitError, TxTimeline, async_trait,
+    ExecutionWitness, HeadHistory, MemberExecutionReport, MemberReport, MemberStatus, NodeReport,
+    NodeRole, ProofError, RpcBackend, RpcContext, TxStageTimes, TxSubmission, TxSubmitError,
+    TxTimeline, async_trait,
 };
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
@@ -73,7 +73,6 @@ pub(crate) struct TestNode {
     /// The number of calls of `blockraft_txTimelines` with [`SLOW_TX_HASH`] that wait. They return
     /// when it is set to zero.
     pub(crate) slow_call_count: watch::Sender<usize>,
-    head_changes: broadcast::Sender<HeadChange>,
     head_history: Arc<HeadHistory>,
     log_index: Arc<RwLock<u64>>,
     _gateway: JoinSet<()>,
@@ -126,7 +125,6 @@ async fn serve_store(
 ) -> TestNode {
     let pool = Arc::new(RwLock::new(TransactionPool::new()));
     let (tx_submissions, submitted) = mpsc::channel(64);
-    let head_changes = broadcast::channel(64).0;
     let pending_transactions = broadcast::channel(64).0;
     let (cluster_status, status_receiver) = watch::channel(stub_cluster_status());
     let log_index = Arc::new(RwLock::new(store.applied_index().unwrap_or(1)));
@@ -147,14 +145,13 @@ async fn serve_store(
         store: store.clone(),
         pool: pool.clone(),
         tx_submissions,
-        head_changes: head_changes.clone(),
+        head_history: head_history.clone(),
         pending_transactions: pending_transactions.clone(),
         cluster_status: status_receiver,
         backend: Arc::new(StubBackend {
             store: store.clone(),
             bad_blocks: BadBlockCache::default(),
             slow_call_count: slow_call_count.clone(),
-            head_history: head_history.clone(),
         }),
         dev_chain_backend: None,
     };
@@ -170,7 +167,6 @@ async fn serve_store(
         server,
         pending_transactions,
         slow_call_count,
-        head_changes,
         head_history,
         log_index,
         _gateway: gateway,
@@ -182,7 +178,6 @@ async fn serve_store(
 struct StubBackend {
     store: Store,
     bad_blocks: BadBlockCache,
-    head_history: Arc<HeadHistory>,
     slow_call_count: watch::Sender<usize>,
 }
 
@@ -237,10 +232,6 @@ impl RpcBackend for StubBackend {
 
     fn bad_blocks(&self) -> &BadBlockCache {
         &self.bad_blocks
-    }
-
-    fn head_history(&self) -> Option<&HeadHistory> {
-        Some(&self.head_history)
     }
 
     fn execution_evidence(&self) -> Vec<ExecutionEvidence> {
@@ -326,14 +317,13 @@ pub(crate) async fn second_server_error(node: &TestNode, config: RpcConfig) -> R
         store: node.store.clone(),
         pool: node.pool.clone(),
         tx_submissions: mpsc::channel(1).0,
-        head_changes: node.head_changes.clone(),
+        head_history: node.head_history.clone(),
         pending_transactions: node.pending_transactions.clone(),
         cluster_status: node.cluster_status.subscribe(),
         backend: Arc::new(StubBackend {
             store: node.store.clone(),
             bad_blocks: BadBlockCache::default(),
             slow_call_count: node.slow_call_count.clone(),
-            head_history: node.head_history.clone(),
         }),
         dev_chain_backend: None,
     };
@@ -452,7 +442,7 @@ impl TestNode {
     /// Appends a block with these transactions, a second after the last one.
     pub(crate) fn append_block(&self, transactions: &[Transaction]) -> Arc<SealedBlock> {
         let block = self.append_without_notifying(transactions);
-        let _may_have_no_receiver = self.head_changes.send(HeadChange::BlockAdded(block.clone()));
+        self.head_history.record_block(*self.log_index.read(), &block);
         block
     }
 
@@ -512,33 +502,29 @@ impl TestNode {
 
     /// Appends `count` empty blocks with a single notification, as installing a snapshot does.
     pub(crate) fn append_as_snapshot(&self, count: u64) {
-        let from = self.store.head().number;
         (0..count).for_each(|_| drop(self.append_without_notifying(&[])));
-        let _may_have_no_receiver =
-            self.head_changes.send(HeadChange::StateTransferred { from, to: from + count });
+        self.store.apply(self.next_empty_update());
+        self.head_history.record_state_transfer(&self.store);
     }
 
-    /// Notifies subscribers that a block was unwound.
-    pub(crate) fn notify_block_removed(&self, block: Arc<SealedBlock>) {
-        let _may_have_no_receiver =
-            self.head_changes.send(HeadChange::BlocksUnwound([block].into()));
+    /// Returns an update that only advances the applied position to the next log index.
+    fn next_empty_update(&self) -> StateMachineUpdate {
+        let index = next_log_index(&self.log_index);
+        let position = Some(RaftLogPosition { index, ..RaftLogPosition::default() });
+        let applied = AppliedLogPosition { position, ..self.store.applied_position() };
+        StateMachineUpdate::applied_position_only(applied)
     }
 
     /// Unwinds the head block and notifies subscribers, as in a reorg by a consensus client.
     pub(crate) fn unwind_block(&self) {
         let head = self.store.head().number;
         let block = self.store.block(head).expect("a readable store").expect("a block");
-        let index = next_log_index(&self.log_index);
-        let position = Some(RaftLogPosition { index, ..RaftLogPosition::default() });
-        let applied = AppliedLogPosition { position, ..self.store.applied_position() };
-        let step = StateMachineUpdate::applied_position_only(applied);
-        self.store.unwind(head - 1, step).expect("it can go back");
+        self.store.unwind(head - 1, self.next_empty_update()).expect("it can go back");
         self.head_history.record_unwind(
-            index,
+            *self.log_index.read(),
             block.header.parent_num_hash(),
             std::slice::from_ref(&block),
         );
-        self.notify_block_removed(block);
     }
 
     /// Appends a block that deploys this runtime code, and returns the contract's address.

@@ -87,10 +87,10 @@ async fn reorged_logs_are_redelivered_as_removed() {
     let client = connect_websocket_client(&node).await;
     let mut logs = subscribe(&client, vec![json!("logs")]).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
-    let block =
+    let unwound =
         node.append_block(&[contract_call(1, store, &[5; 32]), contract_call(2, store, &[6; 32])]);
-    node.notify_block_removed(block);
-    node.append_block(&[]);
+    node.unwind_block();
+    let replacement = node.append_block(&[]);
     let first = next_notification(&mut logs).await;
     let second = next_notification(&mut logs).await;
     for mut log in [second, first] {
@@ -98,9 +98,10 @@ async fn reorged_logs_are_redelivered_as_removed() {
         log["removed"] = true.into();
         assert_eq!(next_notification(&mut logs).await, log);
     }
-    // The unwound block is not announced as a new head.
-    assert_eq!(next_notification(&mut heads).await["number"], "0x2");
-    assert_eq!(next_notification(&mut heads).await["number"], "0x3");
+    // The unwind is not announced as a new head.
+    for block in [unwound, replacement] {
+        assert_eq!(next_notification(&mut heads).await["hash"], json!(block.hash()));
+    }
 }
 
 #[tokio::test]

@@ -37,7 +37,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
 impl HeadWallTimeRecorder {
     /// Records the wall-clock time of every new head. Never returns.
     pub(crate) async fn run(self: Arc<Self>, api: Arc<RpcApi>) {
-        let mut heads = api.head_changes.subscribe();
+        let mut heads = api.head_history.updates.subscribe();
         while self.observe_head(&api).is_ok()
             && !matches!(heads.recv().await, Err(RecvError::Closed))
         {}

@@ -241,7 +241,7 @@ async fn send_raw_transaction_sync(
 ) -> RpcResult<TransactionReceipt> {
     let timeout_ms = receipt_timeout_ms(timeout);
     let raw_hash = raw_transaction_hash(&raw);
-    let mut head_changes = api.head_changes.subscribe();
+    let mut head_changes = api.head_history.updates.subscribe();
 
     let hash = match api.submit_transaction(raw).await {
         Ok(hash) => hash,
@@ -255,7 +255,9 @@ async fn send_raw_transaction_sync(
 
     // An instant block is announced before the verdict arrives, which saves a read of the store on
     // another thread.
-    while let Ok(HeadChange::BlockAdded(block)) = head_changes.try_recv() {
+    while let Ok(HeadChange::BlockAdded(block)) =
+        head_changes.try_recv().map(|update| update.change)
+    {
         if let Some(receipt) = receipt_in_block(&api, &block, hash) {
             return Ok(receipt);
         }
@@ -318,7 +320,7 @@ async fn wait_for_receipt(
         let receipt = match event.as_ref().map(|event| &event.change) {
             Some(HeadChange::BlockAdded(block)) => receipt_in_block(api, block, hash),
             Some(HeadChange::BlocksUnwound(_)) => None,
-            Some(HeadChange::StateTransferred { .. }) => read_receipt(api, hash).await?,
+            Some(HeadChange::StateTransferred) => read_receipt(api, hash).await?,
             // The queue has overflowed, so blocks were missed.
             None => {
                 head_events = api.head_relay.subscribe(|_| true);

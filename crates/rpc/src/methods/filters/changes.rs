@@ -62,8 +62,7 @@ pub(super) fn read_changes(
         }
         read_new_events(api, criteria, start, removed, cancel).map(Some)
     };
-    let history = api.backend.head_history().ok_or_else(filter_not_found_error)?;
-    history.read_with_unwinds(log_index, read).unwrap_or(Ok(None))
+    api.head_history.read_with_unwinds(log_index, read).unwrap_or(Ok(None))
 }
 
 /// Selects the unwinds that a cursor has not accounted for. One that is older than the history
