@@ -39,7 +39,7 @@ use blockraft_replica::{InvalidPayload, PayloadBranch, PayloadTree};
 use payload_builder::{PayloadBuildJobs, derive_payload_id};
 use payload_validation::{PayloadValidationResult, PayloadValidationRules};
 use raft_proposer::{EngineEntryProposer, PayloadReplicationHandle};
-use side_chain_state::{PayloadBranchState, branch_tip_header};
+use side_chain_state::branch_tip_header;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use terminal_block::TerminalPowBlockFinder;
 use tokio::{sync::mpsc, task::JoinError, time::Instant};

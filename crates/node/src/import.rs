@@ -6,6 +6,7 @@
 //! [`InMemoryChainImporter`] keeps a tree of blocks in memory and follows the best branch;
 //! [`execute_single_transaction`] runs single transactions.
 
+pub(crate) mod block_checks;
 mod block_preprocessing;
 mod chain_file;
 mod chain_file_records;

@@ -2,7 +2,7 @@
 
 use super::{
     payload_validation::{PayloadValidationRules, parent_state_availability},
-    side_chain_state::{PayloadBranchState, branch_tip_header},
+    side_chain_state::{branch_tip_header, branch_tip_state},
 };
 use crate::{chain::BlockBuilder, error::NodeError};
 use alloy_consensus::{Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope};
@@ -102,7 +102,7 @@ pub(super) fn build_payload_on_branch(
         chain.pool.read().block_candidates(base_fee, BLOCK_TX_COUNT_MAX, attributes.gas_limit);
     let (candidates, sidecars): (Vec<_>, Vec<_>) =
         pooled.into_iter().filter_map(|(_, tx)| split_off_blob_sidecar(tx, is_osaka)).unzip();
-    let state = PayloadBranchState::new(chain, branch)?;
+    let state = branch_tip_state(chain, branch)?;
     let mut count = candidates.len();
     let built = loop {
         let access = parent_state_availability(branch);

@@ -1,23 +1,29 @@
 //! Validation of a payload by the rules of its hardfork.
 
-use super::{PayloadBranchState, UnvalidatedPayloadBlock, sender_recovery::PayloadSenderRecovery};
+use super::{
+    UnvalidatedPayloadBlock,
+    sender_recovery::PayloadSenderRecovery,
+    side_chain_state::{PayloadBranchState, branch_tip_state},
+};
 use crate::{
     chain::{BlockBuilder, ParentStateAvailability, ReplicatedChain},
     clock::Stopwatch,
     error::NodeError,
-    import::BlockImportError,
+    import::{
+        BlockImportError,
+        block_checks::{find_missing_system_contract, to_block_input},
+    },
 };
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::{BlockAccessList, validate_block_access_list};
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256};
+use alloy_primitives::B256;
 use blockraft_execution::{
     BlockExecutionInput, ExecutedBlock, ExecutionError, HeaderMismatch, SpeculativeTxOutcome,
     execute_block_with_intermediate_roots, execution_request_contracts,
 };
 use blockraft_primitives::{
-    AccountChange, ChainSpec, ExecutedPayloadLogEntry, StateDiff, StateDiffIndex, StateReadError,
-    StateReader, Transaction,
+    ChainSpec, ExecutedPayloadLogEntry, StateDiff, StateDiffIndex, StateReader, Transaction,
 };
 use blockraft_replica::{BlockProposer, PayloadBranch, ValidatedPayload};
 use blockraft_validation::{
@@ -101,7 +107,7 @@ pub(super) fn validate_payload(
 ) -> Result<PayloadValidationResult, NodeError> {
     let UnvalidatedPayloadBlock { hash, block, access_list } = payload;
     let chain = &builder.chain;
-    let state = PayloadBranchState::new(chain, branch)?;
+    let state = branch_tip_state(chain, branch)?;
     let early_state = access_list.is_none().then_some(&state);
     let (transactions, early) =
         match validate_pre_execution(builder, rules, parent, block, recovered, early_state) {
@@ -143,7 +149,8 @@ pub(super) fn validate_payload(
     let header = &block.header;
     let contracts = execution_request_contracts(&rules.spec, header.timestamp);
     if rules.requires_system_contracts
-        && let Some(address) = find_missing_system_contract(contracts, &executed.diff, &state)?
+        && let Some(address) =
+            find_missing_system_contract(contracts, &executed.diff, |it| state.account(it))?
     {
         let error = ConsensusError::SystemContractMissing { address };
         return Ok(PayloadValidationResult::Invalid(Box::new(error.into())));
@@ -181,7 +188,7 @@ fn validate_pre_execution(
     parent: &Sealed<Header>,
     block: &Block<TxEnvelope>,
     recovered: Option<&[Transaction]>,
-    state: Option<&PayloadBranchState<'_>>,
+    state: Option<&PayloadBranchState>,
 ) -> Result<(Vec<Transaction>, PreExecutedTxOutcomes), BlockImportError> {
     let spec = &*rules.spec;
     let number = block.header.number;
@@ -198,21 +205,6 @@ fn validate_pre_execution(
         None => (recovery.recover(), Vec::new()),
     };
     Ok((transactions?, early))
-}
-
-fn to_block_input<'a>(
-    spec: &'a ChainSpec,
-    block: &'a Block<TxEnvelope>,
-    transactions: &'a [Transaction],
-) -> BlockExecutionInput<'a> {
-    let withdrawals = block.body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-    BlockExecutionInput {
-        spec,
-        header: &block.header,
-        transactions,
-        ommers: &block.body.ommers,
-        withdrawals,
-    }
 }
 
 /// Refines an access list hash mismatch into the structural rule that the list violates, if there
@@ -242,7 +234,7 @@ fn execute_without_bal(
     input: BlockExecutionInput<'_>,
     early: PreExecutedTxOutcomes,
     branch: &PayloadBranch,
-    state: &PayloadBranchState<'_>,
+    state: &PayloadBranchState,
 ) -> Result<Result<ExecutedBlock, BlockImportError>, NodeError> {
     let execution = Stopwatch::start();
     let mut failure = None;
@@ -289,24 +281,4 @@ pub(super) fn parent_state_availability(branch: &PayloadBranch) -> ParentStateAv
     } else {
         ParentStateAvailability::LocalOnly
     }
-}
-
-/// Returns the first of the required system contracts that has no code after the block.
-fn find_missing_system_contract(
-    contracts: &[Address],
-    diff: &StateDiff,
-    before: &PayloadBranchState<'_>,
-) -> Result<Option<Address>, StateReadError> {
-    for &address in contracts {
-        let change = diff.accounts.iter().find(|account| account.address == address);
-        let account = match change.map(|account| account.change) {
-            Some(AccountChange::Set(account)) => Some(account),
-            Some(AccountChange::Deleted) => None,
-            Some(AccountChange::Unchanged) | None => before.account(address)?,
-        };
-        if !account.is_some_and(|account| account.has_code()) {
-            return Ok(Some(address));
-        }
-    }
-    Ok(None)
 }

@@ -5,9 +5,9 @@
 //! make an invalid block valid.
 
 use super::{
-    EngineApiTask, PayloadBranchState, UnvalidatedPayloadBlock,
+    EngineApiTask, UnvalidatedPayloadBlock,
     payload_validation::{self, PayloadValidationResult, PayloadValidationRules},
-    side_chain_state::branch_tip_header,
+    side_chain_state::{branch_tip_header, branch_tip_state},
 };
 use crate::{
     error::NodeError, import::BlockImportError,
@@ -94,7 +94,7 @@ impl EngineApiTask {
         let recovered = recover_senders_in_parallel(&rules.spec, header.number, &indexed);
         let transactions: Vec<_> = recovered.into_iter().flatten().collect();
         let withdrawals = body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-        let state = PayloadBranchState::new(&self.chain, branch)?;
+        let state = branch_tip_state(&self.chain, branch)?;
         for variant in rules.spec.alternative_poa_variants(header) {
             let spec = rules.spec.with_poa_variant(header.number, variant.clone());
             if let Ok(executed) =

@@ -2,6 +2,7 @@
 
 use super::{
     BlockImportError,
+    block_checks::{find_missing_system_contract, to_block_input},
     block_preprocessing::{ExecutedImportBlock, PreparedImportBlock},
     chain_rules::{BlockImportRules, ImportBranchTip},
     in_process_cluster::{self, ImportParallelism},
@@ -9,11 +10,8 @@ use super::{
 use crate::clock::Stopwatch;
 use alloy_consensus::Header;
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::Address;
-use blockraft_execution::{
-    BlockExecutionInput, execute_block_with_intermediate_roots, execution_request_contracts,
-};
-use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader};
+use blockraft_execution::{execute_block_with_intermediate_roots, execution_request_contracts};
+use blockraft_primitives::{ChainSpec, StateDiff, StateReader};
 use blockraft_trie::{StateTrie, TrieError};
 use blockraft_validation::{ConsensusError, validate_header, validate_ommers};
 use std::time::Duration;
@@ -37,14 +35,7 @@ pub(super) fn validate_and_execute(
     std::mem::replace(&mut block.body_validation, Ok(()))?;
     validate_ommers(&spec, header, &body.ommers, &tip.ancestors)?;
     let transactions = std::mem::replace(&mut block.transactions, Ok(Vec::new()))?;
-    let withdrawals = body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-    let input = BlockExecutionInput {
-        spec: &spec,
-        header,
-        transactions: &transactions,
-        ommers: &body.ommers,
-        withdrawals,
-    };
+    let input = to_block_input(&spec, &block.block, &transactions);
     let executing = Stopwatch::start();
     let executed = match trie {
         // Each diff includes the earlier ones, so they can be applied to the trie in sequence.
@@ -91,11 +82,11 @@ pub(super) fn verify_post_state(
 ) -> Result<Duration, BlockImportError> {
     let hashing = Stopwatch::start();
     if rules.requires_system_contracts {
-        verify_system_contracts(
-            execution_request_contracts(rules.spec(), header.timestamp),
-            diff,
-            trie,
-        )?;
+        let contracts = execution_request_contracts(rules.spec(), header.timestamp);
+        let missing = find_missing_system_contract(contracts, diff, |it| trie.read_account(it));
+        if let Some(address) = missing.map_err(trie_error)? {
+            return Err(ConsensusError::SystemContractMissing { address }.into());
+        }
     }
     trie.try_update(diff).map_err(trie_error)?;
     let expected = trie.root();
@@ -107,27 +98,4 @@ pub(super) fn verify_post_state(
 
 pub(super) fn trie_error(error: TrieError) -> BlockImportError {
     BlockImportError::Trie(Box::new(error.into()))
-}
-
-/// Checks that the required system contracts have code after the block. `trie` holds the parent's
-/// state.
-fn verify_system_contracts(
-    contracts: &[Address],
-    diff: &StateDiff,
-    trie: &mut StateTrie,
-) -> Result<(), BlockImportError> {
-    for &address in contracts {
-        let change = diff.accounts.iter().find(|account| account.address == address);
-        let account = match change.map(|account| account.change) {
-            Some(AccountChange::Set(account)) => Some(account),
-            Some(AccountChange::Deleted) => None,
-            Some(AccountChange::Unchanged) | None => {
-                trie.read_account(address).map_err(trie_error)?
-            }
-        };
-        if !account.is_some_and(|account| account.has_code()) {
-            return Err(ConsensusError::SystemContractMissing { address }.into());
-        }
-    }
-    Ok(())
 }
