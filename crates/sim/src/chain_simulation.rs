@@ -645,6 +645,7 @@ impl ChainSimulation {
                 .max()
                 .unwrap_or_default(),
             remote_tx_outcomes: self.observer.remote_outcome_count,
+            second_round_outcomes: self.observer.second_round_outcome_count,
             disk_wipes: self.wiped_disk_count,
             clock_faults: self.wrong_clock_count,
             simulated_time_ms: self.now,

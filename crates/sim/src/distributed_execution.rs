@@ -1,8 +1,8 @@
 //! Distributed execution: runs a leader's [`ExecutionJobTracker`] and the other members'
 //! [`WorkUnitFencingGuard`] on the simulated network.
 //!
-//! When a job closes, the block is built from the outcomes that were stored, and must equal the
-//! block of the serial executor.
+//! Some blocks get a second round. When the last job closes, the block is built from the outcomes
+//! that were stored, and must equal the block of the serial executor.
 
 use crate::{
     ChainSimulationMutant,
@@ -13,11 +13,11 @@ use crate::{
     simulated_chain::{FatalNodeError, SimulatedChain},
 };
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::B256;
+use alloy_primitives::{B256, Bytes};
 use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BlockExecutionInput, ExecutionOptions, SpeculativeTxOutcome,
-    build_block_parallel, decode_tx_outcomes, encode_tx_outcomes, execute_tx_subset,
-    next_block_header,
+    build_block_parallel, decode_tx_outcomes, encode_tx_outcomes, execute_on_predicted_slots,
+    execute_tx_subset, next_block_header, predict_stale_outcomes,
 };
 use blockraft_primitives::{MemoryState, NodeId, ReplicatedSettings, Transaction};
 use blockraft_replica::{
@@ -26,7 +26,7 @@ use blockraft_replica::{
 };
 use blockraft_scheduler::{
     BlockExecutionFeedback, BlockToExecute, ExecutionDistributionPolicy, ExecutionJobBlockSource,
-    ExecutionJobCommand, ExecutionJobEvent, ExecutionJobId, ExecutionJobTracker,
+    ExecutionJobCommand, ExecutionJobEvent, ExecutionJobId, ExecutionJobTracker, ExecutionTime,
     ExecutorNodeStatus, MonotonicMicros, PoolBlockBuildParams, RefusedWorkUnit, WorkUnit,
     WorkUnitAcceptance, WorkUnitFencingGuard, WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
 };
@@ -35,6 +35,9 @@ use std::{collections::BTreeMap, sync::Arc};
 /// How long a work unit (transactions that the leader sent to another member to execute) waits for
 /// its parent block to be applied.
 pub(crate) const WORK_UNIT_PARENT_TIMEOUT_MS: u64 = 200;
+/// The run time of a transaction that the planner learns. It outweighs a round trip, so that a
+/// second round is predicted to pay.
+const REPORTED_TX_TIME_NS: u64 = 20_000_000;
 
 /// A simulated node's state in distributed execution, both as a leader and as an executor.
 #[derive(Debug)]
@@ -52,6 +55,8 @@ struct DistributedBlockJob {
     id: ExecutionJobId,
     build_id: BlockBuildId,
     inputs: BlockExecutionInputs,
+    /// The block as the tracker received it.
+    work: BlockToExecute,
     /// The same block as the serial executor built it, for comparison.
     serial_proposal: BlockProposal,
     /// The speculative results of each member's share, with the transactions' indexes in the block.
@@ -67,6 +72,8 @@ struct BlockExecutionInputs {
     parent: Sealed<Header>,
     attributes: BlockAttributes,
     transactions: Vec<Transaction>,
+    /// In a second round, the slots that each transaction is predicted to read; otherwise empty.
+    predicted_slots: Vec<Bytes>,
 }
 
 impl DistributedExecutionState {
@@ -90,8 +97,13 @@ impl BlockExecutionInputs {
         let input =
             BlockExecutionInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
         let state = state_after_unapplied_blocks(self.state.clone(), &self.unapplied_blocks);
-        execute_tx_subset(&input, &state, indices, ExecutionOptions::with_threads(1))
-            .expect("the state is in memory")
+        let options = ExecutionOptions::with_threads(1);
+        let outcomes = if self.predicted_slots.is_empty() {
+            execute_tx_subset(&input, &state, indices, options)
+        } else {
+            execute_on_predicted_slots(&input, &state, indices, &self.predicted_slots, options)
+        };
+        outcomes.expect("the state is in memory")
     }
 }
 
@@ -138,25 +150,26 @@ impl SimulatedNode {
             parent: parent.clone(),
             attributes: attributes.clone(),
             transactions: candidate_transactions.to_vec(),
+            predicted_slots: Vec::new(),
         };
         self.close_job(ctx);
-        let commands =
-            self.distributed_execution.tracker.start_block(MonotonicMicros(1000 * ctx.now), work);
+        let commands = self
+            .distributed_execution
+            .tracker
+            .start_block(MonotonicMicros(1000 * ctx.now), work.clone());
         let mut local_proposal = None;
-        match commands
-            .iter()
-            .find(|command| matches!(command, ExecutionJobCommand::RunLocalShare { .. }))
-        {
-            Some(&ExecutionJobCommand::RunLocalShare { job: id, .. }) => {
+        match opened_job(&commands) {
+            Some(id) => {
                 self.distributed_execution.job = Some(DistributedBlockJob {
                     id,
                     build_id,
                     inputs,
+                    work,
                     serial_proposal,
                     outcomes: BTreeMap::new(),
                 });
             }
-            _ => local_proposal = Some(serial_proposal),
+            None => local_proposal = Some(serial_proposal),
         }
         commands.into_iter().for_each(|command| self.perform_job_command(command, ctx));
         local_proposal
@@ -242,6 +255,10 @@ impl SimulatedNode {
             {
                 let outcomes = decode_tx_outcomes(&result).expect("a member has encoded them");
                 ctx.observer.remote_outcome_count += outcomes.len() as u64;
+                let predicted =
+                    indices.iter().filter_map(|it| open_job.inputs.predicted_slots.get(*it));
+                ctx.observer.second_round_outcome_count +=
+                    predicted.filter(|slots| !slots.is_empty()).count() as u64;
                 open_job.outcomes.insert(
                     share,
                     outcomes
@@ -259,7 +276,9 @@ impl SimulatedNode {
                 );
             }
             (ExecutionJobCommand::CloseJob { job }, Some(open_job)) if open_job.id == job => {
-                self.close_job(ctx)
+                if !self.start_second_round(ctx) {
+                    self.close_job(ctx);
+                }
             }
             (
                 ExecutionJobCommand::CloseJob { .. } | ExecutionJobCommand::ExecuteLocally { .. },
@@ -270,6 +289,43 @@ impl SimulatedNode {
                 .observer
                 .record_violation("distributed_equals_serial", format!("unexpected {command:?}")),
         }
+    }
+
+    /// Starts a second round if the first has left stale outcomes, and returns whether it did. It
+    /// repeats the whole block, because the few stale ones alone would not be worth distributing.
+    fn start_second_round(&mut self, ctx: &mut NodeEventContext<'_>) -> bool {
+        let DistributedExecutionState { job: Some(job), tracker, .. } =
+            &mut self.distributed_execution
+        else {
+            return false;
+        };
+        let outcomes: Vec<_> = job.outcomes.values().flatten().cloned().collect();
+        let stale = predict_stale_outcomes(&outcomes);
+        if stale.is_empty()
+            || !job.inputs.predicted_slots.is_empty()
+            || ctx.rng.chance_permille(250)
+        {
+            return false;
+        }
+
+        let mut predicted_slots = vec![Bytes::new(); job.work.transactions.len()];
+        for (index, slots) in stale {
+            predicted_slots[index] = slots;
+        }
+        if let ExecutionJobBlockSource::Pool(params) = &mut job.work.source {
+            params.predicted_slots.clone_from(&predicted_slots);
+        }
+        let commands =
+            tracker.start_second_round(MonotonicMicros(1000 * ctx.now), job.work.clone());
+        let Some(id) = opened_job(&commands) else { return false };
+
+        job.id = id;
+        job.inputs.predicted_slots = predicted_slots;
+        job.outcomes.clear();
+        for command in commands {
+            self.perform_job_command(command, ctx);
+        }
+        true
     }
 
     fn close_job(&mut self, ctx: &mut NodeEventContext<'_>) {
@@ -296,6 +352,7 @@ impl SimulatedNode {
             parent,
             attributes,
             transactions,
+            ..
         } = &job.inputs;
         let input = BlockBuildInput {
             spec: settings.spec(),
@@ -315,7 +372,14 @@ impl SimulatedNode {
             &state_after_unapplied_blocks(state.clone(), unapplied_blocks),
             options,
         )?;
+        let indices = 0..transactions.len();
+        let time = ExecutionTime {
+            wall_ns: REPORTED_TX_TIME_NS * indices.len() as u64,
+            cpu_permille: 1000,
+        };
         let feedback = BlockExecutionFeedback {
+            gas_used: indices.clone().map(|index| (index, 50_000)).collect(),
+            local_run_times: vec![(indices.collect(), time)],
             writes: result.written_locations,
             ..BlockExecutionFeedback::default()
         };
@@ -377,6 +441,14 @@ impl SimulatedNode {
     }
 }
 
+/// Returns the job that the tracker's commands open, unless the block is executed locally.
+fn opened_job(commands: &[ExecutionJobCommand]) -> Option<ExecutionJobId> {
+    commands.iter().find_map(|command| match command {
+        ExecutionJobCommand::RunLocalShare { job, .. } => Some(*job),
+        _ => None,
+    })
+}
+
 /// Executes a work unit's transactions on the head, and returns their encoded results.
 fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>, WorkUnitRefusal> {
     let WorkUnitTask::Pool(work) = &unit.task else { return Err(WorkUnitRefusal::Failed) };
@@ -407,6 +479,7 @@ fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>,
         parent,
         attributes,
         transactions,
+        predicted_slots: work.predicted_slots.clone(),
     };
     Ok(encode_tx_outcomes(&inputs.execute(&Vec::from_iter(0..work.transactions.len()))))
 }

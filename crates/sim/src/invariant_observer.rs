@@ -25,6 +25,8 @@ pub(crate) struct InvariantObserver {
     pub(crate) pipelined_block_count: u64,
     /// Number of transaction execution results that followers computed for a leader.
     pub(crate) remote_outcome_count: u64,
+    /// Number of those that were computed on predicted slots, in a second round.
+    pub(crate) second_round_outcome_count: u64,
     /// The log indexes at which each block was applied.
     pub(crate) applied_block_indexes: BTreeSet<(B256, u64)>,
     /// The hashes of the instant blocks that leaders have built, each directly from a submitted
@@ -63,6 +65,7 @@ impl InvariantObserver {
             trace: SimulationTrace::new(whole_trace),
             pipelined_block_count: 0,
             remote_outcome_count: 0,
+            second_round_outcome_count: 0,
             applied_block_indexes: BTreeSet::new(),
             instant_block_hashes: BTreeSet::new(),
             instant_block_counts: InstantBlockBuildCounts::default(),

@@ -88,6 +88,8 @@ pub struct ChainSimulationStats {
     pub instant_blocks: InstantBlockBuildCounts,
     /// Number of transaction execution results that followers computed for a leader.
     pub remote_tx_outcomes: u64,
+    /// Number of those that were computed on predicted slots, in a second round.
+    pub second_round_outcomes: u64,
     /// The last Raft term.
     pub last_raft_term: u64,
     /// Number of disks that were erased.

@@ -108,6 +108,19 @@ fn every_invariant_holds_when_automined_blocks_are_rejected() {
     assert!(is_covered, "only {rejected} instant blocks were rejected");
 }
 
+#[test]
+fn every_invariant_holds_in_second_rounds() {
+    let mut outcomes = 0;
+    // Every eleventh seed is among those that distribute execution.
+    let is_covered = (0..2200).step_by(11).any(|seed| {
+        let outcome = run_chain_simulation(seed, &ChainSimulationOptions::default());
+        assert_no_violation(seed, &outcome);
+        outcomes += outcome.summary.second_round_outcomes;
+        outcomes >= 10
+    });
+    assert!(is_covered, "followers ran only {outcomes} transactions on predicted slots");
+}
+
 /// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then
 /// does not join the chain.
 #[test]
