@@ -84,8 +84,6 @@ pub(crate) struct ReplicatedChain {
     pub(crate) divergence: StateDivergenceReporter,
     pub(crate) audit: ExecutionAudit,
     pub(crate) read_ahead: StateReadAhead,
-    /// The work that blocks wait for, to which background writes yield.
-    pub(crate) block_path: Arc<block_path::BlockPath>,
     /// Access to the upstream chain's state, if this chain is a fork.
     fork_backend: RwLock<Option<ForkBackend>>,
     /// The upstream state that the next `Restart` command switches the fork to.
@@ -124,7 +122,6 @@ pub(crate) fn open_chain(
         divergence: StateDivergenceReporter::new(store.clone()),
         audit: ExecutionAudit::default(),
         read_ahead: StateReadAhead::default(),
-        block_path: Arc::default(),
         fork_backend: RwLock::default(),
         next_fork_backend: Mutex::default(),
         store,
@@ -272,7 +269,6 @@ mod audit_budget;
 mod bal_execution;
 mod block_builder;
 mod block_capacity_estimate;
-pub(crate) mod block_path;
 mod block_replay;
 mod block_threads;
 mod chain_mode;

@@ -120,7 +120,7 @@ impl ChainDatabase {
 
     /// Atomically and durably appends blocks, applies the pool changes, stores any new settings and
     /// development state, and advances the position. `pool` is sorted by id and has one effect per
-    /// id. `pause` is called before each block and before the commit.
+    /// id.
     pub(crate) fn write(
         &self,
         blocks: &[&CommittedBlock],
@@ -128,10 +128,9 @@ impl ChainDatabase {
         settings: Option<&StoredClusterSettings>,
         development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
-        pause: &dyn Fn(),
     ) -> Result<(), StorageError> {
         let tx = self.env.begin_write()?;
-        self.blocks.append(&tx, blocks, pause)?;
+        self.blocks.append(&tx, blocks)?;
         write_pool(&tx, pool)?;
         if let Some(settings) = settings {
             let json = serde_json::to_vec(settings).expect("settings are plain data");
@@ -142,7 +141,6 @@ impl ChainDatabase {
         fail::fail_point!("persist-chain-before-commit", |_| Err(StorageError::Injected {
             point: "persist-chain-before-commit"
         }));
-        pause();
         tx.commit()
     }
 

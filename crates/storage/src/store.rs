@@ -348,16 +348,7 @@ impl Store {
     /// are mostly included in the next block, so they would be written only to be deleted again.
     /// Does nothing if no block is queued.
     pub fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
-        self.persist_blocks_with_pauses(&|| {})
-    }
-
-    /// Persists as [`Self::persist_blocks`] does, and calls `pause` between the steps of the write.
-    /// Other writers of the database wait while it blocks; readers and [`Self::apply`] do not.
-    pub fn persist_blocks_with_pauses(
-        &self,
-        pause: &dyn Fn(),
-    ) -> Result<PersistReport, StorageError> {
-        self.database().persist_blocks(pause)
+        self.database().persist_blocks()
     }
 
     /// Returns the last applied position that is synced to disk. The Raft log may be purged up to

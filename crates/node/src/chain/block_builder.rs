@@ -234,7 +234,6 @@ impl BlockBuilder {
         stages.executed_at = timelines.now();
 
         let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;
-        let _on_block_path = self.chain.block_path.enter();
         let root = lease.update(&built.diff)?;
         let root = super::fault_injection::maybe_corrupt_state_root(
             &self.chain.store,
@@ -409,8 +408,6 @@ impl BlockBuilder {
         let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
             distribute(&block);
         let is_distributed = record.local_reason.is_none();
-        let _on_block_path =
-            if is_distributed { Some(self.chain.block_path.enter()) } else { None };
 
         // The remaining candidates wait for the next block: here they would run while the other
         // members are idle.

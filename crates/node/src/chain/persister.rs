@@ -1,7 +1,7 @@
 //! The write-behind thread, which persists applied blocks in batches, with one MDBX transaction per
 //! shard.
 
-use super::{block_path::BlockPath, lazy_thread_pool::start_thread_pool};
+use super::lazy_thread_pool::start_thread_pool;
 use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{
     UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
@@ -123,12 +123,6 @@ impl WriteBatchingPolicy {
         has_grown && elapsed < self.batch_duration && key_count < self.key_count_max
     }
 
-    /// Returns how long the next write may yield to the block path. That is as long as its blocks
-    /// have accumulated, so pauses at most double the blocks that a restart applies again.
-    fn pause_allowance(&self) -> Duration {
-        self.batch_duration.max(PERSIST_INTERVAL)
-    }
-
     fn record_write(&mut self, write_duration: Duration) {
         self.batch_duration = (write_duration * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX);
         self.last_block_count = 0;
@@ -173,7 +167,7 @@ impl PersistenceService {
     /// Runs the persister until it is stopped, and then persists once more. It writes every half
     /// second (less often under load or while idle), or on request. A full disk pauses persisting,
     /// and with it applying, until there is free space.
-    pub(crate) fn run(&self, store: &Store, block_path: &BlockPath) -> Result<(), NodeError> {
+    pub(crate) fn run(&self, store: &Store) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let thread_count = usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX);
         let pool = start_thread_pool("persister", thread_count)?;
@@ -202,14 +196,8 @@ impl PersistenceService {
             let persists_all = stopping
                 || rounds >= ROUNDS_WITHOUT_BLOCK_MAX
                 || (backlog.block_count == 0 && self.backlog_limit.is_half_full(backlog));
-            let allowance = if persist_now { Duration::ZERO } else { batching.pause_allowance() };
-            let (result, paused) = pool.install(|| {
-                if persists_all {
-                    return (store.persist(), Duration::ZERO);
-                }
-                let pauses = block_path.start_background_write(allowance);
-                (store.persist_blocks_with_pauses(&|| pauses.pause()), pauses.total())
-            });
+            let result = pool
+                .install(|| if persists_all { store.persist() } else { store.persist_blocks() });
 
             match result {
                 Ok(persisted) if persists_all || persisted.block_count > 0 => rounds = 0,
@@ -227,7 +215,7 @@ impl PersistenceService {
                 Err(error) => return Err(error.into()),
             }
 
-            batching.record_write(since_last_write.elapsed().saturating_sub(paused));
+            batching.record_write(since_last_write.elapsed());
             self.set_disk_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks")
                 .set(store.unpersisted_backlog().block_count as f64);

@@ -68,7 +68,6 @@ impl BlockBuilder {
                 ..self.base_execution_options()
             };
 
-            let _on_block_path = self.chain.block_path.enter();
             let outcomes = match &unit.task {
                 WorkUnitTask::Pool(work) if !work.predicted_slots.is_empty() => {
                     execute_on_predicted_slots(&input, state, &all, &work.predicted_slots, options)

@@ -5,7 +5,6 @@
 //! else depends on it.
 
 use crate::{
-    chain::block_path::BlockPath,
     clock::Stopwatch,
     error::NodeError,
     peers::{MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire_messages},
@@ -21,15 +20,13 @@ use blockraft_storage::{
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, time::Duration};
 use tokio::{sync::mpsc, time::sleep};
 
 /// The interval at which an idle block maintenance loop checks for new work.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after block maintenance work that failed, or for which no member supplied the blocks.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The longest time for which sealing one segment yields to the block path.
-const SEAL_PAUSE_TIME_MAX: Duration = Duration::from_secs(8);
 /// The delay before each round of the block scrub, the background check of stored blocks.
 const SCRUB_ROUND_DELAY: Duration = Duration::from_secs(10);
 /// The delay after a step of the scrub, as a multiple of the step's duration. The scrub thus uses a
@@ -107,7 +104,6 @@ fn last_block_records(
 /// prunes, checks, repairs and backfills them.
 pub(crate) struct BlockMaintenanceTask {
     pub(crate) store: Store,
-    pub(crate) block_path: Arc<BlockPath>,
     pub(crate) peers: PeerClient,
     pub(crate) spawner: TaskSpawner,
 }
@@ -126,12 +122,8 @@ impl BlockMaintenanceTask {
 
     async fn run_maintenance(&self) {
         loop {
-            let block_path = self.block_path.clone();
-            let step = self.with_store_blocking(move |store| {
-                let pauses = block_path.start_background_write(SEAL_PAUSE_TIME_MAX);
-                store.maintain_blocks_with_pauses(SegmentSealPolicy::FullSegments, &|| {
-                    pauses.pause()
-                })
+            let step = self.with_store_blocking(|store| {
+                store.maintain_blocks(SegmentSealPolicy::FullSegments)
             });
             match step.await {
                 Ok(true) => {}

@@ -542,9 +542,7 @@ impl TaskLauncher<'_> {
     fn start_block_maintenance(&self) {
         let store = self.chain.store.clone();
         let peers = self.peers.clone();
-        let block_path = self.chain.block_path.clone();
-        let maintenance =
-            BlockMaintenanceTask { store, block_path, peers, spawner: self.spawner.clone() };
+        let maintenance = BlockMaintenanceTask { store, peers, spawner: self.spawner.clone() };
         self.spawner.spawn_critical("block maintenance", maintenance.run());
     }
 

@@ -171,12 +171,11 @@ impl BlockPersistenceHandle {
         let persistence = Arc::new(PersistenceService::new(trie_memory_bytes(config)));
         let (failure, failure_receiver) = oneshot::channel();
         let store = chain.store.clone();
-        let block_path = chain.block_path.clone();
         let running = persistence.clone();
         let thread = std::thread::Builder::new()
             .name("persister".to_owned())
             .spawn(move || {
-                if let Err(error) = running.run(&store, &block_path) {
+                if let Err(error) = running.run(&store) {
                     tracing::error!(
                         %error,
                         "failed to persist the state, so the node is shutting down; check the disk before restarting it"

@@ -225,16 +225,14 @@ impl BlockStore {
         ]
     }
 
-    /// Appends blocks after the current head, and calls `pause` before each.
+    /// Appends blocks after the current head.
     pub(super) fn append(
         &self,
         tx: &MdbxWriteTx<'_>,
         blocks: &[&CommittedBlock],
-        pause: &dyn Fn(),
     ) -> Result<(), StorageError> {
         blocks.first().map_or(Ok(()), |first| set_genesis_if_empty(tx, first.block.number()))?;
         for (index, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
-            pause();
             let (values, keys) = block_record::encode_block_parts(block, diff);
             self.put_block(tx, block.number(), &values, &keys, access_list.as_ref())?;
             if index + 1 == blocks.len() {

@@ -39,12 +39,11 @@ pub enum SegmentSealPolicy {
 
 impl BlockStore {
     /// Performs one step of block maintenance, which may delete blocks below `retain_from`. Returns
-    /// whether there was work to do. `pause` is called before each block that is sealed.
+    /// whether there was work to do.
     pub(crate) fn maintenance_step(
         &self,
         policy: SegmentSealPolicy,
         retain_from: u64,
-        pause: &dyn Fn(),
     ) -> Result<bool, StorageError> {
         if self.maintenance.lock().is_frozen {
             return Ok(false);
@@ -56,7 +55,7 @@ impl BlockStore {
             Ok(self.prune_oldest_segment(state, retain_from)?
                 || self.drop_damaged_runs(state)?
                 || self.rebuild_missing_run(state)?
-                || self.seal_if_due(state, policy, pause)?
+                || self.seal_if_due(state, policy)?
                 || self.merge_step(state)?)
         })
     }
@@ -98,7 +97,7 @@ impl BlockStore {
                     extent.set_first_block(first.number());
                 }
             })?;
-            while self.seal_if_due(state, SegmentSealPolicy::FullSegments, &|| {})?
+            while self.seal_if_due(state, SegmentSealPolicy::FullSegments)?
                 || self.merge_step(state)?
             {}
             Ok(())
@@ -237,7 +236,6 @@ impl BlockStore {
         &self,
         state: &mut BlockMaintenanceState,
         policy: SegmentSealPolicy,
-        pause: &dyn Fn(),
     ) -> Result<bool, StorageError> {
         let (StoredBlockRanges { sealed, end, .. }, table_bytes) = {
             let tx = self.env.begin_read()?;
@@ -251,7 +249,6 @@ impl BlockStore {
         }
         self.require_free_space(BLOCK_SEGMENT_TARGET_BYTES)?;
         self.seal_range(state, sealed..end, |number| {
-            pause();
             let tx = self.env.begin_read()?;
             let values = self.read_parts(&tx, &self.segments, BlockLocation::Table, number)?;
             Ok((self.keys_in_table(&tx, number)?, values))

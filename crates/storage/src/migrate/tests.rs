@@ -283,7 +283,7 @@ fn partial_migration_with_newer_blocks_is_completed() {
         });
         let newer = newer.collect::<Vec<_>>();
         let meta = set_head(dir.path(), &model[7]);
-        chain.write(&newer.iter().collect::<Vec<_>>(), &[], None, None, &meta, &|| {}).unwrap();
+        chain.write(&newer.iter().collect::<Vec<_>>(), &[], None, None, &meta).unwrap();
         if sealed > 1 {
             let read = |number| blocks::read_legacy_block(&chain.env().begin_read()?, number);
             assert_eq!(chain.blocks.seal_external_blocks(sealed, read).unwrap(), sealed);

@@ -232,24 +232,13 @@ impl Store {
     /// or merges for a fraction of a second. Returns whether there was any work. After an error
     /// nothing is lost, and the call may be repeated.
     pub fn maintain_blocks(&self, sealing: SegmentSealPolicy) -> Result<bool, StorageError> {
-        self.maintain_blocks_with_pauses(sealing, &|| {})
-    }
-
-    /// Works as [`Self::maintain_blocks`] does, and calls `pause` before each block that it seals.
-    /// An unwind waits while that blocks.
-    pub fn maintain_blocks_with_pauses(
-        &self,
-        sealing: SegmentSealPolicy,
-        pause: &dyn Fn(),
-    ) -> Result<bool, StorageError> {
         let database = self.database();
         // A state transfer or a backup may be reading the oldest blocks.
         let is_held = database.history_hold_count.load(Ordering::Acquire) > 0;
-        database.chain.blocks.maintenance_step(
-            sealing,
-            if is_held { 0 } else { database.first_block_to_store() },
-            pause,
-        )
+        database
+            .chain
+            .blocks
+            .maintenance_step(sealing, if is_held { 0 } else { database.first_block_to_store() })
     }
 
     /// Verifies the next few megabytes of blocks or index on disk and appends any corruption to
@@ -314,7 +303,7 @@ impl MaintenanceStore {
     /// rebuilds the index from the blocks. Returns the number of repaired blocks.
     pub fn repair_blocks(&self, source: &mut BlockRecordFetcher<'_>) -> Result<u64, StorageError> {
         let repaired = self.chain.blocks.repair_damaged(source)?;
-        while self.chain.blocks.maintenance_step(SegmentSealPolicy::FullSegments, 0, &|| {})? {}
+        while self.chain.blocks.maintenance_step(SegmentSealPolicy::FullSegments, 0)? {}
         Ok(repaired)
     }
 

@@ -149,7 +149,7 @@ impl GenerationDatabase {
         let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
         let block =
             CommittedBlock { block: Arc::new(block), diff: Arc::default(), access_list: None };
-        chain.write(&[&block], &[], None, None, &meta, &|| {})
+        chain.write(&[&block], &[], None, None, &meta)
     }
 
     /// Opens a chain and state database and unwinds any shard that is ahead of the chain.

@@ -43,7 +43,7 @@ impl GenerationDatabase {
 
     /// Writes the applied state machine steps up to the last block to disk. See
     /// [`crate::Store::persist_blocks`].
-    pub(crate) fn persist_blocks(&self, pause: &dyn Fn()) -> Result<PersistReport, StorageError> {
+    pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.write_lock.lock();
         let mut steps = self.next_persist_batch();
         // Stop at the last block unless the batch is full, which keeps the queue bounded.
@@ -51,7 +51,7 @@ impl GenerationDatabase {
             let last = steps.iter().rposition(|step| step.block.is_some());
             steps.truncate(last.map_or(0, |last| last + 1));
         }
-        let report = self.write_steps(&steps, pause)?;
+        let report = self.write_steps(&steps)?;
         self.write_trie_flushes()?;
         Ok(report)
     }
@@ -59,7 +59,7 @@ impl GenerationDatabase {
     /// Writes a bounded batch of applied state machine steps to disk. The caller must hold
     /// [`Self::write_lock`].
     pub(crate) fn persist_locked(&self) -> Result<PersistReport, StorageError> {
-        self.write_steps(&self.next_persist_batch(), &|| {})
+        self.write_steps(&self.next_persist_batch())
     }
 
     /// Blocks until the step's entry is durable in the log, so that the database on disk is never
@@ -75,7 +75,6 @@ impl GenerationDatabase {
     fn write_steps(
         &self,
         steps: &[Arc<StateMachineUpdate>],
-        pause: &dyn Fn(),
     ) -> Result<PersistReport, StorageError> {
         let durable = self.persisted_meta.read().clone();
         let Some(last) = steps.last() else {
@@ -98,11 +97,11 @@ impl GenerationDatabase {
         let development = steps.iter().rev().find_map(|step| step.dev_chain_state.as_deref());
         let meta = ChainMeta { head, applied: last.applied_position.clone(), ..durable };
 
-        let oldest = self.write_shards(&diffs, head, durable.head.0, pause)?;
+        let oldest = self.write_shards(&diffs, head, durable.head.0)?;
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
             point: "persist-shards-synced"
         }));
-        self.chain.write(&blocks, &pool, settings, development, &meta, pause)?;
+        self.chain.write(&blocks, &pool, settings, development, &meta)?;
         fail::fail_point!("persist-chain-written", |_| Err(StorageError::Injected {
             point: "persist-chain-written"
         }));
@@ -111,7 +110,6 @@ impl GenerationDatabase {
             block_count: blocks.len(),
             key_count,
         };
-        pause();
         self.evict_persisted(steps, meta, oldest);
         Ok(persisted)
     }
@@ -140,7 +138,6 @@ impl GenerationDatabase {
         diffs: &[(u64, &StateDiff)],
         head: (u64, alloy_primitives::B256),
         durable_head: u64,
-        pause: &dyn Fn(),
     ) -> Result<u64, StorageError> {
         let mut oldest_block = self.oldest_state_block();
         if diffs.is_empty() {
@@ -155,12 +152,10 @@ impl GenerationDatabase {
             oldest_block = oldest_block.max(retention_start.min(step_limit));
         }
 
-        pause();
         let hashed = HashedStateDiffs::new(diffs.to_vec());
         let work = hashed.split_by_shard(self.shards.len());
         let target = StateShardCheckpoint { number, hash, oldest_block };
 
-        pause();
         let shards_per_task = self.shards.len().div_ceil(CONCURRENT_SHARD_WRITES_MAX);
         let shards = self.shards.par_iter().zip(work).with_min_len(shards_per_task);
         let written = shards.map(|(shard, work)| write_shard(shard, work, target));

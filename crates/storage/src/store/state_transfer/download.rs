@@ -391,7 +391,7 @@ impl StateDownload {
         let (safe, finalized) = position.finality;
         *self.chain.finality.lock() = FinalityHashes { safe, finalized };
         let meta = self.chain_meta(position.head, position.applied.clone());
-        self.chain.write(&[], &effects, Some(&settings), Some(&development), &meta, &|| {})?;
+        self.chain.write(&[], &effects, Some(&settings), Some(&development), &meta)?;
         let Self { store, generation, new_genesis, chain, shards, .. } = self;
         drop((chain, shards));
         fail::fail_point!("install-loaded", |_| Err(StorageError::Injected {
