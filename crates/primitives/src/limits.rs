@@ -169,8 +169,6 @@ pub const AUDIT_QUEUE_LEN_MAX: usize = 16_384;
 pub const AUDIT_QUEUE_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of transaction kinds (callee and selector) whose execution costs are remembered.
 pub const TX_COST_PREDICTION_COUNT_MAX: usize = 4_096;
-/// Maximum number of kinds of traffic for which the times of shared and local blocks are compared.
-pub const TRAFFIC_CLASS_COUNT_MAX: usize = 64;
 /// Maximum memory of the table that predicts which accounts and slots calls write, in bytes.
 pub const TX_WRITE_PREDICTION_BYTES_MAX: usize = 16 << 20;
 

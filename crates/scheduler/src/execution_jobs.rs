@@ -39,7 +39,6 @@ use crate::{
     execution_plan::{
         AvailableExecutorNode, ExecutionDistributionPolicy, ExecutionPlanner, LocalExecutionReason,
         TxConflictGroupSummary,
-        sharing_trials::{SharingHistory, SharingTrial},
     },
     remote_work_unit::{
         RefusedWorkUnit, WorkUnit, WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal,
@@ -219,9 +218,6 @@ pub(crate) struct ExecutionJobBlock {
 #[derive(Debug)]
 pub struct ExecutionJobTracker {
     planner: ExecutionPlanner,
-    history: SharingHistory,
-    /// The latest block under `auto`, until its time is reported.
-    trial: Option<SharingTrial>,
     /// The conflict group of each transaction in the latest block; empty if no plan was made for
     /// it.
     groups: Vec<TxConflictGroupSummary>,
@@ -270,8 +266,6 @@ impl ExecutionJobTracker {
         };
         Self {
             planner: ExecutionPlanner::default(),
-            history: SharingHistory::default(),
-            trial: None,
             groups: Vec::new(),
             threads,
             node,
@@ -448,22 +442,15 @@ impl ExecutionJobTracker {
     ) {
         let (id, fence) = self.allocate_job_id(target);
         self.speeds.start_job(id);
-        let tx_count = block.transaction_count();
         let mut open = DistributedExecutionJob::new(id, fence, block);
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
 
         let mut assignees = BTreeSet::new();
-        let mut work_us = 0;
         for (assignee, indices, cost_us) in shares {
             open.add_share(assignee, indices, cost_us);
             assignees.insert(assignee);
-            work_us += cost_us;
-        }
-        if self.distribution == ExecutionDistributionPolicy::Auto {
-            let run_ns = work_us.saturating_mul(1000) / self.threads.max(1) as u64;
-            open.reserve_local_time(now, self.planner.other_work_ns(tx_count, run_ns) / 1000);
         }
 
         self.open_job = Some(open);
@@ -471,7 +458,7 @@ impl ExecutionJobTracker {
         for member in assignees {
             self.assign_shares(now, member, false, commands);
         }
-        self.start_local_shares(now, commands);
+        self.start_local_shares(commands);
     }
 
     /// Sends a few transactions as a speed probe to members that have had nothing to execute for a

@@ -15,7 +15,6 @@ mod conflict_groups;
 mod cost_model;
 mod flattened_vec;
 mod partition_affinity;
-pub(crate) mod sharing_trials;
 mod worker_placement;
 mod write_prediction;
 
@@ -23,7 +22,7 @@ use crate::account_partitions::{AccountPartitionId, PartitionOwnerMap};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{NodeId, Transaction};
 use conflict_groups::PredictedTxConflicts;
-use cost_model::{PredictedTxCost, RunningMean, TxCostModel};
+use cost_model::{PredictedTxCost, TxCostModel};
 use flattened_vec::FlattenedPerTxLists;
 use partition_affinity::{PartitionAffinityResolver, repeated_senders};
 use worker_placement::{EstimatedExecutionPlan, TxGroupScheduler};
@@ -38,15 +37,9 @@ const HEAVY_CALL_NS_MIN: u64 = 20_000;
 /// The leader's time to receive, decode and validate the outcome of a transaction that another
 /// member executed, in nanoseconds.
 const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
-/// The leader's minimum time per transaction besides executing it (admission, log, persistence), in
+/// The leader's assumed time per transaction besides executing it (admission, log, persistence), in
 /// nanoseconds. Other members cannot take this work over.
 const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
-/// The leader's measured other work counts as at most this multiple of a block's run time. More
-/// would keep every block local, and the work would never be measured again.
-const OTHER_WORK_FACTOR_MAX: u64 = 4;
-/// A measurement of the leader's other work that is this many times below the mean belongs to other
-/// traffic, and replaces the mean.
-const OTHER_WORK_RESET_FACTOR: u128 = 8;
 /// When a block's execution must be distributed, the leader's other duties count as at most 1 /
 /// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
 const LEADER_OVERHEAD_DIVISOR: u64 = 32;
@@ -242,17 +235,6 @@ pub struct ExecutionTime {
     pub cpu_permille: u64,
 }
 
-/// The time that this node took for a block, from its plan to the last committed transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MeasuredBlockTime {
-    /// The elapsed time, in nanoseconds.
-    pub elapsed_ns: u64,
-    /// The part of it that the node's other duties needed, such as admission and persistence.
-    pub other_work_ns: u64,
-    /// The gas that the block used.
-    pub gas_used: u64,
-}
-
 /// The measurements of an executed block. Transactions are identified by their indices.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BlockExecutionFeedback {
@@ -267,8 +249,6 @@ pub struct BlockExecutionFeedback {
     pub speculation_results: Vec<(usize, bool)>,
     /// For each transaction that ran in a second round, whether that result passed validation.
     pub second_round_results: Vec<bool>,
-    /// The time of the whole block, if it was measured.
-    pub block_time: Option<MeasuredBlockTime>,
 }
 
 /// Assigns a block's transactions to members and threads, by costs and conflicts that it learns
@@ -280,8 +260,6 @@ pub struct ExecutionPlanner {
     /// Local execution time that remains until transactions' writes are recorded again for conflict
     /// prediction, in nanoseconds.
     recording_delay_ns: u64,
-    /// The measured time of this node's other duties while it builds a block, per transaction.
-    other_work_ns: RunningMean,
     /// Number of consecutive distributed blocks with few stale outcomes and no new kind of call.
     well_predicted_block_count: u64,
     /// Whether the first round of the last distributed block left few stale outcomes.
@@ -308,12 +286,10 @@ impl ExecutionPlanner {
 
         let costs: Vec<PredictedTxCost> =
             transactions.iter().map(|tx| self.costs.predict(tx)).collect();
-        let mut estimate = BlockTimeEstimate::new(&costs, threads);
+        let estimate = BlockTimeEstimate::new(&costs, threads);
         let mut workers = options.workers.to_vec();
         let reserved_ns = if mode == TxPlacementMode::IfFaster {
             estimate.check_speedup_possible()?;
-            let other_work_ns = self.other_work_ns(transactions.len(), estimate.work_ns / threads);
-            estimate.raise_leader_overhead(other_work_ns);
             estimate.leader_overhead_ns
         } else {
             for worker in &mut workers {
@@ -363,18 +339,17 @@ impl ExecutionPlanner {
         for _ in transactions {
             no_keys.push([]);
         }
-        let reserved_ns = self.other_work_ns(transactions.len(), work_ns / threads);
         let scheduler = TxGroupScheduler {
             workers,
             threads,
-            reserved_ns,
+            reserved_ns: 0,
             anchors: None,
             is_by_partition: false,
         };
         let placement = scheduler.place(&PredictedTxConflicts::new(&no_keys, costs_ns));
 
         let path_ns = placement.finish_ns + transactions.len() as u64 * REMOTE_OUTCOME_COST_NS;
-        if !saves_enough_time(path_ns, work_ns / threads + reserved_ns) {
+        if !saves_enough_time(path_ns, work_ns / threads) {
             return None;
         }
         Some(placement.plan.tx_assignments)
@@ -390,14 +365,6 @@ impl ExecutionPlanner {
     pub(crate) const fn needs_writes(&self) -> bool {
         self.well_predicted_block_count < LEARNING_INTERVAL_BLOCKS
             || self.well_predicted_block_count.is_multiple_of(LEARNING_INTERVAL_BLOCKS)
-    }
-
-    /// Returns the time that this node's other duties will take while it builds a block of
-    /// `tx_count` transactions, in nanoseconds; 0 until that has been measured. `run_ns` is the
-    /// time to execute the block on this node alone.
-    pub(crate) fn other_work_ns(&self, tx_count: usize, run_ns: u64) -> u64 {
-        let measured_ns = self.other_work_ns.value().saturating_mul(tx_count as u64);
-        measured_ns.min(run_ns.saturating_mul(OTHER_WORK_FACTOR_MAX))
     }
 
     /// Plans a block that this node executes locally on `threads` threads. `distribution` is the
@@ -527,19 +494,11 @@ impl ExecutionPlanner {
         }
     }
 
-    /// Updates what the planner expects of the next distributed block: this node's other work, the
-    /// need to learn, and the use of a second round.
+    /// Updates what the planner expects of the next distributed block: the need to learn, and the
+    /// use of a second round.
     fn record_distributed_block(&mut self, feedback: &BlockExecutionFeedback, has_new_kind: bool) {
         let BlockExecutionFeedback { speculation_results, second_round_results, .. } = feedback;
         let tx_count = speculation_results.len();
-        if let Some(time) = feedback.block_time {
-            let sample = u128::from(time.other_work_ns) / tx_count as u128;
-            if sample * OTHER_WORK_RESET_FACTOR < u128::from(self.other_work_ns.value()) {
-                self.other_work_ns = RunningMean::default();
-            }
-            self.other_work_ns.add(sample);
-        }
-
         let stale_count = speculation_results.iter().filter(|(_, is_valid)| !is_valid).count();
         let replaced_count = second_round_results.iter().filter(|is_valid| **is_valid).count();
         self.had_few_stale_outcomes =
@@ -589,13 +548,6 @@ impl BlockTimeEstimate {
 
         let local_ns = work_ns / threads + leader_overhead_ns;
         Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
-    }
-
-    /// Replaces the assumed time of the leader's other duties by a measured one that is longer.
-    fn raise_leader_overhead(&mut self, measured_ns: u64) {
-        let added_ns = measured_ns.saturating_sub(self.leader_overhead_ns);
-        self.leader_overhead_ns += added_ns;
-        self.local_ns += added_ns;
     }
 
     /// Declines to distribute a block that no assignment to members could make faster, before its

@@ -27,8 +27,8 @@ pub use execution_jobs::{
 pub use execution_plan::{
     AssignedTxSubset, AvailableExecutorNode, BlockExecutionFeedback, DistributedExecutionPlan,
     ExecutionDistributionPolicy, ExecutionPlanner, ExecutionPlannerOptions, ExecutionTime,
-    LocalExecutionPlan, LocalExecutionReason, MeasuredBlockTime, ObservedStateWrite,
-    TxConflictGroupSummary, TxPlacementMode,
+    LocalExecutionPlan, LocalExecutionReason, ObservedStateWrite, TxConflictGroupSummary,
+    TxPlacementMode,
 };
 pub use remote_work_unit::{
     ExecutorNodeStatus, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit,

@@ -348,20 +348,15 @@ impl BlockBuilder {
         let source = |_: usize| ExecutionJobBlockSource::Payload(Arc::new(header.clone()));
         let source =
             source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
-        let stopwatch = Stopwatch::start();
         let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
             self.distribute_execution(&input, source, state);
 
         let early_count = pre_executed_tx_outcomes.len();
         let planned = self.planned_execution_options(&input, &record);
         let options = ExecutionOptions { remote_tx_outcomes, pre_executed_tx_outcomes, ..planned };
-        let running = Stopwatch::start();
         let (result, mut time) = self.run_timed_on_workers(transactions, || {
             execute_block_parallel(&input, state, options)
         })?;
-        let commit = (running.elapsed(), time);
-        let block_time =
-            samples.block_time(stopwatch.elapsed(), commit, self.thread_count(), header.gas_used);
 
         // The cost model needs the time of the whole block, so that of the early transactions is
         // extrapolated.
@@ -372,9 +367,8 @@ impl BlockBuilder {
             included_candidates: (0..transactions.len()).collect(),
             ..record
         };
-        let mut feedback =
+        let feedback =
             samples.into_feedback(&record, &result.block.receipts, result.written_locations, time);
-        feedback.block_time = Some(block_time);
 
         self.update_planner(transactions, &feedback);
         self.record_execution(header, record, result.reexecuted_tx_count);
@@ -426,7 +420,6 @@ impl BlockBuilder {
         let (result, time) = self.run_timed_on_workers(candidate_transactions, || {
             build_block_parallel(input, state, options)
         })?;
-        let commit = (running.elapsed(), time);
         if is_distributed {
             running.record_stage("commit");
         }
@@ -444,9 +437,7 @@ impl BlockBuilder {
             ..record
         };
         let elapsed = stopwatch.elapsed();
-        let block_time = samples.block_time(elapsed, commit, self.thread_count(), block.gas_used);
-        let mut feedback = samples.into_feedback(&record, &block.receipts, written_locations, time);
-        feedback.block_time = Some(block_time);
+        let feedback = samples.into_feedback(&record, &block.receipts, written_locations, time);
 
         match self.distributor.get() {
             Some(distributor) if is_distributed => {

@@ -2,7 +2,7 @@
 //! run this node's own shares.
 
 use crate::{
-    clock::{Stopwatch, measure_run_time, process_cpu_time},
+    clock::{Stopwatch, measure_run_time},
     observe::execution_attribution::{BlockExecutionRecord, PlannedAccountPartitions},
     peers::PeerClient,
     sharing::{
@@ -17,15 +17,14 @@ use blockraft_raft::TaskSpawner;
 use blockraft_scheduler::{
     BlockExecutionFeedback, BlockToExecute, ExecutionDistributionPolicy, ExecutionJobEvent,
     ExecutionJobId, ExecutionJobTracker, ExecutionMismatchEvidence, ExecutionTime,
-    LocalExecutionPlan, LocalExecutionReason, MeasuredBlockTime, ObservedStateWrite,
-    PartitionOwnerMap,
+    LocalExecutionPlan, LocalExecutionReason, ObservedStateWrite, PartitionOwnerMap,
 };
 use parking_lot::Mutex;
 use rayon::{
     ThreadPool,
     iter::{IntoParallelIterator, ParallelExtend, ParallelIterator},
 };
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 /// Approximate number of transactions per block whose gas used is sampled for the cost model.
 const GAS_SAMPLE_TX_COUNT: usize = 256;
@@ -65,8 +64,6 @@ pub(crate) struct ExecutionCostSamples {
     /// The transaction indices of each share of the block that this node executed, and how long
     /// each took one thread.
     local_shares: Vec<(Vec<usize>, ExecutionTime)>,
-    /// The CPU time that the process spent on other work than those shares while members executed.
-    other_cpu_time: Duration,
 }
 
 impl ExecutionCostSamples {
@@ -76,25 +73,6 @@ impl ExecutionCostSamples {
         for (indices, time) in round.local_shares {
             self.local_shares.push((indices.iter().map(|it| block_indices[*it]).collect(), time));
         }
-        self.other_cpu_time += round.other_cpu_time;
-    }
-
-    /// Returns the time of a block that took `elapsed` on `threads` threads. Its commit, or its
-    /// local execution, took `commit_elapsed`, and would have taken `commit_time` undisturbed.
-    pub(crate) fn block_time(
-        &self,
-        elapsed: Duration,
-        (commit_elapsed, commit_time): (Duration, ExecutionTime),
-        threads: usize,
-        gas_used: u64,
-    ) -> MeasuredBlockTime {
-        let elapsed_ns = elapsed.as_nanos() as u64;
-        let cpu_permille = commit_time.cpu_permille * threads as u64;
-        let during_shares_ns = self.other_cpu_time.as_nanos() as u64 * 1000 / cpu_permille.max(1);
-        let during_commit_ns =
-            (commit_elapsed.as_nanos() as u64).saturating_sub(commit_time.wall_ns);
-        let other_work_ns = (during_shares_ns + during_commit_ns).min(elapsed_ns);
-        MeasuredBlockTime { elapsed_ns, other_work_ns, gas_used }
     }
 
     /// Returns the measurements that the execution planner learns from, for an executed block.
@@ -140,7 +118,6 @@ impl ExecutionCostSamples {
             local_run_times: local_shares,
             speculation_results,
             second_round_results,
-            block_time: None,
         }
     }
 }
@@ -288,8 +265,6 @@ impl ExecutionDistributor {
         run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
         + Sync,
     ) -> (SpeculativeTxOutcomes, ExecutedShares) {
-        let cpu_start = process_cpu_time().unwrap_or_default();
-        let mut share_cpu_time = Duration::ZERO;
         let mut outcomes = SpeculativeTxOutcomes::default();
         let mut decoded = Vec::new();
         while self.wait_for_work(job) {
@@ -299,15 +274,12 @@ impl ExecutionDistributor {
             for work in workers.broadcast(run_shares) {
                 decoded.extend(work.remote_shares);
                 for LocallyExecutedTxBatch { indices, outcomes: share, time } in work.local_shares {
-                    share_cpu_time += Duration::from_nanos(time.wall_ns * time.cpu_permille / 1000);
                     outcomes.decoded.extend(share);
                     outcomes.samples.local_shares.push((indices, time));
                 }
             }
         }
 
-        let cpu_time = process_cpu_time().unwrap_or_default().saturating_sub(cpu_start);
-        outcomes.samples.other_cpu_time = cpu_time.saturating_sub(share_cpu_time);
         outcomes.encoded = self.runner.take_results(job);
         let executors = self.runner.finish_job(job);
 

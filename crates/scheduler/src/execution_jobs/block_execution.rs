@@ -16,7 +16,6 @@ use crate::{
         AssignedTxSubset, AvailableExecutorNode, BlockExecutionFeedback,
         ExecutionDistributionPolicy, ExecutionPlannerOptions, LocalExecutionPlan,
         LocalExecutionReason, TxConflictGroupSummary, TxPlacementMode,
-        sharing_trials::{SharingScope, SharingTrial, TrafficClass},
     },
     remote_work_unit::{PayloadExecutionTask, PoolExecutionTask, WorkUnitTask},
 };
@@ -98,10 +97,6 @@ pub(super) struct DistributedBlock {
 }
 
 impl DistributedBlock {
-    pub(super) const fn transaction_count(&self) -> usize {
-        self.transactions.len()
-    }
-
     /// Returns the task that asks another member to execute the block's transactions at `indices`.
     pub(super) fn task_for(&self, indices: &[usize]) -> WorkUnitTask {
         match &self.source {
@@ -209,10 +204,8 @@ impl ExecutionJobTracker {
         let mut commands = Vec::new();
         self.close_job(&mut commands);
 
-        let scope = self.trial.map_or(SharingScope::All, |trial| trial.scope);
         let workers = self.available_workers(work.term(), work.height);
-        let shares = workers.and_then(|mut workers| {
-            limit_workers(&mut workers, scope);
+        let shares = workers.and_then(|workers| {
             let shares = self.planner.plan_second_round(&work.transactions, &workers, self.threads);
             shares.ok_or(LocalExecutionReason::NoSpeedup)
         });
@@ -279,9 +272,6 @@ impl ExecutionJobTracker {
         feedback: &BlockExecutionFeedback,
     ) {
         self.planner.update_predictions(transactions, feedback);
-        if let Some((trial, time)) = self.trial.take().zip(feedback.block_time) {
-            self.history.record(trial, time);
-        }
     }
 
     /// Returns the reason why this node must execute every block without other members, whatever it
@@ -337,7 +327,6 @@ impl ExecutionJobTracker {
         work: &BlockToExecute,
     ) -> Result<Vec<AssignedTxSubset>, LocalExecutionReason> {
         self.groups.clear();
-        self.trial = None;
         let is_by_partition = self.assigns_by_partition(work);
         let mut workers = match self.available_workers(work.term(), work.height) {
             Err(LocalExecutionReason::NoPeerAvailable) if is_by_partition => {
@@ -365,15 +354,6 @@ impl ExecutionJobTracker {
                 TxPlacementMode::IfFaster
             }
         };
-        if tx_placement == TxPlacementMode::IfFaster {
-            let class = TrafficClass::of_block(&work.transactions);
-            let scope = self.history.choose(class, workers.len() - 1);
-            self.trial = Some(SharingTrial { class, scope, local_execution_ns: None });
-            if scope == SharingScope::None {
-                return Err(LocalExecutionReason::NoSpeedup);
-            }
-            limit_workers(&mut workers, scope);
-        }
 
         let options = ExecutionPlannerOptions {
             partition_map,
@@ -391,19 +371,7 @@ impl ExecutionJobTracker {
             });
         }
 
-        if let Some(trial) = &mut self.trial {
-            let work_ns: u64 = plan.tx_assignments.iter().map(|share| share.cost_ns).sum();
-            trial.local_execution_ns = Some(work_ns / self.threads.max(1) as u64);
-        }
         Ok(plan.tx_assignments)
-    }
-}
-
-/// Keeps this node, which is the first worker, and as many of the fastest others as `scope` allows.
-fn limit_workers(workers: &mut Vec<AvailableExecutorNode>, scope: SharingScope) {
-    if scope != SharingScope::All {
-        workers[1..].sort_by_key(|worker| (worker.relative_run_time_permille, worker.overhead_ns));
-        workers.truncate(1 + scope.peer_count(workers.len() - 1));
     }
 }
 

@@ -36,9 +36,6 @@ pub(super) struct DistributedExecutionJob {
     /// Whether this node has finished executing its own shares of the block's transactions. Until
     /// then it could not take over a late one.
     is_node_idle: bool,
-    /// The time until which this node's shares and its other duties keep it busy; `None` if no time
-    /// is reserved for those duties.
-    busy_until: Option<MonotonicMicros>,
 }
 
 /// One share of a block's transactions, with the attempts to execute it on cluster members.
@@ -124,7 +121,6 @@ impl DistributedExecutionJob {
             shares: Vec::new(),
             parent_wait_started_at: None,
             is_node_idle: false,
-            busy_until: None,
         }
     }
 
@@ -144,25 +140,6 @@ impl DistributedExecutionJob {
     /// fencing token.
     pub(super) fn contains(&self, unit: &WorkUnitId) -> bool {
         unit.job == self.id && unit.fence == self.fence
-    }
-
-    /// Reserves time for this node's other duties, in which it takes over no other member's share.
-    pub(super) fn reserve_local_time(&mut self, now: MonotonicMicros, reserved_us: u64) {
-        if reserved_us > 0 {
-            self.busy_until = Some(now.add_micros(reserved_us.min(WORK_UNIT_ESTIMATE_US_MAX)));
-        }
-    }
-
-    /// Records the time that a share has taken from this node's other duties.
-    pub(super) fn record_local_time(&mut self, elapsed_us: u64) {
-        if let Some(until) = &mut self.busy_until {
-            *until = until.add_micros(elapsed_us);
-        }
-    }
-
-    /// Returns whether this node has time for shares that were planned for other members.
-    pub(super) fn has_spare_local_time(&self, now: MonotonicMicros) -> bool {
-        self.busy_until.is_none_or(|until| until <= now)
     }
 
     /// Notes that the block's parent is not applied here yet.
@@ -404,15 +381,9 @@ impl DistributedExecutionJob {
         }
     }
 
-    /// Returns the next time at which a member is late, or at which this node takes over a waiting
-    /// share.
+    /// Returns the next time at which a member is late.
     pub(super) fn next_deadline(&self) -> Option<MonotonicMicros> {
-        let mut deadlines = Vec::from_iter(self.pending_shares().map(|(_, it)| self.deadline(it)));
-        let has_waiting = self.shares.iter().any(|it| it.state == WorkShareProgress::Waiting);
-        if has_waiting && self.running_local_count() == 0 {
-            deadlines.extend(self.busy_until);
-        }
-        deadlines.into_iter().min()
+        self.pending_shares().map(|(_, attempt)| self.deadline(attempt)).min()
     }
 
     /// Returns the shares of the block whose remote results are awaited, each with its latest

@@ -2,9 +2,7 @@
 //!
 //! A member has a few shares in flight and receives another for each result; this node takes them
 //! one at a time. A fast member therefore does more, regardless of the plan, while a late or
-//! stopped member holds few shares and gets no more until it responds. This node takes over other
-//! members' shares only if it has time left after its other duties, such as admission, which no
-//! other member can perform.
+//! stopped member holds few shares and gets no more until it responds.
 
 use super::{ExecutionJobCommand, ExecutionJobId, ExecutionJobTracker, MonotonicMicros};
 use crate::remote_work_unit::WorkUnitId;
@@ -64,15 +62,10 @@ impl ExecutionJobTracker {
 
     /// Starts executing as many shares of the block's transactions as this node can run
     /// concurrently.
-    pub(super) fn start_local_shares(
-        &mut self,
-        now: MonotonicMicros,
-        commands: &mut Vec<ExecutionJobCommand>,
-    ) {
+    pub(super) fn start_local_shares(&mut self, commands: &mut Vec<ExecutionJobCommand>) {
         let Some(open) = &mut self.open_job else { return };
-        let may_steal = open.has_spare_local_time(now);
         while open.running_local_count() < self.concurrent_shares {
-            let Some(share) = open.next_share_for(self.node, may_steal) else { return };
+            let Some(share) = open.next_share_for(self.node, true) else { return };
             let indices = open.start_local_share(share);
             commands.push(ExecutionJobCommand::RunLocalShare { job: open.id(), share, indices });
         }
@@ -95,9 +88,10 @@ impl ExecutionJobTracker {
             return;
         };
         self.speeds.record_local_run(job, elapsed_us, predicted_us, &mut self.workers);
-        let Some(open) = self.open_job.as_mut().filter(|open| open.id() == job) else { return };
-        open.record_local_time(elapsed_us / self.concurrent_shares as u64);
-        self.start_local_shares(now, commands);
+        if self.open_job.as_ref().is_none_or(|open| open.id() != job) {
+            return;
+        }
+        self.start_local_shares(commands);
 
         let speeds = &self.speeds;
         let workers = &self.workers;
@@ -113,7 +107,7 @@ impl ExecutionJobTracker {
     }
 
     /// Reassigns the transactions of members that have missed their execution deadline, when the
-    /// timer fires. This node may also have time for further shares by now.
+    /// timer fires.
     pub(super) fn reassign_late_shares(
         &mut self,
         now: MonotonicMicros,
@@ -123,7 +117,6 @@ impl ExecutionJobTracker {
         for share in open.late_members(now).into_values().flatten() {
             self.reassign_share(now, share, commands);
         }
-        self.start_local_shares(now, commands);
         self.close_or_set_timer(commands);
     }
 
@@ -162,7 +155,7 @@ impl ExecutionJobTracker {
                 open.give_up(share);
             }
             self.counters.count_work_unit("given_up");
-            return self.start_local_shares(now, commands);
+            return self.start_local_shares(commands);
         };
         let unit = open.start_attempt(share, to, now, timeout_us);
         self.workers.record_work_unit(to, unit.id, now);

@@ -89,22 +89,17 @@ pub(super) fn has_few_call_kinds(transactions: &[Transaction]) -> bool {
 
 /// A running mean of measurements.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RunningMean {
+struct RunningMean {
     value: u64,
     /// Number of measurements so far, capped at [`SMOOTHING_DIVISOR`].
     count: u64,
 }
 
 impl RunningMean {
-    /// Returns the mean; 0 before the first measurement.
-    pub(super) const fn value(self) -> u64 {
-        self.value
-    }
-
     /// Adds a measurement. The first one has full weight, later ones a proportional weight, and
     /// none can raise the mean by more than a limited factor: a machine that paused must not change
     /// the whole plan.
-    pub(super) fn add(&mut self, sample: u128) {
+    fn add(&mut self, sample: u128) {
         self.count = (self.count + 1).min(SMOOTHING_DIVISOR);
         let ceiling = match self.count {
             1 => TX_COST_NS_MAX,

@@ -294,47 +294,21 @@ fn report_distributed_block(
     planner: &mut ExecutionPlanner,
     stale_count: usize,
     second_round_results: Vec<bool>,
-    other_work_ns: u64,
 ) {
     let feedback = BlockExecutionFeedback {
         gas_used: vec![(0, HEAVY_GAS)],
         speculation_results: (0..300).map(|index| (index, index >= stale_count)).collect(),
         second_round_results,
-        block_time: Some(MeasuredBlockTime { elapsed_ns: 1, other_work_ns, gas_used: 1 }),
         ..BlockExecutionFeedback::default()
     };
     planner.update_predictions(&calls(300), &feedback);
 }
 
 #[test]
-fn leader_takes_a_smaller_share_the_more_other_work_it_was_measured_to_have() {
-    for (other_work_ns, expected) in [(0, 80..100), (7_500_000, 40..60), (16_000_000, 0..1)] {
-        let mut planner = heavy_planner();
-        report_distributed_block(&mut planner, 0, Vec::new(), other_work_ns);
-        let plan = plan(&planner, &calls(300), &workers(3, 0), TxPlacementMode::IfFaster, 1);
-        let count = count_on(&plan.unwrap(), 1);
-        assert!(expected.contains(&count), "{other_work_ns} ns: {count}");
-    }
-}
-
-#[test]
-fn other_work_that_was_measured_under_other_traffic_does_not_end_sharing() {
-    let mut planner = heavy_planner();
-    let leader_count = |planner: &ExecutionPlanner| {
-        let plan = plan(planner, &calls(300), &workers(3, 0), TxPlacementMode::IfFaster, 1);
-        count_on(&plan.unwrap(), 1)
-    };
-    report_distributed_block(&mut planner, 0, Vec::new(), 3_000_000_000);
-    assert_eq!(leader_count(&planner), 0);
-    report_distributed_block(&mut planner, 0, Vec::new(), 300_000);
-    assert!(leader_count(&planner) >= 80);
-}
-
-#[test]
 fn planner_learns_from_every_block_only_until_its_predictions_hold() {
     let mut planner = heavy_planner();
     let mut needs_writes_after = |stale_count| {
-        report_distributed_block(&mut planner, stale_count, Vec::new(), 0);
+        report_distributed_block(&mut planner, stale_count, Vec::new());
         planner.needs_writes()
     };
     let expected = [true, true, true, true, false, false, false, true, false];
@@ -348,14 +322,14 @@ fn second_round_is_expected_only_while_it_replaces_stale_outcomes() {
     assert!(planner.expects_second_round());
     let rows = [(0, vec![], false), (60, vec![], true), (0, vec![true; 60], true)];
     for (stale_count, second_round_results, expected) in rows {
-        report_distributed_block(&mut planner, stale_count, second_round_results, 0);
+        report_distributed_block(&mut planner, stale_count, second_round_results);
         assert_eq!(planner.expects_second_round(), expected, "{stale_count}");
     }
 
-    report_distributed_block(&mut planner, 60, vec![false; 60], 0);
+    report_distributed_block(&mut planner, 60, vec![false; 60]);
     for _ in 0..SECOND_ROUND_BACKOFF_BLOCKS / 2 {
         assert!(!planner.expects_second_round());
-        report_distributed_block(&mut planner, 60, Vec::new(), 0);
+        report_distributed_block(&mut planner, 60, Vec::new());
         // Local blocks count too.
         planner.update_predictions(&calls(300), &BlockExecutionFeedback::default());
     }

@@ -571,7 +571,7 @@ fn idle_member_steals_remaining_execution_tasks() {
     assert!(run[&3] < 60 && run[&1] > 200 && run[&2] > 200, "{run:?}");
 }
 
-mod measured_sharing;
 mod partition_owners;
 mod property;
+mod second_round;
 mod slow_workers;
