@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct ExecutionJobId(pub u64);
 
 impl ExecutionJobId {
-    /// The bit that marks the id of an execution job that only probes members' speed. Earlier
-    /// releases echo a job's id without interpreting it.
+    /// The bit that marks the id of a probe. Earlier releases echo a job's id without interpreting
+    /// it.
     pub(crate) const PROBE_BIT: u64 = 1 << 63;
 
     /// The bit of a job id that requests outcomes in the current format. Leaders before cluster
@@ -23,9 +23,8 @@ impl ExecutionJobId {
         self.0 & Self::CURRENT_OUTCOMES_BIT != 0
     }
 
-    /// Returns whether the execution job only measures members' speed, so that its results are
-    /// discarded.
-    pub const fn is_measurement_only(self) -> bool {
+    /// Returns whether the job only checks that members respond, so that its results are discarded.
+    pub const fn is_probe(self) -> bool {
         self.0 & Self::PROBE_BIT != 0
     }
 }

@@ -28,9 +28,9 @@
 //! finished its own shares, provided that the timer fires on time.
 
 pub(crate) mod block_execution;
+mod cost_correction;
 mod job_state;
 mod worker_assignment;
-mod worker_speed;
 mod worker_table;
 
 use crate::{
@@ -48,10 +48,10 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use block_execution::DistributedBlock;
 use blockraft_primitives::{NodeId, limits};
+use cost_correction::CostCorrection;
 use job_state::{DistributedExecutionJob, WorkUnitAttempt, WorkUnitResultComparison};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use worker_speed::{WorkUnitDurationSample, WorkerSpeedSamples};
-use worker_table::{WorkerSpeedPolicy, WorkerTable};
+use worker_table::{WorkerTable, WorkerTimeoutPolicy};
 
 /// Microseconds on a node's own monotonic clock, counted from its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -239,7 +239,7 @@ pub struct ExecutionJobTracker {
     /// Finished distributed block executions for which members' responses may still arrive.
     closed_jobs: VecDeque<DistributedExecutionJob>,
     next_job: u64,
-    speeds: WorkerSpeedSamples,
+    correction: CostCorrection,
     /// Height of the last block that this node has applied.
     applied_height: u64,
     /// Mean time that distributed execution waited for this node to apply the block's parent, in
@@ -259,10 +259,10 @@ impl ExecutionJobTracker {
         distribution: ExecutionDistributionPolicy,
     ) -> Self {
         let is_by_partition = distribution == ExecutionDistributionPolicy::Always;
-        let speed_policy = if is_by_partition {
-            WorkerSpeedPolicy::PartitionOwners
+        let timeout_policy = if is_by_partition {
+            WorkerTimeoutPolicy::PartitionOwners
         } else {
-            WorkerSpeedPolicy::Adaptive
+            WorkerTimeoutPolicy::Adaptive
         };
         Self {
             planner: ExecutionPlanner::default(),
@@ -275,11 +275,11 @@ impl ExecutionJobTracker {
             leader_term: None,
             members: vec![node],
             partition_map: None,
-            workers: WorkerTable::new(speed_policy),
+            workers: WorkerTable::new(timeout_policy),
             open_job: None,
             closed_jobs: VecDeque::new(),
             next_job: 0,
-            speeds: WorkerSpeedSamples::default(),
+            correction: CostCorrection::default(),
             applied_height: 0,
             parent_wait_us: 0,
             mismatch_evidence: VecDeque::new(),
@@ -441,7 +441,7 @@ impl ExecutionJobTracker {
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
         let (id, fence) = self.allocate_job_id(target);
-        self.speeds.start_job(id);
+        self.correction.start_job(id);
         let mut open = DistributedExecutionJob::new(id, fence, block);
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
@@ -461,17 +461,15 @@ impl ExecutionJobTracker {
         self.start_local_shares(commands);
     }
 
-    /// Sends a few transactions as a speed probe to members that have had nothing to execute for a
-    /// while, without waiting for the result. The response shows whether a member that was stopped
-    /// or slow is fast again.
+    /// Sends a work unit without transactions to members that have had nothing to execute for a
+    /// while, without waiting for the result. The response readmits a member that has failed.
     fn send_probes(
         &mut self,
         now: MonotonicMicros,
         target: ExecutionJobBlock,
-        sample: Option<(DistributedBlock, Vec<usize>, u64)>,
+        block: DistributedBlock,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
-        let Some((block, indices, cost_us)) = sample else { return };
         let targets = self.workers.probe_targets(self.node, &self.members, now);
         if targets.is_empty() {
             return;
@@ -486,7 +484,7 @@ impl ExecutionJobTracker {
             open.wait_for_parent(now);
         }
         for to in targets {
-            let share = open.add_share(to, indices.clone(), cost_us);
+            let share = open.add_share(to, Vec::new(), 0);
             let unit = open.start_attempt(share, to, now, 0);
             self.workers.record_contact(to, now);
             self.counters.count_work_unit("probed");
@@ -530,19 +528,15 @@ impl ExecutionJobTracker {
         let Some(attempt) = self.find_attempt(&unit, member) else {
             return self.counters.count_work_unit("stray");
         };
-        let WorkUnitAttempt { sent_at, cost_us, is_first_response, is_probe } = attempt;
+        let WorkUnitAttempt { sent_at, is_first_response, is_probe } = attempt;
         let is_open = self.is_open(&unit);
-        let latency_us = now.micros_since(sent_at);
+        let round_trip_us = now.micros_since(sent_at).saturating_sub(execution_time_us);
         if is_first_response && is_probe {
             self.counters.count_work_unit("probe_answered");
-            let cost_us = self.speeds.corrected_cost_us(cost_us);
-            self.workers.record_probe(member, latency_us, execution_time_us, cost_us);
+            self.workers.record_probe(member, round_trip_us);
         } else if is_first_response {
             self.counters.count_work_unit(if is_open { "answered" } else { "late" });
-            self.workers.record_response(member, latency_us, execution_time_us, is_open);
-            let sample =
-                WorkUnitDurationSample { node: member, run_us: execution_time_us, cost_us };
-            self.speeds.record_remote_run(sample, is_open, &mut self.workers);
+            self.workers.record_response(member, round_trip_us, is_open);
         }
         let job = unit.job;
         let share = unit.share;
@@ -593,7 +587,7 @@ impl ExecutionJobTracker {
             refused.refusal,
             WorkUnitRefusal::Passed { .. } | WorkUnitRefusal::Epoch { .. }
         );
-        if is_ahead && self.workers.speed_policy == WorkerSpeedPolicy::PartitionOwners {
+        if is_ahead && self.workers.timeout_policy == WorkerTimeoutPolicy::PartitionOwners {
             self.workers.readmit(refused.executor);
         }
     }

@@ -63,21 +63,19 @@ const FEW_STALE_OUTCOMES_DIVISOR: usize = 16;
 /// Number of blocks without a second round after one in which most outcomes were stale again.
 const SECOND_ROUND_BACKOFF_BLOCKS: u32 = 16;
 
-/// A cluster member that is available to execute transactions, with its speed and round-trip time.
+/// A cluster member that is available to execute transactions, with its round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AvailableExecutorNode {
     /// The member's node id.
     pub node: NodeId,
-    /// The member's run time relative to this node's; 1000 is the same.
-    pub relative_run_time_permille: u64,
     /// Fixed cost of giving the member work: the round-trip time, in nanoseconds.
     pub overhead_ns: u64,
 }
 
 impl AvailableExecutorNode {
-    /// Returns a worker that is as fast as this node and has no round trip.
-    pub const fn at_local_speed(node: NodeId) -> Self {
-        Self { node, relative_run_time_permille: 1000, overhead_ns: 0 }
+    /// Returns a worker that has no round trip.
+    pub const fn without_round_trip(node: NodeId) -> Self {
+        Self { node, overhead_ns: 0 }
     }
 }
 
@@ -121,7 +119,7 @@ impl ExecutionDistributionPolicy {
 pub enum LocalExecutionReason {
     /// Distributed execution is switched off.
     DistributionOff,
-    /// No other member is available and fast enough.
+    /// No other member is available.
     NoPeerAvailable,
     /// The block has too little work to be worth distributing.
     TooLittleWork,
@@ -422,7 +420,7 @@ impl ExecutionPlanner {
         let work_ns = costs_ns.iter().sum();
 
         let workers =
-            &Vec::from_iter((0..threads as u64).map(AvailableExecutorNode::at_local_speed));
+            &Vec::from_iter((0..threads as u64).map(AvailableExecutorNode::without_round_trip));
         let scheduler = TxGroupScheduler {
             workers,
             threads: 1,

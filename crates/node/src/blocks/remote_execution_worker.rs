@@ -193,7 +193,7 @@ fn execute_work_unit(
     stopwatch.record_stage("unit");
 
     // A probe's outcomes are discarded, so it is not work for another member.
-    let is_probe = unit.id.job.is_measurement_only();
+    let is_probe = unit.id.job.is_probe();
     let count = if is_probe { 0 } else { unit.task.transaction_count() };
     metrics::counter!("blockraft_execution_probes_run_total").increment(is_probe.into());
     metrics::counter!("blockraft_execution_units_run_total").increment((!is_probe).into());

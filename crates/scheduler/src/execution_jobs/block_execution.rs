@@ -8,7 +8,7 @@
 
 use super::{
     ExecutionJobBlock, ExecutionJobCommand, ExecutionJobTracker, MonotonicMicros,
-    worker_table::WorkerSpeedPolicy,
+    worker_table::WorkerTimeoutPolicy,
 };
 use crate::{
     account_partitions::PartitionOwnerMap,
@@ -23,12 +23,6 @@ use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{NodeId, PoolAdmissionId, Transaction};
 use std::sync::Arc;
-
-/// Target execution time, on this node, of the sample of transactions that probes another member's
-/// speed, in nanoseconds.
-const PROBE_COST_NS: u64 = 2_000_000;
-/// Maximum number of transactions that are sent to another member to probe its speed.
-const PROBE_TX_COUNT_MAX: usize = 64;
 
 /// A block whose transactions the scheduler is to execute, locally or across members.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,6 +76,21 @@ impl BlockToExecute {
         }
     }
 
+    /// Returns the block without its transactions, from which probes are made.
+    fn to_probe(&self) -> DistributedBlock {
+        let source = match &self.source {
+            ExecutionJobBlockSource::Pool(block) => {
+                ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
+                    admission_ids: Vec::new(),
+                    predicted_slots: Vec::new(),
+                    ..*block
+                })
+            }
+            payload @ ExecutionJobBlockSource::Payload(_) => payload.clone(),
+        };
+        DistributedBlock { source, transactions: Vec::new() }
+    }
+
     fn target(&self) -> ExecutionJobBlock {
         let term = self.term().unwrap_or_default();
         ExecutionJobBlock { term, height: self.height, parent: self.parent_hash }
@@ -128,11 +137,10 @@ impl DistributedBlock {
 
 impl ExecutionJobTracker {
     /// Creates a tracker of distributed block execution for benchmarking all members: each gets a
-    /// share of every block however slow it has been, and has the maximum timeout. Only a member
-    /// that fails is left out.
+    /// share of every block, and has the maximum timeout. Only a member that fails is left out.
     pub fn for_benchmark(node: NodeId, cluster: B256, threads: usize) -> Self {
         let mut tracker = Self::new(node, cluster, threads, ExecutionDistributionPolicy::Always);
-        tracker.workers.speed_policy = WorkerSpeedPolicy::Benchmark;
+        tracker.workers.timeout_policy = WorkerTimeoutPolicy::Benchmark;
         tracker
     }
 
@@ -162,13 +170,7 @@ impl ExecutionJobTracker {
                     }
                 };
                 if may_probe {
-                    let all_indices = 0..work.transactions.len();
-                    self.send_probes(
-                        now,
-                        target,
-                        self.build_probe(&work, all_indices),
-                        &mut commands,
-                    );
+                    self.send_probes(now, target, work.to_probe(), &mut commands);
                 }
                 self.counters.count_decision(reason.name());
                 commands.push(ExecutionJobCommand::ExecuteLocally { reason });
@@ -177,12 +179,9 @@ impl ExecutionJobTracker {
         };
 
         self.counters.count_decision("distributed");
-        let local_share = shares.iter().find(|share| share.node == self.node);
-        let sampled =
-            local_share.or_else(|| shares.first()).map_or(&[][..], |share| &share.tx_indices);
-        let sample = self.build_probe(&work, sampled.iter().copied());
+        let probe = work.to_probe();
         self.start_shares(now, work, shares, &mut commands);
-        self.send_probes(now, target, sample, &mut commands);
+        self.send_probes(now, target, probe, &mut commands);
         self.close_or_set_timer(&mut commands);
         commands
     }
@@ -282,43 +281,6 @@ impl ExecutionJobTracker {
         Some(reason)
     }
 
-    /// Builds a probe, which measures another member's execution speed, from a block's first few
-    /// transactions. Returns it as a block, with its indices and predicted cost. A probe of a
-    /// partition owner is empty, because only its response matters and not its speed.
-    fn build_probe(
-        &self,
-        work: &BlockToExecute,
-        indices: impl Iterator<Item = usize>,
-    ) -> Option<(DistributedBlock, Vec<usize>, u64)> {
-        let mut cost_ns = 0;
-        let mut selected = Vec::new();
-        let count_max = if self.assigns_by_partition(work) { 0 } else { PROBE_TX_COUNT_MAX };
-        for index in indices.take(count_max) {
-            selected.push(index);
-            cost_ns += self.planner.cost_ns(&work.transactions[index]);
-            if cost_ns >= PROBE_COST_NS {
-                break;
-            }
-        }
-        let transactions = selected.iter().map(|index| work.transactions[*index].clone());
-        let transactions: Vec<_> = transactions.collect();
-        let source = match &work.source {
-            ExecutionJobBlockSource::Pool(block) => {
-                let admission_ids =
-                    selected.iter().map(|index| block.admission_ids[*index]).collect();
-                ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
-                    admission_ids,
-                    predicted_slots: Vec::new(),
-                    ..*block
-                })
-            }
-            payload @ ExecutionJobBlockSource::Payload(_) => payload.clone(),
-        };
-        let all_indices = (0..transactions.len()).collect();
-        let sample = (DistributedBlock { source, transactions }, all_indices, cost_ns / 1000);
-        (count_max == 0 || !selected.is_empty()).then_some(sample)
-    }
-
     /// Updates which member owns which accounts, and splits a block's transactions among the
     /// members accordingly. When groups are placed strictly by partition, a member that has failed,
     /// or has an outstanding work unit of an earlier block, owns no partitions.
@@ -330,7 +292,7 @@ impl ExecutionJobTracker {
         let is_by_partition = self.assigns_by_partition(work);
         let mut workers = match self.available_workers(work.term(), work.height) {
             Err(LocalExecutionReason::NoPeerAvailable) if is_by_partition => {
-                vec![AvailableExecutorNode::at_local_speed(self.node)]
+                vec![AvailableExecutorNode::without_round_trip(self.node)]
             }
             workers => workers?,
         };

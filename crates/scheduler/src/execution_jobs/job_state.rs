@@ -86,7 +86,6 @@ struct SentWorkUnit {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WorkUnitAttempt {
     pub(super) sent_at: MonotonicMicros,
-    pub(super) cost_us: u64,
     pub(super) is_first_response: bool,
     pub(super) is_probe: bool,
 }
@@ -286,9 +285,8 @@ impl DistributedExecutionJob {
         let sent = share.attempts.get((unit.attempt as usize).checked_sub(1)?)?;
         (sent.to == member).then_some(WorkUnitAttempt {
             sent_at: sent.sent_at,
-            cost_us: share.cost_us,
             is_first_response: !sent.has_ended,
-            is_probe: self.id.is_measurement_only(),
+            is_probe: self.id.is_probe(),
         })
     }
 

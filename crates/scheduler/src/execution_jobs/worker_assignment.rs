@@ -8,16 +8,9 @@ use super::{ExecutionJobCommand, ExecutionJobId, ExecutionJobTracker, MonotonicM
 use crate::remote_work_unit::WorkUnitId;
 use blockraft_primitives::NodeId;
 
-/// A member receives a further share of a block's transactions in advance only while its current
-/// shares take less than this many round trips, because any other member could run a share that it
-/// has not started.
-const SEND_AHEAD_ROUND_TRIPS_MAX: u64 = 4;
-
 impl ExecutionJobTracker {
-    /// Sends a member as many shares of a block's transactions as it may have in flight: as many as
-    /// it runs concurrently and, if these are short, one more of its planned shares, so that it is
-    /// not idle during a round trip. With `may_steal`, an idle thread may get a share that was
-    /// planned for another member.
+    /// Sends a member as many shares of a block's transactions as it runs concurrently. With
+    /// `may_steal`, it may get shares that were planned for another member.
     pub(super) fn assign_shares(
         &mut self,
         now: MonotonicMicros,
@@ -31,13 +24,10 @@ impl ExecutionJobTracker {
         }
         while self.workers.is_eligible(member) {
             let (count, load_us) = open.outstanding_load(member);
-            let is_idle = count < self.concurrent_shares;
-            let round_trip_us = self.workers.mean_round_trip_us(member);
-            let is_soon_done = count == self.concurrent_shares
-                && self.speeds.corrected_cost_us(load_us)
-                    < SEND_AHEAD_ROUND_TRIPS_MAX * round_trip_us * count as u64;
-            let next = open.next_share_for(member, may_steal && is_idle);
-            let Some(share) = next.filter(|_| is_idle || is_soon_done) else { return };
+            if count >= self.concurrent_shares {
+                return;
+            }
+            let Some(share) = open.next_share_for(member, may_steal) else { return };
             let timeout_us = self.workers.timeout_us(member, load_us + open.cost_us(share));
             let unit = open.start_attempt(share, member, now, timeout_us);
             self.workers.record_work_unit(member, unit.id, now);
@@ -87,20 +77,20 @@ impl ExecutionJobTracker {
         let Some(predicted_us) = found.and_then(|open| open.finish_local_share(share)) else {
             return;
         };
-        self.speeds.record_local_run(job, elapsed_us, predicted_us, &mut self.workers);
+        self.correction.record_local_run(job, elapsed_us, predicted_us);
         if self.open_job.as_ref().is_none_or(|open| open.id() != job) {
             return;
         }
         self.start_local_shares(commands);
 
-        let speeds = &self.speeds;
+        let correction = &self.correction;
         let workers = &self.workers;
         if let Some(open) = self.open_job.as_mut().filter(|open| open.running_local_count() == 0) {
             let slots = self.concurrent_shares as u64;
             open.on_node_idle(
                 now,
-                |to, cost_us| workers.timeout_us(to, speeds.corrected_cost_us(cost_us)),
-                |cost_us| speeds.corrected_cost_us(cost_us) / slots,
+                |to, cost_us| workers.timeout_us(to, correction.corrected_cost_us(cost_us)),
+                |cost_us| correction.corrected_cost_us(cost_us) / slots,
             );
         }
         self.close_or_set_timer(commands);
@@ -149,7 +139,7 @@ impl ExecutionJobTracker {
         let Some(open) = &mut self.open_job else { return };
         let peers = self.members.iter().copied().filter(|member| *member != self.node);
         let idle = peers.filter(|member| open.may_retry_on(share, *member));
-        let cost_us = self.speeds.corrected_cost_us(open.cost_us(share));
+        let cost_us = self.correction.corrected_cost_us(open.cost_us(share));
         let Some((to, timeout_us)) = self.workers.fastest_worker(idle, cost_us) else {
             if open.is_node_idle() || !open.requeue(share) {
                 open.give_up(share);

@@ -1,4 +1,4 @@
-//! Per-member records: speed, outstanding work units, and eligibility for work.
+//! Per-member records: round trips, outstanding work units, and eligibility for work.
 //!
 //! A late member gets work again after its response, and a failed one after it has responded to a
 //! probe.
@@ -11,19 +11,14 @@ use blockraft_primitives::{
         WORK_UNIT_ESTIMATE_US_MAX, WORK_UNIT_HEDGE_DELAY_US_MAX, WORK_UNIT_HEDGE_DELAY_US_MIN,
     },
 };
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 /// Assumed round trip to a member before one was measured, in microseconds.
 const ROUND_TRIP_US_DEFAULT: u64 = 1_000;
-/// Number of round-trip times retained for each member; with this few, the 99th percentile is the
-/// longest.
-const ROUND_TRIP_SAMPLE_COUNT_MAX: usize = 64;
+/// Number of mean round trips that a response may take besides its run.
+const TIMEOUT_ROUND_TRIP_COUNT: u64 = 4;
 /// Each new measurement of a member has the weight 1 / `SMOOTHING_DIVISOR` in the moving average.
 const SMOOTHING_DIVISOR: u64 = 8;
-/// Relative run time of a member that is as fast as this node, in permille.
-const EQUAL_SPEED_PERMILLE: u64 = 1_000;
-/// Minimum run time from which a member's speed is estimated, in microseconds.
-pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
 /// Time for which a member gets no transactions to execute after its first failure, in
 /// microseconds. It doubles with each further failure.
 const FAILURE_BACKOFF_US: u64 = 250_000;
@@ -33,32 +28,25 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 /// strictly by account partition. It is low, so that the owner regains its partitions soon after a
 /// restart.
 const OWNER_BACKOFF_DOUBLINGS_MAX: u32 = 2;
-/// Maximum execution time of a member relative to this node's, in permille, at which it still gets
-/// transactions to execute. A slower one would contribute too little to be worth waiting for.
-const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
-/// The maximum factor by which one speed probe can raise a member's estimated execution time. The
-/// cost of a probe is only a guess if this node has never run its kind of call.
-const PROBE_SLOWDOWN_MAX: u64 = 4;
-/// Time without execution requests after which a member's speed is probed, in microseconds.
+/// Time without execution requests after which a member is probed, in microseconds.
 const PROBE_INTERVAL_US: u64 = 1_000_000;
 
-/// How a member's measured execution speed affects the transactions and the deadlines that it gets.
+/// How long a member has to respond to a work unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WorkerSpeedPolicy {
-    /// A member's work and deadlines follow its measured speed.
+pub(super) enum WorkerTimeoutPolicy {
+    /// The timeout follows the member's measured round trips.
     Adaptive,
-    /// For assignment strictly by account partition: every member counts as equally fast, and has
-    /// the longest allowance for a round trip.
+    /// For assignment strictly by account partition: the longest allowance for a round trip.
     PartitionOwners,
-    /// For benchmarks: every member counts as equally fast, and has the longest timeout.
+    /// For benchmarks: the longest timeout.
     Benchmark,
 }
 
-/// The execution speed, failures and outstanding execution requests of each other cluster member.
+/// The round trips, failures and outstanding execution requests of each other cluster member.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerStats>,
-    pub(super) speed_policy: WorkerSpeedPolicy,
+    pub(super) timeout_policy: WorkerTimeoutPolicy,
     /// The previous Raft leader, as long as it has not responded to this node. See
     /// [`ExecutionJobEvent::UnresponsivePreviousLeader`](super::ExecutionJobEvent::UnresponsivePreviousLeader).
     pub(super) unresponsive_previous_leader: Option<NodeId>,
@@ -66,11 +54,8 @@ pub(super) struct WorkerTable {
 
 #[derive(Clone, Debug)]
 struct WorkerStats {
-    /// The latest round-trip times to the member, excluding execution, in microseconds.
-    round_trips: VecDeque<u64>,
-    /// The running mean of the round-trip times, in microseconds.
+    /// The running mean of the round-trip times, excluding execution, in microseconds.
     mean_round_trip_us: u64,
-    slowness_permille: u64,
     failures: u32,
     excluded_until: Option<MonotonicMicros>,
     contacted_at: Option<MonotonicMicros>,
@@ -82,9 +67,7 @@ struct WorkerStats {
 impl Default for WorkerStats {
     fn default() -> Self {
         Self {
-            round_trips: VecDeque::new(),
             mean_round_trip_us: ROUND_TRIP_US_DEFAULT,
-            slowness_permille: EQUAL_SPEED_PERMILLE,
             failures: 0,
             excluded_until: None,
             contacted_at: None,
@@ -95,11 +78,11 @@ impl Default for WorkerStats {
 
 impl WorkerTable {
     /// Creates a table without any measurements of other members.
-    pub(super) const fn new(speed_policy: WorkerSpeedPolicy) -> Self {
-        Self { records: BTreeMap::new(), speed_policy, unresponsive_previous_leader: None }
+    pub(super) const fn new(timeout_policy: WorkerTimeoutPolicy) -> Self {
+        Self { records: BTreeMap::new(), timeout_policy, unresponsive_previous_leader: None }
     }
 
-    /// Removes the speed and failure records of nodes that have left the cluster.
+    /// Removes the records of nodes that have left the cluster.
     pub(super) fn retain(&mut self, members: &[NodeId]) {
         self.records.retain(|node, _| members.contains(node));
     }
@@ -111,16 +94,12 @@ impl WorkerTable {
         local_node: NodeId,
         members: &[NodeId],
     ) -> Vec<AvailableExecutorNode> {
-        let mut workers = vec![AvailableExecutorNode::at_local_speed(local_node)];
+        let mut workers = vec![AvailableExecutorNode::without_round_trip(local_node)];
         for node in members.iter().filter(|node| **node != local_node) {
             let record = self.records.entry(*node).or_default();
-            if self.speed_policy != WorkerSpeedPolicy::Adaptive {
-                record.slowness_permille = EQUAL_SPEED_PERMILLE;
-            }
             if record.is_eligible() && self.unresponsive_previous_leader != Some(*node) {
                 workers.push(AvailableExecutorNode {
                     node: *node,
-                    relative_run_time_permille: record.slowness_permille,
                     overhead_ns: record.mean_round_trip_us * 1000,
                 });
             }
@@ -134,24 +113,19 @@ impl WorkerTable {
             && self.records.get(&node).is_some_and(WorkerStats::is_eligible)
     }
 
-    /// Returns the mean round-trip time to a member, excluding execution.
-    pub(super) fn mean_round_trip_us(&self, node: NodeId) -> u64 {
-        self.records.get(&node).map_or(ROUND_TRIP_US_DEFAULT, |record| record.mean_round_trip_us)
-    }
-
     /// Returns how long to wait for a member's execution result before its transactions are
     /// reassigned.
     pub(super) fn timeout_us(&self, node: NodeId, cost_us: u64) -> u64 {
-        match self.speed_policy {
-            WorkerSpeedPolicy::Adaptive => self
+        match self.timeout_policy {
+            WorkerTimeoutPolicy::Adaptive => self
                 .records
                 .get(&node)
                 .map_or(WORK_UNIT_HEDGE_DELAY_US_MAX, |record| record.timeout_us(cost_us)),
-            WorkerSpeedPolicy::PartitionOwners => {
+            WorkerTimeoutPolicy::PartitionOwners => {
                 cost_us.saturating_mul(2).min(WORK_UNIT_ESTIMATE_US_MAX)
                     + WORK_UNIT_HEDGE_DELAY_US_MAX
             }
-            WorkerSpeedPolicy::Benchmark => {
+            WorkerTimeoutPolicy::Benchmark => {
                 WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX
             }
         }
@@ -169,7 +143,7 @@ impl WorkerTable {
         timeouts.min().map(|(timeout_us, node)| (node, timeout_us))
     }
 
-    /// Returns the members that are due for a speed probe, because they have had nothing to execute
+    /// Returns the members that are due for a probe, because they have had nothing to execute
     /// for a while.
     pub(super) fn probe_targets(
         &mut self,
@@ -182,7 +156,7 @@ impl WorkerTable {
         peers.filter(is_due).collect()
     }
 
-    /// Records the time at which an execution request or a speed probe is sent to a member.
+    /// Records the time at which an execution request or a probe is sent to a member.
     pub(super) fn record_contact(&mut self, node: NodeId, now: MonotonicMicros) {
         if let Some(record) = self.records.get_mut(&node) {
             record.contacted_at = Some(now);
@@ -222,71 +196,35 @@ impl WorkerTable {
             .is_some_and(|record| record.outstanding_work_units.iter().any(is_other))
     }
 
-    /// Makes a member eligible for execution again after it has responded to a speed probe, which
-    /// would have taken this node `cost_us`. The measurement gets half the weight, because the
-    /// older ones are out of date.
-    pub(super) fn record_probe(
-        &mut self,
-        node: NodeId,
-        latency_us: u64,
-        run_us: u64,
-        cost_us: u64,
-    ) {
+    /// Makes a member eligible for execution again after it has responded to a probe. The round
+    /// trip gets half the weight, because the older ones are out of date.
+    pub(super) fn record_probe(&mut self, node: NodeId, round_trip_us: u64) {
         let Some(record) = self.records.get_mut(&node) else { return };
-        let overhead_us = latency_us.saturating_sub(run_us).min(WORK_UNIT_HEDGE_DELAY_US_MAX);
-        if record.excluded_until.take().is_some() {
-            // Round trips from before the failure say nothing about those to come.
-            record.round_trips.clear();
-        }
-        record.add_round_trip(overhead_us);
-        record.mean_round_trip_us = record.mean_round_trip_us.midpoint(overhead_us);
-        let previous = record.slowness_permille;
-        record.slowness_permille = match slowness_permille(run_us, cost_us) {
-            Some(slowness) => previous.midpoint(slowness).min(previous * PROBE_SLOWDOWN_MAX),
-            None => previous.min(moving_average(previous, EQUAL_SPEED_PERMILLE)),
-        };
+        let round_trip_us = round_trip_us.min(WORK_UNIT_HEDGE_DELAY_US_MAX);
+        record.mean_round_trip_us = record.mean_round_trip_us.midpoint(round_trip_us);
+        record.excluded_until = None;
     }
 
     /// Records the round-trip time of a response, whether it arrived in time or late.
-    pub(super) fn record_response(
-        &mut self,
-        node: NodeId,
-        latency_us: u64,
-        run_us: u64,
-        in_time: bool,
-    ) {
+    pub(super) fn record_response(&mut self, node: NodeId, round_trip_us: u64, in_time: bool) {
         let Some(record) = self.records.get_mut(&node) else { return };
-        let overhead_us = latency_us.saturating_sub(run_us);
-        record.add_round_trip(overhead_us);
+        let round_trip_us = round_trip_us.min(WORK_UNIT_HEDGE_DELAY_US_MAX);
+        record.mean_round_trip_us = moving_average(record.mean_round_trip_us, round_trip_us);
         if in_time {
-            record.mean_round_trip_us = moving_average(record.mean_round_trip_us, overhead_us);
             record.failures = 0;
         } else if record.failures == 1 {
-            // The member was only late, and now its speed is known.
+            // The member was only late.
             record.excluded_until = None;
         }
-    }
-
-    /// Records that a member took `run_us` for what would have taken this node `cost_us`.
-    pub(super) fn record_speed(&mut self, node: NodeId, run_us: u64, cost_us: u64, in_time: bool) {
-        let Some(record) = self.records.get_mut(&node) else { return };
-        let previous = record.slowness_permille;
-        record.slowness_permille = match slowness_permille(run_us, cost_us) {
-            // A late response has delayed a block, which must not happen again.
-            Some(slowness) if !in_time => previous.max(slowness),
-            Some(slowness) => moving_average(previous, slowness),
-            // The share was too small to measure: the next one may be a little larger.
-            None => previous.min(moving_average(previous, EQUAL_SPEED_PERMILLE)),
-        };
     }
 
     /// Excludes a member from executing transactions, because it was too late, refused, or could
     /// not be reached.
     pub(super) fn record_failure(&mut self, node: NodeId, now: MonotonicMicros) {
         let Some(record) = self.records.get_mut(&node) else { return };
-        let doublings_max = match self.speed_policy {
-            WorkerSpeedPolicy::PartitionOwners => OWNER_BACKOFF_DOUBLINGS_MAX,
-            WorkerSpeedPolicy::Adaptive | WorkerSpeedPolicy::Benchmark => BACKOFF_DOUBLINGS_MAX,
+        let doublings_max = match self.timeout_policy {
+            WorkerTimeoutPolicy::PartitionOwners => OWNER_BACKOFF_DOUBLINGS_MAX,
+            WorkerTimeoutPolicy::Adaptive | WorkerTimeoutPolicy::Benchmark => BACKOFF_DOUBLINGS_MAX,
         };
         let backoff_us = FAILURE_BACKOFF_US << record.failures.min(doublings_max);
         record.failures += 1;
@@ -308,7 +246,7 @@ impl WorkerStats {
 
     /// Returns whether the member may get transactions to execute now.
     const fn is_eligible(&self) -> bool {
-        self.excluded_until.is_none() && self.slowness_permille <= SLOWNESS_PERMILLE_MAX
+        self.excluded_until.is_none()
     }
 
     fn is_due_for_probe(&self, now: MonotonicMicros) -> bool {
@@ -317,30 +255,13 @@ impl WorkerStats {
             && self.contacted_at.is_none_or(|at| now.micros_since(at) >= PROBE_INTERVAL_US)
     }
 
-    fn add_round_trip(&mut self, overhead_us: u64) {
-        if self.round_trips.len() >= ROUND_TRIP_SAMPLE_COUNT_MAX {
-            self.round_trips.pop_front();
-        }
-        self.round_trips.push_back(overhead_us);
-    }
-
     fn timeout_us(&self, cost_us: u64) -> u64 {
-        let longest = self.round_trips.iter().max().copied().unwrap_or(4 * ROUND_TRIP_US_DEFAULT);
-        let run_us =
-            (cost_us.saturating_mul(self.slowness_permille) / 1000).min(WORK_UNIT_ESTIMATE_US_MAX);
+        let run_us = cost_us.min(WORK_UNIT_ESTIMATE_US_MAX);
         // A run may take half as long again as expected.
         run_us
-            + (longest + run_us / 2)
+            + (TIMEOUT_ROUND_TRIP_COUNT * self.mean_round_trip_us + run_us / 2)
                 .clamp(WORK_UNIT_HEDGE_DELAY_US_MIN, WORK_UNIT_HEDGE_DELAY_US_MAX)
     }
-}
-
-/// Returns a run time relative to this node's, in permille; `None` if the run was too short to
-/// measure.
-fn slowness_permille(run_us: u64, cost_us: u64) -> Option<u64> {
-    let slowness = run_us.saturating_mul(1000) / cost_us.max(1);
-    (run_us.max(cost_us) >= SAMPLE_RUN_US_MIN)
-        .then_some(slowness.clamp(EQUAL_SPEED_PERMILLE / 8, EQUAL_SPEED_PERMILLE * 64))
 }
 
 fn moving_average(before: u64, sample: u64) -> u64 {
@@ -352,7 +273,7 @@ mod tests {
     use super::*;
 
     fn table() -> WorkerTable {
-        let mut workers = WorkerTable::new(WorkerSpeedPolicy::Adaptive);
+        let mut workers = WorkerTable::new(WorkerTimeoutPolicy::Adaptive);
         assert_eq!(nodes(&mut workers), [1, 2, 3]);
         workers
     }
@@ -362,34 +283,21 @@ mod tests {
     }
 
     #[test]
-    fn worker_timeout_covers_max_round_trip_plus_estimated_execution_time() {
-        let mut workers = table();
-        assert_eq!(workers.timeout_us(2, 10_000), 4_000 + 15_000);
-        for _ in 0..100 {
-            workers.record_response(2, 21_000, 20_000, true);
-            workers.record_speed(2, 20_000, 10_000, true);
+    fn worker_timeout_follows_the_round_trips_of_timely_and_late_responses() {
+        for in_time in [true, false] {
+            let mut workers = table();
+            assert_eq!(workers.timeout_us(2, 10_000), 4_000 + 15_000);
+            for _ in 0..100 {
+                workers.record_response(2, 50_000, in_time);
+            }
+            let timeout = workers.timeout_us(2, 10_000);
+            assert!((214_000..=215_000).contains(&timeout), "{timeout}");
+            assert_eq!(
+                workers.timeout_us(2, u64::MAX),
+                WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX
+            );
+            assert_eq!(workers.fastest_worker([2, 3].into_iter(), 10_000).unwrap().0, 3);
         }
-        workers.record_response(2, 23_000, 20_000, true);
-        let timeout = workers.timeout_us(2, 10_000);
-        assert!((32_500..=33_000).contains(&timeout), "{timeout}");
-        assert_eq!(
-            workers.timeout_us(2, u64::MAX),
-            WORK_UNIT_ESTIMATE_US_MAX + WORK_UNIT_HEDGE_DELAY_US_MAX
-        );
-        assert_eq!(workers.fastest_worker([2, 3].into_iter(), 10_000).unwrap().0, 3);
-    }
-
-    #[test]
-    fn late_worker_is_marked_slow_and_recovers_by_completing_small_execution_tasks() {
-        let slowness = |workers: &WorkerTable| workers.records[&2].slowness_permille;
-        let mut workers = table();
-        workers.record_speed(2, 200_000, 10_000, false);
-        assert_eq!(slowness(&workers), 20_000);
-        // A share that is too small to measure lowers the slowness, a larger one measures it.
-        workers.record_speed(2, 400, 20, true);
-        assert!(slowness(&workers) < 18_000);
-        (0..60).for_each(|_| workers.record_speed(2, 1_000, 1_000, true));
-        assert!(slowness(&workers) < 1_020, "{}", slowness(&workers));
     }
 
     #[test]
@@ -398,7 +306,7 @@ mod tests {
         for readmitted in [true, false] {
             workers.record_failure(2, MonotonicMicros(0));
             assert_eq!(nodes(&mut workers), [1, 3]);
-            workers.record_response(2, 30_000, 20_000, false);
+            workers.record_response(2, 10_000, false);
             assert_eq!(nodes(&mut workers).contains(&2), readmitted);
         }
     }
@@ -419,7 +327,7 @@ mod tests {
         assert_eq!(nodes(&mut workers), [1, 3]);
         assert_eq!(due(&mut workers, PROBE_INTERVAL_US), [2]);
         workers.record_contact(2, MonotonicMicros(PROBE_INTERVAL_US));
-        workers.record_probe(2, 3_000, 2_000, 2_000);
+        workers.record_probe(2, 1_000);
         assert_eq!(nodes(&mut workers), [1, 2, 3]);
         // The next failure excludes it for longer nevertheless, until it completes a real share in
         // time.
@@ -427,28 +335,5 @@ mod tests {
         let later = PROBE_INTERVAL_US + FAILURE_BACKOFF_US * 5;
         assert_eq!(due(&mut workers, PROBE_INTERVAL_US + FAILURE_BACKOFF_US * 2 - 1), [0; 0]);
         assert_eq!(due(&mut workers, later), [2, 3]);
-    }
-
-    #[test]
-    fn one_slow_probe_does_not_exclude_a_member_but_two_do() {
-        let mut workers = table();
-        workers.record_probe(2, 101_000, 100_000, 2_000);
-        assert_eq!(nodes(&mut workers), [1, 2, 3]);
-        workers.record_probe(2, 101_000, 100_000, 2_000);
-        assert_eq!(nodes(&mut workers), [1, 3]);
-    }
-
-    #[test]
-    fn a_much_slower_member_gets_no_work_until_probes_show_it_fast() {
-        let mut workers = table();
-        workers.record_speed(2, 400_000, 20_000, false);
-        assert_eq!(nodes(&mut workers), [1, 3]);
-        let none = workers.fastest_worker([2].into_iter(), 10_000);
-        assert_eq!(none, None, "nor what is late elsewhere");
-        workers.record_probe(2, 41_000, 40_000, 2_000);
-        assert_eq!(nodes(&mut workers), [1, 3]);
-        workers.record_probe(2, 3_000, 2_000, 2_000);
-        workers.record_probe(2, 3_000, 2_000, 2_000);
-        assert_eq!(nodes(&mut workers), [1, 2, 3]);
     }
 }

@@ -48,11 +48,8 @@ fn payments(count: u64) -> Vec<Transaction> {
 }
 
 fn workers(count: u64, overhead_ns: u64) -> Vec<AvailableExecutorNode> {
-    let others = (2..=count).map(|node| AvailableExecutorNode {
-        overhead_ns,
-        ..AvailableExecutorNode::at_local_speed(node)
-    });
-    std::iter::once(AvailableExecutorNode::at_local_speed(1)).chain(others).collect()
+    let others = (2..=count).map(|node| AvailableExecutorNode { overhead_ns, node });
+    std::iter::once(AvailableExecutorNode::without_round_trip(1)).chain(others).collect()
 }
 
 pub(super) const fn unthrottled(wall_ns: u64) -> ExecutionTime {
@@ -100,18 +97,14 @@ fn count_on(plan: &DistributedExecutionPlan, node: NodeId) -> usize {
 }
 
 #[test]
-fn independent_calls_are_split_in_proportion_to_worker_speed() {
-    let mut workers = workers(3, 500_000);
+fn independent_calls_are_split_evenly() {
+    let workers = workers(3, 500_000);
     let even = plan(&heavy_planner(), &calls(300), &workers, TxPlacementMode::IfFaster, 1).unwrap();
     assert!((1..=3).all(|node| (80..=120).contains(&count_on(&even, node))));
     assert!(
         even.conflict_group_by_tx.iter().filter(|group| group.anchor_partition.is_some()).count()
             > 250
     );
-    workers[2].relative_run_time_permille = 8_000;
-    let uneven =
-        plan(&heavy_planner(), &calls(300), &workers, TxPlacementMode::IfFaster, 1).unwrap();
-    assert!((10..25).contains(&count_on(&uneven, 3)));
 }
 
 #[test]

@@ -102,10 +102,7 @@ impl TxGroupScheduler<'_> {
         let mut finish_ns = 0;
         for (group, anchors) in groups {
             let thread_ns = group.cost_ns / self.threads;
-            let end_ns = |worker: usize| {
-                let slowness = self.workers[worker].relative_run_time_permille;
-                busy_ns[worker] + thread_ns.saturating_mul(slowness) / 1000
-            };
+            let end_ns = |worker: usize| busy_ns[worker] + thread_ns;
             let soonest = (0..self.workers.len()).min_by_key(|worker| end_ns(*worker)).unwrap_or(0);
             let anchor_partition = anchors
                 .into_iter()

@@ -321,7 +321,7 @@ impl BlockReplayer {
     fn assign_transactions(&self, input: &BlockExecutionInput<'_>) -> Vec<Vec<usize>> {
         let nodes = Vec::from_iter(0..self.executor_count as u64);
         let workers =
-            &Vec::from_iter(nodes.iter().copied().map(AvailableExecutorNode::at_local_speed));
+            &Vec::from_iter(nodes.iter().copied().map(AvailableExecutorNode::without_round_trip));
         let partition_map = &PartitionOwnerMap::split_evenly(&nodes);
         let options = ExecutionPlannerOptions {
             partition_map,

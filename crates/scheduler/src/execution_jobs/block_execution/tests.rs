@@ -402,46 +402,6 @@ fn follower_can_distribute_execution_of_an_engine_api_payload_to_other_members()
     assert_eq!(seen.len(), 600);
 }
 
-/// A first prediction from gas may be far off, which the run time of the leader's share reveals.
-#[test]
-fn wrong_execution_time_estimate_does_not_mark_a_worker_as_slow() {
-    for factor in [1, 20] {
-        let mut tracker = tracker(&[2, 3]);
-        let work = work(4, 9, 600);
-        let cost_us = factor * tracker.planner.cost_ns(&work.transactions[0]) / 1000;
-        let commands = tracker.start_block(MonotonicMicros(0), work);
-        let mut local_indices = Vec::new();
-        for command in commands {
-            match command {
-                RunLocalShare { indices, .. } => local_indices = indices,
-                SendWorkUnit { to, unit } => {
-                    let execution_time_us = cost_us * unit.task.transaction_count() as u64;
-                    let encoded_outcomes = Bytes::from_static(b"x");
-                    let response = WorkUnitResult {
-                        unit_id: unit.id,
-                        executor: to,
-                        execution_time_us,
-                        encoded_outcomes,
-                    };
-                    tracker.step(
-                        MonotonicMicros(execution_time_us + 900),
-                        ExecutionJobEvent::ResultReceived(response),
-                    );
-                }
-                _ => {}
-            }
-        }
-        let elapsed_us = cost_us * local_indices.len() as u64;
-        tracker.step(MonotonicMicros(900), local_done_event(job_id(0), elapsed_us));
-        for worker in tracker.available_workers(Some(4), 9).unwrap() {
-            assert!(
-                (900..1_100).contains(&worker.relative_run_time_permille),
-                "{factor}: {worker:?}"
-            );
-        }
-    }
-}
-
 #[test]
 fn remote_execution_deadlines_scale_with_the_leaders_execution_speed() {
     let now = MonotonicMicros(1_000);

@@ -151,7 +151,7 @@ fn account_ranges_are_reassigned_when_a_member_fails_or_returns_on_an_idle_chain
 fn worker_that_rejects_a_health_probe_for_an_already_applied_block_keeps_its_accounts() {
     let mut tracker = leader(1);
     let ahead = |executor, unit: &WorkUnit| {
-        assert_eq!((unit.id.job.is_measurement_only(), unit.task.transaction_count()), (true, 0));
+        assert_eq!((unit.id.job.is_probe(), unit.task.transaction_count()), (true, 0));
         let refusal = WorkUnitRefusal::Passed { height: 9 };
         Some(ExecutionJobEvent::WorkUnitRefused(RefusedWorkUnit {
             echo: unit.id,
@@ -182,7 +182,7 @@ fn predecessor_gets_no_work_until_it_responds_to_the_new_leader() {
 
         tracker.step(end, ExecutionJobEvent::UnresponsivePreviousLeader(None));
         let commands = tracker.start_block(end, work(4, 9, 600));
-        let is_share = |unit: &WorkUnit| !unit.id.job.is_measurement_only();
+        let is_share = |unit: &WorkUnit| !unit.id.job.is_probe();
         assert!(
             commands.iter().any(|it| matches!(it, SendWorkUnit { to: 3, unit } if is_share(unit)))
         );

@@ -14,7 +14,7 @@ fn finish_block(
     while let Some(command) = commands.pop_front() {
         let event = match command {
             SendWorkUnit { to, unit } => {
-                if !unit.id.job.is_measurement_only() {
+                if !unit.id.job.is_probe() {
                     members.insert(to);
                 }
                 result_event(&unit, to, b"outcomes")

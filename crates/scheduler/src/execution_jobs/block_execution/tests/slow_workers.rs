@@ -23,7 +23,7 @@ fn stopped_worker_is_readmitted_after_a_successful_probe() {
     else {
         panic!("{commands:?}")
     };
-    assert!((1..=64).contains(&probe.task.transaction_count()));
+    assert_eq!(probe.task.transaction_count(), 0);
     // The member does not respond: it is probed again, and the block does not wait.
     assert_eq!(
         block(&mut tracker, later.add_micros(1_000)),
@@ -34,7 +34,7 @@ fn stopped_worker_is_readmitted_after_a_successful_probe() {
         panic!("{retry:?}")
     };
     assert_ne!(retry.id, probe.id);
-    assert!(probe.id.job.is_measurement_only() && !units[&2].id.job.is_measurement_only());
+    assert!(probe.id.job.is_probe() && !units[&2].id.job.is_probe());
     // The probe's result is discarded, but the member is readmitted.
     let now = later.add_micros(1_001_900);
     assert_eq!(tracker.step(now, result_event(retry, 2, b"x")), []);
@@ -53,56 +53,17 @@ fn timed_out_worker_is_readmitted_when_it_responds() {
     let commands = tracker.start_block(wake, work(4, 9, 600));
     let sent = |commands: &[ExecutionJobCommand]| -> Vec<NodeId> {
         let to = |command: &ExecutionJobCommand| match command {
-            SendWorkUnit { to, unit } if unit.task.transaction_count() > PROBE_TX_COUNT_MAX => {
-                Some(*to)
-            }
+            SendWorkUnit { to, unit } if !unit.id.job.is_probe() => Some(*to),
             _ => None,
         };
         commands.iter().filter_map(to).collect()
     };
     assert!(sent(&commands).is_empty(), "both are at the block before");
     tracker.step(wake, result_event(&units[&3], 3, b"y"));
-    let commands = tracker.start_block(wake, work(4, 9, 600));
-    assert_eq!(sent(&commands), [3]);
-}
 
-#[test]
-fn very_slow_worker_delays_the_leader_only_once() {
-    let mut tracker = tracker(&[2, 3]);
-    let (units, wake) = open(&mut tracker, MonotonicMicros(0));
-    tracker.step(MonotonicMicros(1_000), result_event(&units[&2], 2, b"x"));
-    let commands = tracker.step(wake, ExecutionJobEvent::Timer);
-    let [SendWorkUnit { to: 2, unit: retry }, ..] = &commands[..] else { panic!("{commands:?}") };
-    assert!(closes_job(&tracker.step(wake, result_event(retry, 2, b"y"))));
-    // Every response takes twenty times as long as it should; blocks are built for two minutes.
-    let slow = |unit: &WorkUnit, cost_us: u64| {
-        let unit_id = unit.id;
-        let execution_time_us = 20 * cost_us;
-        WorkUnitResult {
-            unit_id,
-            executor: 3,
-            execution_time_us,
-            encoded_outcomes: Bytes::from_static(b"y"),
-        }
-    };
-    let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
-    let unit_cost_us = |unit: &WorkUnit| unit.task.transaction_count() as u64 * cost_us;
-    let late = slow(&units[&3], unit_cost_us(&units[&3]));
-    tracker.step(wake.add_micros(late.execution_time_us), ExecutionJobEvent::ResultReceived(late));
-    for second in 4..120 {
-        let now = MonotonicMicros(second * 1_000_000);
-        for command in tracker.start_block(now, work(4, 9, 600)) {
-            let SendWorkUnit { to, unit } = command else { continue };
-            let event = match to {
-                2 => result_event(&unit, 2, b"x"),
-                _ => ExecutionJobEvent::ResultReceived(slow(&unit, unit_cost_us(&unit))),
-            };
-            tracker.step(now.add_micros(300_000), event);
-        }
-    }
-    assert_eq!(units_counted(&tracker, "hedged"), 1);
-    assert_eq!(units_counted(&tracker, "given_up"), 0);
-    assert!(units_counted(&tracker, "probe_answered") > 50);
+    // The late response has raised its mean round trip, which only a larger block outweighs.
+    assert!(sent(&tracker.start_block(wake, work(4, 9, 600))).is_empty());
+    assert_eq!(sent(&tracker.start_block(wake, work(4, 9, 6_000))), [3]);
 }
 
 #[test]
