@@ -2,7 +2,7 @@
 
 use crate::fixture::{
     ABSENT_ACCOUNT, BOB, ECHO_CODE, ENDLESS_LOOP_CODE, STORE_CODE, alice, start_node,
-    start_node_with_genesis, transfer,
+    start_node_with_config, start_node_with_genesis, transfer,
 };
 use alloy_primitives::{Address, U64};
 use blockraft_primitives::ClusterGenesis;
@@ -151,6 +151,16 @@ async fn infinite_loop_stops_at_the_gas_cap() {
     let estimate =
         node.client.error_code_and_message("eth_estimateGas", json!([{"to": contract}])).await;
     assert_eq!(estimate, (-32000, "gas required exceeds allowance (16777216)".to_owned()));
+}
+
+/// A request without calldata starts on its connection's task, where no time limit applies.
+#[tokio::test]
+async fn code_that_is_called_without_calldata_stops_at_the_time_limit() {
+    let node = start_node_with_config(|config| config.gas_cap = Some(1 << 38)).await;
+    let contract = node.deploy(0, ENDLESS_LOOP_CODE);
+    let (_, message) =
+        node.client.error_code_and_message("eth_call", json!([{"to": contract}])).await;
+    assert!(message.starts_with("execution aborted"), "{message}");
 }
 
 #[tokio::test]
