@@ -63,8 +63,9 @@ type StatePrefetchKey = (Address, Option<U256>);
 enum ReadAheadJob {
     /// Reads an account or a storage slot.
     ReadKey(StatePrefetchKey),
-    /// Reads the pages that the state root needs when an account or a slot changes.
-    ReadTrieNodes(StatePrefetchKey),
+    /// Reads the pages that the state root needs when a slot changes. For accounts, that would cost
+    /// more than it saves.
+    ReadTrieNodes(Address, U256),
     /// Executes contract calls to find the slots that they use, and discards the results.
     TrialRun(Vec<Transaction>, PrefetchSlotReadMode),
 }
@@ -181,16 +182,12 @@ fn run_read_ahead_jobs(
 
     let pages_before = page_count();
     let mut follow_ups = Vec::new();
-    let mut accounts = Vec::new();
     let mut gas = 0;
     for job in jobs {
         match job {
             ReadAheadJob::ReadKey((address, Some(slot))) => drop(view.storage(address, slot)),
-            ReadAheadJob::ReadKey((address, None)) => {
-                drop(view.account(address));
-                accounts.push(ReadAheadJob::ReadTrieNodes((address, None)));
-            }
-            ReadAheadJob::ReadTrieNodes((address, slot)) => {
+            ReadAheadJob::ReadKey((address, None)) => drop(view.account(address)),
+            ReadAheadJob::ReadTrieNodes(address, slot) => {
                 drop(trie_store.prefetch_path(&address, slot))
             }
             ReadAheadJob::TrialRun(calls, mode)
@@ -207,10 +204,6 @@ fn run_read_ahead_jobs(
 
     let pages = page_count().saturating_sub(pages_before);
     detector.lock().settle_trial_gas(pages, gas);
-    // The trie nodes of accounts that were in memory are likely to be there too.
-    if pages > 0 {
-        follow_ups.append(&mut accounts);
-    }
     follow_ups
 }
 

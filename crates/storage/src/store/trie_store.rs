@@ -25,8 +25,8 @@ use std::{
     time::Duration,
 };
 
-/// Maximum number of accounts or slots that [`TrieStore::prefetch_path`] reads. A node without a
-/// record normally has no more than 64.
+/// Maximum number of slots that [`TrieStore::prefetch_path`] reads. A node without a record
+/// normally has no more than 64.
 const SIBLING_COUNT_MAX: usize = 128;
 
 /// The state trie's handle to one database's flat state and its table of stored trie nodes. It
@@ -60,36 +60,24 @@ impl TrieStore {
         Self { prefetcher: Some(Arc::new(PagePrefetcher::for_background_scan())), ..self }
     }
 
-    /// Reads the pages from which a trie reloads its evicted nodes above an account or a slot: the
-    /// lowest records on its path, and the leaves below the first node without a record.
-    pub fn prefetch_path(
-        &self,
-        address: &Address,
-        slot: Option<U256>,
-    ) -> Result<(), StateReadError> {
+    /// Reads the pages from which a trie reloads its evicted nodes above a slot: the lowest records
+    /// on its path, and the leaves below the first node without a record.
+    pub fn prefetch_path(&self, address: &Address, slot: U256) -> Result<(), StateReadError> {
         let account = hash_address(address);
-        let slot = slot.map(hash_slot);
+        let slot = hash_slot(slot);
         let shard = self.database.shard_of_key(&account);
-        let bytes = account.iter().chain(slot.iter().flatten());
+        let bytes = account.iter().chain(slot.iter());
         let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
         let light_depth = shard.prefetch_trie_records(&path)? + 1;
 
-        let range_around = |key: B256, depth: usize| {
-            let suffix_mask = B256::from(U256::MAX >> (4 * depth));
-            (key & !suffix_mask, key | suffix_mask)
-        };
+        let suffix_mask = B256::from(U256::MAX >> (4 * light_depth.saturating_sub(64)));
+        let from = slot & !suffix_mask;
+        let to = slot | suffix_mask;
         let mut count = 0;
-        let mut has_room = || {
+        shard.visit_slot_range(u64::MAX, &account, &from, &to, None, &mut |_, _| {
             count += 1;
             count < SIBLING_COUNT_MAX
-        };
-        if let Some(slot) = slot {
-            let (from, to) = range_around(slot, light_depth.saturating_sub(64));
-            shard.visit_slot_range(u64::MAX, &account, &from, &to, None, &mut |_, _| has_room())
-        } else {
-            let (from, to) = range_around(account, light_depth.max(2));
-            shard.visit_account_range(u64::MAX, &from, &to, None, &mut |_, _, _| has_room())
-        }
+        })
     }
 
     /// Visits the accounts after a block in an inclusive range within one partition, until the

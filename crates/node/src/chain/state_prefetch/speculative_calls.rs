@@ -82,9 +82,10 @@ pub(super) fn execute_trial_run(
         }
         None => {
             let written = outcomes.iter().flat_map(|(_, outcome)| outcome.written_locations());
-            let slots = written.filter(|(_, slot)| slot.is_some());
+            let reads = written
+                .filter_map(|(address, slot)| Some(ReadAheadJob::ReadTrieNodes(address, slot?)));
             let run_count = if mode == PrefetchSlotReadMode::RepeatAfterReads { 2 } else { 1 };
-            (slots.map(ReadAheadJob::ReadTrieNodes).collect(), run_count * gas)
+            (reads.collect(), run_count * gas)
         }
     }
 }
@@ -190,7 +191,7 @@ pub(super) mod tests {
                 vec![tx.clone()],
                 PrefetchSlotReadMode::RepeatAfterReads,
             );
-            assert_eq!(jobs, [ReadAheadJob::ReadTrieNodes((CONTRACT, Some(U256::from(9))))]);
+            assert_eq!(jobs, [ReadAheadJob::ReadTrieNodes(CONTRACT, U256::from(9))]);
             assert!((80_000..200_000).contains(&gas), "{gas}");
         }
         assert_eq!(
