@@ -219,6 +219,20 @@ pub(crate) async fn run(
         ChainAgeBenchThreshold::RatioAtLeast(0.8),
     );
     grown(
+        "CPU for a transfer to a new account, µs",
+        &|measurements| {
+            median(measurements.new_account_load_costs.iter().map(|it| it.cpu_us_per_tx))
+        },
+        ChainAgeBenchThreshold::None,
+    );
+    grown(
+        "bytes written for a transfer to a new account",
+        &|measurements| {
+            median(measurements.new_account_load_costs.iter().map(|it| it.written_bytes_per_tx))
+        },
+        ChainAgeBenchThreshold::None,
+    );
+    grown(
         "start after a stop, s",
         &|measurements| measurements.startup_after_stop_s,
         ChainAgeBenchThreshold::AtMost(1.0),
