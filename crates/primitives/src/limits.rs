@@ -455,9 +455,10 @@ pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
 /// Maximum number of hashes in a `transactionReceipts` subscription (geth: 200). At the limit:
 /// refuses.
 pub const RPC_SUBSCRIPTION_TX_HASH_COUNT_MAX: usize = 200;
-/// Maximum number of blocks skipped by a state transfer that a subscription still reports one by
-/// one. At the limit: closes.
-pub const RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX: u64 = 1024;
+/// Maximum number of blocks that a subscription reports from before the retained head changes, as
+/// after a state transfer; up to 64 earlier ones without a matching log count too. At the limit:
+/// closes.
+pub const RPC_SUBSCRIPTION_MISSED_BLOCKS_MAX: u64 = 1088;
 /// Gas cap of a call or an estimate without `--rpc.gascap` (geth: 50 million). From Amsterdam on,
 /// state gas may raise it to the block gas limit. At the limit: clamps.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
@@ -563,10 +564,10 @@ pub const RPC_FORWARDER_DEADLINE_MS: u64 = 3_000;
 /// Maximum number of members that the cluster's forwarding RPC endpoint uses in addition to those
 /// that it was given. At the limit: clamps.
 pub const RPC_FORWARDER_DISCOVERED_COUNT_MAX: usize = 64;
-/// Maximum number of retained head changes from which a subscription resumes after a failover, and
+/// Maximum number of retained head changes from which a subscription catches up or resumes, and
 /// of retained unwinds from which a filter continues. At the limit: evicts.
 pub const HEAD_HISTORY_LEN_MAX: usize = 4096;
-/// Maximum total size of the unwound blocks whose logs filters and resumed subscriptions report as
+/// Maximum total size of the unwound blocks whose logs filters and lagging subscriptions report as
 /// removed, in bytes; the oldest are evicted first. At the limit: evicts.
 pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of filters installed on one node; the least recently polled is evicted first.

@@ -1,5 +1,5 @@
-//! `eth_subscribe` over WebSocket. Each subscription has a task. If a client does not keep up, its
-//! subscription is ended instead of being buffered.
+//! `eth_subscribe` over WebSocket. Each subscription has a task. One to blocks catches up from the
+//! head history if its client is slow; otherwise a subscription that falls behind is ended.
 
 mod head_subscription;
 mod receipts;

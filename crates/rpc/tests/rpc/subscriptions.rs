@@ -118,6 +118,20 @@ async fn blocks_from_a_snapshot_install_are_notified_individually() {
 }
 
 #[tokio::test]
+async fn log_subscription_without_recent_matches_continues_after_a_snapshot_install() {
+    let node = start_node().await;
+    let store = node.deploy(0, STORE_CODE);
+    let client = connect_websocket_client(&node).await;
+    let mut logs = subscribe(&client, vec![json!("logs"), json!({"address": store})]).await;
+    for _ in 0..62 {
+        node.append_block(&[]);
+    }
+    node.append_as_snapshot(1024);
+    let block = node.append_block(&[contract_call(1, store, &[5; 32])]);
+    assert_eq!(next_notification(&mut logs).await["blockHash"], json!(block.hash()));
+}
+
+#[tokio::test]
 async fn subscription_closes_when_too_many_blocks_arrive_at_once() {
     let node = start_node().await;
     let client = connect_websocket_client(&node).await;

@@ -11,19 +11,17 @@ use crate::context::{
     subscription_events::next_event,
     websocket_session::{SubscriptionEndReason, SubscriptionSender},
 };
-use alloy_eips::BlockNumHash;
 use blockraft_api::{HeadChange, HeadChangeNotification, HeadHistory, HeadHistoryCursor};
-use blockraft_primitives::SealedBlock;
 use futures::FutureExt;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 /// The interval in blocks at which a subscription without matching logs still advances its cursor.
 const CHECKPOINT_BLOCK_INTERVAL: u64 = 64;
-/// The number of attempts to read a block for a subscription. While it is being unwound, it is
-/// briefly neither in the store nor in the history.
-const BLOCK_READ_ATTEMPT_COUNT: usize = 20;
-/// The delay between two attempts to read a block for a subscription.
-const BLOCK_READ_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The number of attempts to read the history for a subscription. The workers may be busy, and a
+/// block that is being unwound is briefly neither in the store nor in the history.
+const READ_ATTEMPT_COUNT: usize = 20;
+/// The delay between two attempts to read the history.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A subscription to heads, logs or receipts, with the point up to which it has been notified.
 pub(super) struct HeadSubscription<'a> {
@@ -68,15 +66,17 @@ impl HeadSubscription<'_> {
             let cursor = self.cursor;
             let records = self
                 .read_history(move |api, history| history.changes_after(&api.store, cursor))
-                .await;
-            for record in records.ok_or(SubscriptionEndReason::MissedEvents)? {
+                .await?;
+            for record in records {
                 if self.subscriber.wait_for_close().now_or_never().is_some() {
                     return Err(SubscriptionEndReason::ClientClosed);
                 }
+                let head = record.cursor.head;
                 let change = match record.unwound_blocks {
                     Some(blocks) => HeadChange::BlocksUnwound(blocks),
                     None => HeadChange::BlockAdded(
-                        self.read_block_with_retries(record.cursor.head).await?,
+                        self.read_history(move |api, history| history.find_block(&api.store, head))
+                            .await?,
                     ),
                 };
                 let event =
@@ -93,28 +93,19 @@ impl HeadSubscription<'_> {
         self.subscriber.send_checkpoint(event.cursor).await
     }
 
-    async fn read_block_with_retries(
-        &self,
-        id: BlockNumHash,
-    ) -> Result<Arc<SealedBlock>, SubscriptionEndReason> {
-        for _ in 0..BLOCK_READ_ATTEMPT_COUNT {
-            if let Some(block) =
-                self.read_history(move |api, history| history.find_block(&api.store, id)).await
-            {
-                return Ok(block);
-            }
-            tokio::time::sleep(BLOCK_READ_RETRY_DELAY).await;
-        }
-        Err(SubscriptionEndReason::MissedEvents)
-    }
-
-    /// Reads the history of head changes on a worker thread.
+    /// Reads the history of head changes on a worker thread, until `read` has a result.
     async fn read_history<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&RpcApi, &HeadHistory) -> Option<T> + Send + 'static,
-    ) -> Option<T> {
-        let api = self.api.clone();
-        let work = move || Ok(read(&api, &api.head_history));
-        self.api.workers.run_read(work).await.ok()?
+        read: impl FnOnce(&RpcApi, &HeadHistory) -> Option<T> + Copy + Send + 'static,
+    ) -> Result<T, SubscriptionEndReason> {
+        for _ in 0..READ_ATTEMPT_COUNT {
+            let api = self.api.clone();
+            let work = move || Ok(read(&api, &api.head_history));
+            if let Ok(Some(result)) = self.api.workers.run_read(work).await {
+                return Ok(result);
+            }
+            tokio::time::sleep(READ_RETRY_DELAY).await;
+        }
+        Err(SubscriptionEndReason::MissedEvents)
     }
 }
