@@ -35,6 +35,10 @@ if [ -z "$binary" ]; then
     # A static ARM64 program has a fixed address anyway. Position-independent code can overflow the 4,096 entries of the global offset
     # table that glibc reaches, which fails the link.
     [ "$system-$machine" != linux-aarch64 ] || rustflags="$rustflags -C relocation-model=static"
+    if [ $system = linux ]; then
+        # The file follows libc on the linker's command line, so the symbol that it needs is named.
+        rustflags="$rustflags -C link-arg=etc/package/static_nss.c -C link-arg=-Wl,--undefined=__nss_configure_lookup"
+    fi
     target="$(rustc -vV | sed -n 's/^host: //p')"
     # A target is named so that the flags do not reach build scripts and procedural macros.
     RUSTFLAGS="$rustflags" cargo build --release --locked --target "$target" --bin blockraft
