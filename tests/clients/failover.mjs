@@ -96,6 +96,9 @@ for (const [index, node] of nodes.entries()) {
 }
 await until("forge ends", () => forge.exitCode === 0);
 assert.equal(await sent(), TRANSACTIONS);
+
+// ethers polls its filter only after a new block, and does not notice a block that arrives during a slow poll.
+setInterval(() => reader.request({ method: "evm_mine" }).catch((error) => failures.push(error)), 1000);
 for (const { name, numbers } of listeners) await until(`${name} has all events`, () => numbers.size === TRANSACTIONS - 1);
 await until("the dApp has all events", async () => (await page.locator("#events li").count()) === nodes.length);
 assert.deepEqual(failures, []);
