@@ -47,6 +47,11 @@ async fn engine_api_devnet_builds_blocks_only_for_the_consensus_client() {
             rpc_call(&engine, "engine_exchangeCapabilities", vec![json!([])]).await.unwrap();
         assert!(methods.as_array().unwrap().contains(&json!("engine_newPayloadV4")));
         // The transaction is admitted, but stays pending until a client requests a block.
+        eventually("the member has the transaction", Duration::from_secs(30), async || {
+            let tx = rpc_call(&node.client(), "eth_getTransactionByHash", vec![json!(hash)]).await;
+            tx.ok().filter(Value::is_object)
+        })
+        .await;
         assert_eq!(latest_block_number(&node.client()).await, Some(0));
     }
     let engine = authenticated_engine_client(&format!("http://127.0.0.1:{}", port + 1), &secret);
@@ -206,17 +211,24 @@ async fn distributed_payload_execution_survives_a_killed_member() {
             + metric_of(driven, third, WORK_UNITS_EXECUTED_METRIC)
     };
     let mut blocks = 0;
+    let mut nonce = 0;
+    let mut pooled_count = 0;
     eventually("units are run and come back in time", Duration::from_secs(120), async || {
-        driven.send_from_all_accounts(leader_id, blocks).await;
+        // The time limit of a payload may leave some transactions for the next one.
+        if pooled_count == 0 {
+            driven.send_from_all_accounts(leader_id, nonce).await;
+            nonce += 1;
+            pooled_count = driven.net.keys.len();
+        }
         let built = driven.build_payload(leader_id).await;
-        let count = built["executionPayload"]["transactions"].as_array().unwrap().len();
-        assert_eq!(count, driven.net.keys.len());
+        pooled_count -= built["executionPayload"]["transactions"].as_array().unwrap().len();
         let executed_before = run(&driven);
         let responses_before = metric_of(&driven, validating, WORK_UNIT_RESPONSES_METRIC);
         driven.submit_payload(validating, &built).await;
         driven.set_head(validating, &built, &[1, 2, 3]).await;
         blocks += 1;
-        (blocks > 2
+        (nonce > 2
+            && pooled_count == 0
             && run(&driven) > executed_before
             && metric_of(&driven, validating, WORK_UNIT_RESPONSES_METRIC) > responses_before)
             .then_some(())
@@ -224,7 +236,7 @@ async fn distributed_payload_execution_survives_a_killed_member() {
     .await;
 
     // A killed member does not respond to its work units, and the block is still valid.
-    driven.send_from_all_accounts(leader_id, blocks).await;
+    driven.send_from_all_accounts(leader_id, nonce).await;
     let built = driven.build_payload(leader_id).await;
     driven.net.node(third).kill();
     let elapsed = driven.submit_payload(validating, &built).await;
@@ -256,16 +268,27 @@ async fn reorg_deeper_than_the_history_retained_by_a_majority_is_rejected() {
     for other in others {
         let client = driven.net.node(other).client();
         let params = vec![json!(Address::ZERO), json!("0x1")];
-        let is_pruned = async || rpc_call(&client, "eth_getBalance", params.clone()).await.err();
+        // Only new blocks prune, and the state scrub may suspend that. At this rate, the reorgs
+        // below stay within the history.
+        let mut block_timer = tokio::time::interval(Duration::from_secs(1));
+        let is_pruned = async || {
+            block_timer.tick().await;
+            let built = driven.build_payload(id).await;
+            driven.set_head(id, &built, &[]).await;
+            blocks.push(built);
+            rpc_call(&client, "eth_getBalance", params.clone()).await.err()
+        };
         eventually("the member prunes block 1", Duration::from_secs(60), is_pruned).await;
     }
+
+    // The shallow reorg brings block 1 within the leader's own limit of depth.
     driven.set_head(id, &blocks[250], &[1, 2, 3]).await;
     let params = vec![forkchoice_state(&blocks[0]["executionPayload"]["blockHash"])];
     let refusal = rpc_call(&driven.engine_client(id), "engine_forkchoiceUpdatedV3", params)
         .await
         .unwrap_err();
     assert!(format!("{refusal:?}").contains("on a majority of the voting members"), "{refusal:?}");
-    driven.set_head(id, &blocks[10], &[1, 2, 3]).await;
+    driven.set_head(id, &blocks[blocks.len() - 250], &[1, 2, 3]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
