@@ -33,6 +33,11 @@ jobs:
         with:
           path: ~/.cache/blockraft
           key: ci-${{ matrix.stage }}-${{ hashFiles('Cargo.lock', 'tests/suites/manifest.toml') }}
+      # The image has no micromamba, and the stage would skip the manual.
+      - if: matrix.stage == 'lint'
+        run: |
+          cargo install --locked --root "$HOME/.cache/blockraft/mdbook" mdbook@0.5.2
+          echo "$HOME/.cache/blockraft/mdbook/bin" >>"$GITHUB_PATH"
       - run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
