@@ -47,7 +47,8 @@ async fn returning_member_is_ready_only_after_catching_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_without_quorum_reports_an_unknown_transaction_outcome() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
+    // The transaction must arrive within the leader's lease. Afterwards it is refused.
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1", "--raft-election-ms", "2000"]);
     let others: Vec<u32> =
         net.nodes.iter().filter(|n| n.id != net.leader).map(|node| node.pid).collect();
     let (hash, raw) = signed_transfer(&net.keys[0], 0, Address::repeat_byte(5));
