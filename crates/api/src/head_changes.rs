@@ -8,6 +8,7 @@ mod unwinds;
 
 pub use unwinds::{RecentUnwinds, UnwindRecord};
 
+use crate::{HeadChangePosition, HeadHistoryCursor};
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};
 use blockraft_primitives::{
     SealedBlock, event_log_memory_bytes,
@@ -15,7 +16,6 @@ use blockraft_primitives::{
 };
 use blockraft_storage::Store;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::{
     collections::VecDeque,
     sync::{
@@ -44,25 +44,6 @@ pub enum HeadChange {
     BlocksUnwound(Arc<[Arc<SealedBlock>]>),
     /// A state transfer added several blocks at once, all of which can be read.
     StateTransferred,
-}
-
-/// The position of a change of the chain's head in the Raft log, which orders changes alike on all
-/// members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct HeadChangePosition {
-    log_index: u64,
-    /// The number of an added block. It is 0 for an unwind, which precedes the blocks of its entry.
-    order: u64,
-}
-
-/// The point up to which a subscriber has received head changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeadHistoryCursor {
-    /// The position of the last head change; `None` if its block was read from the chain, without
-    /// its log entry.
-    pub position: Option<HeadChangePosition>,
-    /// The head block after the last change that the subscriber has received.
-    pub head: BlockNumHash,
 }
 
 /// A head change that has just happened, and the position in the head history after it.

@@ -26,7 +26,6 @@ mod tx_status;
 mod tx_submission;
 mod tx_timeline;
 mod upstream_following;
-mod visible_position;
 mod write_stop;
 
 pub use allowlists::{AllowlistBackend, AllowlistChangeError};
@@ -37,6 +36,9 @@ pub use backend_error::RpcBackendError;
 pub use bad_blocks::BadBlockCache;
 pub use block_replay::{BlockReplayInput, BlockReplayResult, MemberBlockReplayStats};
 pub use blockraft_namespace::{BlockraftApiClient, BlockraftApiServer};
+pub use blockraft_rpc_transport::protocol::{
+    HeadChangePosition, HeadHistoryCursor, ProcessClockTime, RemoteClockReading, VisibleLogPosition,
+};
 pub use cluster_report::{
     BlockBuildReport, BlockReport, ClusterReport, ElectionReport, MemberExecutionReport,
     MemberReport, NodeReport, PartitionMapReport, QueueLengthReport, StageLatencyReport,
@@ -51,8 +53,8 @@ pub use execution_mismatch_evidence::{
     AuditedBlockDifference, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
 };
 pub use head_changes::{
-    BlockReplacementGuard, HeadChange, HeadChangeNotification, HeadChangePosition,
-    HeadChangeRecord, HeadHistory, HeadHistoryCursor, RecentUnwinds, UnwindRecord,
+    BlockReplacementGuard, HeadChange, HeadChangeNotification, HeadChangeRecord, HeadHistory,
+    RecentUnwinds, UnwindRecord,
 };
 pub use hex_quantity::Quantity;
 pub use jsonrpsee::core::async_trait;
@@ -60,12 +62,11 @@ pub use node_backend::{ExecutionWitness, ProofError, RpcBackend, RpcContext};
 pub use node_status::{
     ClusterStatus, MemberStatus, NodeRole, NodeStatus, StateTransferStatus, SyncBlockRange,
 };
-pub use request_deadline::{ProcessClockTime, RemoteClockReading, RequestDeadline};
+pub use request_deadline::RequestDeadline;
 pub use tx_status::{TxDropReason, TxQueuedReason, TxStatus};
 pub use tx_submission::{TxSubmission, TxSubmitError, TxSubmitResult};
 pub use tx_timeline::{TxLocalExecutionReason, TxStageTimes, TxTimeline};
 pub use upstream_following::{ChainFollowBackend, ChainFollowStatus};
-pub use visible_position::VisibleLogPosition;
 pub use write_stop::{WriteStop, WriteStopCause};
 
 /// The `RUST_LOG` target of the debug lines that follow a transaction by its hash.

@@ -1,16 +1,11 @@
 //! Configuration of the RPC server.
 
-use crate::{AdminKey, CertificateSource, ContractArtifactStore, JwtSecret};
+use crate::{AdminKey, ContractArtifactStore, JwtSecret};
 use alloy_primitives::U256;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{AllowlistBackend, DevConsoleLine, EngineApiCall};
-use blockraft_primitives::{
-    FinalityHashes,
-    limits::{
-        RPC_BATCH_TIMEOUT_MS, RPC_CONNECTION_COUNT_MAX, RPC_IDLE_TIMEOUT_MS,
-        RPC_REQUEST_READ_TIMEOUT_MS, RPC_WRITE_STALL_TIMEOUT_MS,
-    },
-};
+use blockraft_primitives::{FinalityHashes, limits::RPC_CONNECTION_COUNT_MAX};
+use blockraft_rpc_transport::{timeouts::RpcTimeouts, tls::CertificateSource};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     runtime::Handle,
@@ -169,30 +164,6 @@ pub struct PermissioningApiConfig {
 impl fmt::Debug for PermissioningApiConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PermissioningApiConfig").finish_non_exhaustive()
-    }
-}
-
-/// The timeouts of an RPC port.
-#[derive(Clone, Copy, Debug)]
-pub struct RpcTimeouts {
-    /// Maximum time from the end of one request to the end of the next request's headers.
-    pub idle: Duration,
-    /// Maximum time to receive a request body.
-    pub request_body: Duration,
-    /// Maximum time for which a client may read none of its pending responses.
-    pub write_stall: Duration,
-    /// Maximum time to execute a whole JSON-RPC batch.
-    pub batch: Duration,
-}
-
-impl Default for RpcTimeouts {
-    fn default() -> Self {
-        Self {
-            idle: Duration::from_millis(RPC_IDLE_TIMEOUT_MS),
-            request_body: Duration::from_millis(RPC_REQUEST_READ_TIMEOUT_MS),
-            write_stall: Duration::from_millis(RPC_WRITE_STALL_TIMEOUT_MS),
-            batch: Duration::from_millis(RPC_BATCH_TIMEOUT_MS),
-        }
     }
 }
 

@@ -10,13 +10,10 @@
 
 mod batch_requests;
 mod fork_routing;
-pub(crate) mod idempotent_requests;
 mod method_routes;
 mod method_service;
 mod metrics;
 mod peer_forwarded_calls;
-mod request_ids;
-mod request_parser;
 mod txpool_read_barrier;
 mod upstream_fallback;
 mod websocket_backpressure;
@@ -25,29 +22,26 @@ pub use peer_forwarded_calls::ForwardedRpcHandler;
 
 use self::metrics::MetricsLayer;
 use crate::{
-    context::{
-        connections::ClientConnection, shared_state::RpcApi,
-        websocket_session::WebSocketMessageContext,
-    },
-    error::RpcError,
+    context::{shared_state::RpcApi, websocket_session::WebSocketMessageContext},
     methods::{filters::ReplicatedEthFilters, registry::MethodRegistry},
 };
 use batch_requests::BatchLayer;
+use blockraft_rpc_transport::{
+    connections::ClientConnection,
+    error_objects::invalid_request_response,
+    request_ids::into_response_text,
+    request_parser::{ParsedRequest, parse_request},
+};
 use fork_routing::ForkRoutingLayer;
 use jsonrpsee::{
     MethodResponse,
-    core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
+    core::middleware::{Batch, BatchEntry, Notification, RpcServiceT},
     types::{Id, Request},
 };
 use method_routes::MethodRoutes;
 use method_service::RpcMethodService;
-use request_ids::into_response_text;
-use request_parser::ParsedRequest;
 use std::{sync::Arc, time::Duration};
 use websocket_backpressure::ReadConcurrencyLimitLayer;
-
-/// One entry of a JSON-RPC request: a call, a notification, or an invalid request.
-type JsonRpcRequestEntry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
 /// A middleware layer or service below [`BatchLayer`]. Its `batch` gets calls that may run
 /// together, and returns one response for each, in order.
@@ -104,7 +98,10 @@ impl RpcDispatcher {
         connection: Option<&Arc<ClientConnection>>,
         message: Option<&Arc<WebSocketMessageContext>>,
     ) -> Option<String> {
-        let mut parsed = request_parser::parse_request(text, message);
+        let mut parsed = parse_request(text);
+        if let Some(message) = message {
+            parsed.insert_extension(message);
+        }
         if let Some(normalize) = self.api.rules.normalize_params {
             parsed.normalize_params(normalize);
         }
@@ -135,16 +132,6 @@ impl RpcDispatcher {
             }
         }
     }
-}
-
-/// Returns an error response with a null id, for a request whose id is not known.
-pub(crate) fn null_id_error_response(error: RpcError) -> String {
-    into_response_text(MethodResponse::error(Id::Null, error))
-}
-
-fn invalid_request_response(invalid: BatchEntryErr<'_>) -> MethodResponse {
-    let (error, id) = invalid.into_parts();
-    MethodResponse::error(id, error)
 }
 
 /// Converts a notification to a call with a null id, so that it can be executed.

@@ -1,6 +1,7 @@
 //! JSON-RPC errors with the codes and texts of geth, which client libraries look for.
 
 pub(crate) use crate::error_kind::RpcErrorKind;
+pub(crate) use blockraft_rpc_transport::error_objects::UNAVAILABLE_CODE;
 
 use alloy_primitives::{B256, Bytes, hex};
 use blockraft_api::{ProofError, TxSubmitError, WriteStop};
@@ -24,22 +25,14 @@ pub(crate) const SERVER_ERROR_CODE: i32 = -32000;
 pub(crate) const RESOURCE_NOT_FOUND_CODE: i32 = -32001;
 /// The requested data has been pruned.
 pub(crate) const PRUNED_HISTORY_CODE: i32 = 4444;
-/// No leader, or the outcome is not known: the request may be sent again.
-pub(crate) const UNAVAILABLE_CODE: i32 = -32002;
 /// The response would exceed the size limit.
 pub(crate) const RESPONSE_TOO_LARGE_CODE: i32 = -32003;
 /// The connection has reached its subscription limit.
 pub(crate) const TOO_MANY_SUBSCRIPTIONS_CODE: i32 = -32006;
-/// The request exceeds the size limit.
-pub(crate) const OVERSIZED_REQUEST_CODE: i32 = -32007;
 /// Besu: the sender is not in the allowlist.
 const SENDER_NOT_AUTHORIZED_CODE: i32 = -32007;
 /// Besu: the request lacks the key that its method requires.
 pub(crate) const UNAUTHORIZED_CODE: i32 = -40100;
-/// The request is not valid JSON.
-pub(crate) const PARSE_ERROR_CODE: i32 = -32700;
-/// The JSON is not a valid request.
-pub(crate) const INVALID_REQUEST_CODE: i32 = -32600;
 /// The method does not exist or is not served.
 pub(crate) const METHOD_NOT_FOUND_CODE: i32 = -32601;
 /// The parameters are invalid.
@@ -127,13 +120,6 @@ impl RpcError {
         Self::new(
             RESPONSE_TOO_LARGE_CODE,
             format!("response too large: more than {bytes_max} bytes"),
-        )
-    }
-
-    pub(crate) fn request_too_big(bytes_max: usize) -> Self {
-        Self::new(
-            OVERSIZED_REQUEST_CODE,
-            format!("request is too big: more than {bytes_max} bytes"),
         )
     }
 

@@ -25,9 +25,14 @@ mod methods;
 mod pages;
 mod transport;
 
+pub use blockraft_rpc_transport::{
+    connection_draining::ShutdownDrainPolicy,
+    timeouts::RpcTimeouts,
+    tls::{CertificateError, CertificateSource, TlsCertificate},
+};
 pub use config::{
     ComparedFlags, DevChainRpcOptions, EngineApiServerConfig, MetricsSource,
-    PermissioningApiConfig, RpcConfig, RpcTimeouts, UnixClock,
+    PermissioningApiConfig, RpcConfig, UnixClock,
 };
 pub use context::{
     admin_api_key::AdminKey,
@@ -44,6 +49,7 @@ pub use methods::{
         state_dump_index::IndexedStateDump, state_files::StateDumpHandle,
         state_load::StateLoadReport,
     },
+    method_classes::classify_rpc_method,
     method_metadata::{
         BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MemberAffinity, OtterscanBlockQuery,
         OtterscanSearchDirection, OtterscanTraceQuery, PoolReadCondition, ResponseSizeLimit,
@@ -52,8 +58,7 @@ pub use methods::{
     param_array_limits::ParamListLimit,
     trace::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host},
 };
-pub use pages::connection_draining::ShutdownDrainPolicy;
 pub use transport::{
-    CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcForwarderConfig, RpcServer,
-    RpcServerError, RpcServerHandle, TlsCertificate, run_rpc_forwarder,
+    JwtSecret, JwtSecretError, RpcForwarderConfig, RpcServer, RpcServerError, RpcServerHandle,
+    run_rpc_forwarder,
 };

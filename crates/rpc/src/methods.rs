@@ -11,6 +11,7 @@ pub(crate) mod development;
 pub(crate) mod engine;
 pub(crate) mod eth;
 pub(crate) mod filters;
+pub(crate) mod method_classes;
 pub(crate) mod method_metadata;
 pub(crate) mod net;
 pub(crate) mod otterscan;

@@ -1,7 +1,6 @@
 //! The RPC server: one port for HTTP and WebSocket, and one for the Engine API.
 
 mod allowed_hosts;
-mod client_stream;
 mod engine_auth;
 mod forwarder;
 mod http_middleware;
@@ -9,22 +8,17 @@ mod jwt;
 mod listener;
 mod min_block_headers;
 mod proxied_requests;
-mod request_body;
-mod tls;
 mod tokio_runtime_selection;
 mod websocket;
-mod websocket_frames;
 
 pub use forwarder::{RpcForwarderConfig, run_rpc_forwarder};
 pub use jwt::{JwtSecret, JwtSecretError};
-pub use tls::{CertificateError, CertificateSource, TlsCertificate};
 
 use crate::{
-    config::{RpcConfig, RpcTimeouts},
+    config::RpcConfig,
     context::{
-        admin_api_key::AdminKey, connections::RpcPortConnections,
-        dev_method_auth::TestMethodAuthenticator, proxy_retry::idempotency_key::RequestDeadlines,
-        shared_state::RpcApi,
+        admin_api_key::AdminKey, dev_method_auth::TestMethodAuthenticator,
+        proxy_retry::idempotency_key::RequestDeadlines, shared_state::RpcApi,
     },
     dispatch::{ForwardedRpcHandler, RpcDispatcher},
     methods::{
@@ -35,14 +29,17 @@ use crate::{
         filters::ReplicatedEthFilters,
         registry::MethodRegistry,
     },
-    pages::{
-        connection_draining::{DrainState, ShutdownDrainPolicy},
-        web_ui::WebUi,
-    },
+    pages::web_ui::WebUi,
 };
 use allowed_hosts::is_allowed_origin;
 use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
+use blockraft_rpc_transport::{
+    connection_draining::{DrainState, ShutdownDrainPolicy},
+    connections::RpcPortConnections,
+    timeouts::RpcTimeouts,
+    tls::{CertificateError, ReloadingTlsAcceptor},
+};
 use engine_auth::EngineJwtAuth;
 use futures::future::{BoxFuture, OptionFuture};
 use http::{HeaderValue, Method};
@@ -51,7 +48,6 @@ use http_middleware::{
 };
 use listener::{RpcPort, ShutdownTokens};
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
-use tls::ReloadingTlsAcceptor;
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_runtime_selection::TokioRuntimeSelector;
 use tokio_util::task::TaskTracker;

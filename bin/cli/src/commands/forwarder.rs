@@ -27,6 +27,7 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
     );
     let config = RpcForwarderConfig {
         members: args.members.clone(),
+        classify_method: blockraft_rpc::classify_rpc_method,
         balances: !args.no_balance,
         discovers: args.discover,
         certificate: certificate_source_from_files(args.http_tls_cert, args.http_tls_key)?,

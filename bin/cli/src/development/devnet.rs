@@ -164,6 +164,7 @@ async fn supervise(
     let mut forwarder = JoinSet::new();
     let config = blockraft_rpc::RpcForwarderConfig {
         members: members.collect(),
+        classify_method: blockraft_rpc::classify_rpc_method,
         balances: plan.balances,
         discovers: true,
         certificate: None,

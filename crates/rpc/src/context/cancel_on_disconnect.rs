@@ -4,17 +4,13 @@
 //! its response (RFC 9112, 9.6). So a read is cancelled only after a grace period, and only while
 //! other reads wait for a thread. Writes are never cancelled.
 
-use super::{
-    connections::ClientConnection,
-    workers::{RpcWorkers, read_timeout_error},
-};
+use super::workers::{RpcWorkers, read_timeout_error};
 use crate::error::RpcResult;
+use blockraft_rpc_transport::connections::{ABANDONMENT_CHECK_INTERVAL, ClientConnection};
 use std::{cell::Cell, sync::Arc, time::Duration};
 
 /// How long the reads of a request continue after the client has closed its side of the connection.
 const ABANDONMENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Interval between checks of whether to cancel the read of a client that has disconnected.
-pub(crate) const ABANDONMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     static REQUEST: ClientDisconnectTracker;

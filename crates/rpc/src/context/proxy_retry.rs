@@ -2,12 +2,6 @@
 
 pub(crate) mod cursor_exchange;
 pub(crate) mod idempotency_key;
-pub(crate) mod min_position;
-
-use http::HeaderName;
-
-/// The request header with which a proxy marks a retry.
-pub(crate) const RETRY_HEADER: HeaderName = HeaderName::from_static("x-blockraft-retry");
 
 tokio::task_local! {
     static RETRYING: ();

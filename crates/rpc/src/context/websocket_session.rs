@@ -1,18 +1,19 @@
 //! The state of one WebSocket that its calls and subscriptions share.
 
-pub(crate) mod resumption;
-
-use super::connections::{ClientConnection, MemoryReservation};
 use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS_CODE};
 use alloy_primitives::{B128, U128};
 use blockraft_api::{HeadHistoryCursor, RpcBackend};
 use blockraft_primitives::limits::{RPC_SUBSCRIPTION_COUNT_MAX, RPC_WEBSOCKET_READ_COUNT_MAX};
+use blockraft_rpc_transport::{
+    connections::MemoryReservation,
+    protocol::{
+        CONTROL_LINE_BYTES_MAX, MemberControlLine, ResumableSubscription, SubscriptionChanges,
+        prepend_control_line,
+    },
+    websocket::{CAPACITY_POLL_INTERVAL, OutgoingFrame, WebSocketSender},
+};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use resumption::{
-    CONTROL_LINE_BYTES_MAX, MemberControlLine, ResumableSubscription, SubscriptionChanges,
-    prepend_control_line,
-};
 use std::{
     collections::BTreeMap,
     mem::take,
@@ -25,28 +26,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Interval between checks of whether a client has read its responses.
-pub(crate) const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a notification waits for a client to read the ones before it.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A frame that is queued for a client.
-pub(crate) enum OutgoingFrame {
-    Text(String, MemoryReservation),
-    Ping,
-    Pong(Vec<u8>),
-    /// The close frame, whose payload starts with the close code.
-    Close(Vec<u8>),
-}
-
 /// The state of one WebSocket connection: its outgoing queue, read permits and subscriptions.
 pub(crate) struct WebSocketSession {
-    pub(crate) connection: Arc<ClientConnection>,
-    /// The queue of outgoing frames. The connection's task holds the receiver, and writes the
-    /// frames.
-    pub(crate) queue: mpsc::Sender<OutgoingFrame>,
+    pub(crate) sender: WebSocketSender,
     /// Whether the client is a forwarding proxy, with which the member speaks the protocol of
-    /// [`resumption`].
+    /// resumable WebSockets.
     is_resumable: bool,
     /// The source of the notifications' log positions, if the forwarding proxy knows them.
     position_source: Option<Arc<dyn RpcBackend>>,
@@ -89,14 +76,10 @@ pub(crate) enum SubscriptionEndReason {
 }
 
 impl WebSocketSession {
-    pub(crate) fn new(
-        connection: Arc<ClientConnection>,
-        queue: mpsc::Sender<OutgoingFrame>,
-    ) -> Self {
+    pub(crate) fn new(sender: WebSocketSender) -> Self {
         let read_permits = Arc::new(Semaphore::new(RPC_WEBSOCKET_READ_COUNT_MAX));
         Self {
-            connection,
-            queue,
+            sender,
             is_resumable: false,
             position_source: None,
             position_wait: AsyncMutex::default(),
@@ -109,20 +92,8 @@ impl WebSocketSession {
     /// member.
     pub(crate) fn into_resumable(self, backend: &Arc<dyn RpcBackend>) -> Self {
         let position_source =
-            self.connection.knows_positions.load(Relaxed).then(|| backend.clone());
+            self.sender.connection.knows_positions.load(Relaxed).then(|| backend.clone());
         Self { is_resumable: true, position_source, ..self }
-    }
-
-    /// Queues a response. Without memory for it the connection is closed, or the client would wait
-    /// for ever.
-    pub(crate) async fn send(&self, text: String) {
-        match self.connection.reserve_response(text.len()).await {
-            // The client may be gone.
-            Some(reservation) => {
-                drop(self.queue.send(OutgoingFrame::Text(text, reservation)).await)
-            }
-            None => self.connection.close_token.cancel(),
-        }
     }
 }
 
@@ -147,7 +118,7 @@ impl WebSocketMessageContext {
     pub(crate) async fn acquire_read_permit(&self) {
         let permit = async {
             let permit = self.session.read_permits.clone().acquire_owned().await;
-            while !self.session.connection.has_response_capacity() {
+            while !self.session.sender.connection.has_response_capacity() {
                 sleep(CAPACITY_POLL_INTERVAL).await;
             }
             permit.expect("the semaphore is never closed")
@@ -182,7 +153,7 @@ impl WebSocketMessageContext {
             return Err(RpcError::server("the subscription already exists"));
         }
         subscriptions.insert(id, unsubscribed.clone());
-        self.session.connection.set_has_subscriptions(true);
+        self.session.sender.connection.set_has_subscriptions(true);
         self.subscription_tasks.lock().push(make_task(SubscriptionSender {
             session: self.session.clone(),
             id,
@@ -219,7 +190,7 @@ impl SubscriptionSender {
     pub(crate) async fn wait_for_close(&self) {
         tokio::select! {
             () = self.unsubscribed.cancelled() => {}
-            () = self.session.queue.closed() => {}
+            () = self.session.sender.queue.closed() => {}
         }
     }
 
@@ -260,19 +231,21 @@ impl SubscriptionSender {
         let text = self.encode_notification("error", &format!("{reason:?}"));
         if self.session.is_resumable {
             self.session
+                .sender
                 .send(prepend_control_line(
                     &MemberControlLine::End { reason: reason.to_owned() },
                     text,
                 ))
                 .await;
-        } else if let Some(reservation) = self.session.connection.try_reserve_response(reason.len())
+        } else if let Some(reservation) =
+            self.session.sender.connection.try_reserve_response(reason.len())
         {
             let _gone = self.send(text, reservation).await;
         }
     }
 
     async fn reserve(&self, bytes: usize) -> Result<MemoryReservation, SubscriptionEndReason> {
-        let connection = &self.session.connection;
+        let connection = &self.session.sender.connection;
         let reserve_memory = async {
             loop {
                 if connection.has_response_capacity()
@@ -303,6 +276,7 @@ impl SubscriptionSender {
         reservation.shrink_to(text.len());
         let sent = self
             .session
+            .sender
             .queue
             .send_timeout(OutgoingFrame::Text(text, reservation), NOTIFICATION_TIMEOUT);
         sent.await.map_err(|error| match error {
@@ -316,6 +290,6 @@ impl Drop for SubscriptionSender {
     fn drop(&mut self) {
         let mut subscriptions = self.session.subscriptions.lock();
         subscriptions.remove(&self.id);
-        self.session.connection.set_has_subscriptions(!subscriptions.is_empty());
+        self.session.sender.connection.set_has_subscriptions(!subscriptions.is_empty());
     }
 }

@@ -1,14 +1,8 @@
 //! Middleware that runs a batch in its order, within its limits of time and size.
 
-use super::{
-    InnerRpcService, JsonRpcRequestEntry, invalid_request_response, method_routes::MethodRoutes,
-    notification_to_call, request_ids::into_response_text,
-};
+use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
 use crate::{
-    context::{
-        connections::{ClientConnection, MemoryReservation},
-        workers::read_timeout_error,
-    },
+    context::workers::read_timeout_error,
     error::{RESPONSE_TOO_LARGE_CODE, RpcError, RpcResult},
     methods::{
         eth::send_transaction::SEND_RAW_TRANSACTION_METHOD,
@@ -16,6 +10,12 @@ use crate::{
     },
 };
 use blockraft_primitives::limits::RPC_BUFFERED_BYTES_MAX;
+use blockraft_rpc_transport::{
+    connections::{ClientConnection, MemoryReservation},
+    error_objects::invalid_request_response,
+    request_ids::into_response_text,
+    request_parser::JsonRpcRequestEntry,
+};
 use futures::{StreamExt, stream};
 use jsonrpsee::{
     MethodResponse,
@@ -247,7 +247,7 @@ impl<'a> BatchResponseWriter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::connections::RpcPortConnections;
+    use blockraft_rpc_transport::connections::RpcPortConnections;
     use jsonrpsee::ResponsePayload;
 
     #[test]

@@ -4,12 +4,15 @@
 //! Without this wait, a wallet behind a load balancer would get a stale `pending` nonce directly
 //! after a send.
 
-use super::{method_routes::MethodRoutes, request_parser::ParsedRequest};
+use super::method_routes::MethodRoutes;
 use crate::{
     context::shared_state::RpcApi,
     methods::{method_metadata::PoolReadCondition, params},
 };
 use alloy_primitives::B256;
+use blockraft_rpc_transport::{
+    idempotent_requests::may_name_pending_block, request_parser::ParsedRequest,
+};
 use jsonrpsee::{core::middleware::BatchEntry, types::Params};
 
 /// Returns whether the request reads the pool, and this member's pool may lack an acknowledged
@@ -34,11 +37,6 @@ fn reads_pool(api: &RpcApi, routes: &MethodRoutes, entry: &BatchEntry<'_>) -> bo
             .is_ok_and(|hash| is_unknown_transaction(api, &hash)),
         PoolReadCondition::Always => true,
     }
-}
-
-/// Returns whether a call's parameters contain the tag `pending`.
-pub(super) fn may_name_pending_block(entry: &BatchEntry<'_>) -> bool {
-    entry.params().is_some_and(|params| params.get().contains("\"pending\""))
 }
 
 /// Returns whether a transaction is neither pooled nor in a recent block. It consults only memory:

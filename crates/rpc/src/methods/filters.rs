@@ -11,9 +11,7 @@ mod progress;
 pub(crate) use failover::ReplicatedEthFilters;
 
 use crate::{
-    context::{
-        filter_cursor::FilterCursor, json_conversion, shared_state::RpcApi, workers::CancelToken,
-    },
+    context::{json_conversion, shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::logs::LogFilter,
@@ -29,6 +27,7 @@ use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
+use blockraft_rpc_transport::protocol::FilterCursor;
 use changes::{initial_cursor, read_changes};
 use failover_records::MemberProcessId;
 use parking_lot::Mutex;

@@ -4,6 +4,8 @@
 //! No property has a default. A registration names one of the kinds below, each of which states
 //! every property, and replaces the properties in which its method differs.
 
+pub use blockraft_rpc_transport::idempotent_requests::PoolReadCondition;
+
 use super::param_array_limits::ParamListLimit;
 
 /// The properties of an RPC method that govern its access control, routing, retries and limits.
@@ -199,21 +201,6 @@ pub enum UpstreamRpcRouting {
     /// The upstream supplies the result of a submitted transaction, which the gateway forwards to
     /// it.
     Submission,
-}
-
-/// The condition under which a call reads the transaction pool. Before such a call, a member
-/// applies the pool admissions that are in its log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PoolReadCondition {
-    /// No call of the method reads the transaction pool.
-    Never,
-    /// A call reads the pool if it names the `pending` block.
-    IfPendingBlock,
-    /// A call reads the pool if its first parameter is the hash of a transaction that is not in
-    /// memory.
-    IfUnknownHash,
-    /// Every call of the method reads the transaction pool.
-    Always,
 }
 
 /// The limit on the size of a method's response.

@@ -10,10 +10,7 @@ use crate::{
         json_conversion,
         shared_state::RpcApi,
         subscription_events::next_event,
-        websocket_session::{
-            SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext,
-            resumption::ResumableSubscription,
-        },
+        websocket_session::{SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext},
     },
     error::{METHOD_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
@@ -28,6 +25,7 @@ use alloy_primitives::{U128, U256};
 use alloy_rpc_types_eth::Log;
 use blockraft_api::{HeadChange, HeadHistoryCursor};
 use blockraft_primitives::{SealedBlock, Transaction};
+use blockraft_rpc_transport::protocol::ResumableSubscription;
 use futures::{FutureExt, future::BoxFuture};
 use head_subscription::HeadSubscription;
 use jsonrpsee::{MethodCallback, types::Params};

@@ -1,11 +1,11 @@
 //! The paths of the Beacon API that anvil serves, from which rollups fetch blobs. A block's number
 //! stands for its slot.
 
-use super::http_response::{HttpResponse, new_http_response};
 use crate::{context::shared_state::RpcApi, methods::anvil::RecentBlobCache};
 use alloy_consensus::Transaction as _;
 use alloy_eips::BlockId;
 use alloy_primitives::{B256, Bytes};
+use blockraft_rpc_transport::http_response::{HttpResponse, new_http_response};
 use http::{HeaderMap, StatusCode, Uri, header::ACCEPT};
 use serde_json::json;
 

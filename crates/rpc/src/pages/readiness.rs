@@ -2,8 +2,9 @@
 //! `eth_syncing` and `blockraft_status` all derive from one
 //! [`ClusterStatus`](blockraft_api::ClusterStatus).
 
-use crate::{context::shared_state::RpcApi, pages::connection_draining::DrainState};
+use crate::context::shared_state::RpcApi;
 use blockraft_api::{NodeRole, WriteStop};
+use blockraft_rpc_transport::connection_draining::DrainState;
 use serde::Serialize;
 use std::collections::BTreeSet;
 

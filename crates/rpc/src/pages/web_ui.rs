@@ -2,12 +2,12 @@
 //!
 //! The page has no privileges: it calls the same RPC methods as any client.
 
-use crate::{
-    context::shared_state::RpcApi,
-    pages::http_response::{HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response},
-};
+use crate::context::shared_state::RpcApi;
 use alloy_primitives::{hex, keccak256};
 use blockraft_primitives::limits::WEB_UI_CLIENT_COUNT_MAX;
+use blockraft_rpc_transport::http_response::{
+    HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response,
+};
 use bytes::Bytes;
 use flate2::Compression;
 use futures::stream;

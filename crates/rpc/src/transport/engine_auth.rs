@@ -2,10 +2,8 @@
 //! token.
 
 use super::jwt::JwtSecret;
-use crate::{
-    config::UnixClock,
-    pages::http_response::{HttpResponse, new_http_response},
-};
+use crate::config::UnixClock;
+use blockraft_rpc_transport::http_response::{HttpResponse, new_http_response};
 use http::{
     HeaderValue, StatusCode,
     header::{AUTHORIZATION, X_CONTENT_TYPE_OPTIONS},

@@ -19,19 +19,15 @@ mod subscriptions;
 mod telemetry;
 mod websocket_bridge;
 
-pub(super) use cluster_identity::{MEMBERSHIP_HEADER, membership_header};
-pub(super) use telemetry::FORWARDER_STATUS_PATH;
-
-use super::{
+use blockraft_primitives::limits::{RPC_CONNECTION_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
+use blockraft_rpc_transport::{
     client_stream::ClientStream,
-    listener::{ACCEPT_ERROR_BACKOFF, CONNECTION_LIMIT_RESPONSE},
+    connections::{ACCEPT_ERROR_BACKOFF, ConnectionPermit, RpcPortConnections},
+    error_responses::CONNECTION_LIMIT_RESPONSE,
+    idempotent_requests::MethodClassifier,
+    timeouts::RpcTimeouts,
     tls::{CertificateError, CertificateSource, ReloadingTlsAcceptor, accept_optional_tls},
 };
-use crate::{
-    config::RpcTimeouts,
-    context::connections::{ConnectionPermit, RpcPortConnections},
-};
-use blockraft_primitives::limits::{RPC_CONNECTION_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
 use futures::{FutureExt, future::BoxFuture};
 use http_relay::HttpRelay;
 use hyper::{server::conn::http1, service::service_fn};
@@ -59,6 +55,8 @@ const RESERVED_FILE_COUNT: u64 = 64;
 pub struct RpcForwarderConfig {
     /// The RPC addresses of the members, as `host:port`.
     pub members: Vec<String>,
+    /// The classes of the members' methods.
+    pub classify_method: MethodClassifier,
     /// Whether requests are divided among the members under load.
     pub balances: bool,
     /// Whether other members of the replicated membership are used too.
@@ -69,8 +67,8 @@ pub struct RpcForwarderConfig {
 
 impl RpcForwarderConfig {
     /// Returns the default configuration, which balances plain HTTP among the given members.
-    pub fn new(members: Vec<String>) -> Self {
-        Self { members, balances: true, discovers: false, certificate: None }
+    pub fn new(members: Vec<String>, classify_method: MethodClassifier) -> Self {
+        Self { members, classify_method, balances: true, discovers: false, certificate: None }
     }
 }
 

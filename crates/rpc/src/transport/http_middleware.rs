@@ -1,29 +1,26 @@
 //! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response
 //! comes from.
 
-use super::{
-    allowed_hosts::{is_allowed_host, is_allowed_origin, is_same_host},
-    forwarder::{FORWARDER_STATUS_PATH, MEMBERSHIP_HEADER, membership_header},
-};
+use super::allowed_hosts::{is_allowed_host, is_allowed_origin, is_same_host};
 use crate::{
     config::MetricsSource,
     context::{
-        member_profile::{MemberProfile, PROFILE_HEADER},
-        proxy_retry::idempotency_key::{
-            CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, RequestDeadlines,
-            are_deadlines_enforced, from_json_header, to_json_header,
-        },
-        proxy_retry::min_position::POSITION_HEADER,
+        member_profile::member_profile,
+        proxy_retry::idempotency_key::{RequestDeadlines, are_deadlines_enforced},
         shared_state::RpcApi,
     },
-    pages::{
-        connection_draining::DrainState,
-        http_response::{HttpResponse, new_http_response},
-        readiness,
-        web_ui::WebUi,
-    },
+    pages::{readiness, web_ui::WebUi},
 };
 use blockraft_api::ProcessClockTime;
+use blockraft_rpc_transport::{
+    connection_draining::DrainState,
+    http_response::{HttpResponse, new_http_response},
+    protocol::{
+        CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, FORWARDER_STATUS_PATH,
+        MEMBERSHIP_HEADER, POSITION_HEADER, PROFILE_HEADER, REQUEST_LIMIT_HEADER, from_json_header,
+        membership_header, to_json_header,
+    },
+};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
     header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN, VARY},
@@ -39,9 +36,6 @@ pub(crate) const HEAD_BLOCK_HEADER: HeaderName = HeaderName::from_static("x-bloc
 pub(crate) const RAFT_TERM_HEADER: HeaderName = HeaderName::from_static("x-blockraft-term");
 /// The response header with this member's Raft role.
 pub(crate) const RAFT_ROLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-role");
-/// Header of `/readyz`: the maximum size of a request's body in bytes, which the forwarder adopts.
-pub(super) const REQUEST_LIMIT_HEADER: HeaderName =
-    HeaderName::from_static("x-blockraft-request-limit");
 
 /// Checks the `Host` and `Origin` of a port's HTTP requests, and serves its health probes, metrics
 /// and web UI.
@@ -147,8 +141,7 @@ impl HttpAccessMiddleware {
         if let Some(position) = self.api.backend.visible_position() {
             response.insert(POSITION_HEADER, to_json_header(&position));
             if request.contains_key(PROFILE_HEADER) {
-                response
-                    .insert(PROFILE_HEADER, to_json_header(&MemberProfile::of_member(&self.api)));
+                response.insert(PROFILE_HEADER, to_json_header(&member_profile(&self.api)));
             }
         }
     }

@@ -1,46 +1,47 @@
 //! Serves one RPC port: accepts connections and responds to their HTTP requests.
 
 use super::{
-    client_stream::ClientStream,
     engine_auth::EngineJwtAuth,
     http_middleware::HttpAccessMiddleware,
     min_block_headers::ReadFreshnessRequirement,
-    request_body::{BodyReadError, HttpRequest, RequestBuffer},
-    tls::{ReloadingTlsAcceptor, accept_optional_tls},
     tokio_runtime_selection::{SocketWithRuntime, TokioRuntimeSelector},
     websocket,
 };
 use crate::{
-    config::RpcTimeouts,
     context::{
         admin_api_key::{AdminKey, run_as_admin},
         cancel_on_disconnect,
-        connections::{ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES, RpcPortConnections},
         dev_method_auth::TestMethodAuthenticator,
-        proxy_retry::{
-            RETRY_HEADER,
-            cursor_exchange::{CURSORS_HEADER, ReturnedCursors},
-            idempotency_key::{STAMP_HEADER, from_json_header, to_json_header},
-            min_position::{BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition},
-            run_as_retry,
-        },
+        proxy_retry::run_as_retry,
         websocket_session::WebSocketMessageContext,
         workers::ReadCostClass,
     },
-    dispatch::{
-        RpcDispatcher,
-        idempotent_requests::{RequestClass, fail_all_calls},
-        null_id_error_response,
+    dispatch::RpcDispatcher,
+    methods::{anvil::RecentBlobCache, method_classes::classify_rpc_method},
+    pages::beacon_api::{self, BeaconApiError},
+};
+use blockraft_rpc_transport::{
+    client_stream::ClientStream,
+    connections::{
+        ACCEPT_ERROR_BACKOFF, ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES,
+        RpcPortConnections,
     },
-    error::{PARSE_ERROR_CODE, RpcError, UNAVAILABLE_CODE},
-    methods::anvil::RecentBlobCache,
-    pages::{
-        beacon_api::{self, BeaconApiError},
-        http_response::{
-            HttpResponse, HttpResponseBody, accepts_gzip, gzip, new_http_response,
-            with_connection_close,
-        },
+    error_objects::{PARSE_ERROR_CODE, error_object},
+    error_responses::{
+        CONNECTION_LIMIT_RESPONSE, body_error_response, http_error_response,
+        memory_exhausted_response, response_dropped_error,
     },
+    http_response::{
+        HttpResponse, HttpResponseBody, JSON_CONTENT_TYPE, accepts_gzip, gzip, new_http_response,
+        with_connection_close,
+    },
+    protocol::{
+        BEHIND_HEADER, CURSORS_HEADER, MIN_POSITION_HEADER, MinPosition, RETRY_HEADER,
+        ReturnedCursors, STAMP_HEADER, from_json_header, to_json_header,
+    },
+    request_body::{HttpRequest, RequestBuffer},
+    timeouts::RpcTimeouts,
+    tls::{ReloadingTlsAcceptor, accept_optional_tls},
 };
 use bytes::Bytes;
 use flate2::Compression;
@@ -57,15 +58,12 @@ use std::{
     mem::take,
     pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::{Layer, ServiceExt};
 use tower_http::cors::CorsLayer;
 
-/// Content type of JSON-RPC.
-pub(super) const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
 /// The minimum size of a response that is compressed with gzip. Below it, compression would take
 /// longer than it saves.
 const GZIP_BYTES_MIN: usize = 8 * 1024;
@@ -75,11 +73,6 @@ const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
 /// The maximum number of headers of a request: the 100 that the cluster address accepts, and those
 /// that it adds.
 const REQUEST_HEADER_COUNT_MAX: usize = 108;
-/// Delay after a failure to accept a connection: the process may have too many files open.
-pub(super) const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(20);
-/// The response to a new client while every connection is busy.
-pub(super) const CONNECTION_LIMIT_RESPONSE: &[u8] =
-    b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
 /// One listening RPC port, with its access rules, methods and connections.
 pub(crate) struct RpcPort {
@@ -321,7 +314,7 @@ async fn handle_rpc_request(
     if freshness != ReadFreshnessRequirement::default() {
         let _busy = connection.start_call();
         if let Err(error) = Box::pin(freshness.wait_until_met(&port.filter.api)).await {
-            return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error);
+            return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error.into());
         }
     }
     if is_upgrade_request(&request) {
@@ -368,7 +361,7 @@ async fn handle_rpc_request(
     {
         return http_error_response(
             StatusCode::BAD_REQUEST,
-            RpcError::new(PARSE_ERROR_CODE, "parse error"),
+            error_object(PARSE_ERROR_CODE, "parse error"),
         );
     }
     let _busy = connection.start_call();
@@ -401,7 +394,9 @@ async fn handle_rpc_request(
     } else {
         Box::pin(large_response(port, response.into(), compresses, connection)).await
     };
-    let Some(mut response) = response else { return response_dropped_error(&request) };
+    let Some(mut response) = response else {
+        return response_dropped_error(&request, classify_rpc_method);
+    };
     if !cursors.is_empty() {
         response.headers_mut().insert(CURSORS_HEADER, to_json_header(&cursors));
     }
@@ -479,47 +474,6 @@ fn has_json_content_type(request: &HttpRequest) -> bool {
         .any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Returns the error response for a request whose body could not be read completely.
-pub(super) fn body_error_response(reason: &BodyReadError, bytes_max: usize) -> HttpResponse {
-    match reason {
-        BodyReadError::TooLarge => {
-            http_error_response(StatusCode::PAYLOAD_TOO_LARGE, RpcError::request_too_big(bytes_max))
-        }
-        BodyReadError::TimedOut => {
-            let error = RpcError::new(
-                UNAVAILABLE_CODE,
-                "timed out reading the request body: send the request again",
-            );
-            http_error_response(StatusCode::REQUEST_TIMEOUT, error)
-        }
-        BodyReadError::MemoryBudgetExhausted => memory_exhausted_response(),
-        BodyReadError::Disconnected => new_http_response(StatusCode::BAD_REQUEST, "text/plain", ""),
-    }
-}
-
-fn memory_exhausted_response() -> HttpResponse {
-    let text = "request refused: the memory limit for slow clients is reached; try again";
-    http_error_response(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE_CODE, text))
-}
-
-/// Returns the error for a request that has run, and whose response exceeds the free memory.
-pub(super) fn response_dropped_error(request: &[u8]) -> HttpResponse {
-    let cause = "the request ran, but its response was dropped because the memory limit for slow \
-                 clients is reached";
-    if RequestClass::of_request(request).effect.is_repeatable() {
-        let error =
-            RpcError::new(UNAVAILABLE_CODE, format!("{cause}; send the same request again"));
-        return http_error_response(StatusCode::SERVICE_UNAVAILABLE, error);
-    }
-    // The status is 200, because clients repeat a request after 503.
-    let message = format!("outcome unknown: {cause}; check the chain before repeating it");
-    new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, fail_all_calls(request, &message))
-}
-
-pub(super) fn http_error_response(status: StatusCode, error: RpcError) -> HttpResponse {
-    new_http_response(status, JSON_CONTENT_TYPE, null_id_error_response(error))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -533,7 +487,11 @@ mod tests {
             ("evm_mine", 200),
         ] {
             let request = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
-            assert_eq!(response_dropped_error(request.as_bytes()).status(), status, "{method}");
+            assert_eq!(
+                response_dropped_error(request.as_bytes(), classify_rpc_method).status(),
+                status,
+                "{method}"
+            );
         }
     }
 }

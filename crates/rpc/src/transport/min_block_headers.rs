@@ -5,7 +5,8 @@ use crate::{
     error::{RpcError, RpcResult, UNAVAILABLE_CODE},
 };
 use blockraft_primitives::limits::RPC_BLOCK_CATCH_UP_TIMEOUT_MS;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use blockraft_rpc_transport::protocol::{CONSISTENCY_HEADER, MIN_BLOCK_HEADER};
+use http::{HeaderMap, HeaderValue};
 use std::{fmt::Display, time::Duration};
 
 /// How recent the state must be for a request.
@@ -16,12 +17,6 @@ pub(crate) struct ReadFreshnessRequirement {
     /// `x-blockraft-consistency: linearizable`: everything that was committed before the request.
     linearizable: bool,
 }
-
-/// The request header with the lowest head block number that the client accepts.
-pub(crate) const MIN_BLOCK_HEADER: HeaderName = HeaderName::from_static("x-blockraft-min-block");
-/// The request header that selects `local` or `linearizable` reads.
-pub(crate) const CONSISTENCY_HEADER: HeaderName =
-    HeaderName::from_static("x-blockraft-consistency");
 
 impl ReadFreshnessRequirement {
     /// Parses a request's freshness headers; the error names a header that cannot be read.

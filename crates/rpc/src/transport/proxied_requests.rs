@@ -1,25 +1,22 @@
 //! How a member serves the forwarder behind the cluster address: stamped requests, and
-//! [resumable](crate::context::websocket_session::resumption) WebSockets.
+//! [resumable](blockraft_rpc_transport::protocol) WebSockets.
 
-use super::{listener::RpcPort, request_body::RequestBuffer};
+use super::listener::RpcPort;
 use crate::{
     context::{
-        connections::ClientConnection,
-        proxy_retry::{
-            cursor_exchange::{ReturnedCursors, run_with_cursors},
-            idempotency_key::RequestStamp,
-            run_as_retry,
-        },
-        websocket_session::{
-            WebSocketMessageContext, WebSocketSession,
-            resumption::{
-                ForwarderControlLine, MemberControlLine, ResumableSubscription,
-                prepend_control_line, take_control_line,
-            },
-        },
+        proxy_retry::{cursor_exchange::run_with_cursors, run_as_retry},
+        websocket_session::{WebSocketMessageContext, WebSocketSession},
     },
-    dispatch::idempotent_requests::{fail_all_calls, filters_with_failed_polls},
     methods::pubsub,
+};
+use blockraft_rpc_transport::{
+    connections::ClientConnection,
+    idempotent_requests::{fail_all_calls, filters_with_failed_polls},
+    protocol::{
+        ForwarderControlLine, MemberControlLine, RequestStamp, ResumableSubscription,
+        ReturnedCursors, prepend_control_line, take_control_line,
+    },
+    request_body::RequestBuffer,
 };
 use futures::{FutureExt, future::BoxFuture};
 use std::{mem::take, sync::Arc};
@@ -82,7 +79,7 @@ pub(super) fn accept_forwarder_message(
                 respond_to_forwarded_request(port, session, stamp, text).await;
             } else {
                 let line = MemberControlLine::Behind { sequence: stamp.id.sequence };
-                session.send(prepend_control_line(&line, String::new())).await;
+                session.sender.send(prepend_control_line(&line, String::new())).await;
             }
         }
         .boxed(),
@@ -107,6 +104,7 @@ pub(super) fn accept_forwarder_message(
         Some(ForwarderControlLine::Ping { barrier }) => async move {
             let passed_barrier = barrier && port.filter.api.backend.read_barrier().await.is_ok();
             session
+                .sender
                 .send(prepend_control_line(
                     &MemberControlLine::Pong { passed_barrier },
                     String::new(),
@@ -129,14 +127,15 @@ async fn respond_to_forwarded_request(
     stamp: RequestStamp,
     text: RequestBuffer,
 ) {
-    let _busy = session.connection.start_call();
+    let _busy = session.sender.connection.start_call();
     let message = Arc::new(WebSocketMessageContext::new(session.clone()));
     let id = stamp.id;
-    let calls = port.respond_stamped(stamp, &text.bytes, &session.connection, Some(&message));
+    let calls =
+        port.respond_stamped(stamp, &text.bytes, &session.sender.connection, Some(&message));
     let calls =
         if id.attempt > 0 { run_as_retry(calls).left_future() } else { calls.right_future() };
     let (response, cursors) = tokio::select! {
-        () = session.queue.closed() => return,
+        () = session.sender.queue.closed() => return,
         response = calls => response,
     };
     drop(text);
@@ -146,12 +145,15 @@ async fn respond_to_forwarded_request(
         position: port.filter.api.backend.visible_position(),
         cursors,
     };
-    session.send(prepend_control_line(&line, response.unwrap_or_default())).await;
+    session.sender.send(prepend_control_line(&line, response.unwrap_or_default())).await;
     for subscription in message.take_subscription_tasks() {
         port.tasks.spawn(subscription);
     }
 }
 
 async fn send_subscription_end(session: &WebSocketSession, reason: String) {
-    session.send(prepend_control_line(&MemberControlLine::End { reason }, String::new())).await;
+    session
+        .sender
+        .send(prepend_control_line(&MemberControlLine::End { reason }, String::new()))
+        .await;
 }

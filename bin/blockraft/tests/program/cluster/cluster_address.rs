@@ -113,7 +113,8 @@ async fn start_forwarder(members: &[&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
-    let config = blockraft_rpc::RpcForwarderConfig::new(addresses);
+    let config =
+        blockraft_rpc::RpcForwarderConfig::new(addresses, blockraft_rpc::classify_rpc_method);
     tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, config).unwrap());
     url
 }

@@ -4,7 +4,7 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 23] = [
+const ORDER: [&str; 24] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -19,6 +19,7 @@ const ORDER: [&str; 23] = [
     "blockraft-upstream",
     "blockraft-storage",
     "blockraft-raft",
+    "blockraft-rpc-transport",
     "blockraft-api",
     "blockraft-node",
     "blockraft-rpc",
@@ -44,6 +45,7 @@ const HOMES: [(&str, &[&str]); 6] = [
         &[
             "blockraft-upstream",
             "blockraft-raft",
+            "blockraft-rpc-transport",
             "blockraft-api",
             "blockraft-rpc",
             "blockraft-node",

@@ -1,19 +1,8 @@
-//! The filter cursors that a forwarded request brings, and those that its response returns.
+//! Gives the calls of a forwarded request its filter cursors, and collects those that they reach.
 
-use crate::context::filter_cursor::FilterCursor;
 use alloy_primitives::U128;
-use http::HeaderName;
+use blockraft_rpc_transport::protocol::{FilterCursor, GrantedPolls, ReturnedCursors};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-
-/// The response header with [`ReturnedCursors`].
-pub(crate) const CURSORS_HEADER: HeaderName = HeaderName::from_static("x-blockraft-cursors");
-
-/// The filters that a request may poll, each with the forwarder's cursor if it has one. A filter
-/// that another request is polling is not listed.
-pub(crate) type GrantedPolls = BTreeMap<U128, Option<FilterCursor>>;
-/// The cursors that a client has reached once it has a response.
-pub(crate) type ReturnedCursors = BTreeMap<U128, FilterCursor>;
 
 tokio::task_local! {
     static EXCHANGE: Mutex<CursorExchange>;

@@ -2,11 +2,7 @@
 
 use super::filter_not_found_error;
 use crate::{
-    context::{
-        filter_cursor::{FilterCursor, PollStart},
-        shared_state::RpcApi,
-        workers::CancelToken,
-    },
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::RpcResult,
     methods::{eth::logs::LogFilter, registry::to_raw_json},
 };
@@ -15,6 +11,7 @@ use alloy_primitives::B256;
 use alloy_rpc_types_eth::{FilterBlockOption, Log};
 use blockraft_api::{RecentUnwinds, UnwindRecord};
 use blockraft_primitives::limits::RPC_LOGS_COUNT_MAX;
+use blockraft_rpc_transport::protocol::{FilterCursor, PollStart};
 use serde_json::value::RawValue;
 use std::ops::Range;
 

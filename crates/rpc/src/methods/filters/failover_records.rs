@@ -1,12 +1,10 @@
 //! The records from which any member can continue a log or block filter. They are kept in memory,
 //! outside the Raft log.
 
-use crate::{
-    context::{filter_cursor::FilterCursor, shared_state::RpcApi},
-    methods::eth::logs::LogFilter,
-};
+use crate::{context::shared_state::RpcApi, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, U128};
 use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS};
+use blockraft_rpc_transport::protocol::FilterCursor;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 //! Only the last hop knows whether a response has reached its client. A forwarder therefore brings
 //! the cursor, and its poll consumes nothing. A direct poll confirms the response before it.
 
-use crate::context::filter_cursor::{FilterCursor, PollStart};
+use blockraft_rpc_transport::protocol::{FilterCursor, PollStart};
 
 /// The way in which a poll has reached a filter's owner.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 //!
 //! The subscription has a cursor in the member's [`HeadHistory`]. It first sends the changes after
 //! that cursor, and then follows new ones. The cursor is valid on every member, so a subscription
-//! on a [resumable](crate::context::websocket_session::resumption) WebSocket can move to another.
+//! on a [resumable](blockraft_rpc_transport::protocol) WebSocket can move to another.
 
 use super::{BlockSubscription, notify_head_change};
 use crate::context::{

@@ -5,29 +5,7 @@
 //! `recover --force-new-cluster` takes a Raft id into another cluster, and it always changes the
 //! cluster id.
 
-use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::NodeId;
-use http::{HeaderName, HeaderValue};
-
-/// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
-pub(in crate::transport) const MEMBERSHIP_HEADER: HeaderName =
-    HeaderName::from_static("x-blockraft-membership");
-
-/// The cluster id and the members that a node reports to the forwarding proxy's health probe.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct MembershipReport {
-    cluster_id: B256,
-    members: Vec<ReportedMember>,
-}
-
-/// A cluster member in a probed node's report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ReportedMember {
-    raft_id: NodeId,
-    /// The hash of the member's Raft address. It distinguishes the clusters of release 850412d,
-    /// whose Raft ids are plain numbers.
-    address_hash: u64,
-}
+use blockraft_rpc_transport::protocol::MembershipReport;
 
 /// Decides which cluster the forwarding proxy serves, from the memberships that the probed
 /// addresses report.
@@ -40,39 +18,6 @@ pub(super) struct ClusterIdentity {
     is_probed: Vec<bool>,
     /// The number of times that the forwarder has switched to a different cluster.
     pub(super) generation: u64,
-}
-
-/// Encodes the value of [`MEMBERSHIP_HEADER`] from a cluster id, Raft ids and addresses.
-pub(in crate::transport) fn membership_header(
-    cluster_id: B256,
-    members: &[(NodeId, String)],
-) -> HeaderValue {
-    let items =
-        members.iter().map(|(id, address)| format!("{id:x}-{:x}", hash_raft_address(address)));
-    let items = items.collect::<Vec<_>>().join(",");
-    HeaderValue::try_from(format!("{cluster_id};{items}")).expect("hex digits are printable")
-}
-
-impl MembershipReport {
-    /// Decodes the value of [`MEMBERSHIP_HEADER`].
-    pub(super) fn from_header(value: &HeaderValue) -> Option<Self> {
-        let parse = |item: &str| {
-            let (id, address) = item.split_once('-')?;
-            Some(ReportedMember {
-                raft_id: u64::from_str_radix(id, 16).ok()?,
-                address_hash: u64::from_str_radix(address, 16).ok()?,
-            })
-        };
-        let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
-        let members = items.split(',').map(parse).collect::<Option<_>>()?;
-        Some(Self { cluster_id: cluster_id.parse().ok()?, members })
-    }
-
-    /// Returns whether the reporting process belongs to the cluster with the membership `other`.
-    fn belongs_to(&self, other: &Self) -> bool {
-        self.cluster_id == other.cluster_id
-            && self.members.iter().any(|member| other.members.contains(member))
-    }
 }
 
 impl ClusterIdentity {
@@ -110,7 +55,7 @@ impl ClusterIdentity {
         let reports = || self.reports.iter().flatten();
         let support =
             |it: &MembershipReport| reports().filter(|other| other.belongs_to(it)).count();
-        let best = reports().max_by_key(|it| (support(it), it.members.len()));
+        let best = reports().max_by_key(|it| (support(it), it.member_count()));
         let Some(best) = best else { return };
         let has_majority = 2 * support(best) > self.reports.len();
         let is_chosen = match &self.membership {
@@ -150,14 +95,12 @@ impl ClusterIdentity {
     }
 }
 
-fn hash_raft_address(address: &str) -> u64 {
-    u64::from_be_bytes(*keccak256(address).first_chunk().expect("a hash has 32 bytes"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloy_primitives::B256;
     use blockraft_primitives::{generate_raft_id, node_number_from_raft_id};
+    use blockraft_rpc_transport::protocol::membership_header;
 
     /// Returns the report of a member of a cluster whose node n has the n-th of these random
     /// parts in its Raft id.

@@ -1,12 +1,9 @@
 //! The forwarder's cursor of each filter. It advances only with a response that is passed on to the
 //! client, so a lost or late poll consumes no events.
 
-use crate::context::{
-    filter_cursor::FilterCursor,
-    proxy_retry::cursor_exchange::{GrantedPolls, ReturnedCursors},
-};
 use alloy_primitives::U128;
 use blockraft_primitives::limits::RPC_FORWARDER_CURSOR_COUNT_MAX;
+use blockraft_rpc_transport::protocol::{FilterCursor, GrantedPolls, ReturnedCursors};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,21 +2,12 @@
 //! deadlines of its running requests.
 
 use super::{
-    cluster_identity::{MEMBERSHIP_HEADER, MembershipReport},
     member_connections::{MemberHttpConnection, RpcForwarderBackends, has_connection_close},
     routing::{ProbeResult, ProbedMemberHealth},
 };
-use crate::{
-    context::{
-        member_profile::PROFILE_HEADER,
-        proxy_retry::{
-            idempotency_key::{
-                CLOCK_HEADER, DEADLINE_EXTENSION_HEADER, from_json_header, to_json_header,
-            },
-            min_position::POSITION_HEADER,
-        },
-    },
-    transport::http_middleware::REQUEST_LIMIT_HEADER,
+use blockraft_rpc_transport::protocol::{
+    CLOCK_HEADER, DEADLINE_EXTENSION_HEADER, MEMBERSHIP_HEADER, MembershipReport, POSITION_HEADER,
+    PROFILE_HEADER, REQUEST_LIMIT_HEADER, from_json_header, to_json_header,
 };
 use http::{Request, StatusCode};
 use serde_json::Value;

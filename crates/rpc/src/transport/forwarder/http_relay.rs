@@ -8,34 +8,24 @@ use super::{
     proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
     request_attempts::RequestAttempts,
     routing::{ForwarderRouting, Placement, Route},
-    telemetry::{FORWARDER_METRICS_PATH, FORWARDER_STATUS_PATH},
+    telemetry::FORWARDER_METRICS_PATH,
     websocket_bridge,
 };
-use crate::{
-    config::RpcTimeouts,
-    context::{
-        cancel_on_disconnect::ABANDONMENT_CHECK_INTERVAL,
-        connections::{ClientConnection, LARGE_BUFFER_BYTES},
-        proxy_retry::{
-            RETRY_HEADER,
-            cursor_exchange::CURSORS_HEADER,
-            idempotency_key::{STAMP_HEADER, from_json_header, to_json_header},
-            min_position::{BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition, POSITION_HEADER},
-        },
-        websocket_session::resumption::RESUMABLE_HEADER,
+use blockraft_rpc_transport::{
+    connections::{ABANDONMENT_CHECK_INTERVAL, ClientConnection, LARGE_BUFFER_BYTES},
+    error_objects::{UNAVAILABLE_CODE, error_object},
+    error_responses::{body_error_response, http_error_response, response_dropped_error},
+    http_response::{
+        HttpResponse, HttpResponseBody, JSON_CONTENT_TYPE, new_http_response, with_connection_close,
     },
-    dispatch::idempotent_requests::RequestClass,
-    error::{RpcError, UNAVAILABLE_CODE},
-    pages::http_response::{
-        HttpResponse, HttpResponseBody, new_http_response, with_connection_close,
+    idempotent_requests::RequestClass,
+    protocol::{
+        BEHIND_HEADER, CONSISTENCY_HEADER, CURSORS_HEADER, FORWARDER_STATUS_PATH, MIN_BLOCK_HEADER,
+        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, RESUMABLE_HEADER, RETRY_HEADER,
+        STAMP_HEADER, from_json_header, to_json_header,
     },
-    transport::{
-        listener::{
-            JSON_CONTENT_TYPE, body_error_response, http_error_response, response_dropped_error,
-        },
-        min_block_headers::{CONSISTENCY_HEADER, MIN_BLOCK_HEADER},
-        request_body::{HttpRequest, RequestBuffer},
-    },
+    request_body::{HttpRequest, RequestBuffer},
+    timeouts::RpcTimeouts,
 };
 use bytes::Bytes;
 use futures::{StreamExt, future::ready};
@@ -158,8 +148,11 @@ impl HttpRelay {
     async fn forward_with_retries(&self, mut request: Request<Bytes>) -> HttpResponse {
         let RpcForwarderBackends { stamp_issuer: issuer, telemetry, routing, .. } = &*self.members;
         let is_call = request.method() == Method::POST;
-        let class =
-            if is_call { RequestClass::of_request(request.body()) } else { RequestClass::PAGE };
+        let class = if is_call {
+            RequestClass::of_request(request.body(), self.members.classify_method)
+        } else {
+            RequestClass::PAGE
+        };
         // A proxy in front of the forwarder has lost a response.
         if request.headers().contains_key(RETRY_HEADER) {
             self.members.cursors.forget(&class.polled_filters);
@@ -243,7 +236,7 @@ impl HttpRelay {
         if is_call {
             self.members.report_unserved(&attempts);
         }
-        let error = RpcError::new(UNAVAILABLE_CODE, attempts.give_up());
+        let error = error_object(UNAVAILABLE_CODE, attempts.give_up());
         allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
     }
 
@@ -432,7 +425,10 @@ impl HttpRelay {
             HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
         } else {
             let Some(reservation) = self.client.reserve_response(length as usize).await else {
-                return Some(allow_any_origin(response_dropped_error(request.body())));
+                return Some(allow_any_origin(response_dropped_error(
+                    request.body(),
+                    self.members.classify_method,
+                )));
             };
             HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)
         };

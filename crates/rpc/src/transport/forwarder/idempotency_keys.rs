@@ -1,12 +1,12 @@
-//! Gives requests their ids and deadlines. [`crate::context::proxy_retry::idempotency_key`] is the
+//! Gives requests their ids and deadlines. [`blockraft_rpc_transport::protocol`] is the
 //! members' side.
 
-use crate::context::proxy_retry::idempotency_key::{
-    ClockReport, DeadlineExtension, ForwardedRequestId, RequestStamp,
-};
 use alloy_primitives::B64;
-use blockraft_api::{ProcessClockTime, RemoteClockReading};
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
+use blockraft_rpc_transport::protocol::{
+    ClockReport, DeadlineExtension, ForwardedRequestId, ProcessClockTime, RemoteClockReading,
+    RequestStamp,
+};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,

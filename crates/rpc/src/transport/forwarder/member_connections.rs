@@ -5,15 +5,13 @@ use super::{
     idempotency_keys::RequestIdDeadlineIssuer, request_attempts::RequestAttempts,
     routing::ForwarderRouting, telemetry::ForwarderTelemetry,
 };
-use crate::{
-    context::proxy_retry::{
-        idempotency_key::from_json_header,
-        min_position::{MinPosition, POSITION_HEADER},
-    },
-    transport::min_block_headers::CONSISTENCY_HEADER,
-};
-use blockraft_api::VisibleLogPosition;
 use blockraft_primitives::limits::{RPC_FORWARDER_DISCOVERED_COUNT_MAX, RPC_REQUEST_BYTES_MAX};
+use blockraft_rpc_transport::{
+    idempotent_requests::MethodClassifier,
+    protocol::{
+        CONSISTENCY_HEADER, MinPosition, POSITION_HEADER, VisibleLogPosition, from_json_header,
+    },
+};
 use bytes::Bytes;
 use http::{
     HeaderMap, Request, Response, StatusCode,
@@ -61,6 +59,7 @@ pub(super) struct RpcForwarderBackends {
     pub(super) stamp_issuer: RequestIdDeadlineIssuer,
     pub(super) cursors: FilterCursors,
     pub(super) telemetry: ForwarderTelemetry,
+    pub(super) classify_method: MethodClassifier,
     pub(super) tasks: TaskTracker,
     client_count_max: usize,
 }
@@ -107,6 +106,7 @@ impl RpcForwarderBackends {
             endpoints: (0..count).map(|_| MemberEndpoint::default()).collect(),
             client_count_max,
             request_bytes_max: AtomicU32::new(RPC_REQUEST_BYTES_MAX),
+            classify_method: config.classify_method,
             tasks: TaskTracker::new(),
         });
         for member in 0..this.endpoints.len() {

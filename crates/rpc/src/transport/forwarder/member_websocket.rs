@@ -1,19 +1,15 @@
-//! A [resumable](crate::context::websocket_session::resumption) WebSocket to a member: the
+//! A [resumable](blockraft_rpc_transport::protocol) WebSocket to a member: the
 //! forwarder's side of its handshake and its frames.
 
 use super::member_connections::RpcForwarderBackends;
-use crate::{
-    context::{
-        connections::ClientConnection,
-        websocket_session::resumption::{
-            ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS,
-            prepend_control_line, take_control_line,
-        },
+use blockraft_rpc_transport::{
+    connections::ClientConnection,
+    protocol::{
+        ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS,
+        prepend_control_line, take_control_line,
     },
-    transport::{
-        websocket::{CLOSE_INTERNAL_ERROR, CLOSE_SERVICE_RESTART, CloseFrame},
-        websocket_frames::{IncomingWebSocketMessage, WebSocketReader},
-    },
+    websocket::{CLOSE_INTERNAL_ERROR, CLOSE_SERVICE_RESTART, CloseFrame},
+    websocket_frames::{IncomingWebSocketMessage, WebSocketReader},
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FutureExt};

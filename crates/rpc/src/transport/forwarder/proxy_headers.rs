@@ -1,13 +1,9 @@
 //! Removes the headers that describe one connection, which a proxy must not pass on (RFC 9110,
 //! 7.6.1).
 
-use crate::context::{
-    member_profile::PROFILE_HEADER,
-    proxy_retry::{
-        idempotency_key::{DEADLINE_EXTENSION_HEADER, STAMP_HEADER},
-        min_position::MIN_POSITION_HEADER,
-    },
-    websocket_session::resumption::{RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS},
+use blockraft_rpc_transport::protocol::{
+    DEADLINE_EXTENSION_HEADER, MIN_POSITION_HEADER, PROFILE_HEADER, RESUMABLE_HEADER,
+    RESUMABLE_WITH_POSITIONS, STAMP_HEADER,
 };
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request,

@@ -15,12 +15,9 @@ use super::{
     filter_cursors::{FilterCursors, PollLease},
     idempotency_keys::{RequestDeadlineLease, RequestIdDeadlineIssuer},
 };
-use crate::{
-    context::proxy_retry::cursor_exchange::ReturnedCursors,
-    context::proxy_retry::idempotency_key::{
-        ForwardedRequestId, RequestStamp, unknown_outcome_advice,
-    },
-    dispatch::idempotent_requests::{RequestClass, RequestEffect, fail_all_calls},
+use blockraft_rpc_transport::{
+    idempotent_requests::{RequestClass, RequestEffect, fail_all_calls},
+    protocol::{ForwardedRequestId, RequestStamp, ReturnedCursors, unknown_outcome_advice},
 };
 use tokio::time::Instant;
 

@@ -9,12 +9,8 @@ mod tests;
 
 pub(super) use balancing::{Placement, Route};
 
-use super::{
-    RpcForwarderConfig,
-    cluster_identity::{ClusterIdentity, MembershipReport},
-};
-use crate::context::member_profile::MemberProfile;
-use blockraft_api::VisibleLogPosition;
+use super::{RpcForwarderConfig, cluster_identity::ClusterIdentity};
+use blockraft_rpc_transport::protocol::{MemberProfile, MembershipReport, VisibleLogPosition};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 

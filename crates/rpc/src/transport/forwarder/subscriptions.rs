@@ -1,10 +1,9 @@
 //! The forwarder's record of a client's subscriptions, from which another member continues them.
 
-use crate::context::websocket_session::resumption::{
-    ForwarderControlLine, ResumableSubscription, SubscriptionChanges,
-};
 use alloy_primitives::U128;
-use blockraft_api::HeadHistoryCursor;
+use blockraft_rpc_transport::protocol::{
+    ForwarderControlLine, HeadHistoryCursor, ResumableSubscription, SubscriptionChanges,
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 

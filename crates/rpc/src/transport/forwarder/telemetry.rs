@@ -10,8 +10,6 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The path of the members' states and request counts, as JSON.
-pub(in crate::transport) const FORWARDER_STATUS_PATH: &str = "/forwarder/status";
 /// The path of the forwarder's metrics without those of a member.
 pub(super) const FORWARDER_METRICS_PATH: &str = "/forwarder/metrics";
 
@@ -159,7 +157,7 @@ impl ForwarderTelemetry {
         }
     }
 
-    /// Returns the body of [`FORWARDER_STATUS_PATH`].
+    /// Returns the status page.
     pub(super) fn render_status(&self, routing: &ForwarderRouting) -> String {
         let describe = |(index, member): (usize, &RoutedMember)| {
             json!({

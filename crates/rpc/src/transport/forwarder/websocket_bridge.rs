@@ -21,29 +21,23 @@ use super::{
     routing::{ForwarderRouting, Placement},
     subscriptions::SubscriptionTracker,
 };
-use crate::{
-    context::{
-        connections::{ClientConnection, RunningCallGuard},
-        proxy_retry::min_position::MinPosition,
-        websocket_session::{
-            CAPACITY_POLL_INTERVAL, WebSocketSession,
-            resumption::{ForwarderControlLine, MemberControlLine, SubscriptionChanges},
-        },
-    },
-    dispatch::idempotent_requests::{RequestClass, fail_all_calls},
-    transport::{
-        min_block_headers::{CONSISTENCY_HEADER, MIN_BLOCK_HEADER},
-        request_body::RequestBuffer,
-        websocket::{
-            self, CLOSE_INTERNAL_ERROR, CLOSE_POLICY_VIOLATION, CLOSE_SERVICE_RESTART,
-            CLOSE_TRY_AGAIN_LATER, CloseFrame,
-        },
-    },
-};
 use alloy_primitives::U128;
-use blockraft_api::VisibleLogPosition;
 use blockraft_primitives::limits::{
     RPC_CONNECTION_BUFFER_BYTES_MAX, RPC_FORWARDER_DEADLINE_MS, RPC_WEBSOCKET_MESSAGE_COUNT_MAX,
+};
+use blockraft_rpc_transport::{
+    connections::{ClientConnection, RunningCallGuard},
+    idempotent_requests::{RequestClass, fail_all_calls},
+    protocol::{
+        CONSISTENCY_HEADER, ForwarderControlLine, MIN_BLOCK_HEADER, MemberControlLine, MinPosition,
+        SubscriptionChanges, VisibleLogPosition,
+    },
+    request_body::RequestBuffer,
+    websocket::{
+        CAPACITY_POLL_INTERVAL, CLOSE_INTERNAL_ERROR, CLOSE_POLICY_VIOLATION,
+        CLOSE_SERVICE_RESTART, CLOSE_TRY_AGAIN_LATER, CloseFrame, WebSocketSender,
+        run_websocket_loop,
+    },
 };
 use bytes::Bytes;
 use futures::FutureExt;
@@ -79,7 +73,7 @@ pub(super) async fn bridge_websocket(
     handshake.headers_mut().remove(MIN_BLOCK_HEADER);
     handshake.headers_mut().remove(CONSISTENCY_HEADER);
     let (queue, queued) = mpsc::channel(RPC_WEBSOCKET_MESSAGE_COUNT_MAX);
-    let session = Arc::new(WebSocketSession::new(client.clone(), queue));
+    let session = WebSocketSender { connection: client.clone(), queue };
     // `run_websocket_loop` limits the number and the size of in-flight requests.
     let (requests, incoming) = mpsc::unbounded_channel();
     let bridge = WebSocketBridge {
@@ -100,7 +94,7 @@ pub(super) async fn bridge_websocket(
     let on_message = |mut text: RequestBuffer| {
         let (done_sender, done_receiver) = oneshot::channel();
         let body = Bytes::from(take(&mut text.bytes));
-        let class = RequestClass::of_request(&body);
+        let class = RequestClass::of_request(&body, members.classify_method);
         let _closing = requests.send(InFlightRequest {
             attempts: RequestAttempts::new(&members.stamp_issuer, class.effect)
                 .with_cursors(&members.cursors, &class),
@@ -113,15 +107,8 @@ pub(super) async fn bridge_websocket(
         });
         done_receiver.map(drop)
     };
-    websocket::run_websocket_loop(
-        socket,
-        &session,
-        queued,
-        members.request_bytes_max(),
-        closing,
-        on_message,
-    )
-    .await;
+    run_websocket_loop(socket, &session, queued, members.request_bytes_max(), closing, on_message)
+        .await;
 }
 
 /// A client's message that has no response yet.
@@ -142,7 +129,7 @@ struct InFlightRequest {
 struct WebSocketBridge {
     members: Arc<RpcForwarderBackends>,
     /// The WebSocket session with the client.
-    session: Arc<WebSocketSession>,
+    session: WebSocketSender,
     handshake: Request<()>,
     /// The forwarder's count of cluster switches when the client's WebSocket was opened.
     generation: Option<u64>,

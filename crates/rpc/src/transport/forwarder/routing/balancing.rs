@@ -2,7 +2,7 @@
 //! does.
 
 use super::{Exclusion, ForwarderRouting, ProbedMemberHealth, RoutingEvent};
-use crate::context::proxy_retry::min_position::{MinPosition, POSITION_WAIT_MS_MAX};
+use blockraft_rpc_transport::protocol::{MinPosition, POSITION_WAIT_MS_MAX};
 use tokio::time::Instant;
 
 /// The number of requests in flight at the primary from which further ones are divided.

@@ -4,7 +4,7 @@
 //! that began in the current epoch.
 
 use super::ForwarderRouting;
-use blockraft_api::VisibleLogPosition;
+use blockraft_rpc_transport::protocol::VisibleLogPosition;
 
 impl ForwarderRouting {
     /// Returns the log index that a member must apply before it serves a request. There is none

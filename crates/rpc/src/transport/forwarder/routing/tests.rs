@@ -1,13 +1,10 @@
 use super::{ProbedMemberHealth::*, *};
-use crate::{
-    context::{member_profile::SettingHashes, proxy_retry::min_position::MinPosition},
-    transport::forwarder::membership_header,
-};
 use alloy_primitives::B256;
+use blockraft_rpc_transport::protocol::{MinPosition, SettingHashes, membership_header};
 
 fn config(count: usize) -> RpcForwarderConfig {
     let members = (1..=count).map(|number| format!("node{number}:1")).collect();
-    RpcForwarderConfig { discovers: true, ..RpcForwarderConfig::new(members) }
+    RpcForwarderConfig { discovers: true, ..RpcForwarderConfig::new(members, |_| None) }
 }
 
 fn membership(raft_id: u64) -> Option<MembershipReport> {

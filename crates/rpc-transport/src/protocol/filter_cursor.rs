@@ -8,31 +8,33 @@ use std::ops::Range;
 /// The point up to which a filter's client has received all events. It is valid on every member.
 /// Releases before 0.6.0 know only the first three fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FilterCursor {
+pub struct FilterCursor {
     /// The lowest block that the filter has covered.
-    pub(crate) first_block: u64,
-    pub(crate) next_block: u64,
+    pub first_block: u64,
+    /// The first block that the client has not received.
+    pub next_block: u64,
     /// The hash of the block before `next_block`.
-    pub(crate) parent: Option<B256>,
+    pub parent: Option<B256>,
     /// The log entry up to which unwinds are accounted for. A hash would not do: a block that is
     /// mined again is a new event, and may have the same hash.
-    pub(crate) log_index: Option<u64>,
+    pub log_index: Option<u64>,
     /// The end of the blocks from `next_block` on that the client may have received already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) repeated_end: Option<u64>,
+    pub repeated_end: Option<u64>,
 }
 
 /// The cursor from which a poll reads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PollStart {
-    pub(crate) cursor: FilterCursor,
+pub struct PollStart {
+    /// The last cursor that the client is known to have reached.
+    pub cursor: FilterCursor,
     /// Whether the client may have received events after the cursor.
-    pub(crate) is_in_doubt: bool,
+    pub is_in_doubt: bool,
 }
 
 impl FilterCursor {
     /// Returns whether a client reaches this cursor after `other`.
-    pub(crate) fn is_after(&self, other: &Self) -> bool {
+    pub fn is_after(&self, other: &Self) -> bool {
         (self.log_index, self.next_block) > (other.log_index, other.next_block)
     }
 }
@@ -40,7 +42,7 @@ impl FilterCursor {
 impl PollStart {
     /// Accounts for an unwind to `target`, and returns the blocks whose logs are to be reported as
     /// removed.
-    pub(crate) fn unwind_to(&mut self, target: BlockNumHash) -> Range<u64> {
+    pub fn unwind_to(&mut self, target: BlockNumHash) -> Range<u64> {
         let cursor = &mut self.cursor;
         let received_end = cursor.next_block.max(cursor.repeated_end.unwrap_or(0));
         let received = cursor.first_block..if self.is_in_doubt { u64::MAX } else { received_end };
@@ -57,12 +59,7 @@ impl PollStart {
 
     /// Returns the cursor after a poll that has reported the blocks up to `last`, on a member with
     /// this head and applied log index.
-    pub(crate) fn advance(
-        self,
-        last: Option<BlockNumHash>,
-        head: u64,
-        log_index: u64,
-    ) -> FilterCursor {
+    pub fn advance(self, last: Option<BlockNumHash>, head: u64, log_index: u64) -> FilterCursor {
         let mut cursor = FilterCursor { log_index: Some(log_index), ..self.cursor };
         if let Some(last) = last {
             cursor.next_block = last.number + 1;

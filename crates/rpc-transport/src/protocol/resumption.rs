@@ -5,56 +5,66 @@
 //! then a control line of JSON, followed by a body. The lines carry the ids and cursors with which
 //! the forwarder continues on another member, so it never interprets a subscription.
 
-use crate::context::proxy_retry::{
-    cursor_exchange::ReturnedCursors, idempotency_key::RequestStamp, min_position::MinPosition,
-};
+use super::{HeadHistoryCursor, MinPosition, RequestStamp, ReturnedCursors, VisibleLogPosition};
 use alloy_primitives::U128;
-use blockraft_api::{HeadHistoryCursor, VisibleLogPosition};
 use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The handshake header that requests and confirms a WebSocket whose subscriptions can be resumed
 /// on another member. An incompatible change needs another name.
-pub(crate) const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-resumable");
+pub const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-resumable");
 /// The value of [`RESUMABLE_HEADER`] with which each side says that it knows log positions.
 /// Releases before 0.6.0 send `1`, and ignore the value.
-pub(crate) const RESUMABLE_WITH_POSITIONS: &str = "2";
+pub const RESUMABLE_WITH_POSITIONS: &str = "2";
 /// An upper bound on the encoded size of a control line without filter cursors, in bytes.
-pub(crate) const CONTROL_LINE_BYTES_MAX: usize = 1024;
+pub const CONTROL_LINE_BYTES_MAX: usize = 1024;
 /// An upper bound on the encoded size of a [`ForwarderControlLine`] with a cursor for each call of
 /// a batch, in bytes.
-pub(crate) const FORWARDER_LINE_BYTES_MAX: usize =
+pub const FORWARDER_LINE_BYTES_MAX: usize =
     CONTROL_LINE_BYTES_MAX + 300 * RPC_BATCH_LEN_MAX as usize;
 
 /// The JSON line that starts each WebSocket message from the forwarding proxy to a member.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum ForwarderControlLine {
+pub enum ForwarderControlLine {
     /// The rest of the WebSocket message is a client's JSON-RPC request.
     Request(RequestStamp),
     /// A request that the member serves only once it has applied a position.
     RequestAt(RequestStamp, MinPosition),
     /// Continues a subscription of another member. The body holds the parameters of its
     /// `eth_subscribe`.
-    Resume { id: U128, cursor: Option<HeadHistoryCursor> },
+    Resume {
+        /// The subscription's id.
+        id: U128,
+        /// The point up to which notifications have been sent.
+        cursor: Option<HeadHistoryCursor>,
+    },
     /// Requests a [`MemberControlLine::Pong`], optionally after a read barrier.
-    Ping { barrier: bool },
+    Ping {
+        /// Whether a read barrier comes first.
+        barrier: bool,
+    },
 }
 
 /// The JSON line that starts each WebSocket message from a member to the forwarding proxy.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum MemberControlLine {
+pub enum MemberControlLine {
     /// The rest of the WebSocket message is the response to a request, and is empty if that had
     /// only notifications.
     Response {
+        /// The request's sequence number.
         sequence: u64,
+        /// The subscriptions that the request has added and removed.
         changes: SubscriptionChanges,
+        /// The member's position after the request.
         position: Option<VisibleLogPosition>,
+        /// The cursors of the filters that the request has installed or polled.
         #[serde(default, skip_serializing_if = "ReturnedCursors::is_empty")]
         cursors: ReturnedCursors,
     },
     /// The member has not reached the position of a request in time, and has run no call.
     Behind {
+        /// The request's sequence number.
         sequence: u64,
     },
     /// The rest of the WebSocket message is a notification of this subscription.
@@ -63,14 +73,19 @@ pub(crate) enum MemberControlLine {
     NotificationAt(U128, VisibleLogPosition),
     /// All notifications of a subscription up to this cursor have been sent.
     Checkpoint {
+        /// The subscription's id.
         id: U128,
+        /// The point up to which notifications have been sent.
         cursor: HeadHistoryCursor,
     },
     /// The subscription cannot continue. The body is its last notification.
     End {
+        /// The reason for the client's close frame.
         reason: String,
     },
+    /// The response to a [`ForwarderControlLine::Ping`].
     Pong {
+        /// Whether a requested read barrier has succeeded.
         passed_barrier: bool,
     },
 }
@@ -78,31 +93,34 @@ pub(crate) enum MemberControlLine {
 /// The subscriptions that a request has added and removed. They travel with its response, so the
 /// forwarder and its client learn of them together or not at all.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct SubscriptionChanges {
-    pub(crate) added: Vec<ResumableSubscription>,
-    pub(crate) removed: Vec<U128>,
+pub struct SubscriptionChanges {
+    /// The new subscriptions.
+    pub added: Vec<ResumableSubscription>,
+    /// The ids of the ended subscriptions.
+    pub removed: Vec<U128>,
 }
 
 /// The data from which any member can continue a subscription.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ResumableSubscription {
-    pub(crate) id: U128,
+pub struct ResumableSubscription {
+    /// The id that the client knows.
+    pub id: U128,
     /// The JSON parameters of the `eth_subscribe` call that created the subscription.
-    pub(crate) params: String,
+    pub params: String,
     /// The position from which notifications continue; `None` unless the subscription follows the
     /// head.
-    pub(crate) cursor: Option<HeadHistoryCursor>,
+    pub cursor: Option<HeadHistoryCursor>,
 }
 
 /// Returns a message that consists of the JSON-encoded control line and `body`.
-pub(crate) fn prepend_control_line(line: &impl Serialize, mut body: String) -> String {
+pub fn prepend_control_line(line: &impl Serialize, mut body: String) -> String {
     let line = serde_json::to_string(line).expect("plain fields serialise") + "\n";
     body.insert_str(0, &line);
     body
 }
 
 /// Removes the control line from a message, and returns it decoded.
-pub(crate) fn take_control_line<T: DeserializeOwned>(message: &mut Vec<u8>) -> Option<T> {
+pub fn take_control_line<T: DeserializeOwned>(message: &mut Vec<u8>) -> Option<T> {
     let end = message.iter().position(|byte| *byte == b'\n')?;
     let line = serde_json::from_slice(&message[..end]).ok()?;
     message.drain(..=end);

@@ -1,22 +1,25 @@
 //! The body of an HTTP request, read within the limits of size, time and memory.
 
-use crate::context::connections::{ClientConnection, LARGE_BUFFER_BYTES, MemoryReservation};
+use crate::connections::{ClientConnection, LARGE_BUFFER_BYTES, MemoryReservation};
 use http::header::CONTENT_LENGTH;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::{sync::Arc, time::Duration};
 
 /// An incoming HTTP request, whose body has not been read yet.
-pub(crate) type HttpRequest = http::Request<Incoming>;
+pub type HttpRequest = http::Request<Incoming>;
 
 /// The bytes of a request, charged to its connection's memory budget until it has a response.
-pub(crate) struct RequestBuffer {
-    pub(crate) bytes: Vec<u8>,
+#[derive(Debug, Default)]
+pub struct RequestBuffer {
+    /// The bytes that have been received.
+    pub bytes: Vec<u8>,
     reservation: Option<MemoryReservation>,
 }
 
 /// The reason why a request body could not be read completely.
-pub(crate) enum BodyReadError {
+#[derive(Debug)]
+pub enum BodyReadError {
     /// The body exceeds the size limit.
     TooLarge,
     /// The client sends too slowly.
@@ -28,18 +31,14 @@ pub(crate) enum BodyReadError {
 }
 
 impl RequestBuffer {
-    pub(crate) fn new() -> Self {
-        Self { bytes: Vec::new(), reservation: None }
-    }
-
     /// Appends received bytes. Returns `false` if the limit on buffered data is exceeded.
-    pub(crate) fn try_append(&mut self, bytes: &[u8], connection: &Arc<ClientConnection>) -> bool {
+    pub fn try_append(&mut self, bytes: &[u8], connection: &Arc<ClientConnection>) -> bool {
         self.bytes.extend_from_slice(bytes);
         connection.try_grow_request_reservation(&mut self.reservation, self.bytes.len())
     }
 
     /// Reads a request's body.
-    pub(crate) async fn read(
+    pub async fn read(
         request: HttpRequest,
         bytes_max: usize,
         read_timeout: Duration,
@@ -51,7 +50,7 @@ impl RequestBuffer {
             return Err(BodyReadError::TooLarge);
         }
         let mut body = request.into_body();
-        let mut text = Self::new();
+        let mut text = Self::default();
         text.bytes.reserve_exact(length.unwrap_or(0).min(LARGE_BUFFER_BYTES as u64) as usize);
         let read = async {
             while let Some(frame) = body.frame().await {

@@ -1,10 +1,9 @@
 //! Reads the text of a request into jsonrpsee's types. Unlike the library's parser, it stops at the
 //! limit of a batch and has geth's errors.
 
-use super::{JsonRpcRequestEntry, request_ids};
 use crate::{
-    context::{rpc_rules::NormalizeParamsFn, websocket_session::WebSocketMessageContext},
-    error::{INVALID_REQUEST_CODE, PARSE_ERROR_CODE, RpcError},
+    error_objects::{INVALID_REQUEST_CODE, PARSE_ERROR_CODE, error_object},
+    request_ids,
 };
 use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
 use jsonrpsee::{
@@ -16,12 +15,17 @@ use serde::{
     de::{Error as _, IgnoredAny, SeqAccess, Visitor},
 };
 use serde_json::value::RawValue;
-use std::{borrow::Cow, fmt, sync::Arc};
+use std::{borrow::Cow, fmt};
+
+/// One entry of a JSON-RPC request: a call, a notification, or an invalid request.
+pub type JsonRpcRequestEntry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
 
 /// A parsed JSON-RPC request: a single entry or a batch.
-pub(super) enum ParsedRequest<'a> {
+#[derive(Debug)]
+pub enum ParsedRequest<'a> {
     /// A request that is not a batch, or a text that is refused as a whole.
     Single(JsonRpcRequestEntry<'a>),
+    /// A batch within the limit.
     Batch(Vec<JsonRpcRequestEntry<'a>>),
     /// A batch with too many entries. As in geth, the response is an array of one error with the id
     /// of the first call.
@@ -30,7 +34,7 @@ pub(super) enum ParsedRequest<'a> {
 
 impl<'a> ParsedRequest<'a> {
     /// Returns the JSON-RPC request's entries that will be executed.
-    pub(super) fn entries(&self) -> &[JsonRpcRequestEntry<'a>] {
+    pub fn entries(&self) -> &[JsonRpcRequestEntry<'a>] {
         match self {
             Self::Single(entry) => std::slice::from_ref(entry),
             Self::Batch(entries) => entries,
@@ -39,13 +43,8 @@ impl<'a> ParsedRequest<'a> {
     }
 
     /// Rewrites the parameters of each call into their standard form.
-    pub(super) fn normalize_params(&mut self, normalize: NormalizeParamsFn) {
-        let entries = match self {
-            Self::Single(entry) => std::slice::from_mut(entry),
-            Self::Batch(entries) => entries.as_mut_slice(),
-            Self::BatchTooLarge(_) => return,
-        };
-        for entry in entries.iter_mut().flatten() {
+    pub fn normalize_params(&mut self, normalize: fn(&str, &RawValue) -> Option<Box<RawValue>>) {
+        for entry in self.entries_mut().iter_mut().flatten() {
             let (BatchEntry::Call(Request { method, params, .. })
             | BatchEntry::Notification(Notification { method, params, .. })) = entry;
             if let Some(standard) = params.as_deref().and_then(|given| normalize(method, given)) {
@@ -53,22 +52,33 @@ impl<'a> ParsedRequest<'a> {
             }
         }
     }
+
+    /// Adds a value to the extensions of each call.
+    pub fn insert_extension<T: Clone + Send + Sync + 'static>(&mut self, value: &T) {
+        for entry in self.entries_mut().iter_mut().flatten() {
+            entry.extensions_mut().insert(value.clone());
+        }
+    }
+
+    fn entries_mut(&mut self) -> &mut [JsonRpcRequestEntry<'a>] {
+        match self {
+            Self::Single(entry) => std::slice::from_mut(entry),
+            Self::Batch(entries) => entries,
+            Self::BatchTooLarge(_) => &mut [],
+        }
+    }
 }
 
-/// Parses a request. Its calls carry `message` in their extensions.
-pub(super) fn parse_request<'a>(
-    text: &'a [u8],
-    message: Option<&Arc<WebSocketMessageContext>>,
-) -> ParsedRequest<'a> {
+/// Parses a request.
+pub fn parse_request(text: &[u8]) -> ParsedRequest<'_> {
     let text = text.trim_ascii_start();
     if text.first() != Some(&b'[') {
-        return ParsedRequest::Single(parse_entry(text, message));
+        return ParsedRequest::Single(parse_entry(text));
     }
     let mut elements = RawBatchElements::default();
     let read = elements.read(text);
     let count = elements.0.len();
-    let mut entries =
-        elements.0.into_iter().map(|element| parse_entry(element.get().as_bytes(), message));
+    let mut entries = elements.0.into_iter().map(|element| parse_entry(element.get().as_bytes()));
     if count > RPC_BATCH_LEN_MAX as usize {
         let id = entries.find_map(|entry| match entry {
             Ok(BatchEntry::Call(call)) => Some(call.id),
@@ -103,10 +113,7 @@ struct RawRequestId<'a> {
     id: &'a RawValue,
 }
 
-fn parse_entry<'a>(
-    text: &'a [u8],
-    message: Option<&Arc<WebSocketMessageContext>>,
-) -> JsonRpcRequestEntry<'a> {
+fn parse_entry(text: &[u8]) -> JsonRpcRequestEntry<'_> {
     let fields = serde_json::from_slice::<RawRequestFields<'_>>(text).ok();
     let Some(RawRequestFields { id, method, params, .. }) =
         fields.filter(|fields| fields.jsonrpc == "2.0")
@@ -122,10 +129,7 @@ fn parse_entry<'a>(
     };
     let jsonrpc = TwoPointZero;
     let params = params.map(Cow::Borrowed);
-    let mut extensions = Extensions::new();
-    if let Some(message) = message {
-        extensions.insert(message.clone());
-    }
+    let extensions = Extensions::new();
     match id.map(|id| request_ids::parse_request_id(id.get())) {
         Some(Some(id)) => Ok(BatchEntry::Call(Request { jsonrpc, id, method, params, extensions })),
         Some(None) => Err(invalid_request_error(None, "invalid request")),
@@ -134,11 +138,11 @@ fn parse_entry<'a>(
 }
 
 fn invalid_request_error<'a>(id: Option<Id<'a>>, text: &str) -> BatchEntryErr<'a> {
-    BatchEntryErr::new(id.unwrap_or(Id::Null), RpcError::new(INVALID_REQUEST_CODE, text).into())
+    BatchEntryErr::new(id.unwrap_or(Id::Null), error_object(INVALID_REQUEST_CODE, text))
 }
 
 fn parse_error<'a>() -> BatchEntryErr<'a> {
-    BatchEntryErr::new(Id::Null, RpcError::new(PARSE_ERROR_CODE, "parse error").into())
+    BatchEntryErr::new(Id::Null, error_object(PARSE_ERROR_CODE, "parse error"))
 }
 
 /// Keeps `"id": null` distinct from a missing id.

@@ -7,6 +7,7 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -20,7 +21,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// The size in bytes from which a request or response counts against the port's memory budget.
-pub(crate) const LARGE_BUFFER_BYTES: usize = 64 * 1024;
+pub const LARGE_BUFFER_BYTES: usize = 64 * 1024;
+/// Delay after a failure to accept a connection: the process may have too many files open.
+pub const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(20);
+/// Interval between checks of whether to cancel the read of a client that has disconnected.
+pub const ABANDONMENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A client that reads nothing for this long is evicted when memory is needed.
 const STALL_EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a response may wait for memory. Stalled clients are evicted by then.
@@ -38,7 +43,7 @@ const MEMORY_PRESSURE_BUFFER_BYTES_MAX: usize = 64 * 1024;
 const MEMORY_WAITER_COUNT_MAX: usize = 8;
 
 /// The open client connections of an RPC port, and their shared memory budget.
-pub(crate) struct RpcPortConnections {
+pub struct RpcPortConnections {
     count_max: usize,
     /// Cancelled to close all connections.
     shutdown: CancellationToken,
@@ -58,11 +63,12 @@ struct OpenConnections {
 }
 
 /// The state of one connection, shared by the tasks that serve it.
-pub(crate) struct ClientConnection {
+#[derive(Debug)]
+pub struct ClientConnection {
     port: Arc<RpcPortConnections>,
     id: u64,
     /// Cancelled when the connection is evicted, or the port closes.
-    pub(crate) close_token: CancellationToken,
+    pub close_token: CancellationToken,
     running_call_count: AtomicUsize,
     /// The bytes reserved for requests that have no response yet.
     request_bytes: AtomicUsize,
@@ -73,44 +79,55 @@ pub(crate) struct ClientConnection {
     has_sent_request: AtomicBool,
     has_subscriptions: AtomicBool,
     /// Whether the last request got its response before its body had been read.
-    pub(crate) has_unread_body: AtomicBool,
+    pub has_unread_body: AtomicBool,
     /// When the client closed the connection, or its sending side.
-    pub(crate) input_closed_at: SetOnce<Instant>,
+    pub input_closed_at: SetOnce<Instant>,
     /// Whether the last request, or the handshake of a WebSocket, had the test key.
-    pub(crate) has_test_key: AtomicBool,
+    pub has_test_key: AtomicBool,
     /// Whether the last request, or the handshake of a WebSocket, had the admin key.
-    pub(crate) has_admin_key: AtomicBool,
+    pub has_admin_key: AtomicBool,
     /// Whether the WebSocket handshake has agreed that subscriptions can be resumed on another
-    /// member; see [`super::websocket_session::resumption`].
-    pub(crate) is_resumable: AtomicBool,
+    /// member; see [`crate::protocol::RESUMABLE_HEADER`].
+    pub is_resumable: AtomicBool,
     /// Whether that handshake has also agreed on log positions.
-    pub(crate) knows_positions: AtomicBool,
+    pub knows_positions: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
-    pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
+    pub upgrade: Mutex<Option<OnUpgrade>>,
 }
 
 /// Counts a connection against the port's connection limit until it is dropped.
-pub(crate) struct ConnectionPermit(pub(crate) Arc<ClientConnection>);
+#[derive(Debug)]
+pub struct ConnectionPermit(pub Arc<ClientConnection>);
 
 /// Marks a connection as busy with a call, and therefore not idle, until it is dropped.
-pub(crate) struct RunningCallGuard(Arc<ClientConnection>);
+#[derive(Debug)]
+pub struct RunningCallGuard(Arc<ClientConnection>);
 
 /// Whether reserved memory holds a request or a response.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum RpcBufferKind {
     Request,
     Response,
 }
 
 /// A connection's share of the port's memory budget, which is released on drop.
-pub(crate) struct MemoryReservation {
+#[derive(Debug)]
+pub struct MemoryReservation {
     connection: Arc<ClientConnection>,
     kind: RpcBufferKind,
-    pub(crate) bytes: usize,
+    /// The size of the reservation.
+    pub bytes: usize,
+}
+
+impl fmt::Debug for RpcPortConnections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RpcPortConnections").finish_non_exhaustive()
+    }
 }
 
 impl RpcPortConnections {
-    pub(crate) fn new(count_max: usize, shutdown: CancellationToken) -> Arc<Self> {
+    /// Creates an empty set, whose connections close when `shutdown` is cancelled.
+    pub fn new(count_max: usize, shutdown: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             count_max,
             shutdown,
@@ -124,7 +141,7 @@ impl RpcPortConnections {
 
     /// Admits a connection. At the limit, the one that has been idle for longest is evicted; `None`
     /// if none is idle.
-    pub(crate) fn register(self: &Arc<Self>) -> Option<ConnectionPermit> {
+    pub fn register(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let mut open = self.open.lock();
         if open.by_id.len() >= self.count_max && !open.evict_idle() {
             return None;
@@ -155,7 +172,7 @@ impl RpcPortConnections {
     }
 
     /// Closes the connection that has been idle the longest, if any.
-    pub(crate) fn evict_idle(&self) {
+    pub fn evict_idle(&self) {
         self.open.lock().evict_idle();
     }
 
@@ -213,7 +230,7 @@ impl Drop for ConnectionPermit {
 
 impl ClientConnection {
     /// Completes when the client has closed its sending side. It must run in the connection's task.
-    pub(crate) async fn wait_for_input_closed(&self) {
+    pub async fn wait_for_input_closed(&self) {
         let wait =
             || tokio::time::timeout(CLOSED_INPUT_CHECK_INTERVAL, self.input_closed_at.wait());
         while wait().await.is_err() {}
@@ -225,41 +242,42 @@ impl ClientConnection {
     }
 
     /// Resets the idle time, after a request or after I/O.
-    pub(crate) fn record_activity(&self) {
+    pub fn record_activity(&self) {
         self.last_activity_ms.store(self.port.now_ms(), Relaxed);
     }
 
     /// Returns the time since the last activity.
-    pub(crate) fn idle_time(&self) -> Duration {
+    pub fn idle_time(&self) -> Duration {
         Duration::from_millis(
             self.port.now_ms().saturating_sub(self.last_activity_ms.load(Relaxed)),
         )
     }
 
     /// Records that the client has sent a request.
-    pub(crate) fn record_request(&self) {
+    pub fn record_request(&self) {
         self.has_sent_request.store(true, Relaxed);
         self.record_activity();
     }
 
     /// Returns whether the client has sent any request on this connection.
-    pub(crate) fn has_sent_request(&self) -> bool {
+    pub fn has_sent_request(&self) -> bool {
         self.has_sent_request.load(Relaxed)
     }
 
-    pub(crate) fn set_has_subscriptions(&self, has_subscriptions: bool) {
+    /// Records whether the connection has subscriptions, for which it is evicted last.
+    pub fn set_has_subscriptions(&self, has_subscriptions: bool) {
         self.has_subscriptions.store(has_subscriptions, Relaxed);
     }
 
     /// Marks the connection as busy until the returned value is dropped.
-    pub(crate) fn start_call(self: &Arc<Self>) -> RunningCallGuard {
+    pub fn start_call(self: &Arc<Self>) -> RunningCallGuard {
         self.running_call_count.fetch_add(1, Relaxed);
         RunningCallGuard(self.clone())
     }
 
     /// Returns whether more responses may be buffered for this client before it reads the pending
     /// ones.
-    pub(crate) fn has_response_capacity(&self) -> bool {
+    pub fn has_response_capacity(&self) -> bool {
         let is_under_pressure = self.port.reserved_bytes.load(Relaxed) > RPC_BUFFERED_BYTES_MAX / 2;
         let bytes_max = if is_under_pressure {
             MEMORY_PRESSURE_BUFFER_BYTES_MAX
@@ -270,22 +288,19 @@ impl ClientConnection {
     }
 
     /// Whether more requests may be read while earlier ones are running.
-    pub(crate) fn has_request_capacity(&self) -> bool {
+    pub fn has_request_capacity(&self) -> bool {
         self.has_response_capacity()
             && self.request_bytes.load(Relaxed) < RPC_CONNECTION_BUFFER_BYTES_MAX
     }
 
     /// Reserves memory for a response; `None` if the port's memory budget is exhausted.
-    pub(crate) fn try_reserve_response(
-        self: &Arc<Self>,
-        bytes: usize,
-    ) -> Option<MemoryReservation> {
+    pub fn try_reserve_response(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
         self.try_reserve(RpcBufferKind::Response, bytes)
     }
 
     /// Grows the reservation for a running request's buffer towards `bytes`, in steps of at least
     /// [`LARGE_BUFFER_BYTES`]. Returns `false` if the port's memory budget is exhausted.
-    pub(crate) fn try_grow_request_reservation(
+    pub fn try_grow_request_reservation(
         self: &Arc<Self>,
         reservation: &mut Option<MemoryReservation>,
         bytes: usize,
@@ -319,10 +334,7 @@ impl ClientConnection {
     }
 
     /// Reserves memory for a response, waiting briefly for stalled clients to be evicted.
-    pub(crate) async fn reserve_response(
-        self: &Arc<Self>,
-        bytes: usize,
-    ) -> Option<MemoryReservation> {
+    pub async fn reserve_response(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
         if let Some(reservation) = self.try_reserve_response(bytes) {
             return Some(reservation);
         }
@@ -349,7 +361,7 @@ impl Drop for RunningCallGuard {
 
 impl MemoryReservation {
     /// Reserves `bytes` more. Returns `false` if the port's memory budget is exhausted.
-    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
         let port = &self.connection.port;
         let add = |reserved: usize| {
             let reserved = reserved + bytes;
@@ -368,7 +380,7 @@ impl MemoryReservation {
     }
 
     /// Shrinks the reservation to `bytes`, and releases the rest.
-    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+    pub fn shrink_to(&mut self, bytes: usize) {
         let released = self.bytes.saturating_sub(bytes);
         self.connection.byte_counter(self.kind).fetch_sub(released, Relaxed);
         self.connection.port.reserved_bytes.fetch_sub(released, Relaxed);

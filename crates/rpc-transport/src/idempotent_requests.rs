@@ -1,20 +1,10 @@
 //! Decides which requests the forwarder may send twice, and to which members. It uses the members'
 //! parser and declarations, so both see the same methods.
 
-use super::{
-    invalid_request_response,
+use crate::{
+    error_objects::{UNAVAILABLE_CODE, error_object, invalid_request_response},
     request_ids::into_response_text,
     request_parser::{ParsedRequest, parse_request},
-    txpool_read_barrier::may_name_pending_block,
-};
-use crate::{
-    error::{RpcError, UNAVAILABLE_CODE},
-    methods::{
-        ALL_METHODS,
-        method_metadata::{
-            PoolReadCondition, RpcMethodProperties, RpcMethodSideEffect, UpstreamRpcRouting,
-        },
-    },
 };
 use alloy_primitives::U128;
 use jsonrpsee::{MethodResponse, core::middleware::BatchEntry, types::Params};
@@ -24,7 +14,8 @@ use std::collections::BTreeSet;
 
 /// The strongest effect of a request's calls on the chain, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RequestEffect {
+pub enum RequestEffect {
+    /// The request changes nothing.
     Read,
     /// The request submits transactions that the client has signed.
     SignedTransaction,
@@ -34,21 +25,53 @@ pub(crate) enum RequestEffect {
     Command,
 }
 
+/// The condition under which a call reads the transaction pool. Before such a call, a member
+/// applies the pool admissions that are in its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PoolReadCondition {
+    /// No call of the method reads the transaction pool.
+    Never,
+    /// A call reads the pool if it names the `pending` block.
+    IfPendingBlock,
+    /// A call reads the pool if its first parameter is the hash of a transaction that is not in
+    /// memory.
+    IfUnknownHash,
+    /// Every call of the method reads the transaction pool.
+    Always,
+}
+
+/// The properties of a method that decide how the forwarder routes its calls.
+#[derive(Clone, Copy, Debug)]
+pub struct MethodClass {
+    /// The effect of a call on the chain.
+    pub effect: RequestEffect,
+    /// Whether any member can serve a call.
+    pub is_balanced: bool,
+    /// The condition under which a call reads the transaction pool.
+    pub pool_read_condition: PoolReadCondition,
+}
+
+/// Returns the class of the method with a given name; `None` if it is unknown.
+pub type MethodClassifier = fn(&str) -> Option<MethodClass>;
+
 /// The properties of a request's calls that decide how the forwarder routes it.
 #[derive(Debug)]
-pub(crate) struct RequestClass {
-    pub(crate) effect: RequestEffect,
+pub struct RequestClass {
+    /// The strongest effect of the calls.
+    pub effect: RequestEffect,
     /// Whether any member can serve all calls.
-    pub(crate) is_balanced: bool,
+    pub is_balanced: bool,
     /// Whether a call may depend on the transaction pool.
-    pub(crate) reads_pool: bool,
-    pub(crate) signed_transaction_count: usize,
-    pub(crate) polled_filters: BTreeSet<U128>,
+    pub reads_pool: bool,
+    /// The number of calls that submit a signed transaction.
+    pub signed_transaction_count: usize,
+    /// The ids of the filters that the calls poll.
+    pub polled_filters: BTreeSet<U128>,
 }
 
 impl RequestClass {
     /// The class of a request without calls: a page, a probe or a handshake.
-    pub(crate) const PAGE: Self = Self {
+    pub const PAGE: Self = Self {
         effect: RequestEffect::Read,
         is_balanced: false,
         reads_pool: false,
@@ -57,17 +80,17 @@ impl RequestClass {
     };
 
     /// Classifies the text of a request.
-    pub(crate) fn of_request(text: &[u8]) -> Self {
+    pub fn of_request(text: &[u8], classify: MethodClassifier) -> Self {
         let mut class = Self { is_balanced: true, ..Self::PAGE };
-        for entry in parse_request(text, None).entries().iter().flatten() {
-            let method = ALL_METHODS.get(entry.method_name()).map(|method| &method.declaration);
-            let effect = method.map_or(RequestEffect::Command, RequestEffect::of_method);
+        for entry in parse_request(text).entries().iter().flatten() {
+            let method = classify(entry.method_name());
+            let effect = method.map_or(RequestEffect::Command, |method| method.effect);
             class.effect = class.effect.max(effect);
             class.signed_transaction_count +=
                 usize::from(effect == RequestEffect::SignedTransaction);
 
             class.polled_filters.extend(polled_filter(entry));
-            let balanced = method.filter(|method| method.is_balanced());
+            let balanced = method.filter(|method| method.is_balanced);
             class.is_balanced &= balanced.is_some();
             class.reads_pool |= match balanced.map(|method| method.pool_read_condition) {
                 Some(PoolReadCondition::Never) => false,
@@ -82,25 +105,14 @@ impl RequestClass {
 impl RequestEffect {
     /// Returns whether executing the request twice changes the chain no more than executing it
     /// once.
-    pub(crate) fn is_repeatable(self) -> bool {
+    pub fn is_repeatable(self) -> bool {
         self <= Self::SignedTransaction
-    }
-
-    fn of_method(method: &RpcMethodProperties) -> Self {
-        match (method.effect, method.follower_route) {
-            (RpcMethodSideEffect::Read, _) => Self::Read,
-            (RpcMethodSideEffect::SubmitTransaction, _) => Self::SignedTransaction,
-            (RpcMethodSideEffect::ChangeChain, UpstreamRpcRouting::Submission) => {
-                Self::NodeSignedTransaction
-            }
-            (RpcMethodSideEffect::ChangeChain, _) => Self::Command,
-        }
     }
 }
 
 /// Returns the filters whose events are missing from a response. A poll that has run can still
 /// fail, if its batch exceeds the limit on size or time.
-pub(crate) fn filters_with_failed_polls(request: &[u8], response: &str) -> BTreeSet<U128> {
+pub fn filters_with_failed_polls(request: &[u8], response: &str) -> BTreeSet<U128> {
     #[derive(Deserialize)]
     struct CallResponse<'a> {
         #[serde(borrow)]
@@ -112,7 +124,7 @@ pub(crate) fn filters_with_failed_polls(request: &[u8], response: &str) -> BTree
 
     // Responses are in the order of their calls. A single one is the error.
     let responses: Vec<CallResponse<'_>> = serde_json::from_str(response).unwrap_or_default();
-    let request = parse_request(request, None);
+    let request = parse_request(request);
     let calls =
         request.entries().iter().filter(|it| !matches!(it, Ok(BatchEntry::Notification(_))));
     let mut failed = BTreeSet::new();
@@ -128,22 +140,27 @@ pub(crate) fn filters_with_failed_polls(request: &[u8], response: &str) -> BTree
     &failed - &delivered
 }
 
+/// Returns whether a call's parameters contain the tag `pending`.
+pub fn may_name_pending_block(entry: &BatchEntry<'_>) -> bool {
+    entry.params().is_some_and(|params| params.get().contains("\"pending\""))
+}
+
 fn polled_filter(entry: &BatchEntry<'_>) -> Option<U128> {
     let params = entry.params().filter(|_| entry.method_name() == "eth_getFilterChanges")?;
     Params::new(Some(params.get())).sequence().next().ok()
 }
 
 /// Returns the response in which every call of a request fails with this message.
-pub(crate) fn fail_all_calls(text: &[u8], message: &str) -> String {
+pub fn fail_all_calls(text: &[u8], message: &str) -> String {
     let fail = |entry| match entry {
         Ok(BatchEntry::Call(call)) => Some(into_response_text(MethodResponse::error(
             call.id,
-            RpcError::new(UNAVAILABLE_CODE, message),
+            error_object(UNAVAILABLE_CODE, message),
         ))),
         Ok(BatchEntry::Notification(_)) => None,
         Err(invalid) => Some(into_response_text(invalid_request_response(invalid))),
     };
-    let responses: Vec<_> = match parse_request(text, None) {
+    let responses: Vec<_> = match parse_request(text) {
         ParsedRequest::Single(entry) => return fail(entry).unwrap_or_default(),
         ParsedRequest::Batch(entries) => entries.into_iter().filter_map(fail).collect(),
         ParsedRequest::BatchTooLarge(invalid) => {
@@ -155,7 +172,7 @@ pub(crate) fn fail_all_calls(text: &[u8], message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{RequestEffect::*, *};
+    use super::*;
 
     #[test]
     fn poll_has_failed_if_it_has_an_error_and_its_events_are_in_no_result() {
@@ -180,30 +197,6 @@ mod tests {
                 count,
                 "{request}"
             );
-        }
-    }
-
-    #[test]
-    fn request_has_the_strongest_effect_of_its_calls() {
-        for (method, expected) in [
-            ("eth_call", Read),
-            ("eth_sendRawTransactionSync", SignedTransaction),
-            ("eth_getFilterChanges", Read),
-            ("eth_signTypedData_v4", Read),
-            ("anvil_nodeInfo", Read),
-            ("eth_sendTransaction", NodeSignedTransaction),
-            (r"eth_\u0073endTransaction", NodeSignedTransaction),
-            ("evm_mine", Command),
-            ("debug_setHead", Command),
-            ("perm_addAccountsToAllowlist", Command),
-            ("eth_futureMethod", Command),
-        ] {
-            let call = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
-            let notification = call.replace(r#""id":1,"#, "");
-            let batch = format!(r#"[{{"jsonrpc":"2.0","id":2,"method":"eth_chainId"}},7,{call}]"#);
-            for text in [call, notification, batch] {
-                assert_eq!(RequestClass::of_request(text.as_bytes()).effect, expected, "{text}");
-            }
         }
     }
 }

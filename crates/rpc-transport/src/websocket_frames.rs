@@ -2,8 +2,7 @@
 //! read here, so that memory is allocated for the bytes actually received and not for the length
 //! that a header declares.
 
-use super::request_body::RequestBuffer;
-use crate::context::connections::ClientConnection;
+use crate::{connections::ClientConnection, request_body::RequestBuffer};
 use bytes::{Buf, BytesMut};
 use soketto::{
     Parsing,
@@ -13,7 +12,8 @@ use std::{io, sync::Arc};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// A WebSocket message or control frame received from the other side.
-pub(crate) enum IncomingWebSocketMessage {
+#[derive(Debug)]
+pub enum IncomingWebSocketMessage {
     /// A complete text or binary message.
     Data(RequestBuffer),
     /// A ping, which requires a pong with the same payload.
@@ -26,22 +26,27 @@ pub(crate) enum IncomingWebSocketMessage {
 
 /// An error that terminates a WebSocket connection.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum WebSocketReadError {
+pub enum WebSocketReadError {
+    /// The socket has failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// A frame violates RFC 6455.
     #[error("{0}")]
     Protocol(&'static str),
+    /// A text message has another encoding than UTF-8.
     #[error("a WebSocket text message is not valid UTF-8")]
     InvalidUtf8,
+    /// A message exceeds this size limit.
     #[error("the message exceeds the limit of {0} bytes")]
     TooLarge(usize),
+    /// The port's memory budget is exhausted.
     #[error("the node's memory limit for RPC clients is reached: try again")]
     MemoryBudgetExhausted,
 }
 
 impl WebSocketReadError {
     /// Returns the code of the close frame (RFC 6455, 7.4); `None` if the connection is broken.
-    pub(crate) fn close_code(&self) -> Option<u16> {
+    pub fn close_code(&self) -> Option<u16> {
         match self {
             Self::Io(_) => None,
             Self::Protocol(_) => Some(1002),
@@ -53,7 +58,8 @@ impl WebSocketReadError {
 }
 
 /// Reads the frames of one WebSocket, and assembles them into messages.
-pub(crate) struct WebSocketReader<R> {
+#[derive(Debug)]
+pub struct WebSocketReader<R> {
     reader: R,
     connection: Arc<ClientConnection>,
     message_bytes_max: usize,
@@ -69,6 +75,7 @@ pub(crate) struct WebSocketReader<R> {
     is_text: bool,
 }
 
+#[derive(Debug)]
 struct PartialFrame {
     header: Header,
     /// The number of payload bytes read so far.
@@ -76,11 +83,8 @@ struct PartialFrame {
 }
 
 impl<R: AsyncRead + Unpin> WebSocketReader<R> {
-    pub(crate) fn new(
-        reader: R,
-        connection: Arc<ClientConnection>,
-        message_bytes_max: usize,
-    ) -> Self {
+    /// Creates the reader of a client's messages.
+    pub fn new(reader: R, connection: Arc<ClientConnection>, message_bytes_max: usize) -> Self {
         // The limit is checked here, for the whole message.
         let mut codec = Codec::new();
         codec.set_max_data_size(usize::MAX);
@@ -98,15 +102,13 @@ impl<R: AsyncRead + Unpin> WebSocketReader<R> {
     }
 
     /// Creates the reader of a member's messages. Only the port's memory budget limits their size.
-    pub(crate) fn for_server_peer(reader: R, connection: Arc<ClientConnection>) -> Self {
+    pub fn for_server_peer(reader: R, connection: Arc<ClientConnection>) -> Self {
         Self { is_peer_client: false, ..Self::new(reader, connection, usize::MAX) }
     }
 
     /// Returns the next message or control frame; `None` when the other side has closed the
     /// connection. This is cancel safe.
-    pub(crate) async fn next(
-        &mut self,
-    ) -> Result<Option<IncomingWebSocketMessage>, WebSocketReadError> {
+    pub async fn next(&mut self) -> Result<Option<IncomingWebSocketMessage>, WebSocketReadError> {
         loop {
             if let Some(incoming) = self.parse()? {
                 return Ok(Some(incoming));
@@ -149,11 +151,7 @@ impl<R: AsyncRead + Unpin> WebSocketReader<R> {
             if is_control {
                 return Ok(Some(parse_control_frame(frame.header.opcode(), &payload)));
             }
-            if !self
-                .message
-                .get_or_insert_with(RequestBuffer::new)
-                .try_append(&payload, &self.connection)
-            {
+            if !self.message.get_or_insert_default().try_append(&payload, &self.connection) {
                 return Err(WebSocketReadError::MemoryBudgetExhausted);
             }
             if frame.bytes_read < frame.header.payload_len() {
@@ -161,7 +159,7 @@ impl<R: AsyncRead + Unpin> WebSocketReader<R> {
                 continue;
             }
             if frame.header.is_fin() {
-                let message = self.message.take().unwrap_or_else(RequestBuffer::new);
+                let message = self.message.take().unwrap_or_default();
                 if self.is_text && str::from_utf8(&message.bytes).is_err() {
                     return Err(WebSocketReadError::InvalidUtf8);
                 }
@@ -189,7 +187,7 @@ impl<R: AsyncRead + Unpin> WebSocketReader<R> {
         if !continues {
             self.is_text = header.opcode() == OpCode::Text;
         }
-        let read = self.message.get_or_insert_with(RequestBuffer::new).bytes.len();
+        let read = self.message.get_or_insert_default().bytes.len();
         if header.payload_len() > self.message_bytes_max - read {
             return Err(WebSocketReadError::TooLarge(self.message_bytes_max));
         }
@@ -198,7 +196,7 @@ impl<R: AsyncRead + Unpin> WebSocketReader<R> {
 
     /// Discards input until the client closes. Unread input would reset the connection before the
     /// client has the close frame.
-    pub(crate) async fn discard_until_closed(mut self) {
+    pub async fn discard_until_closed(mut self) {
         self.message = None;
         let _broken = tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await;
     }
@@ -226,7 +224,7 @@ fn unmask(header: &Header, offset: usize, chunk: &mut [u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::connections::RpcPortConnections;
+    use crate::connections::RpcPortConnections;
     use tokio_util::sync::CancellationToken;
 
     /// Encodes a masked frame, as a client sends it.

@@ -1,7 +1,7 @@
 //! TLS for the RPC port. The certificate is reloaded periodically, so that a renewed one
 //! needs no restart.
 
-use super::client_stream::MaybeTlsSocket;
+use crate::client_stream::MaybeTlsSocket;
 use parking_lot::RwLock;
 use std::{fmt, io, sync::Arc, time::Duration};
 use tokio::{net::TcpStream, time::MissedTickBehavior};
@@ -70,13 +70,20 @@ pub enum CertificateError {
 }
 
 /// Accepts TLS connections with the most recently loaded certificate.
-pub(crate) struct ReloadingTlsAcceptor {
+pub struct ReloadingTlsAcceptor {
     source: CertificateSource,
     current: RwLock<(TlsCertificate, TlsAcceptor)>,
 }
 
+impl fmt::Debug for ReloadingTlsAcceptor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReloadingTlsAcceptor").finish_non_exhaustive()
+    }
+}
+
 impl ReloadingTlsAcceptor {
-    pub(crate) fn new(source: CertificateSource) -> Result<Self, CertificateError> {
+    /// Loads the first certificate.
+    pub fn new(source: CertificateSource) -> Result<Self, CertificateError> {
         let certificate = (source.0)()?;
         let acceptor = build_tls_acceptor(&certificate)?;
         Ok(Self { source, current: RwLock::new((certificate, acceptor)) })
@@ -90,7 +97,7 @@ impl ReloadingTlsAcceptor {
 
     /// Reloads the certificate files periodically, and never returns. If new files are invalid, the
     /// previous certificate stays.
-    pub(crate) async fn reload_periodically(self: Arc<Self>) {
+    pub async fn reload_periodically(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(CERTIFICATE_RELOAD_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_error = None;
@@ -134,7 +141,7 @@ impl ReloadingTlsAcceptor {
 }
 
 /// Performs the TLS handshake if the port has a certificate; `None` if the handshake fails.
-pub(super) async fn accept_optional_tls(
+pub async fn accept_optional_tls(
     tls: Option<&ReloadingTlsAcceptor>,
     socket: TcpStream,
 ) -> Option<MaybeTlsSocket> {

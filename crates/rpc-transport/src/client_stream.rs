@@ -1,10 +1,9 @@
 //! A client's socket, with or without TLS. It records activity, times out a client that stops
 //! reading, and lingers on close so that a client that is still sending can read the response.
 
-use crate::context::connections::ClientConnection;
+use crate::connections::ClientConnection;
 use futures::FutureExt;
 use std::{
-    future::Future,
     io,
     pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -26,11 +25,12 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 const ACTIVITY_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// A plain TCP socket or a TLS stream.
-pub(crate) type MaybeTlsSocket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub type MaybeTlsSocket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// A client's socket, with activity tracking, a write stall timeout and a close that first drains
 /// unread input.
-pub(crate) struct ClientStream {
+#[derive(Debug)]
+pub struct ClientStream {
     socket: MaybeTlsSocket,
     connection: Arc<ClientConnection>,
     transferred_bytes: usize,
@@ -44,7 +44,8 @@ pub(crate) struct ClientStream {
 }
 
 impl ClientStream {
-    pub(crate) fn new(
+    /// Wraps a socket. A write fails once the client has read nothing for `stall_timeout`.
+    pub fn new(
         socket: MaybeTlsSocket,
         connection: Arc<ClientConnection>,
         stall_timeout: Duration,
@@ -154,7 +155,7 @@ impl AsyncWrite for ClientStream {
     }
 
     /// Closes the sending side. Input that arrives later would reset the connection, and the client
-    /// might lose the response. So input is read and discarded for up to [`LINGER_TIMEOUT`].
+    /// might lose the response. So input is read and discarded for up to `LINGER_TIMEOUT`.
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.linger_timer.is_none() {
             let closed = Pin::new(&mut self.socket).poll_shutdown(context);

@@ -15,7 +15,7 @@ const RESPONSE_PREFIX: &str = r#"{"jsonrpc":"2.0","id":"#;
 const RAW_ID_JSON_PREFIX: &str = r#""\u0000"#;
 
 /// Parses a request id from its JSON text; `None` for an object or array.
-pub(super) fn parse_request_id(json: &str) -> Option<Id<'_>> {
+pub fn parse_request_id(json: &str) -> Option<Id<'_>> {
     if let Ok(number) = json.parse() {
         return Some(Id::Number(number));
     }
@@ -30,7 +30,7 @@ pub(super) fn parse_request_id(json: &str) -> Option<Id<'_>> {
 }
 
 /// Returns the text of a response, with its id as the client wrote it.
-pub(super) fn into_response_text(response: MethodResponse) -> String {
+pub fn into_response_text(response: MethodResponse) -> String {
     let mut text = Box::<str>::from(response.into_json()).into_string();
     if let Some(rest) =
         text.strip_prefix(RESPONSE_PREFIX).filter(|rest| rest.starts_with(RAW_ID_JSON_PREFIX))

@@ -32,7 +32,7 @@ pub enum ShutdownDrainPolicy {
 
 /// The state behind `/readyz`: whether the node is stopping, and how often it is probed.
 #[derive(Debug, Default)]
-pub(crate) struct DrainState {
+pub struct DrainState {
     stopping: AtomicBool,
     last_probe: Mutex<Option<ReadinessProbe>>,
 }
@@ -47,7 +47,7 @@ struct ReadinessProbe {
 
 impl DrainState {
     /// Records a probe of `/readyz`, and updates the estimated probe interval.
-    pub(crate) fn record_probe(&self, received_at: Instant) {
+    pub fn record_probe(&self, received_at: Instant) {
         let mut last = self.last_probe.lock();
         let interval = last.map_or(PROBE_INTERVAL_MAX, |previous| {
             let since = received_at.duration_since(previous.received_at);
@@ -61,7 +61,7 @@ impl DrainState {
     }
 
     /// Makes `/readyz` return 503, and returns how long the node should keep serving.
-    pub(crate) fn start_drain(&self, drain: ShutdownDrainPolicy, now: Instant) -> Duration {
+    pub fn start_drain(&self, drain: ShutdownDrainPolicy, now: Instant) -> Duration {
         self.stopping.store(true, Ordering::Relaxed);
         match drain {
             ShutdownDrainPolicy::Fixed(time) => time,
@@ -71,7 +71,8 @@ impl DrainState {
         }
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    /// Returns whether draining has begun.
+    pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 }

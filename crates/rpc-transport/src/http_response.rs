@@ -1,6 +1,6 @@
 //! HTTP response bodies, and helpers to build and compress responses.
 
-use crate::context::connections::{LARGE_BUFFER_BYTES, MemoryReservation};
+use crate::connections::{LARGE_BUFFER_BYTES, MemoryReservation};
 use flate2::{Compression, write::GzEncoder};
 use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{
@@ -10,32 +10,46 @@ use http::{
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use std::{
     convert::Infallible,
+    fmt,
     io::Write,
     pin::Pin,
     task::{Context, Poll},
 };
 
-pub(crate) type HttpResponse = http::Response<HttpResponseBody>;
+/// Content type of JSON-RPC.
+pub const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
+
+/// An HTTP response to a client.
+pub type HttpResponse = http::Response<HttpResponseBody>;
 
 /// An HTTP response body: a buffer, or a stream of server-sent events. A large buffer is sent in
 /// chunks, and keeps its memory reservation until the client has read it.
 #[derive(Default)]
-pub(crate) struct HttpResponseBody {
+pub struct HttpResponseBody {
     remaining: Bytes,
     reservation: Option<MemoryReservation>,
     events: Option<BoxStream<'static, Bytes>>,
 }
 
+impl fmt::Debug for HttpResponseBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpResponseBody").finish_non_exhaustive()
+    }
+}
+
 impl HttpResponseBody {
-    pub(crate) fn unreserved(text: impl Into<Bytes>) -> Self {
+    /// Creates a body that does not count against the memory budget.
+    pub fn unreserved(text: impl Into<Bytes>) -> Self {
         Self { remaining: text.into(), ..Self::default() }
     }
 
-    pub(crate) fn reserved(text: Bytes, reservation: MemoryReservation) -> Self {
+    /// Creates a body that holds a reservation until it has been sent.
+    pub fn reserved(text: Bytes, reservation: MemoryReservation) -> Self {
         Self { remaining: text, reservation: Some(reservation), events: None }
     }
 
-    pub(crate) fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
+    /// Creates a body of unknown length.
+    pub fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self { events: Some(events.boxed()), ..Self::default() }
     }
 }
@@ -72,7 +86,7 @@ impl Body for HttpResponseBody {
 }
 
 /// Creates a response with a body of one content type.
-pub(crate) fn new_http_response(
+pub fn new_http_response(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
@@ -84,13 +98,13 @@ pub(crate) fn new_http_response(
 }
 
 /// Marks a response as the last one of its connection.
-pub(crate) fn with_connection_close(mut response: HttpResponse) -> HttpResponse {
+pub fn with_connection_close(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
 /// Whether a request's `Accept-Encoding` names gzip with a weight other than zero.
-pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
+pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
@@ -101,7 +115,7 @@ pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Compresses bytes with gzip.
-pub(crate) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
+pub fn gzip(bytes: &[u8], level: Compression) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), level);
     let written = encoder.write_all(bytes).and_then(|()| encoder.finish());
     written.expect("writing to memory does not fail").into()

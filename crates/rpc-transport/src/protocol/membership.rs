@@ -1,0 +1,63 @@
+//! The membership by which a forwarder recognises the members of its cluster.
+
+use alloy_primitives::{B256, keccak256};
+use blockraft_primitives::NodeId;
+use http::{HeaderName, HeaderValue};
+
+/// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
+pub const MEMBERSHIP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-membership");
+
+/// The cluster id and the members that a node reports to the forwarding proxy's health probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MembershipReport {
+    cluster_id: B256,
+    members: Vec<ReportedMember>,
+}
+
+/// A cluster member in a probed node's report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReportedMember {
+    raft_id: NodeId,
+    /// The hash of the member's Raft address. It distinguishes the clusters of release 850412d,
+    /// whose Raft ids are plain numbers.
+    address_hash: u64,
+}
+
+/// Encodes the value of [`MEMBERSHIP_HEADER`] from a cluster id, Raft ids and addresses.
+pub fn membership_header(cluster_id: B256, members: &[(NodeId, String)]) -> HeaderValue {
+    let items =
+        members.iter().map(|(id, address)| format!("{id:x}-{:x}", hash_raft_address(address)));
+    let items = items.collect::<Vec<_>>().join(",");
+    HeaderValue::try_from(format!("{cluster_id};{items}")).expect("hex digits are printable")
+}
+
+impl MembershipReport {
+    /// Decodes the value of [`MEMBERSHIP_HEADER`].
+    pub fn from_header(value: &HeaderValue) -> Option<Self> {
+        let parse = |item: &str| {
+            let (id, address) = item.split_once('-')?;
+            Some(ReportedMember {
+                raft_id: u64::from_str_radix(id, 16).ok()?,
+                address_hash: u64::from_str_radix(address, 16).ok()?,
+            })
+        };
+        let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
+        let members = items.split(',').map(parse).collect::<Option<_>>()?;
+        Some(Self { cluster_id: cluster_id.parse().ok()?, members })
+    }
+
+    /// Returns the number of members.
+    pub fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Returns whether the reporting process belongs to the cluster with the membership `other`.
+    pub fn belongs_to(&self, other: &Self) -> bool {
+        self.cluster_id == other.cluster_id
+            && self.members.iter().any(|member| other.members.contains(member))
+    }
+}
+
+fn hash_raft_address(address: &str) -> u64 {
+    u64::from_be_bytes(*keccak256(address).first_chunk().expect("a hash has 32 bytes"))
+}
