@@ -1,8 +1,8 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
 //! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an
-//! [`RpcContext`](blockraft_api::RpcContext). [`run_rpc_forwarder`] serves one address in front of
-//! several such nodes. [`declared_rpc_methods`] lists the methods with their properties.
+//! [`RpcContext`](blockraft_api::RpcContext). [`declared_rpc_methods`] lists the methods with their
+//! properties, and [`classify_rpc_method`] returns those that a forwarder needs.
 //! [`ContractArtifact`] and [`CallTrace`] read a project's artifacts and show calls by name.
 //!
 //! **Invariants**: this crate makes no decision about the chain. Reads come from committed blocks
@@ -58,7 +58,4 @@ pub use methods::{
     param_array_limits::ParamListLimit,
     trace::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host},
 };
-pub use transport::{
-    JwtSecret, JwtSecretError, RpcForwarderConfig, RpcServer, RpcServerError, RpcServerHandle,
-    run_rpc_forwarder,
-};
+pub use transport::{JwtSecret, JwtSecretError, RpcServer, RpcServerError, RpcServerHandle};

@@ -2,7 +2,6 @@
 
 mod allowed_hosts;
 mod engine_auth;
-mod forwarder;
 mod http_middleware;
 mod jwt;
 mod listener;
@@ -11,7 +10,6 @@ mod proxied_requests;
 mod tokio_runtime_selection;
 mod websocket;
 
-pub use forwarder::{RpcForwarderConfig, run_rpc_forwarder};
 pub use jwt::{JwtSecret, JwtSecretError};
 
 use crate::{

@@ -12,7 +12,7 @@ use crate::{
     },
 };
 use anyhow::{Context, ensure};
-use blockraft_rpc::{RpcForwarderConfig, run_rpc_forwarder};
+use blockraft_forwarder::{RpcForwarderConfig, run_rpc_forwarder};
 use std::{net::SocketAddr, process::ExitCode};
 use tokio::net::TcpListener;
 

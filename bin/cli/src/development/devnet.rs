@@ -162,14 +162,14 @@ async fn supervise(
         plan.nodes.iter().map(|node| locally_reachable_address(node.rpc_addr).to_string());
     // The forwarder has its own task, so that `--load` does not delay new connections.
     let mut forwarder = JoinSet::new();
-    let config = blockraft_rpc::RpcForwarderConfig {
+    let config = blockraft_forwarder::RpcForwarderConfig {
         members: members.collect(),
         classify_method: blockraft_rpc::classify_rpc_method,
         balances: plan.balances,
         discovers: true,
         certificate: None,
     };
-    forwarder.spawn(blockraft_rpc::run_rpc_forwarder(listener, config)?);
+    forwarder.spawn(blockraft_forwarder::run_rpc_forwarder(listener, config)?);
     let banner = StartupBanner {
         chain_id: plan.genesis.spec.chain_id,
         hardfork: startup_banner::genesis_hardfork_name(&plan.genesis),

@@ -11,8 +11,14 @@ const DEFAULT_LOG_FILTER: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-cor
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
 /// logged those lines under them.
-const LOG_TARGET_ALIASES: [(&str, &str); 2] =
-    [("blockraft_fork", "blockraft_upstream"), ("blockraft_node", "blockraft_launch")];
+const LOG_TARGET_ALIASES: [(&str, &str); 6] = [
+    ("blockraft_fork", "blockraft_upstream"),
+    ("blockraft_node", "blockraft_launch"),
+    ("blockraft_rpc", "blockraft_forwarder"),
+    ("blockraft_rpc::transport", "blockraft_rpc_transport"),
+    ("blockraft_rpc::transport", "blockraft_forwarder"),
+    ("blockraft_rpc::transport::forwarder", "blockraft_forwarder"),
+];
 
 /// Starts logging to standard error, filtered by `RUST_LOG`.
 pub(crate) fn start_logging(json: bool) {
@@ -26,7 +32,7 @@ pub(crate) fn start_quiet_logging() {
 
 /// Logs only the lines of a devnet's forwarder. Its members have log files of their own.
 pub(crate) fn start_forwarder_logging() {
-    init_tracing_subscriber("off,blockraft_rpc=info", false);
+    init_tracing_subscriber("off,blockraft_rpc=info,blockraft_forwarder=info", false);
 }
 
 /// Logs only the progress of a data directory's migration, for commands that run no node.
@@ -79,6 +85,7 @@ mod tests {
             ("", ""),
             ("info,openraft=off", "info,openraft=off"),
             ("blockraft_fork", "blockraft_upstream,blockraft_fork"),
+            ("blockraft_rpc=info", "blockraft_forwarder=info,blockraft_rpc=info"),
             ("blockraft_node=info", "blockraft_launch=info,blockraft_node=info"),
             ("warn,blockraft_fork=debug", "blockraft_upstream=debug,warn,blockraft_fork=debug"),
         ] {

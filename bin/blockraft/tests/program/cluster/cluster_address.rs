@@ -114,8 +114,8 @@ async fn start_forwarder(members: &[&str]) -> String {
     let url = format!("http://{}", listener.local_addr().unwrap());
     let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
     let config =
-        blockraft_rpc::RpcForwarderConfig::new(addresses, blockraft_rpc::classify_rpc_method);
-    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, config).unwrap());
+        blockraft_forwarder::RpcForwarderConfig::new(addresses, blockraft_rpc::classify_rpc_method);
+    tokio::spawn(blockraft_forwarder::run_rpc_forwarder(listener, config).unwrap());
     url
 }
 

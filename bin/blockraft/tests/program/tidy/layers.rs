@@ -4,10 +4,13 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 24] = [
+const ORDER: [&str; 25] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
+    // These two come early, so that the forwarder depends on no chain and no storage.
+    "blockraft-rpc-transport",
+    "blockraft-forwarder",
     "blockraft-fixtures",
     "blockraft-trie",
     "blockraft-validation",
@@ -19,7 +22,6 @@ const ORDER: [&str; 24] = [
     "blockraft-upstream",
     "blockraft-storage",
     "blockraft-raft",
-    "blockraft-rpc-transport",
     "blockraft-api",
     "blockraft-node",
     "blockraft-rpc",
@@ -46,6 +48,7 @@ const HOMES: [(&str, &[&str]); 6] = [
             "blockraft-upstream",
             "blockraft-raft",
             "blockraft-rpc-transport",
+            "blockraft-forwarder",
             "blockraft-api",
             "blockraft-rpc",
             "blockraft-node",

@@ -9,7 +9,7 @@ use blockraft_rpc_transport::protocol::VisibleLogPosition;
 impl ForwarderRouting {
     /// Returns the log index that a member must apply before it serves a request. There is none
     /// once the primary has failed to catch up without a leader.
-    pub(in crate::transport::forwarder) fn min_index(&self, reads_pool: bool) -> Option<u64> {
+    pub(crate) fn min_index(&self, reads_pool: bool) -> Option<u64> {
         let VisibleLogPosition { chain, pool } = self.shown_position;
         let profile = self.members[self.primary].profile();
         let reads_pool = reads_pool || profile.is_some_and(|it| it.defaults_to_pending);
@@ -18,7 +18,7 @@ impl ForwarderRouting {
 
     /// Records the position of a response or a notification, before a client gets it. `min_index`
     /// is the index that the request has required.
-    pub(in crate::transport::forwarder) fn record_position(
+    pub(crate) fn record_position(
         &mut self,
         member: usize,
         position: Option<VisibleLogPosition>,
@@ -41,11 +41,7 @@ impl ForwarderRouting {
     }
 
     /// Records a member's position after a read barrier that began in `epoch`.
-    pub(in crate::transport::forwarder) fn record_barrier(
-        &mut self,
-        epoch: u64,
-        position: VisibleLogPosition,
-    ) {
+    pub(crate) fn record_barrier(&mut self, epoch: u64, position: VisibleLogPosition) {
         if epoch == self.epoch {
             self.shown_position.raise_to(position);
             self.barrier_epoch = Some(epoch);

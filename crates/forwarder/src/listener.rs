@@ -1,76 +1,27 @@
-//! The forwarder: the HTTP and WebSocket proxy behind the cluster address. It sends traffic to one
-//! member, the primary, and fails over when that member fails (decision 0030). Under load it
-//! divides reads and signed transactions among the members (decision 0033).
-//!
-//! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
-//! buffers requests and responses in order to retry, within the limits of a member's port.
+//! Starts a forwarder, and accepts its clients.
 
-mod cluster_identity;
-mod filter_cursors;
-mod health_probes;
-mod http_relay;
-mod idempotency_keys;
-mod member_connections;
-mod member_websocket;
-mod proxy_headers;
-mod request_attempts;
-mod routing;
-mod subscriptions;
-mod telemetry;
-mod websocket_bridge;
-
-use blockraft_primitives::limits::{RPC_CONNECTION_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
+use super::{RpcForwarderConfig, http_relay::HttpRelay, member_connections::RpcForwarderBackends};
+use blockraft_primitives::limits::RPC_CONNECTION_COUNT_MAX;
 use blockraft_rpc_transport::{
     client_stream::ClientStream,
     connections::{ACCEPT_ERROR_BACKOFF, ConnectionPermit, RpcPortConnections},
     error_responses::CONNECTION_LIMIT_RESPONSE,
-    idempotent_requests::MethodClassifier,
     timeouts::RpcTimeouts,
-    tls::{CertificateError, CertificateSource, ReloadingTlsAcceptor, accept_optional_tls},
+    tls::{CertificateError, ReloadingTlsAcceptor, accept_optional_tls},
 };
 use futures::{FutureExt, future::BoxFuture};
-use http_relay::HttpRelay;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use member_connections::RpcForwarderBackends;
 use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit};
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// Delay before the forwarding proxy retries a request on the same member.
-const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
-/// How long a forwarded request or WebSocket waits for a working member.
-const FAILOVER_TIMEOUT: Duration = Duration::from_millis(RPC_FORWARDER_RETRY_TIMEOUT_MS);
-/// The error message for a client when no member has responded within [`FAILOVER_TIMEOUT`].
-const NO_MEMBER_MESSAGE: &str = "no member of the cluster is available";
 /// The open files that one client may need: its own socket, two handles of its connection to a
 /// member, and its part of the connections to other members.
 const FILES_PER_CLIENT: u64 = 4;
 /// The open files that are left to the rest of the process, and to health probes.
 const RESERVED_FILE_COUNT: u64 = 64;
-
-/// The configuration of a forwarder.
-#[derive(Clone, Debug)]
-pub struct RpcForwarderConfig {
-    /// The RPC addresses of the members, as `host:port`.
-    pub members: Vec<String>,
-    /// The classes of the members' methods.
-    pub classify_method: MethodClassifier,
-    /// Whether requests are divided among the members under load.
-    pub balances: bool,
-    /// Whether other members of the replicated membership are used too.
-    pub discovers: bool,
-    /// The certificate for TLS; without it the forwarder speaks plain HTTP.
-    pub certificate: Option<CertificateSource>,
-}
-
-impl RpcForwarderConfig {
-    /// Returns the default configuration, which balances plain HTTP among the given members.
-    pub fn new(members: Vec<String>, classify_method: MethodClassifier) -> Self {
-        Self { members, classify_method, balances: true, discovers: false, certificate: None }
-    }
-}
 
 /// Returns a future that forwards the clients of `listener` to the members, until it is dropped.
 ///

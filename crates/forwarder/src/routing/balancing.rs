@@ -15,7 +15,7 @@ const SHORT_POSITION_WAIT_MS: u64 = 250;
 
 /// The rule that selects the member for the next attempt of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::transport::forwarder) enum Placement {
+pub(crate) enum Placement {
     Primary,
     /// The primary while it has little to do, and otherwise the member with the fewest requests.
     LeastBusy,
@@ -30,16 +30,16 @@ pub(in crate::transport::forwarder) enum Placement {
 
 /// The member and the position for one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::transport::forwarder) struct Route {
-    pub(in crate::transport::forwarder) member: usize,
+pub(crate) struct Route {
+    pub(crate) member: usize,
     /// Whether the member is not the primary.
-    pub(in crate::transport::forwarder) is_divided: bool,
-    pub(in crate::transport::forwarder) min_position: Option<MinPosition>,
+    pub(crate) is_divided: bool,
+    pub(crate) min_position: Option<MinPosition>,
 }
 
 impl ForwarderRouting {
     /// Chooses the route of an attempt. `in_flight` returns a member's number of running requests.
-    pub(in crate::transport::forwarder) fn route(
+    pub(crate) fn route(
         &self,
         placement: Placement,
         reads_pool: bool,
@@ -85,7 +85,7 @@ impl ForwarderRouting {
     }
 
     /// Returns whether a route may still be taken, after a wait for a connection.
-    pub(in crate::transport::forwarder) fn permits(&self, route: Route) -> bool {
+    pub(crate) fn permits(&self, route: Route) -> bool {
         if route.is_divided {
             self.members[route.member].shares_load
         } else {
@@ -96,12 +96,7 @@ impl ForwarderRouting {
     /// Records that a member has not reached a position in time. It gets no divided request until
     /// it has. After the longest wait, a member that has the position replaces the primary.
     /// Without a leader the primary is the freshest member already, so it serves what it has.
-    pub(in crate::transport::forwarder) fn record_behind(
-        &mut self,
-        member: usize,
-        missed: MinPosition,
-        now: Instant,
-    ) {
+    pub(crate) fn record_behind(&mut self, member: usize, missed: MinPosition, now: Instant) {
         // The position may have been discarded during the wait.
         if missed.index > self.shown_position.pool {
             return;
@@ -130,11 +125,7 @@ impl ForwarderRouting {
 
     /// Records that a member has not passed a read barrier in time. A primary that is ready has a
     /// leader, so it is behind, and under steady writes it would fail every further barrier too.
-    pub(in crate::transport::forwarder) fn record_failed_barrier(
-        &mut self,
-        member: usize,
-        now: Instant,
-    ) {
+    pub(crate) fn record_failed_barrier(&mut self, member: usize, now: Instant) {
         let failed = &self.members[member];
         if member == self.primary && failed.is_ready() && failed.profile().is_some() {
             self.replace_lagging_primary(failed.reported_index + 1, now);
