@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from support import Process, RpcClient, free_ports, until
 
 HERE = Path(__file__).resolve().parent
 METHOD_NOT_FOUND = {"error": -32601}
-UNAVAILABLE = {"error": -32002}
 
 
 def call(client, method, params):
@@ -64,13 +62,10 @@ def check_data(program, archive):
         subprocess.run(["tar", "--zstd", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
         with serving(program, directory, record["command"], record.get("before", ())) as client:
             for method, params, expected in record["answers"]:
-                got = call(client, method, params)
-                # Reads need no leader. Under emulation, elections can outlast a write's wait, even after the member was ready.
-                deadline = time.monotonic() + 60
-                while method == "eth_sendRawTransaction" and got == UNAVAILABLE and time.monotonic() < deadline:
-                    print("compat: the write found no leader; sending it again", flush=True)
+                # A write needs a leader, and a cluster that was killed shows its last block only once it has one.
+                if method == "eth_sendRawTransaction" or record["command"][0] == "devnet":
                     until("a ready member", lambda: client.request("/readyz")[0] == 200)
-                    got = call(client, method, params)
+                got = call(client, method, params)
                 yield f"{archive.relative_to(HERE)}: {method} {params} was {expected}, is {got}", extends(expected, got)
 
 

@@ -172,7 +172,7 @@ mod tests {
         );
         let unsupported = MemberHealthResponse { condition: CONDITION, details: None };
         let details = HealthProbeDetails {
-            capabilities: serde_json::from_str(r#"["cluster version V5"]"#).unwrap(),
+            capabilities: serde_json::from_str(r#"["cluster version V6"]"#).unwrap(),
             point: HeadAtLogIndex { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
             last_log_index: 10,
             is_confirmed: true,
@@ -194,8 +194,8 @@ mod tests {
     }
 
     #[test]
-    fn release_without_cluster_version_5_has_no_details() {
-        let details = br#"{"capabilities":["settings","cluster version V4"],"leads":true}"#;
+    fn release_without_cluster_version_6_has_no_details() {
+        let details = br#"{"capabilities":["settings","cluster version V5"],"leads":true}"#;
         let bytes = [&wire_messages::to_postcard(&CONDITION)[..], details].concat();
         assert_eq!(
             HealthProbe::decode_response(bytes.into()),

@@ -19,12 +19,13 @@ use std::{
     time::Duration,
 };
 
-/// The commit of the previous release, 0.5.0.
-pub(super) const PREVIOUS_RELEASE: &str = "6c03526a";
-/// The commit of the oldest release whose members can share a cluster with this version, 0.4.0.
-pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "c066b0ac";
+/// The commit of the previous release, 0.6.0.
+pub(super) const PREVIOUS_RELEASE: &str = "065b41a5";
+/// The commit of the oldest release whose members can share a cluster with this version, 0.5.0.
+pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "6c03526a";
 /// The commits of the releases whose members are refused.
-const UNSUPPORTED_RELEASES: [&str; 5] = ["850412d", "86d84a7", "aead74f", "dfeb786", "507ed04"];
+const UNSUPPORTED_RELEASES: [&str; 6] =
+    ["850412d", "86d84a7", "aead74f", "dfeb786", "507ed04", "c066b0ac"];
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the program of a release, or reports a skip. `BLOCKRAFT_PREVIOUS` overrides that of the
@@ -230,7 +231,7 @@ async fn assert_release_is_refused(commit: &str) {
     let status = async || rpc_call(&first, "blockraft_status", vec![]).await.ok();
     let fault = async || Some(status().await?["fault"].as_str()?.to_owned());
     let fault = eventually("the old members are refused", POLL_TIMEOUT, fault).await;
-    assert!(fault.contains("to 0.4.0") && fault.contains("stop all members"), "{fault}");
+    assert!(fault.contains("to 0.5.0") && fault.contains("stop all members"), "{fault}");
     acknowledged.push(send_first_transfer(&mut net, 2, 1).await);
     assert!(status().await.unwrap()["leader"].is_null());
 
@@ -245,7 +246,7 @@ async fn assert_release_is_refused(commit: &str) {
     .await;
     let refused =
         run_on_datadir(&datadir, &["settings", "set", "--gas-limit", "200000000"]).unwrap_err();
-    assert!(refused.starts_with("node 3 runs a release before 0.4.0"), "{refused}");
+    assert!(refused.starts_with("node 3 runs a release before 0.5.0"), "{refused}");
     let old = net.node(3).client();
     assert!(latest_block_number(&old).await < latest_block_number(&first).await);
 
@@ -288,6 +289,11 @@ async fn member_running_unsupported_release_dfeb786_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_running_unsupported_release_507ed04_is_rejected() {
     assert_release_is_refused("507ed04").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_running_unsupported_release_c066b0ac_is_rejected() {
+    assert_release_is_refused("c066b0ac").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -296,12 +296,12 @@ async fn all_members_share_execution_with_the_previous_release_mixed_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_upgraded_members_share_execution_with_the_oldest_supported_release_mixed_in() {
+async fn all_members_share_execution_with_the_oldest_supported_release_mixed_in() {
     check_work_sharing_during_upgrade(OLDEST_SUPPORTED_RELEASE).await;
 }
 
-/// Lets an old and a new member lead a mixed cluster, in which members of 0.4.0 share execution
-/// only with each other. Once all are upgraded, the payments of one sender are spread over them.
+/// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
+/// sender are spread over them.
 async fn check_work_sharing_during_upgrade(commit: &str) {
     let Some(program) = release_binary(commit) else { return };
     let dir = tempfile::tempdir().unwrap();
@@ -310,23 +310,13 @@ async fn check_work_sharing_during_upgrade(commit: &str) {
         Devnet::start_program(&program, 3, dir.path(), &["--block-time", "0.1"], &variables);
     let mut nonces = vec![0; net.keys.len()];
     net.node(2).restart_gracefully().await;
-    if commit == OLDEST_SUPPORTED_RELEASE {
-        pay_until_members_execute(&net, 1, &[1, 3], &mut nonces, 3).await;
-        assert_eq!(read_metric(&net.node(2).url, "blockraft_execution_unit_txs_total"), 0);
-    } else {
-        pay_until_members_execute(&net, 1, &[1, 2, 3], &mut nonces, 3).await;
-    }
+    pay_until_members_execute(&net, 1, &mut nonces, 3).await;
 
     net.node(1).restart_gracefully().await;
-    if commit == OLDEST_SUPPORTED_RELEASE {
-        pay_until_members_execute(&net, 2, &[1, 2], &mut nonces, 3).await;
-        assert_eq!(read_metric(&net.node(2).url, &kept_outcomes_metric(3)), 0);
-    } else {
-        pay_until_members_execute(&net, 2, &[1, 2, 3], &mut nonces, 3).await;
-    }
+    pay_until_members_execute(&net, 2, &mut nonces, 3).await;
 
     net.node(3).restart_gracefully().await;
-    pay_until_members_execute(&net, 3, &[1, 2, 3], &mut nonces[..1], 30).await;
+    pay_until_members_execute(&net, 3, &mut nonces[..1], 30).await;
     net.stop();
     assert_eq!(
         serial_reexecution::reexecute_chain(&net.node(3).datadir).transaction_count,
@@ -339,14 +329,8 @@ fn kept_outcomes_metric(member: u64) -> String {
 }
 
 /// Sends rounds of `count` payments from each sender that has an entry in `nonces`, until `leader`
-/// has kept outcomes of each of `members`. No outcome may be stale or disputed.
-async fn pay_until_members_execute(
-    net: &Devnet,
-    leader: u64,
-    members: &[u64],
-    nonces: &mut [u64],
-    count: u64,
-) {
+/// has kept outcomes of each member. No outcome may be stale or disputed.
+async fn pay_until_members_execute(net: &Devnet, leader: u64, nonces: &mut [u64], count: u64) {
     let node = &net.nodes[leader as usize - 1];
     let client = node.client();
     eventually("the members' outcomes are kept", POLL_TIMEOUT, async || {
@@ -364,9 +348,9 @@ async fn pay_until_members_execute(
             *next += count;
         }
         send_and_confirm_all(&client, payments).await;
-        members
+        net.nodes
             .iter()
-            .all(|id| read_metric(&node.url, &kept_outcomes_metric(*id)) > 0)
+            .all(|member| read_metric(&node.url, &kept_outcomes_metric(member.id)) > 0)
             .then_some(())
     })
     .await;
