@@ -1,6 +1,7 @@
 //! `blockraft-bench wallets`: the throughput that independent wallets get. Each prepares a
 //! transaction as its library does, sends it alone, polls for the receipt, and reads its nonce.
 
+mod library;
 mod payment_plan;
 mod report;
 mod wallet;
@@ -19,7 +20,9 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
+use library::WalletLibrary;
 use payment_plan::{PaymentPlan, WalletWorkload};
+use rayon::prelude::*;
 use report::{WalletRun, WalletTrafficReport};
 use std::{
     fmt, fs,
@@ -27,7 +30,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{sync::watch, task::JoinSet, time::sleep};
-use wallet::{Wallet, WalletAccount, WalletLibrary, WalletLog};
+use wallet::{Wallet, WalletAccount, WalletLog};
 
 /// The time over which the wallets' first payments are spread.
 const RAMP_UP_TIME: Duration = Duration::from_secs(1);
@@ -55,6 +58,10 @@ pub(crate) struct WalletTrafficArgs {
     /// The kind of transactions.
     #[arg(long, value_enum, default_value = "erc20")]
     workload: WalletWorkload,
+    /// Sign `--count` transactions before each run, with fixed gas limits and fees, and ignore the
+    /// node's suggestions. Use it if signing would limit the throughput.
+    #[arg(long)]
+    prepared: bool,
     /// Number of concurrent wallets, each with its own account and connection.
     #[arg(long, default_value_t = 400, value_parser = value_parser!(u32).range(1..=FUNDED_ACCOUNT_COUNT as i64))]
     wallets: u32,
@@ -105,7 +112,8 @@ impl fmt::Display for MeasuredSystem {
     }
 }
 
-/// Runs the benchmark. Returns `false` after a stale read, an error, or a run without payments.
+/// Runs the benchmark. Returns `false` after a stale read, an error, too many failed transactions,
+/// or a run without payments.
 pub(crate) async fn run(
     args: &WalletTrafficArgs,
     format: BenchOutputFormat,
@@ -142,7 +150,7 @@ impl WalletBenchmark<'_> {
 
             let mut runs = Vec::new();
             for _ in 0..args.repeats {
-                let accounts = self.plan.prepare_accounts(&args.rpc_url).await?;
+                let accounts = self.prepare_accounts(&args.rpc_url).await?;
                 runs.push(self.run_wallets(library, accounts, &args.rpc_url, &[]).await?);
             }
             report.add_comparison(library, vec![("--rpc-url".to_owned(), runs)]);
@@ -192,7 +200,7 @@ impl WalletBenchmark<'_> {
         .await?;
         nodes.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         let members = nodes.cluster.endpoints();
-        let accounts = self.plan.prepare_accounts(&members).await?;
+        let accounts = self.prepare_accounts(&members).await?;
 
         let forwarder = if system.uses_address {
             let (_, first_port) = members[0].host_and_port();
@@ -223,6 +231,17 @@ impl WalletBenchmark<'_> {
             fs::remove_dir_all(&dir)?;
         }
         Ok(run)
+    }
+
+    async fn prepare_accounts(
+        &self,
+        endpoints: &[HttpEndpoint],
+    ) -> anyhow::Result<Vec<WalletAccount>> {
+        let mut accounts = self.plan.prepare_accounts(endpoints).await?;
+        if self.args.prepared {
+            accounts.par_iter_mut().for_each(WalletAccount::prepare_txs);
+        }
+        Ok(accounts)
     }
 
     /// Measures the payments that end after the warm-up. Faults count from the first request on.
@@ -258,12 +277,15 @@ impl WalletBenchmark<'_> {
         let busiest_ms = used_ms.max();
 
         wallets.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
-        let WalletLog { latencies_us, stale_reads, errors } =
+        let WalletLog { latencies_us, mined_txs, failed_txs, stale_reads, errors } =
             log.send_replace(WalletLog::default());
         Ok(WalletRun {
             payments_per_s: latencies_us.len() as f64 / duration.as_secs_f64(),
             latency: LatencyPercentiles::from_micros(latencies_us),
             busiest_member_cores: busiest_ms.map(|ms| ms as f64 / 1e3 / duration.as_secs_f64()),
+            is_prepared: self.args.prepared,
+            mined_txs,
+            failed_txs,
             stale_reads,
             errors,
         })

@@ -286,6 +286,15 @@ pub(crate) fn sign_calls(
         .collect()
 }
 
+/// The fields of a transaction that a wallet gets from its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TxParameters {
+    pub(crate) nonce: u64,
+    pub(crate) gas_limit: u64,
+    pub(crate) max_fee_per_gas: u128,
+    pub(crate) max_priority_fee_per_gas: u128,
+}
+
 /// A transaction that has no nonce and no signature yet.
 #[derive(Clone)]
 pub(crate) struct UnsignedCall {
@@ -308,6 +317,11 @@ impl UnsignedCall {
             gas_limit: VALUE_TRANSFER_GAS,
             phase: Some(WorkloadPhase::Setup),
         }
+    }
+
+    /// Returns the selector of the called function, which is `0x` for a transfer.
+    pub(crate) fn selector_hex(&self) -> String {
+        hex::encode_prefixed(self.input.get(..4).unwrap_or_default())
     }
 
     /// Returns the call as a parameter of `eth_estimateGas` or `eth_fillTransaction`.
@@ -462,20 +476,37 @@ pub(crate) fn recipient_address(seed: u64, index: u64) -> Address {
     Address::from_word(keccak256(preimage))
 }
 
-/// Signs a transaction with k256. Signatures are RFC 6979: the same key and transaction give the
-/// same bytes.
+/// Signs a call with its own gas limit and the fixed fees of all workloads.
 pub(crate) fn sign_call(
     signer: &PrivateKeySigner,
     chain_id: u64,
     nonce: u64,
     call: UnsignedCall,
 ) -> SignedTx {
-    let tx = TxEip1559 {
-        chain_id,
+    let parameters = TxParameters {
         nonce,
         gas_limit: call.gas_limit,
         max_fee_per_gas: MAX_FEE_PER_GAS,
         max_priority_fee_per_gas: PRIORITY_FEE_PER_GAS,
+    };
+    sign_call_with(signer, chain_id, parameters, call)
+}
+
+/// Signs a transaction with k256. Signatures are RFC 6979: the same key and transaction give the
+/// same bytes.
+pub(crate) fn sign_call_with(
+    signer: &PrivateKeySigner,
+    chain_id: u64,
+    parameters: TxParameters,
+    call: UnsignedCall,
+) -> SignedTx {
+    let TxParameters { nonce, gas_limit, max_fee_per_gas, max_priority_fee_per_gas } = parameters;
+    let tx = TxEip1559 {
+        chain_id,
+        nonce,
+        gas_limit,
+        max_fee_per_gas,
+        max_priority_fee_per_gas,
         to: call.to,
         value: call.value,
         access_list: Default::default(),

@@ -109,7 +109,14 @@ impl PaymentPlan {
         let mut accounts = Vec::new();
         for (key, first_nonce) in self.keys.iter().cloned().zip(nonces) {
             let calls = Vec::new();
-            accounts.push(WalletAccount { key, chain_id, first_nonce, calls, repeats_calls });
+            accounts.push(WalletAccount {
+                key,
+                chain_id,
+                first_nonce,
+                calls,
+                repeats_calls,
+                prepared_txs: None,
+            });
         }
         for call in calls {
             accounts[call.sender_index].calls.push(call);

@@ -1,6 +1,6 @@
 //! The report of `blockraft-bench wallets`.
 
-use super::wallet::WalletLibrary;
+use super::library::WalletLibrary;
 use crate::{
     cluster_harness::ScenarioReport,
     stats::{SampleSpread, median},
@@ -18,6 +18,7 @@ const TABLE: TableLayout<'static> = TableLayout::Markdown(&[
     "p50, ms",
     "p99, ms",
     "busiest member, cores",
+    "failed transactions",
     "stale reads",
     "errors",
 ]);
@@ -31,6 +32,12 @@ pub(super) struct WalletRun {
     pub(super) latency: LatencyPercentiles,
     /// The highest CPU use of a member, if it is known.
     pub(super) busiest_member_cores: Option<f64>,
+    /// Whether the transactions had the workload's gas limits and fees.
+    pub(super) is_prepared: bool,
+    /// Number of transactions that have a receipt, including those outside the measured period.
+    pub(super) mined_txs: u64,
+    /// Number of those that have failed, by the selector of the function that they call.
+    pub(super) failed_txs: BTreeMap<String, u64>,
     pub(super) stale_reads: u64,
     /// Number of errors by their text.
     pub(super) errors: BTreeMap<String, u64>,
@@ -38,7 +45,21 @@ pub(super) struct WalletRun {
 
 impl WalletRun {
     pub(super) fn is_passed(&self) -> bool {
-        self.payments_per_s > 0.0 && self.stale_reads == 0 && self.errors.is_empty()
+        self.payments_per_s > 0.0
+            && self.stale_reads == 0
+            && self.errors.is_empty()
+            && !self.has_too_many_failed_txs()
+    }
+
+    fn failed_tx_count(&self) -> u64 {
+        self.failed_txs.values().sum()
+    }
+
+    /// Returns whether a prepared transaction has failed, or 1 % of the estimated ones. No estimate
+    /// covers the work that other wallets' later transactions cause, such as crossing a tick.
+    fn has_too_many_failed_txs(&self) -> bool {
+        let failed = self.failed_tx_count();
+        failed > 0 && (self.is_prepared || 100 * failed >= self.mined_txs)
     }
 }
 
@@ -81,6 +102,8 @@ impl SystemResult {
         let cores: Option<Vec<_>> = runs().map(|run| run.busiest_member_cores).collect();
         let SampleSpread { min, value, max } = self.ratio;
         let ratio = format!("{value:.2}x ({min:.2} to {max:.2})");
+        let failed: u64 = runs().map(WalletRun::failed_tx_count).sum();
+        let mined: u64 = runs().map(|run| run.mined_txs).sum();
         TABLE.format_row(&[
             &self.client.to_string(),
             &self.system,
@@ -89,6 +112,7 @@ impl SystemResult {
             &rounded(|run| run.latency.p50_ms),
             &rounded(|run| run.latency.p99_ms),
             &cores.map_or_else(|| "-".to_owned(), |cores| format!("{:.2}", median(cores))),
+            &format!("{failed} of {mined}"),
             &runs().map(|run| run.stale_reads).sum::<u64>().to_string(),
             &runs().flat_map(|run| run.errors.values()).sum::<u64>().to_string(),
         ])
@@ -108,6 +132,12 @@ impl fmt::Display for WalletTrafficReport {
         for SystemResult { client, system, runs, .. } in &self.rows {
             for (text, count) in runs.iter().flat_map(|run| &run.errors) {
                 write!(f, "\n{client} at {system}, {count} times: {text:?}")?;
+            }
+            for (selector, count) in runs.iter().flat_map(|run| &run.failed_txs) {
+                write!(f, "\n{client} at {system}: {count} calls of {selector} have failed")?;
+            }
+            if runs.iter().any(WalletRun::has_too_many_failed_txs) {
+                write!(f, "\n{client} at {system}: too many transactions have failed")?;
             }
             if runs.iter().any(|run| run.payments_per_s == 0.0 && run.errors.is_empty()) {
                 write!(f, "\n{client} at {system}: no payment ended in time; raise --seconds")?;
