@@ -29,7 +29,7 @@ use crate::{
     },
     pages::web_ui::WebUi,
 };
-use allowed_hosts::is_allowed_origin;
+use allowed_hosts::{is_allowed_origin, origin_pattern_fault};
 use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
 use blockraft_rpc_transport::{
@@ -369,6 +369,12 @@ fn build_cors_layer(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
     if let Some(origin) = origins.iter().find(|origin| HeaderValue::from_str(origin).is_err()) {
         return Err(RpcServerError::CorsOrigin { origin: origin.clone() });
     }
+    for pattern in origins {
+        if let Some(remedy) = origin_pattern_fault(pattern) {
+            tracing::warn!("the allowed origin {pattern:?} matches no page: {remedy}");
+        }
+    }
+
     let origins = origins.to_vec();
     let allowed = if origins.iter().any(|origin| origin == "*") {
         AllowOrigin::any()

@@ -137,7 +137,7 @@ pub(crate) struct AnvilArgs {
     /// Browser origins that may send cross-origin requests (CORS).
     #[arg(long, default_value = "*")]
     pub(crate) allow_origin: String,
-    /// Refuse cross-origin requests from browsers.
+    /// Refuse cross-origin requests from browsers, except from pages on localhost.
     #[arg(long)]
     pub(crate) no_cors: bool,
     /// Which blocks to re-execute serially in the background, as a check of parallel execution;

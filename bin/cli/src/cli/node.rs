@@ -88,8 +88,9 @@ pub(crate) struct NodeArgs {
     /// Hardhat's network helpers.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,
-    /// Browser origins that may send cross-origin requests (CORS), comma separated. By default,
-    /// none may.
+    /// Browser origins that may send cross-origin requests (CORS), comma separated. One `*` in an
+    /// origin matches any text, as in `https://*.example.org`. Pages on localhost are always
+    /// allowed.
     #[arg(
         long,
         alias = "http.corsdomain",

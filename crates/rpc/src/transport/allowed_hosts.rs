@@ -32,18 +32,47 @@ pub(super) fn is_same_host(first: &str, second: &str) -> bool {
 }
 
 /// Returns whether pages of `origin` may call the node: those on the browser's own machine, and
-/// those in `allowed`.
+/// those that match a pattern of `allowed`.
 pub(super) fn is_allowed_origin(allowed: &[String], origin: &str) -> bool {
-    let is_listed = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
     let is_loopback = |name: &str| {
         name.eq_ignore_ascii_case("localhost")
             || is_subdomain(name, "localhost")
             || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     };
-    allowed.iter().any(is_listed)
+    allowed.iter().any(|pattern| matches_origin(pattern, origin))
         || origin
             .parse::<Uri>()
             .is_ok_and(|uri| uri.host().map(without_port).is_some_and(is_loopback))
+}
+
+/// Returns why no browser's origin can match `pattern`, or `None` if one can.
+pub(super) fn origin_pattern_fault(pattern: &str) -> Option<&'static str> {
+    let pattern = pattern.trim();
+    let host = pattern.split_once("://").map(|(_, host)| host);
+    if pattern.matches('*').count() > 1 {
+        return Some("use at most one `*`");
+    }
+    if host.unwrap_or(pattern).contains('/') {
+        return Some("remove the path or the final slash");
+    }
+    // Sandboxed frames and local files have the origin `null`.
+    if host.is_none() && !pattern.contains('*') && !matches!(pattern, "" | "null") {
+        return Some("add a scheme, such as `https://`");
+    }
+    None
+}
+
+/// Returns whether `origin` equals `pattern`, ignoring letter case. As in geth, one `*` stands for
+/// any text.
+fn matches_origin(pattern: &str, origin: &str) -> bool {
+    let pattern = pattern.trim().to_ascii_lowercase();
+    let origin = origin.to_ascii_lowercase();
+    match pattern.split_once('*') {
+        Some((prefix, suffix)) => {
+            origin.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix))
+        }
+        None => pattern == origin,
+    }
 }
 
 /// Returns the host without its port, and an IPv6 address without its brackets.
@@ -91,6 +120,16 @@ mod tests {
             "rpc.example.org.example.com",
         ] {
             assert!(!is_allowed_host(&allowed, host), "{host}");
+        }
+    }
+
+    #[test]
+    fn origin_patterns_that_cannot_match_have_a_fault() {
+        for pattern in ["https://*.*.org", "https://a.org/", "*.a.org/app", "a.org"] {
+            assert!(origin_pattern_fault(pattern).is_some(), "{pattern}");
+        }
+        for pattern in ["*", "null", "*.a.org", " https://a.org:*", "moz-extension://*"] {
+            assert_eq!(origin_pattern_fault(pattern), None, "{pattern}");
         }
     }
 

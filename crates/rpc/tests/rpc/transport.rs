@@ -176,6 +176,39 @@ async fn unknown_host_headers_are_rejected_on_http_and_websocket() {
 }
 
 #[tokio::test]
+async fn origin_patterns_match_one_wildcard_for_http_and_websockets() {
+    let patterns =
+        ["moz-extension://*", " https://*.Example.org", "http://a.test:*", "http://ab*ba"];
+    let node =
+        start_node_with_config(|config| config.cors_origins = patterns.map(String::from).into())
+            .await;
+    for (origin, is_allowed) in [
+        ("moz-extension://1111-2222", true),
+        ("https://app.example.org", true),
+        ("https://A.B.EXAMPLE.ORG", true),
+        ("http://a.test:3000", true),
+        ("http://abba", true),
+        ("http://aba", false),
+        ("https://example.org", false),
+        ("https://evilexample.org", false),
+        ("https://a.example.org.evil.net", false),
+        ("https://app.example.org:8443", false),
+        ("http://app.example.org", false),
+        ("chrome-extension://1111-2222", false),
+    ] {
+        let headers = format!("Host: localhost\r\nOrigin: {origin}\r\n");
+        let preflight = format!("{headers}Access-Control-Request-Method: POST\r\n");
+        let response = node.client.send("OPTIONS", "/", &preflight, "").await;
+        assert_eq!(response.header("access-control-allow-origin"), is_allowed.then_some(origin));
+
+        // The handshake lacks its key, so an allowed one fails later, with another status.
+        let upgrade = format!("{headers}Connection: Upgrade\r\nUpgrade: websocket\r\n");
+        let response = node.client.send("GET", "/", &upgrade, "").await;
+        assert_eq!(response.status != 403, is_allowed, "{origin}");
+    }
+}
+
+#[tokio::test]
 async fn cross_origin_requests_are_allowed_only_when_configured() {
     let preflight = "Host: localhost\r\nOrigin: https://app.example\r\nAccess-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: content-type\r\n";
     let allowed = "access-control-allow-origin";
