@@ -30,13 +30,14 @@ impl RpcForwarderBackends {
         loop {
             self.wait_for_routing(|routing| routing.address(member).is_some()).await;
             let address = self.address(member);
-            reusable = reusable.filter(|it: &MemberHttpConnection| it.address == address);
+            reusable = reusable.filter(|connection| self.has_current_address(member, connection));
 
             let started_at = Instant::now();
             reusable = timeout(PROBE_TIMEOUT, self.probe_or_reconnect(member, reusable))
                 .await
                 .ok()
                 .flatten();
+            self.endpoints[member].dialler.report_probe(&address, reusable.is_some());
             let was_paused = started_at.elapsed() > PROBE_TIMEOUT + PROBE_OVERRUN_MAX;
             if reusable.is_none() && !was_paused {
                 self.record_probe(member, &address, ProbeResult::DOWN);

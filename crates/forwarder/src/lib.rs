@@ -19,6 +19,7 @@ mod http_relay;
 mod idempotency_keys;
 mod listener;
 mod member_connections;
+mod member_dialler;
 mod member_websocket;
 mod proxy_headers;
 mod request_attempts;

@@ -2,8 +2,8 @@
 
 use super::{
     FAILOVER_TIMEOUT, RpcForwarderConfig, filter_cursors::FilterCursors,
-    idempotency_keys::RequestIdDeadlineIssuer, request_attempts::RequestAttempts,
-    routing::ForwarderRouting, telemetry::ForwarderTelemetry,
+    idempotency_keys::RequestIdDeadlineIssuer, member_dialler::MemberDialler,
+    request_attempts::RequestAttempts, routing::ForwarderRouting, telemetry::ForwarderTelemetry,
 };
 use blockraft_primitives::limits::{RPC_FORWARDER_DISCOVERED_COUNT_MAX, RPC_REQUEST_BYTES_MAX};
 use blockraft_rpc_transport::{
@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use std::{
     future::pending,
     mem::take,
-    net::Shutdown,
+    net::{Shutdown, SocketAddr},
     pin::pin,
     sync::{
         Arc,
@@ -66,6 +66,7 @@ pub(super) struct RpcForwarderBackends {
 
 #[derive(Default)]
 pub(super) struct MemberEndpoint {
+    pub(super) dialler: MemberDialler,
     idle_connections: Mutex<Vec<MemberHttpConnection>>,
     /// Notified after a failed request, so that the member's health is probed at once.
     pub(super) probe_requested: Notify,
@@ -74,6 +75,8 @@ pub(super) struct MemberEndpoint {
 /// An HTTP connection from the forwarder to a member.
 pub(super) struct MemberHttpConnection {
     pub(super) address: Arc<str>,
+    /// The IP address that `address` led to.
+    peer: SocketAddr,
     sender: http1::SendRequest<Full<Bytes>>,
     /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
     /// that side is closed.
@@ -203,14 +206,23 @@ impl RpcForwarderBackends {
     /// Returns an unused connection to a member, or opens one.
     pub(super) async fn acquire_connection(&self, member: usize) -> Option<MemberHttpConnection> {
         let generation = Some(self.routing.borrow().identity.generation);
-        let address = self.address(member);
         let idle = std::iter::from_fn(|| self.endpoints[member].idle_connections.lock().pop())
             .find(|connection| {
                 !connection.sender.is_closed()
                     && connection.generation == generation
-                    && connection.address == address
+                    && self.has_current_address(member, connection)
             });
         if idle.is_some() { idle } else { self.connect_verified(member).await }
+    }
+
+    /// Returns whether a connection goes to the member's current name and IP address.
+    pub(super) fn has_current_address(
+        &self,
+        member: usize,
+        connection: &MemberHttpConnection,
+    ) -> bool {
+        connection.address == self.address(member)
+            && self.endpoints[member].dialler.leads_to(&connection.address, connection.peer)
     }
 
     /// Returns a connection to the idle pool after its response has been read.
@@ -304,7 +316,7 @@ impl RpcForwarderBackends {
     /// Opens a connection to whichever process has a member's address.
     pub(super) async fn connect_unverified(&self, member: usize) -> Option<MemberHttpConnection> {
         let address = self.routing.borrow().address(member)?.clone();
-        let socket = TcpStream::connect(&*address).await.ok()?;
+        let (socket, peer) = self.endpoints[member].dialler.connect(&address).await?;
         socket.set_nodelay(true).ok()?;
         let socket = socket.into_std().ok()?;
         let stream = TcpStream::from_std(socket.try_clone().ok()?).ok()?;
@@ -312,6 +324,7 @@ impl RpcForwarderBackends {
         self.tasks.spawn(connection.with_upgrades());
         Some(MemberHttpConnection {
             address,
+            peer,
             sender,
             socket: Some(socket),
             barrier_epoch: None,

@@ -67,14 +67,6 @@ pub(crate) mod system {
         tasks.spawn(task);
     }
 
-    /// Runs `work` on a thread of its own, which the node does not wait for when it stops.
-    pub(crate) fn spawn_detached(
-        name: &str,
-        work: impl FnOnce() + Send + 'static,
-    ) -> io::Result<()> {
-        std::thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
-    }
-
     /// Runs `work` on a thread for blocking work. A panic is an error.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         tasks: &TaskTracker,

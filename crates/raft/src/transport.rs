@@ -4,13 +4,12 @@
 //! the accepting side responds. It opens with a [`handshake`], then carries [`frame`]s.
 //! [`outbound_link`] is the dialling side (one task for each peer and plane, connects on demand),
 //! [`server`] the accepting side. [`tls`] encrypts the connection, with the [`credentials`] of this
-//! member. [`dns_resolver`] looks up host names.
+//! member. [`CachingDnsResolver`] looks up host names.
 
 mod certificate_verifier;
 mod client;
 mod config;
 mod credentials;
-mod dns_resolver;
 mod error;
 mod frame;
 mod handshake;
@@ -20,10 +19,10 @@ mod peer_outages;
 mod server;
 mod tls;
 
+pub use blockraft_dialler::CachingDnsResolver;
 pub use client::PeerTransport;
 pub use config::PeerTransportConfig;
 pub use credentials::PeerTlsOptions;
-pub use dns_resolver::CachingDnsResolver;
 pub use error::PeerTransportError;
 pub use handshake::{PEER_PROTOCOL_VERSION, PeerTrafficClass};
 pub use handshake_error::HandshakeRejection;

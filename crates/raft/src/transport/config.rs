@@ -1,6 +1,7 @@
 //! Configuration of the transport between members.
 
-use super::{dns_resolver::CachingDnsResolver, tls::TransportSecurity};
+use super::tls::TransportSecurity;
+use blockraft_dialler::CachingDnsResolver;
 use blockraft_primitives::limits;
 use std::time::Duration;
 

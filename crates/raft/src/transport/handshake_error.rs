@@ -2,6 +2,7 @@
 
 use super::certificate_verifier::describe_tls_error;
 use alloy_primitives::B256;
+use blockraft_dialler::DialError;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use std::{io, time::Duration};
 
@@ -149,5 +150,18 @@ impl From<io::Error> for PeerHandshakeError {
     fn from(error: io::Error) -> Self {
         describe_tls_error(&error)
             .map_or(Self::Io(error), |reason| Self::Rejected(HandshakeRejection::Tls(reason)))
+    }
+}
+
+impl DialError for PeerHandshakeError {
+    fn from_io_error(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+
+    fn into_io_error(self) -> Result<io::Error, Self> {
+        match self {
+            Self::Io(error) => Ok(error),
+            Self::Rejected(_) => Err(self),
+        }
     }
 }

@@ -4,11 +4,12 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 25] = [
+const ORDER: [&str; 26] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
-    // These two come early, so that the forwarder depends on no chain and no storage.
+    // These three come early, so that the forwarder depends on no chain and no storage.
+    "blockraft-dialler",
     "blockraft-rpc-transport",
     "blockraft-forwarder",
     "blockraft-fixtures",
@@ -47,6 +48,7 @@ const HOMES: [(&str, &[&str]); 6] = [
         &[
             "blockraft-upstream",
             "blockraft-raft",
+            "blockraft-dialler",
             "blockraft-rpc-transport",
             "blockraft-forwarder",
             "blockraft-api",

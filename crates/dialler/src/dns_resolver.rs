@@ -6,8 +6,6 @@
 //! the IP address from which the member has last connected, because a name server may cache its
 //! former address for a long time.
 
-use super::handshake_error::PeerHandshakeError;
-use crate::runtime_abstraction::{Instant, sleep, system::spawn_detached, timeout};
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use std::{
@@ -15,13 +13,19 @@ use std::{
     fmt, io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
     sync::Arc,
+    thread,
     time::Duration,
 };
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 
 /// The shortest time between two lookups of a name that has addresses. A lookup that takes longer
 /// is mentioned in errors.
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between lookups that confirm the address of an open connection.
+const DNS_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before the next address of a name is tried concurrently (Happy Eyeballs, RFC 8305).
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of cached names. Joining nodes announce theirs, so the membership does not
@@ -29,6 +33,25 @@ const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const DNS_CACHE_LEN_MAX: usize = 1024;
 
 type DnsLookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+
+/// The error of an attempt to connect. The dialler adds the state of the lookup to I/O errors.
+pub trait DialError: Sized {
+    /// Wraps an I/O error.
+    fn from_io_error(error: io::Error) -> Self;
+
+    /// Returns the I/O error, or this error unchanged if the peer was reached and rejected.
+    fn into_io_error(self) -> Result<io::Error, Self>;
+}
+
+impl DialError for io::Error {
+    fn from_io_error(error: Self) -> Self {
+        error
+    }
+
+    fn into_io_error(self) -> Result<Self, Self> {
+        Ok(self)
+    }
+}
 
 /// A caching DNS resolver for members' host names; cheap to clone.
 #[derive(Clone)]
@@ -67,7 +90,7 @@ impl fmt::Debug for CachingDnsResolver {
 
 impl CachingDnsResolver {
     /// Creates a resolver over a blocking lookup function.
-    pub(crate) fn new(
+    pub fn new(
         lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
         Self { lookup: Arc::new(lookup), cache: Arc::default() }
@@ -75,12 +98,12 @@ impl CachingDnsResolver {
 
     /// Runs `attempt` on the socket addresses of `address` until one succeeds. A name without known
     /// addresses first waits up to `lookup_timeout` for its lookup, which continues afterwards.
-    pub(super) async fn dial<T, F: Future<Output = Result<T, PeerHandshakeError>>>(
+    pub async fn dial<T, E: DialError, F: Future<Output = Result<T, E>>>(
         &self,
         address: &str,
         lookup_timeout: Duration,
         attempt: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, PeerHandshakeError> {
+    ) -> Result<T, E> {
         if let Ok(literal) = address.parse() {
             return attempt(literal).await;
         }
@@ -95,17 +118,31 @@ impl CachingDnsResolver {
                 name.send_modify(|name| name.last_reached = Some(reached));
                 return Ok(value);
             }
-            Err(Some(rejected @ PeerHandshakeError::Rejected(_))) => return Err(rejected),
-            Err(Some(PeerHandshakeError::Io(error))) => Some(error),
+            Err(Some(error)) => Some(error.into_io_error()?),
             Err(None) => None,
         };
         let error = name.borrow().connection_error(address, error);
-        Err(PeerHandshakeError::Io(error))
+        Err(E::from_io_error(error))
+    }
+
+    /// Returns whether a new connection to `address` would go to `peer` too. It never waits.
+    ///
+    /// A cached IP address may have passed to another member. A caller whose handshake does not
+    /// notice that checks its open connections here, which also keeps the lookup recent.
+    pub fn leads_to(&self, address: &str, peer: SocketAddr) -> bool {
+        let Some(name) = self.cache.lock().get(address).cloned() else { return true };
+        let looked_up_at = name.borrow().lookup_started_at;
+        if looked_up_at.is_none_or(|at| at.elapsed() >= DNS_CONFIRMATION_INTERVAL) {
+            self.refresh(address);
+        }
+
+        let entry = name.borrow();
+        entry.last_reached == Some(peer) && entry.resolved.contains(&peer)
     }
 
     /// Adds `ip` as the last candidate for a host name, at the name's port. The handshake decides
     /// whether the member is there.
-    pub(super) fn suggest_fallback_ip(&self, address: &str, ip: IpAddr) {
+    pub fn suggest_fallback_ip(&self, address: &str, ip: IpAddr) {
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         if let Some(port) = port.filter(|_| address.parse::<SocketAddr>().is_err()) {
             let suggested = SocketAddr::new(ip.to_canonical(), port);
@@ -134,7 +171,7 @@ impl CachingDnsResolver {
             let lookup = self.lookup.clone();
             let address = address.to_owned();
             let entry = name.clone();
-            let started = spawn_detached("name-lookup", move || {
+            let started = thread::Builder::new().name("name-lookup".to_owned()).spawn(move || {
                 let result = lookup(&address);
                 entry.send_modify(|name| name.finish_lookup(result));
             });
@@ -199,10 +236,10 @@ impl DnsCacheEntry {
 
 /// Tries the addresses in order, starting each when the previous one has failed or is slow. If all
 /// fail, returns the first one's error.
-async fn dial_first_reachable<T, F: Future<Output = Result<T, PeerHandshakeError>>>(
+async fn dial_first_reachable<T, E, F: Future<Output = Result<T, E>>>(
     candidates: Vec<SocketAddr>,
     attempt: impl Fn(SocketAddr) -> F,
-) -> Result<(SocketAddr, T), Option<PeerHandshakeError>> {
+) -> Result<(SocketAddr, T), Option<E>> {
     let first = candidates.first().copied();
     let mut first_error = None;
     let mut waiting = candidates.into_iter();
@@ -222,5 +259,40 @@ async fn dial_first_reachable<T, F: Future<Output = Result<T, PeerHandshakeError
             },
             () = sleep(CONNECTION_ATTEMPT_DELAY), if waiting.len() > 0 => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAME: &str = "node1.test:8545";
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn silent_address_is_skipped_and_a_former_one_is_given_up() {
+        let [silent, former, current] =
+            [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let record = Arc::new(Mutex::new(vec![silent, former]));
+        let served = record.clone();
+        let resolver = CachingDnsResolver::new(move |_| Ok(served.lock().clone()));
+        let attempt = move |address: SocketAddr| async move {
+            if address == silent {
+                std::future::pending::<()>().await;
+            }
+            io::Result::Ok(address)
+        };
+        assert_eq!(resolver.dial(NAME, TIMEOUT, attempt).await.unwrap(), former);
+        assert!(resolver.leads_to(NAME, former));
+
+        *record.lock() = vec![current];
+        let name = resolver.cache.lock()[NAME].clone();
+        name.send_modify(|entry| entry.lookup_started_at = None);
+        let mut lookups = name.subscribe();
+        while resolver.leads_to(NAME, former) {
+            timeout(TIMEOUT, lookups.changed()).await.unwrap().unwrap();
+        }
+        assert_eq!(resolver.dial(NAME, TIMEOUT, attempt).await.unwrap(), current);
+        assert!(resolver.leads_to(NAME, current));
     }
 }
