@@ -61,6 +61,8 @@ services:
     <<: *node
     command: [forward, "node1:8545", "node2:8545", "node3:8545"]
     ports: ["127.0.0.1:8544:8544"]
+    # It finishes the running requests.
+    stop_grace_period: 90s
 
   node1:
     <<: *node

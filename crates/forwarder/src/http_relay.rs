@@ -83,7 +83,6 @@ impl HttpRelay {
 
     /// Reads a client's HTTP request, forwards it to a member, and returns that member's response.
     pub(super) async fn respond(&self, mut request: HttpRequest) -> HttpResponse {
-        self.client.record_request();
         if let Some(page) = self.own_page(&request) {
             return page;
         }

@@ -21,6 +21,7 @@ mod listener;
 mod member_connections;
 mod member_dialler;
 mod member_websocket;
+mod own_health;
 mod proxy_headers;
 mod request_attempts;
 mod routing;
@@ -31,9 +32,11 @@ mod websocket_bridge;
 pub use config::RpcForwarderConfig;
 pub use listener::run_rpc_forwarder;
 
-use blockraft_primitives::limits::RPC_FORWARDER_RETRY_TIMEOUT_MS;
+use blockraft_primitives::limits::{RPC_FORWARDER_RETRY_TIMEOUT_MS, RPC_SEND_SYNC_TIMEOUT_MS_MAX};
 use std::time::Duration;
 
+/// How long a stopping forwarder waits for a running request, such as one that awaits a receipt.
+const STOP_TIMEOUT: Duration = Duration::from_millis(RPC_SEND_SYNC_TIMEOUT_MS_MAX);
 /// Delay before the forwarding proxy retries a request on the same member.
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a forwarded request or WebSocket waits for a working member.

@@ -7,10 +7,12 @@ use super::{
 };
 use blockraft_primitives::limits::{RPC_FORWARDER_DISCOVERED_COUNT_MAX, RPC_REQUEST_BYTES_MAX};
 use blockraft_rpc_transport::{
+    connection_draining::ShutdownTokens,
     idempotent_requests::MethodClassifier,
     protocol::{
         CONSISTENCY_HEADER, MinPosition, POSITION_HEADER, VisibleLogPosition, from_json_header,
     },
+    tls::ReloadingTlsAcceptor,
 };
 use bytes::Bytes;
 use http::{
@@ -37,7 +39,7 @@ use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::task::TaskTracker;
 
 /// Maximum size of the response to one of the forwarding proxy's own requests, such as a health
 /// probe.
@@ -60,6 +62,7 @@ pub(super) struct RpcForwarderBackends {
     pub(super) cursors: FilterCursors,
     pub(super) telemetry: ForwarderTelemetry,
     pub(super) classify_method: MethodClassifier,
+    pub(super) shutdown: ShutdownTokens,
     pub(super) tasks: TaskTracker,
     client_count_max: usize,
 }
@@ -91,12 +94,13 @@ pub(super) struct MemberHttpConnection {
 }
 
 impl RpcForwarderBackends {
-    /// Creates the member set, and starts tasks that probe the members until `stopped` is
-    /// cancelled.
+    /// Creates the member set, and starts tasks that probe the members until all
+    /// connections are closed.
     pub(super) fn start(
         config: &RpcForwarderConfig,
         client_count_max: usize,
-        stopped: &CancellationToken,
+        tls: Option<Arc<ReloadingTlsAcceptor>>,
+        shutdown: &ShutdownTokens,
     ) -> Arc<Self> {
         let discovered_count =
             if config.discovers { RPC_FORWARDER_DISCOVERED_COUNT_MAX } else { 0 };
@@ -105,16 +109,17 @@ impl RpcForwarderBackends {
             routing: watch::Sender::new(ForwarderRouting::new(config, Instant::now())),
             stamp_issuer: RequestIdDeadlineIssuer::new(count),
             cursors: FilterCursors::default(),
-            telemetry: ForwarderTelemetry::new(count),
+            telemetry: ForwarderTelemetry::new(count, tls),
             endpoints: (0..count).map(|_| MemberEndpoint::default()).collect(),
             client_count_max,
             request_bytes_max: AtomicU32::new(RPC_REQUEST_BYTES_MAX),
             classify_method: config.classify_method,
+            shutdown: shutdown.clone(),
             tasks: TaskTracker::new(),
         });
         for member in 0..this.endpoints.len() {
             let probes = this.clone().run_probe_loop(member);
-            this.tasks.spawn(stopped.clone().run_until_cancelled_owned(probes));
+            this.tasks.spawn(shutdown.connections.clone().run_until_cancelled_owned(probes));
         }
         this
     }

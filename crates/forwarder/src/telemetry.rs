@@ -1,11 +1,15 @@
 //! The forwarder's own metrics, status page and log messages.
 
 use super::routing::{Exclusion, ForwarderRouting, RoutedMember, RoutingEvent};
+use blockraft_rpc_transport::tls::ReloadingTlsAcceptor;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::{
     mem::take,
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio::time::Instant;
@@ -21,6 +25,7 @@ const LOG_WINDOW: Duration = Duration::from_secs(10);
 /// a member's page already has that registry's names.
 #[derive(Default)]
 pub(super) struct ForwarderTelemetry {
+    tls: Option<Arc<ReloadingTlsAcceptor>>,
     members: Vec<MemberCounters>,
     primary_changes: EventCounter,
     membership_changes: EventCounter,
@@ -59,8 +64,9 @@ struct LogPermit {
 }
 
 impl ForwarderTelemetry {
-    pub(super) fn new(member_count: usize) -> Self {
+    pub(super) fn new(member_count: usize, tls: Option<Arc<ReloadingTlsAcceptor>>) -> Self {
         Self {
+            tls,
             members: (0..member_count).map(|_| MemberCounters::default()).collect(),
             ..Self::default()
         }
@@ -190,6 +196,12 @@ impl ForwarderTelemetry {
         ] {
             page += &metric_header(name, help);
             page += &format!("blockraft_forwarder_{name} {}\n", counter.0.lock().total);
+        }
+
+        if let Some(expires_at) = self.tls.as_ref().and_then(|tls| tls.expires_at()) {
+            let name = "certificate_expiry_timestamp_seconds";
+            page += &metric_header(name, "When the certificate for HTTPS expires.");
+            page += &format!("blockraft_forwarder_{name} {expires_at}\n");
         }
 
         let mut by_member = |name: &str, help: &str, value: &dyn Fn(usize) -> u64| {

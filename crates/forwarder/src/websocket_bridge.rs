@@ -11,7 +11,7 @@
 //! read slows its member down instead of filling the forwarder's memory.
 
 use super::{
-    FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
+    FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE, STOP_TIMEOUT,
     member_connections::RpcForwarderBackends,
     member_websocket::{
         MemberHandshakeError, MemberMessageStream, MemberSocketEndReason, MemberWebSocket,
@@ -89,8 +89,15 @@ pub(super) async fn bridge_websocket(
         finishing: BTreeMap::new(),
         subscriptions: SubscriptionTracker::default(),
     };
-    let bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(member_socket)));
-    let closing = bridge.map(|it| it.unwrap_or_else(|_| CloseFrame::new(CLOSE_INTERNAL_ERROR, "")));
+    let mut bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(member_socket)));
+    let stopping = members.shutdown.websockets.child_token();
+    let closing = async {
+        match stopping.run_until_cancelled(&mut bridge).await {
+            Some(Ok(close)) => close,
+            Some(Err(_)) => CloseFrame::new(CLOSE_INTERNAL_ERROR, ""),
+            None => CloseFrame::new(CLOSE_SERVICE_RESTART, "").after_calls(STOP_TIMEOUT),
+        }
+    };
     let on_message = |mut text: RequestBuffer| {
         let (done_sender, done_receiver) = oneshot::channel();
         let body = Bytes::from(take(&mut text.bytes));

@@ -7,6 +7,10 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// The reason that a draining port gives. The shipped configuration of HAProxy matches on it.
+pub const STOPPING_REASON: &str = "this node is stopping";
 
 /// Minimum time for which a stopping node keeps serving, when `/readyz` is being probed. It covers
 /// two probes of most load balancers.
@@ -28,6 +32,41 @@ pub enum ShutdownDrainPolicy {
     Adaptive,
     /// Drains for a fixed duration.
     Fixed(Duration),
+}
+
+/// The cancellation tokens for the stages of a port's shutdown. Each stage includes those before
+/// it.
+#[derive(Clone, Debug)]
+pub struct ShutdownTokens {
+    /// Cancelled to close all WebSockets and refuse new ones.
+    pub websockets: CancellationToken,
+    /// Cancelled to stop accepting requests.
+    pub requests: CancellationToken,
+    /// Cancelled to close all connections.
+    pub connections: CancellationToken,
+}
+
+impl Default for ShutdownTokens {
+    fn default() -> Self {
+        let connections = CancellationToken::new();
+        let requests = connections.child_token();
+        Self { websockets: requests.child_token(), requests, connections }
+    }
+}
+
+impl ShutdownTokens {
+    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the
+    /// port closes.
+    pub fn run_critical<F: Future<Output = ()> + Send>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = ()> + Send + use<F> {
+        let requests = self.requests.clone();
+        async move {
+            let _closes = requests.drop_guard_ref();
+            requests.run_until_cancelled(task).await;
+        }
+    }
 }
 
 /// The state behind `/readyz`: whether the node is stopping, and how often it is probed.

@@ -1,6 +1,7 @@
 //! The HTTP responses to requests that a port cannot read, serve or buffer.
 
 use crate::{
+    connection_draining::STOPPING_REASON,
     error_objects::{UNAVAILABLE_CODE, error_object, null_id_error_response, request_too_big},
     http_response::{HttpResponse, JSON_CONTENT_TYPE, new_http_response},
     idempotent_requests::{MethodClassifier, RequestClass, fail_all_calls},
@@ -53,4 +54,9 @@ pub fn response_dropped_error(request: &[u8], classify: MethodClassifier) -> Htt
 /// Returns an HTTP response with a JSON-RPC error that has a null id.
 pub fn http_error_response(status: StatusCode, error: ErrorObjectOwned) -> HttpResponse {
     new_http_response(status, JSON_CONTENT_TYPE, null_id_error_response(error))
+}
+
+/// Returns the refusal of a WebSocket by a port that has closed its others.
+pub fn stopping_response() -> HttpResponse {
+    new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{STOPPING_REASON}\n"))
 }

@@ -15,6 +15,7 @@ use std::{
     pin::Pin,
     task::{Context, Poll},
 };
+use tokio_util::sync::CancellationToken;
 
 /// Content type of JSON-RPC.
 pub const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
@@ -51,6 +52,13 @@ impl HttpResponseBody {
     /// Creates a body of unknown length.
     pub fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self { events: Some(events.boxed()), ..Self::default() }
+    }
+
+    /// Makes an event stream end when `end` is cancelled. Other bodies are sent whole.
+    pub fn end_events_at(&mut self, end: &CancellationToken) {
+        if let Some(events) = self.events.take() {
+            self.events = Some(events.take_until(end.clone().cancelled_owned()).boxed());
+        }
     }
 }
 

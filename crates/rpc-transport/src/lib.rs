@@ -12,6 +12,7 @@ pub mod connection_draining;
 pub mod connections;
 pub mod error_objects;
 pub mod error_responses;
+pub mod http_connection;
 pub mod http_response;
 pub mod idempotent_requests;
 pub mod protocol;

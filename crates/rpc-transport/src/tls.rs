@@ -89,6 +89,13 @@ impl ReloadingTlsAcceptor {
         Ok(Self { source, current: RwLock::new((certificate, acceptor)) })
     }
 
+    /// Returns the Unix time at which the first certificate of the current chain expires.
+    pub fn expires_at(&self) -> Option<i64> {
+        let certificate = CertificateDer::from_pem_slice(&self.current.read().0.chain).ok()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
+        Some(parsed.validity().not_after.timestamp())
+    }
+
     /// Performs the TLS handshake, with a time limit.
     async fn accept(&self, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let acceptor = self.current.read().1.clone();

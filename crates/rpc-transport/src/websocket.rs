@@ -7,6 +7,7 @@ use crate::{
     websocket_frames::{IncomingWebSocketMessage, WebSocketReadError, WebSocketReader},
 };
 use blockraft_primitives::limits::RPC_WEBSOCKET_MESSAGE_COUNT_MAX;
+use futures::future::join;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use soketto::base::{Codec, Header, OpCode};
@@ -15,7 +16,7 @@ use tokio::{
     io::{AsyncWrite, AsyncWriteExt, BufWriter},
     sync::mpsc,
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval_at, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout, timeout_at},
 };
 
 /// Interval between checks of whether a client has read its responses.
@@ -26,9 +27,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// A ping that is sent this much too late shows that the process was paused. The client's last
 /// frames may then be unread, so its silence proves nothing.
 const PING_DELAY_MAX: Duration = Duration::from_millis(100);
-/// How long running calls may delay the close frame, and how long the client may then take to
-/// close.
-const CLOSE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long running calls may delay a close frame by default.
+const CLOSE_CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a client may take to read the last frames and to close.
+const CLOSE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum length of the reason in a close frame (RFC 6455, 5.5).
 const CLOSE_REASON_BYTES_MAX: usize = 123;
 
@@ -41,15 +43,28 @@ pub const CLOSE_SERVICE_RESTART: u16 = 1012;
 /// The WebSocket close code for a temporary condition.
 pub const CLOSE_TRY_AGAIN_LATER: u16 = 1013;
 
-/// The payload of a close frame.
+/// The frame that ends a WebSocket.
 #[derive(Debug)]
-pub struct CloseFrame(Vec<u8>);
+pub struct CloseFrame {
+    payload: Vec<u8>,
+    /// How long running calls may delay the frame.
+    call_timeout: Duration,
+}
 
 impl CloseFrame {
     /// Encodes a close code and a reason, which is cut to the length that a frame allows.
     pub fn new(code: u16, reason: &str) -> Self {
         let reason = &reason[..reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX)];
-        Self([&code.to_be_bytes(), reason.as_bytes()].concat())
+        Self::from_payload([&code.to_be_bytes(), reason.as_bytes()].concat())
+    }
+
+    /// Sets how long running calls may delay the frame. No further call is read meanwhile.
+    pub fn after_calls(self, call_timeout: Duration) -> Self {
+        Self { call_timeout, ..self }
+    }
+
+    fn from_payload(payload: Vec<u8>) -> Self {
+        Self { payload, call_timeout: CLOSE_CALL_TIMEOUT }
     }
 }
 
@@ -110,13 +125,13 @@ pub async fn run_websocket_loop<F: Future<Output = ()> + Send + 'static>(
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_received_frame = true;
-    let code = loop {
+    let close = loop {
         let may_read = running.is_empty()
             || running.len() < RPC_WEBSOCKET_MESSAGE_COUNT_MAX && connection.has_request_capacity();
         let incoming = tokio::select! {
             // The client has disconnected or stopped reading.
             _ = &mut writing => return,
-            close = &mut closing => break close.0,
+            close = &mut closing => break close,
             Some(_) = running.join_next() => continue,
             () = sleep(CAPACITY_POLL_INTERVAL), if !may_read => continue,
             due_at = pings.tick() => {
@@ -141,7 +156,7 @@ pub async fn run_websocket_loop<F: Future<Output = ()> + Send + 'static>(
             }
             Ok(Some(IncomingWebSocketMessage::Pong)) => {}
             Ok(Some(IncomingWebSocketMessage::Close(code))) => {
-                break code.map(Vec::from).unwrap_or_default();
+                break CloseFrame::from_payload(code.map(Vec::from).unwrap_or_default());
             }
             Ok(None) => return,
             Err(error) => {
@@ -154,21 +169,23 @@ pub async fn run_websocket_loop<F: Future<Output = ()> + Send + 'static>(
                     let text = null_id_error_response(request_too_big(bytes_max));
                     running.spawn(async move { sender.send(text).await });
                 }
-                break CloseFrame::new(code, &error.to_string()).0;
+                break CloseFrame::new(code, &error.to_string());
             }
         }
     };
+
     let finish = async {
-        let _late = timeout(CLOSE_HANDSHAKE_TIMEOUT, async {
-            while running.join_next().await.is_some() {}
-        })
-        .await;
-        let _gone = sender.queue.send(OutgoingFrame::Close(code)).await;
+        let calls = async { while running.join_next().await.is_some() {} };
+        let _late = timeout(close.call_timeout, calls).await;
+        let deadline = Instant::now() + CLOSE_HANDSHAKE_TIMEOUT;
+        let _gone =
+            timeout_at(deadline, sender.queue.send(OutgoingFrame::Close(close.payload))).await;
+        sleep_until(deadline).await;
     };
-    let _cut = timeout(2 * CLOSE_HANDSHAKE_TIMEOUT, async {
-        tokio::join!(writing, finish, frames.discard_until_closed())
-    })
-    .await;
+    tokio::select! {
+        () = finish => {}
+        _ = join(writing, frames.discard_until_closed()) => {}
+    }
 }
 
 /// Writes queued messages to the socket, up to and including the close frame.

@@ -33,7 +33,7 @@ use allowed_hosts::{is_allowed_origin, origin_pattern_fault};
 use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
 use blockraft_rpc_transport::{
-    connection_draining::{DrainState, ShutdownDrainPolicy},
+    connection_draining::{DrainState, ShutdownDrainPolicy, ShutdownTokens},
     connections::RpcPortConnections,
     timeouts::RpcTimeouts,
     tls::{CertificateError, ReloadingTlsAcceptor},
@@ -44,7 +44,7 @@ use http::{HeaderValue, Method};
 use http_middleware::{
     HEAD_BLOCK_HEADER, HttpAccessMiddleware, RAFT_ROLE_HEADER, RAFT_TERM_HEADER,
 };
-use listener::{RpcPort, ShutdownTokens};
+use listener::RpcPort;
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_runtime_selection::TokioRuntimeSelector;
@@ -222,7 +222,7 @@ impl RpcPortHandle {
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.module.methods.method_names().collect();
         let tasks = TaskTracker::new();
-        let shutdown = ShutdownTokens::new();
+        let shutdown = ShutdownTokens::default();
         let dispatcher = Arc::new(RpcDispatcher::new(
             config.module,
             config.filters.clone(),

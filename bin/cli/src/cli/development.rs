@@ -2,14 +2,16 @@
 
 use super::{
     AuthRpcArgs, BlockRetention, BlockTimeMs, ExecutionAuditModeArg, FollowArgs, ForkArgs,
-    TeamArgs, TestKeyArg, hardfork_parser, node::DistributedExecutionModeArg, parse_block_time,
-    parse_ether_as_wei, parse_retention, transactions::tps_parser,
+    TeamArgs, TestKeyArg, hardfork_parser,
+    node::{DistributedExecutionModeArg, parse_drain_time},
+    parse_block_time, parse_ether_as_wei, parse_retention,
+    transactions::tps_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;
 use alloy_primitives::U256;
 use blockraft_primitives::{Hardfork, NodeId, limits::TIMESTAMP_SECONDS_MAX};
 use clap::{Args, Subcommand, builder::BoolishValueParser};
-use std::{net::IpAddr, path::PathBuf};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 /// The chain that `dev` and `devnet` start when their data directory is new.
 #[derive(Clone, Debug, Default, Args)]
@@ -242,7 +244,7 @@ pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 8544;
 #[derive(Debug, Args)]
 pub(crate) struct RpcForwarderArgs {
     /// RPC addresses of all the cluster's nodes. They must serve plain HTTP, without TLS.
-    #[arg(value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
+    #[arg(env = "BLOCKRAFT_FORWARD_MEMBERS", value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
     pub(crate) members: Vec<String>,
     /// Address to listen on; 0.0.0.0 lets other machines and containers use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
@@ -265,14 +267,19 @@ pub(crate) struct RpcForwarderArgs {
     /// PEM file with the private key for `--http.tls-cert`.
     #[arg(long = "http.tls-key", env = "BLOCKRAFT_HTTP_TLS_KEY", value_name = "FILE")]
     pub(crate) http_tls_key: Option<PathBuf>,
+    /// Seconds to keep serving at shutdown while `/readyz` returns 503, so that load balancers can
+    /// move clients away. Defaults to twice the interval at which `/readyz` is being polled, or to
+    /// 0 if nothing polls it.
+    #[arg(long, env = "BLOCKRAFT_DRAIN", value_name = "SECONDS", value_parser = parse_drain_time)]
+    pub(crate) drain: Option<Duration>,
 }
 
 fn parse_member_address(text: &str) -> Result<String, &'static str> {
     let address = text.trim().trim_start_matches("http://").trim_end_matches('/');
     let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains(['/', '@']) && port.parse::<u16>().is_ok()
+        !host.is_empty() && !host.contains(['/', '@', ' ']) && port.parse::<u16>().is_ok()
     });
-    is_valid
-        .then(|| address.to_owned())
-        .ok_or("expected a host and a port without TLS, such as node1:8545")
+    is_valid.then(|| address.to_owned()).ok_or(
+        "expected a host and a port without TLS, such as node1:8545; separate several by commas",
+    )
 }

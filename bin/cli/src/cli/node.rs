@@ -355,7 +355,7 @@ impl NodeArgs {
     }
 }
 
-fn parse_drain_time(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_drain_time(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().filter(|seconds| (0.0..=600.0).contains(seconds));
     let seconds = seconds.ok_or("the drain time must be between 0 and 600 seconds")?;
     Ok(Duration::from_secs_f64(seconds))

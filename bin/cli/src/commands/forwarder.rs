@@ -13,8 +13,9 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use blockraft_forwarder::{RpcForwarderConfig, run_rpc_forwarder};
+use blockraft_rpc::ShutdownDrainPolicy;
 use std::{net::SocketAddr, process::ExitCode};
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::oneshot};
 
 pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
     start_logging(false);
@@ -39,7 +40,9 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
         let listener =
             listener.map_err(|error| explain_bind_error(error, address, "--cluster-port"))?;
         let address = listener.local_addr()?;
-        let forwarder = run_rpc_forwarder(listener, config)
+        let (start_drain, drain) = oneshot::channel();
+        let drain = Box::pin(async { drain.await.unwrap_or_default() });
+        let mut forwarder = run_rpc_forwarder(listener, config, drain)
             .context("cannot set up TLS: check --http.tls-cert and --http.tls-key")?;
         tracing::info!(
             %address, members = ?args.members,
@@ -47,8 +50,17 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
         );
         tokio::select! {
             stop = stop => stop?,
-            never = forwarder => match never {},
+            () = &mut forwarder => unreachable!("the forwarder ends only after a drain"),
         }
-        Ok(ExitCode::SUCCESS)
+
+        let policy = args.drain.map_or(ShutdownDrainPolicy::Adaptive, ShutdownDrainPolicy::Fixed);
+        start_drain.send(policy).expect("the forwarder is running");
+        tokio::select! {
+            () = forwarder => Ok(ExitCode::SUCCESS),
+            interrupt = signals::wait_for_second_interrupt() => {
+                interrupt?;
+                Ok(ExitCode::from(130))
+            }
+        }
     })
 }

@@ -169,7 +169,9 @@ async fn supervise(
         discovers: true,
         certificate: None,
     };
-    forwarder.spawn(blockraft_forwarder::run_rpc_forwarder(listener, config)?);
+    // It ends with the members, so it does not drain.
+    let never = Box::pin(std::future::pending());
+    forwarder.spawn(blockraft_forwarder::run_rpc_forwarder(listener, config, never)?);
     let banner = StartupBanner {
         chain_id: plan.genesis.spec.chain_id,
         hardfork: startup_banner::genesis_hardfork_name(&plan.genesis),

@@ -4,7 +4,7 @@
 
 use crate::context::shared_state::RpcApi;
 use blockraft_api::{NodeRole, WriteStop};
-use blockraft_rpc_transport::connection_draining::DrainState;
+use blockraft_rpc_transport::connection_draining::{DrainState, STOPPING_REASON};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -31,8 +31,7 @@ pub(crate) fn check_readiness(api: &RpcApi, probes: &DrainState) -> ReadinessRep
     let cluster = api.cluster_status();
     let mut reasons = cluster.unready_reasons();
     if probes.is_stopping() {
-        // The shipped HAProxy configuration matches this text.
-        reasons.push("this node is stopping".to_owned());
+        reasons.push(STOPPING_REASON.to_owned());
     }
     ReadinessReport {
         ready: reasons.is_empty(),

@@ -21,7 +21,7 @@ use crate::{
     pages::beacon_api::{self, BeaconApiError},
 };
 use blockraft_rpc_transport::{
-    client_stream::ClientStream,
+    connection_draining::ShutdownTokens,
     connections::{
         ACCEPT_ERROR_BACKOFF, ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES,
         RpcPortConnections,
@@ -29,8 +29,9 @@ use blockraft_rpc_transport::{
     error_objects::{PARSE_ERROR_CODE, error_object},
     error_responses::{
         CONNECTION_LIMIT_RESPONSE, body_error_response, http_error_response,
-        memory_exhausted_response, response_dropped_error,
+        memory_exhausted_response, response_dropped_error, stopping_response,
     },
+    http_connection::{CLIENT_HEADER_COUNT_MAX, serve_http},
     http_response::{
         HttpResponse, HttpResponseBody, JSON_CONTENT_TYPE, accepts_gzip, gzip, new_http_response,
         with_connection_close,
@@ -50,17 +51,15 @@ use http::{
     HeaderValue, Method, StatusCode,
     header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, VARY},
 };
-use hyper::{body::Body, server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::body::Body;
 use soketto::handshake::http::is_upgrade_request;
 use std::{
     convert::Infallible,
     mem::take,
-    pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::net::{TcpListener, TcpStream};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::task::TaskTracker;
 use tower::{Layer, ServiceExt};
 use tower_http::cors::CorsLayer;
 
@@ -70,9 +69,8 @@ const GZIP_BYTES_MIN: usize = 8 * 1024;
 /// The response size from which compression takes milliseconds, and so runs in the worker pool for
 /// bulk reads.
 const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
-/// The maximum number of headers of a request: the 100 that the cluster address accepts, and those
-/// that it adds.
-const REQUEST_HEADER_COUNT_MAX: usize = 108;
+/// The maximum number of headers of a request: a client's, and those that the cluster address adds.
+const REQUEST_HEADER_COUNT_MAX: usize = CLIENT_HEADER_COUNT_MAX + 8;
 
 /// One listening RPC port, with its access rules, methods and connections.
 pub(crate) struct RpcPort {
@@ -97,39 +95,6 @@ pub(crate) struct RpcPort {
     /// A task for each connection and each subscription.
     pub(super) tasks: TaskTracker,
     pub(super) shutdown: ShutdownTokens,
-}
-
-/// The cancellation tokens for the stages of a port's shutdown. Each stage includes those before
-/// it.
-#[derive(Clone, Debug)]
-pub(crate) struct ShutdownTokens {
-    /// Cancelled to close all WebSockets and refuse new ones.
-    pub(crate) websockets: CancellationToken,
-    /// Cancelled to stop accepting requests.
-    pub(crate) requests: CancellationToken,
-    /// Cancelled to close all connections.
-    pub(crate) connections: CancellationToken,
-}
-
-impl ShutdownTokens {
-    pub(super) fn new() -> Self {
-        let connections = CancellationToken::new();
-        let requests = connections.child_token();
-        Self { websockets: requests.child_token(), requests, connections }
-    }
-
-    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the
-    /// port closes.
-    pub(super) fn run_critical<F: Future<Output = ()> + Send>(
-        &self,
-        task: F,
-    ) -> impl Future<Output = ()> + Send + use<F> {
-        let requests = self.requests.clone();
-        async move {
-            let _closes = requests.drop_guard_ref();
-            requests.run_until_cancelled(task).await;
-        }
-    }
 }
 
 impl RpcPort {
@@ -208,41 +173,19 @@ impl RpcPort {
     ) {
         let Some(socket) = accept_optional_tls(self.tls.as_deref(), socket).await else { return };
         let port = &*self;
-        let service = service_fn(move |request| async move {
-            Ok::<_, Infallible>(port.handle_http_request(request, connection).await)
-        });
-        // Each poll of a token takes its lock, so connections do not share one.
-        let stop_requests = self.shutdown.requests.child_token();
-        let http = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(self.timeouts.idle)
-            .max_headers(REQUEST_HEADER_COUNT_MAX)
-            // A client may close its sending side and still read (RFC 9112, 9.6). The reads of one
-            // that has disconnected are cancelled separately, as abandoned.
-            .half_close(true)
-            .serve_connection(
-                TokioIo::new(ClientStream::new(
-                    socket,
-                    connection.clone(),
-                    self.timeouts.write_stall,
-                )),
-                service,
-            )
-            .with_upgrades();
-        let mut http = pin!(http);
-        let result = tokio::select! {
-            result = http.as_mut() => result,
-            () = stop_requests.cancelled() => {
-                if !connection.has_sent_request() {
-                    return;
-                }
-                http.as_mut().graceful_shutdown();
-                http.await
-            }
-        };
-        if let Err(error) = result {
-            return tracing::debug!(%error, "RPC connection closed with an error");
+        let respond = move |request| port.handle_http_request(request, connection);
+        let http = serve_http(
+            socket,
+            connection,
+            self.timeouts,
+            REQUEST_HEADER_COUNT_MAX,
+            &self.shutdown,
+            respond,
+        );
+        if !http.await {
+            return;
         }
+
         let upgrade = connection.upgrade.lock().take();
         if let Some(upgrade) = upgrade
             && let Ok(socket) = upgrade.await
@@ -256,7 +199,6 @@ impl RpcPort {
         request: HttpRequest,
         connection: &Arc<ClientConnection>,
     ) -> HttpResponse {
-        connection.record_request();
         connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
         let refused =
             self.engine_auth.as_ref().and_then(|auth| auth.refuse_if_unauthorized(&request));
@@ -319,8 +261,7 @@ async fn handle_rpc_request(
     }
     if is_upgrade_request(&request) {
         if port.shutdown.websockets.is_cancelled() {
-            let text = "this node is stopping\n";
-            return new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
+            return stopping_response();
         }
         return websocket::upgrade_to_websocket(connection, request);
     }

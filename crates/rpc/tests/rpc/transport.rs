@@ -403,8 +403,14 @@ async fn post_and_close(address: SocketAddr, header: &str, body: &str) -> (Strin
 async fn direct_and_forwarded_addresses(node: &TestNode) -> [SocketAddr; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let addresses = [node.server.local_addr(), listener.local_addr().expect("an address")];
-    let config = blockraft_rpc::RpcForwarderConfig::new(vec![addresses[0].to_string()]);
-    tokio::spawn(blockraft_rpc::run_rpc_forwarder(listener, config).expect("no certificate"));
+    let config = blockraft_forwarder::RpcForwarderConfig::new(
+        vec![addresses[0].to_string()],
+        blockraft_rpc::classify_rpc_method,
+    );
+    let never = Box::pin(std::future::pending());
+    tokio::spawn(
+        blockraft_forwarder::run_rpc_forwarder(listener, config, never).expect("no certificate"),
+    );
     addresses
 }
 

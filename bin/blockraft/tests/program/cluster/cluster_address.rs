@@ -115,7 +115,8 @@ async fn start_forwarder(members: &[&str]) -> String {
     let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
     let config =
         blockraft_forwarder::RpcForwarderConfig::new(addresses, blockraft_rpc::classify_rpc_method);
-    tokio::spawn(blockraft_forwarder::run_rpc_forwarder(listener, config).unwrap());
+    let never = Box::pin(std::future::pending());
+    tokio::spawn(blockraft_forwarder::run_rpc_forwarder(listener, config, never).unwrap());
     url
 }
 
