@@ -58,7 +58,7 @@ use alloy_primitives::{U256, utils::parse_ether};
 use blockraft_primitives::{Hardfork, NodeId};
 use clap::{
     ArgMatches, Args, CommandFactory, Parser, Subcommand,
-    builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
+    builder::{BoolishValueParser, PossibleValue, PossibleValuesParser, TypedValueParser},
 };
 use serde::Serialize;
 use std::{
@@ -74,6 +74,20 @@ pub(crate) struct Cli {
     /// Output format.
     #[arg(short, long, value_enum, default_value = "text", global = true)]
     pub(crate) output: OutputFormat,
+    /// Write log lines as JSON.
+    // `node` has its own definition, which is also a key of its file.
+    #[arg(
+        long,
+        env = "BLOCKRAFT_LOG_JSON",
+        global = true,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        value_parser = BoolishValueParser::new()
+    )]
+    pub(crate) log_json: Option<bool>,
     #[command(subcommand)]
     pub(crate) command: CliCommand,
 }
@@ -161,6 +175,15 @@ pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatc
     let is_alias = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
     if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
         arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
+    }
+
+    // `--log-json` takes only these as a separate value, so that a positional argument may follow.
+    for value in ["true", "false"] {
+        if let Some(at) =
+            arguments.windows(2).position(|pair| pair[0] == "--log-json" && pair[1] == value)
+        {
+            arguments.splice(at..at + 2, [OsString::from(format!("--log-json={value}"))]);
+        }
     }
     env_vars::ignore_unrelated_env_vars(help::with_help_layout(Cli::command()))
         .try_get_matches_from(arguments)

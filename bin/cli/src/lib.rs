@@ -39,6 +39,7 @@ pub fn run(build: BuildInfo) -> ExitCode {
     {
         system::signals::exit_on_signal_during_startup();
     }
+    system::logging::set_json_format(cli.log_json);
     if let CliCommand::Db(_) | CliCommand::Snapshot(_) | CliCommand::Recover(_) = cli.command {
         system::logging::start_migration_logging();
     }

@@ -61,7 +61,7 @@ fn table_cell(text: &str) -> String {
 fn commands_page() -> String {
     let mut command = Cli::command();
     command.build();
-    let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document.\n\
+    let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document, and `--log-json` any log line.\n\
         Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 writes stopped or not ready (`status`).";
     let mut text = page_header("Commands", "`bin/cli/src/cli/`", introduction);
     write_commands(&mut text, &command, "blockraft");

@@ -123,6 +123,27 @@ mod tests {
     }
 
     #[test]
+    fn log_json_works_with_and_without_a_value_on_any_command() {
+        for line in ["node FLAG", "FLAG node", "dev FLAG", "forward FLAG a:1", "member list FLAG"] {
+            for (flag, expected) in [
+                ("", None),
+                ("--log-json", Some(true)),
+                ("--log-json true", Some(true)),
+                ("--log-json false", Some(false)),
+                ("--log-json=no", Some(false)),
+            ] {
+                let line = format!("blockraft {}", line.replace("FLAG", flag));
+                let matches = parse_command_line(line.split_whitespace().map(Into::into).collect());
+                let cli = Cli::from_arg_matches(&matches.unwrap()).unwrap();
+                assert_eq!(cli.log_json, expected, "{line}");
+                if let CliCommand::Node(args) = cli.command {
+                    assert_eq!(args.log_json, expected, "{line}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn flags_override_the_config_file() {
         let file = parse_config(
             "node-id = 2\nraft-addr = \"127.0.0.1:1\"\nblock-time = 0.25\n\

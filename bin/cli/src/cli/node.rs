@@ -194,7 +194,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "BLOCKRAFT_DEVNET_KEYS", value_delimiter = ',', hide = true)]
     pub(crate) devnet_keys: Option<Vec<PrivateKeySigner>>,
     /// Write log lines as JSON.
-    #[arg(long, env = "BLOCKRAFT_LOG_JSON", value_parser = BoolishValueParser::new())]
+    #[arg(long, env = "BLOCKRAFT_LOG_JSON", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
     #[command(flatten)]
     pub(crate) team: TeamArgs,

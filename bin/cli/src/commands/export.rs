@@ -21,7 +21,7 @@ use std::{
 };
 
 pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    start_logging(false);
+    start_logging();
     let (_copy, store) = open_store_for_export(&args)?;
     let blocks = resolve_export_range(&store, args.from, args.to)?;
     let from = *blocks.start();

@@ -18,7 +18,7 @@ use std::{net::SocketAddr, process::ExitCode};
 use tokio::{net::TcpListener, sync::oneshot};
 
 pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
-    start_logging(false);
+    start_logging();
     let address = SocketAddr::new(args.host, args.cluster_port);
     let local_addresses =
         [locally_reachable_address(address).to_string(), format!("localhost:{}", address.port())];

@@ -33,7 +33,7 @@ use std::{
 const IMPORTED_DATADIR_NODE_ID: u64 = 1;
 
 pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    start_logging(false);
+    start_logging();
     let threads = thread_count::worker_thread_count(args.threads);
     let workers = ImportParallelism { executors: args.executors, threads };
     rayon::ThreadPoolBuilder::new().num_threads(workers.threads).build_global()?;

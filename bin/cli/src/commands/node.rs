@@ -7,8 +7,8 @@ use crate::{
         genesis_check_cache, init,
     },
     system::{
-        datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging::start_logging, ports,
-        running_program, runtimes, signals, terminal_output, thread_count, tls_certificate,
+        datadir, datadir_owner::DatadirOwnerGuard, huge_pages, logging, ports, running_program,
+        runtimes, signals, terminal_output, thread_count, tls_certificate,
     },
     version,
 };
@@ -44,7 +44,8 @@ pub(crate) fn run(
     let mut devnet = devnet_member::attach_to_devnet(&mut args)?;
     // `main` guards only a directory given by `--datadir`, not one from the configuration file.
     let _owner = args.datadir.as_deref().and_then(DatadirOwnerGuard::for_datadir);
-    start_logging(args.log_json.unwrap_or(false));
+    logging::set_json_format(args.log_json);
+    logging::start_logging();
     huge_pages::disable_transparent_huge_pages();
     runtimes::install_budget(args.resources.budget())?;
     let exit_with_parent = args.exit_with_parent;

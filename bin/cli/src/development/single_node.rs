@@ -37,7 +37,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         // The startup log would push the banner off the screen.
         start_quiet_logging();
     } else {
-        start_logging(false);
+        start_logging();
     }
     let history = BlockRetention::resolve_state_history(
         args.chain.history,

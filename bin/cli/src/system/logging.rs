@@ -1,6 +1,7 @@
 //! Sets up the log on standard error.
 
 use super::startup_notes::LabellingStderr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 /// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a
@@ -20,34 +21,41 @@ const LOG_TARGET_ALIASES: [(&str, &str); 6] = [
     ("blockraft_rpc::transport::forwarder", "blockraft_forwarder"),
 ];
 
+static WRITES_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Applies `--log-json` to the log that is started afterwards.
+pub(crate) fn set_json_format(log_json: Option<bool>) {
+    WRITES_JSON.store(log_json.unwrap_or(false), Relaxed);
+}
+
 /// Starts logging to standard error, filtered by `RUST_LOG`.
-pub(crate) fn start_logging(json: bool) {
-    init_tracing_subscriber(DEFAULT_LOG_FILTER, json);
+pub(crate) fn start_logging() {
+    init_tracing_subscriber(DEFAULT_LOG_FILTER);
 }
 
 /// Logs only warnings and errors, for a node that prints its transactions to the terminal.
 pub(crate) fn start_quiet_logging() {
-    init_tracing_subscriber("warn,openraft=off,jsonrpsee-core=off", false);
+    init_tracing_subscriber("warn,openraft=off,jsonrpsee-core=off");
 }
 
 /// Logs only the lines of a devnet's forwarder. Its members have log files of their own.
 pub(crate) fn start_forwarder_logging() {
-    init_tracing_subscriber("off,blockraft_rpc=info,blockraft_forwarder=info", false);
+    init_tracing_subscriber("off,blockraft_rpc=info,blockraft_forwarder=info");
 }
 
 /// Logs only the progress of a data directory's migration, for commands that run no node.
 pub(crate) fn start_migration_logging() {
-    init_tracing_subscriber("off,blockraft_storage::migrate=info", false);
+    init_tracing_subscriber("off,blockraft_storage::migrate=info");
 }
 
-fn init_tracing_subscriber(default: &str, json: bool) {
+fn init_tracing_subscriber(default: &str) {
     let configured = std::env::var(EnvFilter::DEFAULT_ENV).ok();
     let filter = configured
         .and_then(|directives| EnvFilter::try_new(expand_log_target_aliases(&directives)).ok())
         .unwrap_or_else(|| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| LabellingStderr);
     // A second call (a test, say) keeps the first subscriber.
-    let _ = if json {
+    let _ = if WRITES_JSON.load(Relaxed) {
         lines.json().finish().with(filter_fn(is_safe_to_log)).try_init()
     } else {
         lines.with_ansi(false).finish().with(filter_fn(is_safe_to_log)).try_init()

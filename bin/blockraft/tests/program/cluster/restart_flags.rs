@@ -95,8 +95,10 @@ enum FlagEffect {
 }
 
 /// Flags that need no test row. Every run has the first two, JSON output implies `--silent`,
-/// `--restart-members` acts only after a crash, and the others open no directory.
-const EXEMPT_FLAGS: &str = "--datadir --output --silent --restart-members --help --version";
+/// `--restart-members` acts only after a crash, `--log-json` is never stored and has its own
+/// tests, and the others open no directory.
+const EXEMPT_FLAGS: &str =
+    "--datadir --output --silent --restart-members --log-json[=<BOOL>] --help --version";
 
 /// Returns whether the Engine API on 127.0.0.3 accepts a host name.
 async fn engine_accepts_host(port: u16, secret: &Path, host: &str) -> bool {
