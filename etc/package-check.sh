@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Both packages, as users have them: each runs a devnet and a transfer outside the checkout, and the installed Debian package also
-# serves a chain as its user, by the command of its systemd unit. Nothing of this machine changes: both happen on a copy of its
+# serves a chain as its user, by the commands of its systemd units. Nothing of this machine changes: both happen on a copy of its
 # files that exists in memory, with a network of its own. Needs curl, and root; without root, and on macOS, only the tarball is
 # tried, on port 8544 of this machine.
 #
@@ -106,7 +106,7 @@ done
 dpkg-deb --extract "$packages"/blockraft_*.deb "$work/deb"
 links_lead_somewhere "$work/deb"
 if command -v systemd-analyze >/dev/null; then
-    chroot "$root" systemd-analyze verify /lib/systemd/system/blockraft.service || fail "the systemd unit"
+    chroot "$root" systemd-analyze verify /lib/systemd/system/blockraft{,-forward}.service || fail "the systemd units"
 fi
 check_devnet chroot "$root" env TMPDIR=/tmp blockraft
 cp "$root/usr/share/blockraft/genesis/devnet-3.json" "$root/etc/blockraft/genesis.json"
@@ -117,6 +117,16 @@ running=($!)
 until_ready "${running[0]}" "$work/node.log" 8545 "$root/usr/bin/blockraft"
 chroot "$root" blockraft member list >"$work/members" || fail "member list"
 grep -q leader "$work/members" || fail "no leader: $(cat "$work/members")"
+unit="$root/lib/systemd/system/blockraft-forward.service"
+variables="$(grep -v '^#' "$root$(sed -n 's/^EnvironmentFile=//p' "$unit")")"
+command="$(sed -n 's/^ExecStart=//p' "$unit")"
+# shellcheck disable=SC2086 # both have several words
+chroot --userspec=blockraft:blockraft "$root" env $variables $command >"$work/forward.log" 2>&1 &
+running+=($!)
+until_ready "${running[1]}" "$work/forward.log" 8544 "$root/usr/bin/blockraft"
+[[ "$(call_rpc eth_blockNumber '[]')" == *'"result":"0x'* ]] || fail "the forwarder serves no read"
+kill "${running[1]}"
+wait "${running[1]}" || fail "the forwarder did not stop cleanly"
 kill "${running[0]}"
 wait "${running[0]}" || fail "the node did not stop cleanly"
 running=()

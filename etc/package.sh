@@ -73,7 +73,7 @@ mkdir -p "$work/$name"
 cp "$work/blockraft" "$work/$name/"
 cp -r "$share/." "$work/$name/"
 cp etc/package/node.toml "$work/$name/"
-[ $system != linux ] || cp etc/package/blockraft.service "$work/$name/"
+[ $system != linux ] || cp etc/package/*.service etc/package/forward.env "$work/$name/"
 pages "$work/$name"
 tar -C "$work" "${owner[@]}" -cf - "$name" | gzip "-$level" >"$out/$name.tar.gz"
 made=("$name.tar.gz")
@@ -83,8 +83,8 @@ if [ $system = linux ] && command -v dpkg-deb >/dev/null; then
     architecture="$(dpkg --print-architecture)"
     root="$work/deb"
     install -D -m 755 "$work/blockraft" "$root/usr/bin/blockraft"
-    install -D -m 644 etc/package/node.toml "$root/etc/blockraft/node.toml"
-    install -D -m 644 etc/package/blockraft.service "$root/lib/systemd/system/blockraft.service"
+    install -D -m 644 -t "$root/etc/blockraft" etc/package/node.toml etc/package/forward.env
+    install -D -m 644 -t "$root/lib/systemd/system" etc/package/*.service
     mkdir -p "$root"/usr/share/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d,man/man1}
     "$binary" completions bash >"$root/usr/share/bash-completion/completions/blockraft"
     "$binary" completions zsh >"$root/usr/share/zsh/vendor-completions/_blockraft"
@@ -97,7 +97,7 @@ if [ $system = linux ] && command -v dpkg-deb >/dev/null; then
     pages "$root/usr/share/doc/blockraft"
     cat LICENSE-MIT LICENSE-APACHE "$work/THIRD-PARTY-LICENSES" >"$root/usr/share/doc/blockraft/copyright"
     install -m 755 etc/package/postinst etc/package/prerm "$root/DEBIAN/"
-    echo /etc/blockraft/node.toml >"$root/DEBIAN/conffiles"
+    printf '/etc/blockraft/%s\n' node.toml forward.env >"$root/DEBIAN/conffiles"
     libraries=""
     if ldd "$work/blockraft" >/dev/null 2>&1 && ! ldd "$work/blockraft" | grep -q 'statically linked'; then
         libraries=", libc6, libgcc-s1"
