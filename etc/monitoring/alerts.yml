@@ -1,4 +1,4 @@
-# Alerts for a cluster whose members are scraped as the job `blockraft`. alerts_test.yml shows when each fires.
+# Alerts for the jobs `blockraft` (members) and `blockraft-forwarder`. alerts_test.yml shows when each fires.
 groups:
   - name: blockraft
     rules:
@@ -173,3 +173,44 @@ groups:
         annotations:
           summary: The leader changed more than five times in a quarter of an hour.
           action: The log names the reason of each change.
+
+  - name: blockraft-forwarder
+    rules:
+      - alert: BlockraftForwarderDown
+        expr: up{job="blockraft-forwarder"} == 0
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: The forwarder {{ $labels.instance }} does not respond.
+          action: Start it again. docs/operate/deploy.md
+
+      - alert: BlockraftForwarderHasNoMember
+        expr: max by (job, instance) (blockraft_forwarder_member_ready) == 0
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: The forwarder {{ $labels.instance }} reaches no ready member.
+          action: Its log and /forwarder/status say why. docs/operate/deploy.md
+
+      - alert: BlockraftForwarderLacksMember
+        expr: blockraft_forwarder_member_ready == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The forwarder {{ $labels.instance }} cannot use {{ $labels.member }}.
+          action: Its log says why. Take a removed member off its list. docs/operate/members.md
+
+      - alert: BlockraftForwarderFailsRequests
+        expr: increase(blockraft_forwarder_unserved_total[5m]) + increase(blockraft_forwarder_unknown_outcomes_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The forwarder {{ $labels.instance }} has failed requests.
+          action: Its log says why. docs/use/cluster-address.md
+
+      - alert: BlockraftForwarderCertificateEnds
+        expr: blockraft_forwarder_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The certificate of the forwarder {{ $labels.instance }} ends within two weeks.
+          action: Renew it and replace the files. docs/operate/public.md

@@ -242,3 +242,56 @@ tests:
             exp_annotations:
               summary: The base fee is above 100 gwei.
               action: Reduce the load, or raise the gas limit. docs/use/fees.md
+
+  # After a minute one forwarder dies, and the other loses a member. Two minutes later it loses the last one.
+  - interval: 5s
+    input_series:
+      - { series: 'up{job="blockraft-forwarder", instance="rpc1:8544"}', values: "1x12 0x60" }
+      - { series: 'up{job="blockraft-forwarder", instance="rpc2:8544"}', values: "1x72" }
+      - { series: 'blockraft_forwarder_member_ready{job="blockraft-forwarder", instance="rpc2:8544", member="node1:8545"}', values: "1x12 0x60" }
+      - { series: 'blockraft_forwarder_member_ready{job="blockraft-forwarder", instance="rpc2:8544", member="node2:8545"}', values: "1x36 0x36" }
+      - { series: 'blockraft_forwarder_unserved_total{job="blockraft-forwarder", instance="rpc2:8544"}', values: "0x36 1+1x36" }
+      - { series: 'blockraft_forwarder_unknown_outcomes_total{job="blockraft-forwarder", instance="rpc2:8544"}', values: "0x72" }
+      - { series: 'blockraft_forwarder_certificate_expiry_timestamp_seconds{job="blockraft-forwarder", instance="rpc1:8544"}', values: "31536000x800" }
+      - { series: 'blockraft_forwarder_certificate_expiry_timestamp_seconds{job="blockraft-forwarder", instance="rpc2:8544"}', values: "864000x800" }
+    alert_rule_test:
+      - { eval_time: 70s, alertname: BlockraftForwarderDown }
+      - eval_time: 2m
+        alertname: BlockraftForwarderDown
+        exp_alerts:
+          - exp_labels: { job: blockraft-forwarder, instance: "rpc1:8544", severity: critical }
+            exp_annotations:
+              summary: The forwarder rpc1:8544 does not respond.
+              action: Start it again. docs/operate/deploy.md
+      - { eval_time: 3m, alertname: BlockraftForwarderHasNoMember }
+      - eval_time: 4m
+        alertname: BlockraftForwarderHasNoMember
+        exp_alerts:
+          - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", severity: critical }
+            exp_annotations:
+              summary: The forwarder rpc2:8544 reaches no ready member.
+              action: Its log and /forwarder/status say why. docs/operate/deploy.md
+      - { eval_time: 70s, alertname: BlockraftForwarderLacksMember }
+      - eval_time: 150s
+        alertname: BlockraftForwarderLacksMember
+        exp_alerts:
+          - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", member: "node1:8545", severity: warning }
+            exp_annotations:
+              summary: The forwarder rpc2:8544 cannot use node1:8545.
+              action: Its log says why. Take a removed member off its list. docs/operate/members.md
+      - { eval_time: 3m, alertname: BlockraftForwarderFailsRequests }
+      - eval_time: 4m
+        alertname: BlockraftForwarderFailsRequests
+        exp_alerts:
+          - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", severity: warning }
+            exp_annotations:
+              summary: The forwarder rpc2:8544 has failed requests.
+              action: Its log says why. docs/use/cluster-address.md
+      - { eval_time: 70s, alertname: BlockraftForwarderCertificateEnds }
+      - eval_time: 62m
+        alertname: BlockraftForwarderCertificateEnds
+        exp_alerts:
+          - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", severity: warning }
+            exp_annotations:
+              summary: The certificate of the forwarder rpc2:8544 ends within two weeks.
+              action: Renew it and replace the files. docs/operate/public.md

@@ -1,4 +1,4 @@
-# For docker-compose.yml. Elsewhere name your members under `targets`; the rules want the job's name to be `blockraft`.
+# For docker-compose.yml. Elsewhere name your members and forwarders under `targets`; the rules need these names of jobs.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -9,3 +9,9 @@ scrape_configs:
   - job_name: blockraft
     static_configs:
       - targets: ["node1:8545", "node2:8545", "node3:8545"]
+
+  # Remove this job if you run no forwarder. One with a certificate needs `scheme: https`.
+  - job_name: blockraft-forwarder
+    metrics_path: /forwarder/metrics
+    static_configs:
+      - targets: ["rpc:8544"]
