@@ -53,6 +53,8 @@ for kind, at in (("Service", ("selector",)), ("PodDisruptionBudget", ("selector"
     assert selector.items() <= stateful["template"]["metadata"]["labels"].items(), kind
 assert plain["Service", "test"]["spec"]["sessionAffinity"] == "ClientIP"
 assert render({"service": {"sessionAffinity": "None"}})["Service", "test"]["spec"]["sessionAffinity"] == "None"
+for given, affinity in [({}, "None"), ({"sessionAffinity": "ClientIP"}, "ClientIP")]:
+    assert render({"service": {"type": "LoadBalancer", **given}})["Service", "test"]["spec"]["sessionAffinity"] == affinity
 
 hook = plain["Job", "test-all-ready"]
 assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"

@@ -52,7 +52,8 @@ service:
   type: ClusterIP
   port: 8545
   # ClientIP keeps a client at one member, so its reads do not go back. None spreads its connections over the members.
-  sessionAffinity: ClientIP
+  # The default is ClientIP, but None for a LoadBalancer: the cloud provider for AWS refuses one with an affinity.
+  sessionAffinity: ""
 
 podAnnotations:
   prometheus.io/scrape: "true"

@@ -6,7 +6,7 @@ metadata:
   labels: {{- include "blockraft.labels" . | nindent 4 }}
 spec:
   type: {{ .Values.service.type }}
-  sessionAffinity: {{ .Values.service.sessionAffinity | default "ClientIP" }}
+  sessionAffinity: {{ .Values.service.sessionAffinity | default (ternary "None" "ClientIP" (eq .Values.service.type "LoadBalancer")) }}
   selector: {{- include "blockraft.selector" . | nindent 4 }}
   ports:
     - { name: rpc, port: {{ .Values.service.port }}, targetPort: rpc }
