@@ -4,6 +4,7 @@ mod balancing;
 mod deadlines;
 mod filter_polls;
 mod late_members;
+mod service;
 mod websockets;
 
 use super::harness::{

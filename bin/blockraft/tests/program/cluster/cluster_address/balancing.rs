@@ -182,11 +182,13 @@ async fn forwarder_serves_https_and_can_keep_all_requests_at_one_member() {
     std::fs::write(dir.path().join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
     let flags = ["--http.tls-cert", "cert.pem", "--http.tls-key", "key.pem", &net.nodes[0].url];
     let (_forwarder, port) = forward(dir.path(), &flags);
-    eventually("a response over HTTPS", OPERATION_TIMEOUT, async || {
+    let metrics = eventually("a response over HTTPS", OPERATION_TIMEOUT, async || {
         let mut curl = Command::new("curl");
         curl.args(["--fail", "--noproxy", "*", "--cacert", "cert.pem"]).current_dir(dir.path());
-        let output = curl.arg(format!("https://localhost:{port}/readyz")).output().unwrap();
-        output.status.success().then_some(())
+        let output = curl.arg(format!("https://localhost:{port}/metrics")).output().unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     })
     .await;
+    // The generated certificate ends with the year 4095.
+    assert!(metrics.contains("forwarder_certificate_expiry_timestamp_seconds 67090118400\n"));
 }
