@@ -1,6 +1,7 @@
 //! The Raft log, appended to numbered files (decision 0017). Acknowledgements depend on it, so
 //! every write is on disk when it returns.
 
+mod commit_hint;
 pub(crate) mod discarded_transactions;
 pub(crate) mod files;
 pub(crate) mod format_version;
@@ -54,6 +55,8 @@ struct RaftLogInner {
     index: RwLock<LogEntryLocationIndex>,
     /// The committed log id, which may be newer than the one on disk.
     committed: Mutex<Option<Bytes>>,
+    /// The file of the commit hint, once one has been written.
+    commit_hint_file: Mutex<Option<File>>,
     pending_appends: PendingLogAppends,
     /// The folder or first file that opening had to create. It is removed again if nothing is
     /// written, so that a missing original can be put back.
@@ -113,6 +116,7 @@ impl RaftLog {
             folder,
             writer: Mutex::new(RaftLogWriteState { appender, has_written: false }),
             committed: Mutex::new(index.metadata.committed.clone()),
+            commit_hint_file: Mutex::default(),
             index: RwLock::new(index),
             pending_appends: PendingLogAppends::default(),
             created_path,
@@ -381,6 +385,8 @@ impl Drop for RaftLogInner {
     /// Appends a closing frame (write record) to the log file, so that damage in the one before it
     /// is never taken for an interrupted write.
     fn drop(&mut self) {
+        self.remove_commit_hint();
+
         let frame = RaftLogFrame {
             marks: self.index.get_mut().metadata.clone(),
             ..RaftLogFrame::default()

@@ -67,6 +67,18 @@ impl RaftLogDevice for RaftLog {
         self.read_committed()
     }
 
+    fn keeps_commit_hint(&self) -> bool {
+        true
+    }
+
+    fn save_commit_hint(&self, index: u64) {
+        self.save_commit_hint(index);
+    }
+
+    fn read_commit_hint(&self) -> Option<u64> {
+        self.read_commit_hint()
+    }
+
     fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError> {
         self.save_catch_up_index(index)
     }

@@ -4,7 +4,7 @@ use blockraft_storage::{RaftLogBounds, RaftLogRecord, StorageError};
 use std::ops::Range;
 
 /// Storage for the Raft log: [`blockraft_storage::RaftLog`] in production, or a test device that
-/// injects faults. All calls are synchronous, and every write but [`Self::save_committed`] is
+/// injects faults. All calls are synchronous, and every write but the commit mark and hint is
 /// durable when it returns. Indices are contiguous.
 pub trait RaftLogDevice: Send + Sync + 'static {
     /// Appends records after the last record, or after the purged index if the log is empty.
@@ -60,6 +60,20 @@ pub trait RaftLogDevice: Send + Sync + 'static {
 
     /// Returns the encoded id of the last entry known to be committed.
     fn read_committed(&self) -> Option<Vec<u8>>;
+
+    /// Returns whether [`Self::save_commit_hint`] has any effect.
+    fn keeps_commit_hint(&self) -> bool {
+        false
+    }
+
+    /// Records that the stored entry at `index` is committed, without a flush. The hint survives a
+    /// crash of the process.
+    fn save_commit_hint(&self, _index: u64) {}
+
+    /// Returns the index of the last commit hint, if it has survived together with its entry.
+    fn read_commit_hint(&self) -> Option<u64> {
+        None
+    }
 
     /// Stores the index up to which this member must catch up before it takes part in elections.
     fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError>;

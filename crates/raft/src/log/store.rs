@@ -130,7 +130,7 @@ impl LogStore {
     ) -> Result<bool, StorageError> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(false) };
         let bytes = records.iter().map(|record| record.bytes.len()).sum();
-        if (self.device.is_durable() && !self.flushes_inline)
+        if !self.may_write_inline()
             || bytes > INLINE_WRITE_BYTES_MAX
             || self.cache.lock().next_durable_index() != first.index
         {
@@ -146,6 +146,19 @@ impl LogStore {
         telemetry::record_log_append(started_at.elapsed(), records.len(), bytes);
         self.cache.lock().mark_durable_below(last.index + 1);
         Ok(true)
+    }
+
+    fn may_write_inline(&self) -> bool {
+        self.flushes_inline || !self.device.is_durable()
+    }
+
+    /// Saves the commit hint, or leaves that to the writer if a hanging disk could block the core.
+    fn save_commit_hint(&self, index: u64) {
+        if self.may_write_inline() && index < self.cache.lock().next_durable_index() {
+            self.device.save_commit_hint(index);
+        } else if self.writer_queue.capacity() > LOG_WRITE_QUEUE_LEN_MAX / 2 {
+            let _stopped = self.writer_queue.try_send(LogWriterAction::SaveCommitHint { index });
+        }
     }
 
     async fn enqueue(&self, job: LogWriterAction) -> io::Result<()> {
@@ -182,7 +195,8 @@ pub(crate) fn load_log_cache(device: &dyn RaftLogDevice) -> Result<RaftLogCache,
     // entries were lost.
     let end = last.or(purged);
     let committed = committed.filter(|committed| Some(committed.index) <= end.map(|id| id.index));
-    Ok(RaftLogCache::new(bounds.first, last, purged, vote, committed))
+    let hinted = device.read_commit_hint().and_then(|index| read_log_id(device, index).ok());
+    Ok(RaftLogCache::new(bounds.first, last, purged, vote, committed.max(hinted)))
 }
 
 /// Loads the cache as [`load_log_cache`] does, and finds the first entry of each term by bisection.
@@ -264,6 +278,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let Some(committed) = committed else { return Ok(()) };
         self.cache.lock().committed = Some(committed);
         self.unsaved_committed = Some(committed);
+        if self.device.keeps_commit_hint() {
+            self.save_commit_hint(committed.index);
+        }
         Ok(())
     }
 

@@ -24,12 +24,14 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A write that is queued for the log writer, in the order in which Raft issued it.
 pub(super) enum LogWriterAction {
     /// Appends records, which are durable before the callback fires. It carries any new commit
-    /// mark, so that the writer is not woken separately for that.
+    /// mark, which needs no flush of its own.
     Append {
         records: Vec<RaftLogRecord>,
         committed: Option<LogId>,
         callback: IOFlushed<TypeConfig>,
     },
+    /// Saves the commit hint, as soon as the entry at `index` is written.
+    SaveCommitHint { index: u64 },
     /// Saves the vote, which is durable before `done` is notified.
     SaveVote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
     /// Drops the records at and after index `from`, durably before `done` is notified.
@@ -53,6 +55,8 @@ struct LogAppendBatch {
     records: Vec<RaftLogRecord>,
     bytes: usize,
     callbacks: Vec<IOFlushed<TypeConfig>>,
+    /// The index of the last record that is already committed.
+    committed_index: Option<u64>,
 }
 
 impl LogWriterThread {
@@ -100,6 +104,14 @@ impl LogWriterThread {
                 // covers.
                 committed.map_or(Ok(()), |id| self.device.save_committed(&encode_postcard(&id)))
             }
+            LogWriterAction::SaveCommitHint { index } => {
+                if batch.records.first().is_some_and(|first| first.index <= index) {
+                    batch.committed_index = Some(index);
+                } else {
+                    self.device.save_commit_hint(index);
+                }
+                Ok(())
+            }
             LogWriterAction::SaveVote { vote, done } => {
                 let saved = self.flush(batch);
                 let saved =
@@ -130,6 +142,10 @@ impl LogWriterThread {
             telemetry::record_log_append(started_at.elapsed(), batch.records.len(), batch.bytes);
             self.cache.lock().mark_durable_below(next);
         }
+        if let Some(index) = batch.committed_index.take() {
+            self.device.save_commit_hint(index);
+        }
+
         batch.records.clear();
         batch.bytes = 0;
         for callback in batch.callbacks.drain(..) {
@@ -187,6 +203,7 @@ impl LogWriterThread {
                 LogWriterAction::Append { callback, .. } => {
                     callback.io_completed(Err(write_error()))
                 }
+                LogWriterAction::SaveCommitHint { .. } => {}
                 LogWriterAction::SaveVote { done, .. }
                 | LogWriterAction::Truncate { done, .. }
                 | LogWriterAction::Purge { done, .. } => {

@@ -94,7 +94,7 @@ impl DataFolderKind {
             Self::MdbxEnv => MDBX_FILES.contains(&name),
             Self::RaftLog => {
                 MDBX_FILES.contains(&name)
-                    || ["INSTALLING", "QUARANTINE"].contains(&name)
+                    || ["COMMITTED", "INSTALLING", "QUARANTINE"].contains(&name)
                     || is_numbered(10, ".wal")
             }
             Self::Segments => is_numbered(10, ".blocks") || is_numbered(10, ".index"),

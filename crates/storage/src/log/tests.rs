@@ -71,6 +71,23 @@ fn log_contents_survive_reopening() {
 }
 
 #[test]
+fn commit_hint_counts_only_while_the_log_has_its_entry() {
+    let dir = TempDir::new().unwrap();
+    let log = open(&dir);
+    log.append(&records(0..5)).unwrap();
+    assert_eq!(log.read_commit_hint(), None);
+    for index in [3, 5] {
+        log.save_commit_hint(index);
+        assert_eq!(log.read_commit_hint(), Some(3));
+    }
+
+    log.truncate_from(3).unwrap();
+    assert_eq!(log.read_commit_hint(), None);
+    log.append(&[RaftLogRecord { index: 3, bytes: Bytes::from_static(b"another") }]).unwrap();
+    assert_eq!(log.read_commit_hint(), None);
+}
+
+#[test]
 fn cloned_log_handles_share_writes() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
