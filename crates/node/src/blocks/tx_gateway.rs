@@ -417,6 +417,7 @@ impl TransactionGateway {
     ) {
         let mut accepted = DecodedTransactionBatch::default();
         let mut undecided = DecodedTransactionBatch::default();
+        let mut refused = Vec::new();
         for ((tx, responder), result) in
             part.transactions.into_iter().zip(part.responders).zip(results)
         {
@@ -432,7 +433,12 @@ impl TransactionGateway {
                     undecided.push(tx, responder);
                     continue;
                 }
-                TxSubmissionFailure::Refused(error) => error.into(),
+                // A full pool shows no account's state, and a barrier would add to the load.
+                TxSubmissionFailure::Refused(PoolError::PoolFull) => PoolError::PoolFull.into(),
+                TxSubmissionFailure::Refused(error) => {
+                    refused.push((error, responder));
+                    continue;
+                }
                 TxSubmissionFailure::NonceTaken => TxSubmitError::NonceTaken,
                 TxSubmissionFailure::Busy => TxSubmitError::QueueFull,
                 TxSubmissionFailure::StateReadFailed => TxSubmitError::StateReadFailed,
@@ -455,12 +461,31 @@ impl TransactionGateway {
             });
         }
 
+        if !refused.is_empty() {
+            self.send_refusals(refused, deadline).await;
+        }
+
         // An earlier attempt or request may have admitted these transactions.
         if !undecided.transactions.is_empty() {
             let mut known = self.take_known_transactions(&mut undecided);
             undecided.report_unknown_outcome();
             self.acknowledge_known_transactions(&mut known).await;
             known.report_unknown_outcome();
+        }
+    }
+
+    /// Passes on the leader's refusals once this member has the state that they show. After
+    /// `nonce too low`, for example, the client reads its nonce again.
+    async fn send_refusals(
+        &self,
+        refused: Vec<(PoolError, TransactionResponder)>,
+        deadline: Instant,
+    ) {
+        let is_alone = self.raft_status.borrow().members.len() == 1;
+        let deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
+        let is_current = is_alone || self.peers.read_barrier(deadline).await.is_ok();
+        for (error, responder) in refused {
+            responder.send(Err(if is_current { error.into() } else { self.no_leader_error() }));
         }
     }
 
