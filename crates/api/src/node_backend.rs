@@ -2,8 +2,8 @@
 
 use crate::{
     BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus, DevelopmentBackend,
-    ExecutionEvidence, HeadHistory, RpcBackendError, TxSubmission, TxTimeline, VisibleLogPosition,
-    async_trait,
+    ExecutionEvidence, HeadHistory, MinPosition, PositionMiss, RpcBackendError, TxSubmission,
+    TxTimeline, VisibleLogPosition, async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
@@ -125,10 +125,19 @@ pub trait RpcBackend: Send + Sync {
         None
     }
 
-    /// Waits until this node has applied the entry at `index`, or has passed a read barrier that
-    /// began after the call. Returns `false` if neither happens before the deadline.
-    async fn catch_up_to(&self, _index: u64, _deadline: Instant) -> bool {
-        true
+    /// Returns whether a leader has contradicted this node's committed entries.
+    fn is_quarantined(&self) -> bool {
+        false
+    }
+
+    /// Waits until this node may serve a request with this position, or the wait has ended. Only
+    /// a read barrier that began after the request arrived shows that a position is lost.
+    async fn catch_up_to(
+        &self,
+        _position: MinPosition,
+        _arrived_at: Instant,
+    ) -> Result<(), PositionMiss> {
+        Ok(())
     }
 
     /// Collects the status reports of all members, for `blockraft_clusterReport`.

@@ -12,11 +12,12 @@ use blockraft_rpc_transport::protocol::MembershipReport;
 #[derive(Debug)]
 pub(super) struct ClusterIdentity {
     /// The latest membership of the cluster; `None` until one is chosen.
-    membership: Option<MembershipReport>,
+    pub(super) membership: Option<MembershipReport>,
     /// The last membership report from each configured address.
     reports: Vec<Option<MembershipReport>>,
     is_probed: Vec<bool>,
-    /// The number of times that the forwarder has switched to a different cluster.
+    /// The number of times that the forwarder has switched to a different chain: that of another
+    /// cluster, or of a log that has lost entries.
     pub(super) generation: u64,
 }
 

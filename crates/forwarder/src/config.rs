@@ -13,6 +13,8 @@ pub struct RpcForwarderConfig {
     pub balances: bool,
     /// Whether other members of the replicated membership are used too.
     pub discovers: bool,
+    /// Whether reads may go back while no member is ready, instead of failing.
+    pub allows_stale_reads: bool,
     /// The certificate for TLS; without it the forwarder speaks plain HTTP.
     pub certificate: Option<CertificateSource>,
 }
@@ -20,6 +22,13 @@ pub struct RpcForwarderConfig {
 impl RpcForwarderConfig {
     /// Returns the default configuration, which balances plain HTTP among the given members.
     pub fn new(members: Vec<String>, classify_method: MethodClassifier) -> Self {
-        Self { members, classify_method, balances: true, discovers: false, certificate: None }
+        Self {
+            members,
+            classify_method,
+            balances: true,
+            discovers: false,
+            allows_stale_reads: false,
+            certificate: None,
+        }
     }
 }

@@ -92,11 +92,14 @@ impl RpcForwarderBackends {
             health,
             number: report["nodeId"].as_u64(),
             is_leader: report["role"] == "leader",
+            block: report["block"].as_u64().unwrap_or(0),
+            voters: serde_json::from_value(report["voters"].clone()).unwrap_or_default(),
             membership: headers.get(MEMBERSHIP_HEADER).and_then(MembershipReport::from_header),
             profile: from_json_header(headers, PROFILE_HEADER),
             position: from_json_header(headers, POSITION_HEADER),
         };
 
+        connection.knows_positions = result.position.is_some();
         let generation = self.record_probe(member, &connection.address, result);
         connection.generation = generation;
         let limit = headers.get(REQUEST_LIMIT_HEADER).filter(|_| generation.is_some());
@@ -106,9 +109,8 @@ impl RpcForwarderBackends {
         Some(generation.is_some() && health != ProbedMemberHealth::Stopping)
     }
 
-    /// Updates the choice of member with the result of a health probe. Returns the number of times
-    /// that the forwarder has switched clusters, or `None` unless the process belongs to the
-    /// current one.
+    /// Updates the choice of member with the result of a health probe. Returns the current
+    /// generation, or `None` unless the process belongs to the cluster.
     fn record_probe(&self, member: usize, address: &Arc<str>, result: ProbeResult) -> Option<u64> {
         let mut generation = None;
         self.update_routing(|routing| {

@@ -1,13 +1,15 @@
 //! Forwards the HTTP requests of one client to a member, and retries them where that is safe.
 
 use super::{
-    FAILOVER_BACKOFF,
+    FAILOVER_BACKOFF, NO_MEMBER_MESSAGE,
     health_probes::PROBE_TIMEOUT,
-    member_connections::{MemberHttpConnection, RpcForwarderBackends, has_connection_close},
+    member_connections::{
+        MemberHttpConnection, RpcForwarderBackends, has_connection_close, position_miss,
+    },
     member_websocket::{MemberWebSocket, knows_positions},
     proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
-    request_attempts::RequestAttempts,
-    routing::{ForwarderRouting, Placement, Route},
+    request_attempts::{AttemptFailure, RequestAttempts},
+    routing::{ForwarderRouting, Route},
     telemetry::FORWARDER_METRICS_PATH,
     websocket_bridge,
 };
@@ -20,9 +22,9 @@ use blockraft_rpc_transport::{
     },
     idempotent_requests::RequestClass,
     protocol::{
-        BEHIND_HEADER, CONSISTENCY_HEADER, CURSORS_HEADER, FORWARDER_STATUS_PATH, MIN_BLOCK_HEADER,
-        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, RESUMABLE_HEADER, RETRY_HEADER,
-        STAMP_HEADER, from_json_header, to_json_header,
+        CONSISTENCY_HEADER, CURSORS_HEADER, FORWARDER_STATUS_PATH, MIN_BLOCK_HEADER,
+        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, PositionMiss, RESUMABLE_HEADER,
+        RETRY_HEADER, STAMP_HEADER, from_json_header, to_json_header,
     },
     request_body::{HttpRequest, RequestBuffer},
     timeouts::RpcTimeouts,
@@ -31,7 +33,7 @@ use bytes::Bytes;
 use futures::{StreamExt, future::ready};
 use http::{
     HeaderValue, Method, Request, Response, StatusCode,
-    header::{ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_LENGTH},
+    header::{ACCEPT_ENCODING, ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_LENGTH},
 };
 use http_body_util::{BodyExt, Full};
 use hyper::{
@@ -61,19 +63,6 @@ struct AcceptedWebSocketHandshake {
     generation: Option<u64>,
     upgrade: OnUpgrade,
     knows_positions: bool,
-}
-
-/// Why an attempt to forward a request to a member produced no response.
-enum ForwardAttemptError {
-    NotSent,
-    /// The member has not reached this position in time, and has run no call.
-    Behind(MinPosition),
-    /// A member other than the primary has refused the request, and has run no call.
-    Refused,
-    /// The member has failed or was replaced, and may have executed the request.
-    Lost,
-    /// The member hangs, no other has taken its place in time, and it may execute the request.
-    TimedOut,
 }
 
 impl HttpRelay {
@@ -154,22 +143,19 @@ impl HttpRelay {
         };
         // A proxy in front of the forwarder has lost a response.
         if request.headers().contains_key(RETRY_HEADER) {
-            self.members.cursors.forget(&class.polled_filters);
+            self.members.cursors.forget(&class.filters.polled);
         }
-        let mut attempts =
-            RequestAttempts::new(issuer, class.effect).with_cursors(&self.members.cursors, &class);
+        // The forwarder reads the ids of new filters from the response.
+        if class.filters.installs {
+            request.headers_mut().remove(ACCEPT_ENCODING);
+        }
 
         // A member fails a request whose own freshness header it cannot meet.
         let has_freshness_header = [MIN_BLOCK_HEADER, CONSISTENCY_HEADER]
             .iter()
             .any(|it| request.headers().contains_key(it));
-        let mut placement = if !class.is_balanced || has_freshness_header {
-            Placement::Primary
-        } else if class.signed_transaction_count == 1 {
-            Placement::Leader
-        } else {
-            Placement::LeastBusy
-        };
+        let is_poll = !class.filters.polled.is_empty();
+        let mut attempts = RequestAttempts::new(&self.members, class, !has_freshness_header);
 
         while Instant::now() < attempts.gives_up_at() {
             if attempts.is_held(issuer) {
@@ -178,9 +164,9 @@ impl HttpRelay {
             }
 
             let route =
-                routing.borrow().route(placement, class.reads_pool, |it| telemetry.in_flight(it));
+                routing.borrow().route(attempts.placement, |member| telemetry.in_flight(member));
             let member = route.member;
-            let error = match self.forward_once(route, &request, &mut attempts).await {
+            let failure = match self.forward_once(route, &request, &mut attempts).await {
                 Ok(response) => {
                     attempts.finish(issuer, member);
                     // The refusal of a retry says nothing about the earlier attempt.
@@ -191,39 +177,34 @@ impl HttpRelay {
                     }
                     return response;
                 }
-                Err(ForwardAttemptError::Behind(missed)) => {
-                    attempts.finish(issuer, member);
-                    self.members.record_behind(member, missed);
-                    if placement != Placement::Primary {
-                        placement = Placement::Freshest { except: member };
-                    }
-                    continue;
-                }
-                Err(ForwardAttemptError::Refused) => {
-                    telemetry.report_abandoned(&self.members.address(member), true);
-                    attempts.finish(issuer, member);
-                    placement = Placement::Primary;
-                    continue;
-                }
-                Err(error) => error,
+                Err(failure) => failure,
             };
 
-            self.members.report_failure(member);
-            placement = Placement::Primary;
-            if !matches!(error, ForwardAttemptError::NotSent) {
-                if attempts.is_write() {
-                    self.members.record_possible_write(member);
-                }
-                telemetry.report_abandoned(&self.members.address(member), attempts.may_repeat());
-                if let Some(errors) = attempts.abandon(issuer, member, request.body()) {
-                    // The status is 200, because clients repeat a request after 502 or 503.
-                    let response = new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, errors);
-                    return allow_any_origin(response);
-                }
+            let has_responded =
+                matches!(failure, AttemptFailure::Missed(_) | AttemptFailure::Refused);
+            if !has_responded {
+                self.members.report_failure(member);
+            }
+            if let Some(errors) =
+                attempts.record_failure(&self.members, member, failure, request.body())
+            {
+                // The status is 200, because clients repeat a request after 502 or 503.
+                let response = new_http_response(StatusCode::OK, JSON_CONTENT_TYPE, errors);
+                return allow_any_origin(response);
+            }
+            if attempts.is_retry() {
                 request.headers_mut().insert(RETRY_HEADER, HeaderValue::from_static("1"));
             }
+
+            // The poll of a client that has left would keep the filter from its next poll.
+            if is_poll && !self.is_client_connected() {
+                break;
+            }
+            if has_responded {
+                continue;
+            }
             // Health checks and pages do not wait for a restart.
-            if matches!(error, ForwardAttemptError::TimedOut)
+            if failure == AttemptFailure::TimedOut
                 || (!is_call && self.members.routing.borrow().are_all_down())
             {
                 break;
@@ -232,10 +213,8 @@ impl HttpRelay {
             let _elapsed = timeout(FAILOVER_BACKOFF, changed).await;
         }
 
-        if is_call {
-            self.members.report_unserved(&attempts);
-        }
-        let error = error_object(UNAVAILABLE_CODE, attempts.give_up());
+        let message = if is_call { attempts.give_up(&self.members) } else { NO_MEMBER_MESSAGE };
+        let error = error_object(UNAVAILABLE_CODE, message);
         allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
     }
 
@@ -244,10 +223,11 @@ impl HttpRelay {
         route: Route,
         request: &Request<Bytes>,
         attempts: &mut RequestAttempts,
-    ) -> Result<HttpResponse, ForwardAttemptError> {
+    ) -> Result<HttpResponse, AttemptFailure> {
         let member = route.member;
         let _in_flight = self.members.telemetry.start_attempt(member);
         let may_repeat = attempts.may_repeat();
+        let gives_up_at = attempts.gives_up_at();
         let mut silent = pin!(async {
             if request.method() == Method::POST {
                 return self.members.wait_until_silent(member).await;
@@ -258,46 +238,59 @@ impl HttpRelay {
         });
 
         let connect = async {
-            let reads_chain = request.method() == Method::POST || is_upgrade_request(request);
-            let mut connection = if reads_chain && !route.is_divided {
-                self.members.acquire_synced_connection(member).await?
-            } else {
-                self.members.acquire_connection(member).await?
-            };
+            let connection = self.members.acquire_connection(member).await;
+            let mut connection = connection.ok_or(AttemptFailure::NotSent)?;
+            if request.method() != Method::POST {
+                return Ok((connection, None));
+            }
+
+            let min_position =
+                attempts.prepare(&self.members.routing.borrow(), connection.generation);
+            if min_position.is_some()
+                && !connection.knows_positions
+                && !connection.pass_read_barrier().await.ok_or(AttemptFailure::NotSent)?
+            {
+                return Err(AttemptFailure::Missed(PositionMiss::Behind));
+            }
+
             // Check liveness first, so that the only attempt of an unrepeatable request is not
             // spent on a member that failed after its last probe.
-            (may_repeat || connection.is_alive().await).then_some(connection)
+            if !may_repeat && !connection.is_alive().await {
+                return Err(AttemptFailure::NotSent);
+            }
+            Ok((connection, min_position))
         };
-        let connection = tokio::select! {
+        let (connection, min_position) = tokio::select! {
             biased;
-            connection = connect => connection.ok_or(ForwardAttemptError::NotSent)?,
-            () = self.members.wait_for_routing(|routing| !routing.permits(route)) => return Err(ForwardAttemptError::NotSent),
-            () = sleep_until(attempts.gives_up_at()) => return Err(ForwardAttemptError::NotSent),
-            () = &mut silent => return Err(ForwardAttemptError::NotSent),
+            prepared = connect => prepared?,
+            () = self.members.wait_for_routing(|routing| !routing.permits(route)) => return Err(AttemptFailure::NotSent),
+            () = sleep_until(gives_up_at) => return Err(AttemptFailure::NotSent),
+            () = &mut silent => return Err(AttemptFailure::NotSent),
         };
         // The probe of a new connection may have found a restarted member with other flags.
         if !self.members.routing.borrow().permits(route) {
-            return Err(ForwardAttemptError::NotSent);
+            return Err(AttemptFailure::NotSent);
         }
 
         let replaced =
             self.members.wait_for_routing(|routing| routing.must_abandon(member, may_repeat));
         tokio::select! {
             biased;
-            response = self.exchange(route, connection, request, attempts) => response,
-            () = replaced => Err(ForwardAttemptError::Lost),
-            () = silent => Err(ForwardAttemptError::TimedOut),
+            response = self.exchange(route, min_position, connection, request, attempts) => response,
+            () = replaced => Err(AttemptFailure::Lost),
+            () = silent => Err(AttemptFailure::TimedOut),
         }
     }
 
     /// Sends an attempt on a connection, and returns the response for the client.
     async fn exchange(
         &self,
-        Route { member, is_divided, min_position }: Route,
+        Route { member, is_divided }: Route,
+        min_position: Option<MinPosition>,
         mut connection: MemberHttpConnection,
         request: &Request<Bytes>,
         attempts: &mut RequestAttempts,
-    ) -> Result<HttpResponse, ForwardAttemptError> {
+    ) -> Result<HttpResponse, AttemptFailure> {
         let is_call = request.method() == Method::POST;
         let mut stamped = request.clone().map(Full::new);
         if is_call {
@@ -308,26 +301,24 @@ impl HttpRelay {
             }
         }
         let response = connection.send(stamped, self.wait_for_input_closed(request.body())).await;
-        let response = response.ok_or(ForwardAttemptError::Lost)?;
+        let response = response.ok_or(AttemptFailure::Lost)?;
 
         let status = response.status();
         if status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self.accept_handshake(member, &connection, request, response));
         }
-        if let Some(missed) =
-            min_position.filter(|_| response.headers().contains_key(BEHIND_HEADER))
-        {
+        if let Some(miss) = position_miss(response.headers()) {
             if !has_connection_close(response.headers()) {
                 self.members.release_connection(member, connection);
             }
-            return Err(ForwardAttemptError::Behind(missed));
+            return Err(AttemptFailure::Missed(miss));
         }
         // Only the primary's refusals reach clients.
         if is_divided && status.is_client_error() {
-            return Err(ForwardAttemptError::Refused);
+            return Err(AttemptFailure::Refused);
         }
         if is_divided && status != StatusCode::OK {
-            return Err(ForwardAttemptError::Lost);
+            return Err(AttemptFailure::Lost);
         }
         // A stopping member fails the calls that wait for its cluster. A running one also closes
         // the connection when it refuses a request without reading its body.
@@ -337,17 +328,16 @@ impl HttpRelay {
             && attempts.may_repeat()
             && !self.members.is_alive(member).await
         {
-            return Err(ForwardAttemptError::Lost);
+            return Err(AttemptFailure::Lost);
         }
 
         let generation = connection.generation;
         let position = from_json_header(response.headers(), POSITION_HEADER);
         let response = self.read_response(member, connection, request, attempts, response).await;
-        let mut response = response.ok_or(ForwardAttemptError::Lost)?;
+        let mut response = response.ok_or(AttemptFailure::Lost)?;
         response.headers_mut().remove(POSITION_HEADER);
         if status == StatusCode::OK && is_call {
-            self.members.record_position(member, generation, position, min_position);
-            self.members.telemetry.count_request(member);
+            attempts.record_response(&self.members, member, position);
         } else if status == StatusCode::OK && position.is_some() {
             self.members.record_position(member, generation, position, None);
         }
@@ -376,6 +366,11 @@ impl HttpRelay {
             knows_positions,
         });
         response.map(|_| HttpResponseBody::default())
+    }
+
+    /// Returns `false` once the client has closed its sending side, and so may have left.
+    fn is_client_connected(&self) -> bool {
+        self.client.input_closed_at.get().is_none()
     }
 
     /// Completes when the client has closed its sending side, and the whole `body` has been sent to
@@ -415,27 +410,32 @@ impl HttpRelay {
         let is_metrics_page = request.method() == Method::GET
             && request.uri().path() == "/metrics"
             && head.status == StatusCode::OK;
-        let body = if is_metrics_page {
-            let of_member = body.collect().await.ok()?.to_bytes();
+        let mut reservation = None;
+        if !is_metrics_page && length >= LARGE_BUFFER_BYTES as u64 {
+            reservation = self.client.reserve_response(length as usize).await;
+            if reservation.is_none() {
+                let dropped = response_dropped_error(request.body(), self.members.classify_method);
+                return Some(allow_any_origin(dropped));
+            }
+        }
+        let mut body = body.collect().await.ok()?.to_bytes();
+        if is_metrics_page {
             let own = self.members.telemetry.render_metrics(&self.members.routing.borrow());
             head.headers.remove(CONTENT_LENGTH);
-            HttpResponseBody::unreserved([&of_member, own.as_bytes()].concat())
-        } else if length < LARGE_BUFFER_BYTES as u64 {
-            HttpResponseBody::unreserved(body.collect().await.ok()?.to_bytes())
-        } else {
-            let Some(reservation) = self.client.reserve_response(length as usize).await else {
-                return Some(allow_any_origin(response_dropped_error(
-                    request.body(),
-                    self.members.classify_method,
-                )));
-            };
-            HttpResponseBody::reserved(body.collect().await.ok()?.to_bytes(), reservation)
-        };
+            body = [&body, own.as_bytes()].concat().into();
+        }
 
-        if head.status == StatusCode::OK {
-            attempts.deliver(from_json_header(&head.headers, CURSORS_HEADER).unwrap_or_default());
+        if head.status == StatusCode::OK
+            && let Some(filters) = attempts.filters.take()
+        {
+            let cursors = from_json_header(&head.headers, CURSORS_HEADER).unwrap_or_default();
+            filters.deliver(request.body(), &body, cursors, self.is_client_connected());
             head.headers.remove(CURSORS_HEADER);
         }
+        let body = match reservation {
+            Some(reservation) => HttpResponseBody::reserved(body, reservation),
+            None => HttpResponseBody::unreserved(body),
+        };
         if is_reusable {
             self.members.release_connection(member, connection);
         }

@@ -4,8 +4,8 @@
 use alloy_primitives::B64;
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
 use blockraft_rpc_transport::protocol::{
-    ClockReport, DeadlineExtension, ForwardedRequestId, ProcessClockTime, RemoteClockReading,
-    RequestStamp,
+    ClockReport, DeadlineExtension, ForwardedFilters, ForwardedRequestId, ProcessClockTime,
+    RemoteClockReading, RequestStamp,
 };
 use parking_lot::Mutex;
 use std::{
@@ -77,7 +77,10 @@ impl RequestIdDeadlineIssuer {
         is_write: bool,
     ) -> (RequestStamp, Option<RequestDeadlineLease>) {
         if !is_write {
-            return (RequestStamp { id, deadline: None, polls: None }, None);
+            return (
+                RequestStamp { id, deadline: None, polls: None, filters: ForwardedFilters::new() },
+                None,
+            );
         }
         let member = &self.members[member];
         let mut deadlines = member.lock();
@@ -87,7 +90,15 @@ impl RequestIdDeadlineIssuer {
             sequence: id.sequence,
             is_enforced: deadlines.are_enforced,
         };
-        (RequestStamp { id, deadline: deadlines.next_deadline(), polls: None }, Some(lease))
+        (
+            RequestStamp {
+                id,
+                deadline: deadlines.next_deadline(),
+                polls: None,
+                filters: ForwardedFilters::new(),
+            },
+            Some(lease),
+        )
     }
 
     /// Records that a write whose lease has ended may still enter the log, until its deadline.

@@ -1,16 +1,20 @@
 //! The forwarder's connections to the members.
 
 use super::{
-    FAILOVER_TIMEOUT, RpcForwarderConfig, filter_cursors::FilterCursors,
-    idempotency_keys::RequestIdDeadlineIssuer, member_dialler::MemberDialler,
-    request_attempts::RequestAttempts, routing::ForwarderRouting, telemetry::ForwarderTelemetry,
+    FAILOVER_TIMEOUT, RpcForwarderConfig,
+    filter_cursors::FilterCursors,
+    idempotency_keys::RequestIdDeadlineIssuer,
+    member_dialler::MemberDialler,
+    routing::{ForwarderRouting, ReadRequirement},
+    telemetry::ForwarderTelemetry,
 };
 use blockraft_primitives::limits::{RPC_FORWARDER_DISCOVERED_COUNT_MAX, RPC_REQUEST_BYTES_MAX};
 use blockraft_rpc_transport::{
     connection_draining::ShutdownTokens,
-    idempotent_requests::MethodClassifier,
+    idempotent_requests::{MethodClassifier, ReadScope},
     protocol::{
-        CONSISTENCY_HEADER, MinPosition, POSITION_HEADER, VisibleLogPosition, from_json_header,
+        BEHIND_HEADER, CONSISTENCY_HEADER, MIN_POSITION_HEADER, POSITION_HEADER,
+        POSITION_WAIT_MS_MAX, PositionMiss, VisibleLogPosition, from_json_header, to_json_header,
     },
     tls::ReloadingTlsAcceptor,
 };
@@ -46,9 +50,9 @@ use tokio_util::task::TaskTracker;
 const PROBE_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of idle connections kept open to each member.
 const IDLE_CONNECTION_COUNT_MAX: usize = 256;
-/// The JSON-RPC call that the forwarding proxy sends to make a member perform a read barrier. Its
-/// result is ignored.
-const READ_BARRIER_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersion"}"#;
+/// The JSON-RPC call that the forwarding proxy sends with a position or a read barrier. Its result
+/// is ignored.
+const FRESHNESS_CHECK_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersion"}"#;
 
 /// The forwarding proxy's view of the cluster's members: their addresses, health and idle
 /// connections.
@@ -84,12 +88,9 @@ pub(super) struct MemberHttpConnection {
     /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
     /// that side is closed.
     socket: Option<std::net::TcpStream>,
-    /// The value of `ForwarderRouting::epoch` at this connection's last read barrier. If it is
-    /// outdated, the member may lack an acknowledged write. A new connection has none, because the
-    /// member may have restarted.
-    barrier_epoch: Option<u64>,
-    /// The forwarder's count of cluster switches when a probe on this connection last recognised
-    /// the member.
+    /// Whether the member waits for log positions, as it does from release 0.6.0 on.
+    pub(super) knows_positions: bool,
+    /// The generation in which a probe on this connection last recognised the member.
     pub(super) generation: Option<u64>,
 }
 
@@ -129,50 +130,45 @@ impl RpcForwarderBackends {
         self.routing.borrow().members[member].address.clone()
     }
 
-    /// Changes the routing, and logs its events. Waiting requests are woken if the epoch has
-    /// changed, or if `change` returns `true`.
+    /// Changes the routing, and logs its events. Waiting requests are woken by an event, or if
+    /// `change` returns `true`.
     pub(super) fn update_routing(&self, change: impl FnOnce(&mut ForwarderRouting) -> bool) {
         let mut events = Vec::new();
         self.routing.send_if_modified(|routing| {
-            let epoch = routing.epoch;
             let changed = change(routing);
             events = take(&mut routing.events);
-            changed || routing.epoch != epoch
+            changed || !events.is_empty()
         });
         for event in &events {
             self.telemetry.report_routing(event);
         }
     }
 
-    /// Records the position of a message for a client, unless it comes from a former cluster.
+    /// Records the position of a message for a client.
     pub(super) fn record_position(
         &self,
         member: usize,
         generation: Option<u64>,
         position: Option<VisibleLogPosition>,
-        required: Option<MinPosition>,
+        met: Option<ReadRequirement>,
     ) {
         self.update_routing(|routing| {
-            if generation == Some(routing.identity.generation) {
-                routing.record_position(member, position, required.map(|it| it.index));
-            }
+            routing.record_position(member, generation, position, met, Instant::now());
             false
         });
     }
 
-    /// Records that a member has returned a request, because it has not reached its position.
-    pub(super) fn record_behind(&self, member: usize, missed: MinPosition) {
+    /// Records that a member has returned a request, because it does not meet its requirement.
+    pub(super) fn record_miss(
+        &self,
+        member: usize,
+        generation: Option<u64>,
+        missed: ReadRequirement,
+        miss: PositionMiss,
+    ) {
         self.telemetry.report_behind(&self.address(member));
         self.update_routing(|routing| {
-            routing.record_behind(member, missed, Instant::now());
-            false
-        });
-    }
-
-    /// Records that a member has not passed a read barrier in time.
-    pub(super) fn record_failed_barrier(&self, member: usize) {
-        self.update_routing(|routing| {
-            routing.record_failed_barrier(member, Instant::now());
+            routing.record_miss(member, generation, missed, miss, Instant::now());
             false
         });
     }
@@ -239,12 +235,6 @@ impl RpcForwarderBackends {
         }
     }
 
-    /// Counts and logs a request that no member has served.
-    pub(super) fn report_unserved(&self, attempts: &RequestAttempts) {
-        let receiver = attempts.unconfirmed_receiver().map(|member| self.address(member));
-        self.telemetry.report_unserved(receiver.as_deref());
-    }
-
     /// Discards a member's unused connections after a failure, and triggers a probe.
     pub(super) fn report_failure(&self, member: usize) {
         self.endpoints[member].idle_connections.lock().clear();
@@ -270,45 +260,31 @@ impl RpcForwarderBackends {
         }
     }
 
-    /// Records that a member may have committed a write without responding. Unless it is the
-    /// primary, the primary's last read barrier may precede that write.
-    pub(super) fn record_possible_write(&self, member: usize) {
-        if self.routing.borrow().primary != member {
-            self.routing.send_modify(|routing| routing.epoch += 1);
-        }
-    }
-
-    /// Returns a connection to a member that has applied all writes that clients have seen
-    /// acknowledged. Without a leader, the member's state is served as it is.
-    pub(super) async fn acquire_synced_connection(
+    /// Waits until the member behind a connection has all blocks that clients have seen. Returns
+    /// `None` if it does not get them in time.
+    pub(super) async fn wait_for_shown_chain(
         &self,
         member: usize,
-    ) -> Option<MemberHttpConnection> {
-        let epoch = self.routing.borrow().epoch;
-        let mut connection = self.acquire_connection(member).await?;
-        if connection.barrier_epoch == Some(epoch) || self.routing.borrow().is_leaderless {
-            return Some(connection);
-        }
-        let barrier = json_rpc_post().header(CONSISTENCY_HEADER, "linearizable");
-        let response = tokio::select! {
-            response = connection.fetch(barrier, READ_BARRIER_CALL) => response?,
-            () = self.wait_for_routing(|routing| routing.is_leaderless) => return None,
-        };
-        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            self.record_failed_barrier(member);
+        connection: &mut MemberHttpConnection,
+    ) -> Option<()> {
+        let requirement = self.routing.borrow().requirement(
+            ReadScope::Chain,
+            POSITION_WAIT_MS_MAX,
+            Instant::now(),
+        )?;
+        let request = json_rpc_post()
+            .header(MIN_POSITION_HEADER, to_json_header(&requirement.min_position()));
+        let response = connection.fetch(request, FRESHNESS_CHECK_CALL).await?;
+        if let Some(miss) = position_miss(response.headers()) {
+            self.record_miss(member, connection.generation, requirement, miss);
         }
         if !is_serving(&response) {
             return None;
         }
 
-        connection.barrier_epoch = Some(epoch);
-        if let Some(position) = from_json_header(response.headers(), POSITION_HEADER) {
-            self.update_routing(|routing| {
-                routing.record_barrier(epoch, position);
-                false
-            });
-        }
-        Some(connection)
+        let position = from_json_header(response.headers(), POSITION_HEADER);
+        self.record_position(member, connection.generation, position, Some(requirement));
+        Some(())
     }
 
     /// Opens a connection, and verifies that it leads to a member of the cluster. Another process
@@ -332,7 +308,7 @@ impl RpcForwarderBackends {
             peer,
             sender,
             socket: Some(socket),
-            barrier_epoch: None,
+            knows_positions: false,
             generation: None,
         })
     }
@@ -362,6 +338,16 @@ impl MemberHttpConnection {
         self.fetch(Request::get("/livez"), "").await.as_ref().is_some_and(is_serving)
     }
 
+    /// Returns whether the member passes a read barrier; `None` if it fails or is stopping.
+    pub(super) async fn pass_read_barrier(&mut self) -> Option<bool> {
+        let request = json_rpc_post().header(CONSISTENCY_HEADER, "linearizable");
+        let response = self.fetch(request, FRESHNESS_CHECK_CALL).await?;
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            return Some(false);
+        }
+        is_serving(&response).then_some(true)
+    }
+
     /// Sends one of the forwarder's own requests, and reads its response.
     pub(super) async fn fetch(
         &mut self,
@@ -384,6 +370,13 @@ fn json_rpc_post() -> Builder {
 /// responses in this way.
 pub(super) fn has_connection_close(headers: &HeaderMap) -> bool {
     headers.get(CONNECTION).is_some_and(|value| value == "close")
+}
+
+/// Returns the reason why a member has not served a request with a position, if it has not.
+pub(super) fn position_miss(headers: &HeaderMap) -> Option<PositionMiss> {
+    headers
+        .contains_key(BEHIND_HEADER)
+        .then(|| from_json_header(headers, BEHIND_HEADER).unwrap_or_default())
 }
 
 fn is_serving(response: &Response<Bytes>) -> bool {

@@ -27,7 +27,7 @@ use tokio::{
 /// The forwarder's open WebSocket to a member, on behalf of one client.
 pub(super) struct MemberWebSocket {
     pub(super) member: usize,
-    /// The forwarder's count of cluster switches when this WebSocket was opened.
+    /// The generation in which this WebSocket was opened.
     pub(super) generation: Option<u64>,
     /// Whether the member waits for log positions, as it does from release 0.6.0 on.
     pub(super) knows_positions: bool,
@@ -72,9 +72,16 @@ impl MemberWebSocket {
         members: &RpcForwarderBackends,
         member: usize,
         handshake: &Request<()>,
+        resumes_subscriptions: bool,
     ) -> Result<Self, MemberHandshakeError> {
         let mut connection =
             members.acquire_connection(member).await.ok_or(MemberHandshakeError::Unavailable)?;
+        // A subscription's cursor is a bare index, which is valid only in the log that was shown.
+        if resumes_subscriptions && connection.knows_positions {
+            let reached = members.wait_for_shown_chain(member, &mut connection).await;
+            reached.ok_or(MemberHandshakeError::Unavailable)?;
+        }
+
         let response =
             connection.send(handshake.clone().map(|()| Full::default()), pending()).await;
         let response = response.ok_or(MemberHandshakeError::Unavailable)?;

@@ -8,16 +8,21 @@
 //!   late copy of a transaction could return after `evm_revert`.
 //! - Once a write was abandoned, no error says that nothing happened.
 //! - Every attempt of a filter poll starts from the same cursor.
-//! - A request that finds no member ends after [`FAILOVER_TIMEOUT`].
+//! - A request that finds no member with its position ends after [`FAILOVER_TIMEOUT`].
 
 use super::{
     FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
-    filter_cursors::{FilterCursors, PollLease},
+    filter_cursors::FilterLease,
     idempotency_keys::{RequestDeadlineLease, RequestIdDeadlineIssuer},
+    member_connections::RpcForwarderBackends,
+    routing::{ForwarderRouting, Placement, ReadRequirement},
 };
 use blockraft_rpc_transport::{
-    idempotent_requests::{RequestClass, RequestEffect, fail_all_calls},
-    protocol::{ForwardedRequestId, RequestStamp, ReturnedCursors, unknown_outcome_advice},
+    idempotent_requests::{ReadScope, RequestClass, RequestEffect, fail_all_calls},
+    protocol::{
+        ForwardedRequestId, MinPosition, PositionMiss, RequestStamp, VisibleLogPosition,
+        unknown_outcome_advice,
+    },
 };
 use tokio::time::Instant;
 
@@ -26,14 +31,42 @@ use tokio::time::Instant;
 const UNCONFIRMED_TRANSACTION_MESSAGE: &str = "outcome unknown: the member failed before it \
     responded, and no other member is available; send the same signed transaction again";
 
+/// The error message for a request that only members without its position could have served.
+const BEHIND_MESSAGE: &str = "no member of the cluster is available that has everything this \
+    address has shown: try again, or bring back a majority of the members; to read older data, use \
+    a member's own port or --allow-stale-reads";
+
+/// Why an attempt has no response for the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AttemptFailure {
+    NotSent,
+    /// The member does not meet the attempt's requirement, and has run no call.
+    Missed(PositionMiss),
+    /// A member other than the primary has refused the request, and has run no call.
+    Refused,
+    /// The member has failed or was replaced, and may have executed the request.
+    Lost,
+    /// The member hangs, no other has taken its place in time, and it may execute the request.
+    TimedOut,
+}
+
 /// The state of a client's request, from its arrival until its response.
 pub(super) struct RequestAttempts {
     id: ForwardedRequestId,
     effect: RequestEffect,
+    scope: ReadScope,
+    /// The rule that selects the member of the next attempt.
+    pub(super) placement: Placement,
+    /// The requirement of the running attempt.
+    requirement: Option<ReadRequirement>,
+    /// The generation of the running attempt's connection.
+    generation: Option<u64>,
+    /// The last member that has missed the requirement after the longest wait.
+    overdue_member: Option<usize>,
     /// Keeps the deadline of the running attempt extended, if the request writes.
     lease: Option<RequestDeadlineLease>,
     /// `None` if the request has no filter method.
-    polls: Option<PollLease>,
+    pub(super) filters: Option<FilterLease>,
     /// The members at which an attempt was abandoned.
     abandoned_members: Vec<usize>,
     /// The time at which the request arrived, or at which its first attempt was abandoned.
@@ -41,20 +74,36 @@ pub(super) struct RequestAttempts {
 }
 
 impl RequestAttempts {
-    pub(super) fn new(issuer: &RequestIdDeadlineIssuer, effect: RequestEffect) -> Self {
-        Self {
-            id: issuer.next_id(),
-            effect,
-            lease: None,
-            polls: None,
-            abandoned_members: Vec::new(),
-            waiting_since: Instant::now(),
-        }
-    }
+    /// Begins a request, which stays at the primary unless `may_divide` is set.
+    pub(super) fn new(
+        members: &RpcForwarderBackends,
+        class: RequestClass,
+        may_divide: bool,
+    ) -> Self {
+        let placement = if !class.is_balanced || !may_divide {
+            Placement::Primary
+        } else if class.signed_transaction_count == 1 {
+            Placement::Leader
+        } else {
+            Placement::LeastBusy
+        };
+        let now = Instant::now();
+        let filters = (!class.is_balanced).then(|| members.cursors.lease(class.filters, now));
+        let may_poll_pool = filters.as_ref().is_some_and(FilterLease::may_poll_pool);
 
-    /// Leases the cursors of the filters that the request polls.
-    pub(super) fn with_cursors(self, cursors: &FilterCursors, class: &RequestClass) -> Self {
-        Self { polls: (!class.is_balanced).then(|| cursors.lease(&class.polled_filters)), ..self }
+        Self {
+            id: members.stamp_issuer.next_id(),
+            effect: class.effect,
+            scope: if may_poll_pool { ReadScope::Pool } else { class.scope },
+            placement,
+            requirement: None,
+            generation: None,
+            overdue_member: None,
+            lease: None,
+            filters,
+            abandoned_members: Vec::new(),
+            waiting_since: now,
+        }
     }
 
     /// Returns the request's sequence number, which increases in the order of arrival.
@@ -95,15 +144,92 @@ impl RequestAttempts {
         self.waiting_since = Instant::now();
     }
 
-    /// Starts an attempt, and returns the stamp to send with it.
+    /// Prepares an attempt on a connection of `generation`, and returns the position that its
+    /// member needs. A member of release 0.5.0 must pass a read barrier instead.
+    pub(super) fn prepare(
+        &mut self,
+        routing: &ForwarderRouting,
+        generation: Option<u64>,
+    ) -> Option<MinPosition> {
+        let requirement =
+            routing.requirement(self.scope, self.placement.position_wait_ms(), Instant::now());
+        self.generation = generation;
+        self.requirement = requirement.filter(|requirement| {
+            if self.scope == ReadScope::Member {
+                return self.overdue_member.is_none();
+            }
+            self.is_write() || !routing.permits_stale_read(*requirement, self.overdue_member)
+        });
+        self.requirement.map(ReadRequirement::min_position)
+    }
+
+    /// Starts the prepared attempt, and returns the stamp to send with it.
     pub(super) fn start(
         &mut self,
         issuer: &RequestIdDeadlineIssuer,
         member: usize,
     ) -> RequestStamp {
-        let (stamp, lease) = issuer.stamp(member, self.id, self.is_write());
+        let (mut stamp, lease) = issuer.stamp(member, self.id, self.is_write());
         self.lease = lease;
-        RequestStamp { polls: self.polls.as_ref().map(|it| it.granted.clone()), ..stamp }
+        if let Some(filters) = &mut self.filters {
+            let (polls, records) = filters.start_attempt(self.generation);
+            stamp.polls = Some(polls);
+            stamp.filters = records;
+        }
+        stamp
+    }
+
+    /// Records that a member has run the calls, before the client gets the response.
+    pub(super) fn record_response(
+        &mut self,
+        members: &RpcForwarderBackends,
+        member: usize,
+        position: Option<VisibleLogPosition>,
+    ) {
+        self.finish(&members.stamp_issuer, member);
+        members.record_position(member, self.generation, position, self.requirement);
+        members.telemetry.count_request(member);
+        if self.requirement.is_none() && self.scope != ReadScope::Member {
+            members.telemetry.report_stale_read(&members.address(member));
+        }
+    }
+
+    /// Ends a failed attempt, and decides on the next. Returns the client's response if the request
+    /// must not be repeated.
+    pub(super) fn record_failure(
+        &mut self,
+        members: &RpcForwarderBackends,
+        member: usize,
+        failure: AttemptFailure,
+        body: &[u8],
+    ) -> Option<String> {
+        let RpcForwarderBackends { stamp_issuer: issuer, telemetry, .. } = members;
+        let was_divisible = self.placement != Placement::Primary;
+        self.placement = Placement::Primary;
+
+        match failure {
+            AttemptFailure::NotSent => {}
+            AttemptFailure::Missed(miss) => {
+                if let Some(missed) = self.requirement {
+                    members.record_miss(member, self.generation, missed, miss);
+                }
+                if miss == PositionMiss::Behind
+                    && self.requirement.is_none_or(ReadRequirement::has_longest_wait)
+                {
+                    self.overdue_member = Some(member);
+                }
+                if was_divisible {
+                    self.placement = Placement::Freshest { except: member };
+                }
+            }
+            AttemptFailure::Refused => telemetry.report_abandoned(&members.address(member), true),
+            AttemptFailure::Lost | AttemptFailure::TimedOut => {
+                telemetry.report_abandoned(&members.address(member), self.may_repeat());
+                return self.abandon(issuer, member, body);
+            }
+        }
+        self.finish(issuer, member);
+        None
     }
 
     /// Ends the running attempt, whose response has arrived.
@@ -114,16 +240,7 @@ impl RequestAttempts {
         }
     }
 
-    /// Records the filter cursors of the response that the client gets.
-    pub(super) fn deliver(&mut self, cursors: ReturnedCursors) {
-        if let Some(polls) = self.polls.take() {
-            polls.deliver(cursors);
-        }
-    }
-
-    /// Abandons the running attempt. Returns the client's response if the request must not be
-    /// repeated.
-    pub(super) fn abandon(
+    fn abandon(
         &mut self,
         issuer: &RequestIdDeadlineIssuer,
         member: usize,
@@ -134,7 +251,7 @@ impl RequestAttempts {
             issuer.record_abandoned_write();
         }
         if !self.may_repeat() {
-            self.polls = None;
+            self.filters = None;
             let advice = unknown_outcome_advice(has_enforced_deadline);
             let message = format!(
                 "the member failed before it responded, and the outcome is unknown: {advice}"
@@ -153,9 +270,13 @@ impl RequestAttempts {
     }
 
     /// Ends a request that no member has served, and returns the error message for its client.
-    pub(super) fn give_up(&self) -> &'static str {
-        if self.unconfirmed_receiver().is_some() {
+    pub(super) fn give_up(&self, members: &RpcForwarderBackends) -> &'static str {
+        let receiver = self.unconfirmed_receiver().map(|member| members.address(member));
+        members.telemetry.report_unserved(receiver.as_deref());
+        if receiver.is_some() {
             UNCONFIRMED_TRANSACTION_MESSAGE
+        } else if self.overdue_member.is_some() {
+            BEHIND_MESSAGE
         } else {
             NO_MEMBER_MESSAGE
         }
@@ -164,30 +285,41 @@ impl RequestAttempts {
 
 #[cfg(test)]
 mod tests {
-    use super::{RequestEffect::*, *};
+    use super::{AttemptFailure::*, RequestEffect::*, *};
+    use crate::RpcForwarderConfig;
+    use blockraft_rpc_transport::connection_draining::ShutdownTokens;
 
-    #[test]
-    fn abandoned_write_holds_test_methods_and_is_never_reported_as_without_effect() {
+    const EFFECTS: [RequestEffect; 4] = [Read, SignedTransaction, NodeSignedTransaction, Command];
+
+    #[tokio::test]
+    async fn only_an_abandoned_write_holds_test_methods_and_has_an_unknown_outcome() {
         let body = br#"{"jsonrpc":"2.0","id":1,"method":"any"}"#;
-        for effect in [Read, SignedTransaction, NodeSignedTransaction, Command] {
-            let issuer = RequestIdDeadlineIssuer::new(2);
-            let held = || {
-                [Read, SignedTransaction, NodeSignedTransaction, Command]
-                    .map(|effect| RequestAttempts::new(&issuer, effect).is_held(&issuer))
-            };
-            let mut served = RequestAttempts::new(&issuer, effect);
-            assert_eq!(served.give_up(), NO_MEMBER_MESSAGE);
-            served.start(&issuer, 0);
-            served.finish(&issuer, 0);
-            assert_eq!(held(), [false; 4], "{effect:?}");
+        let config = RpcForwarderConfig::new(vec![String::new()], |_| None);
+        let stopped = ShutdownTokens::default();
+        stopped.connections.cancel();
 
-            let mut attempts = RequestAttempts::new(&issuer, effect);
-            attempts.start(&issuer, 0);
-            let response = attempts.abandon(&issuer, 0, body);
-            assert_eq!(response.is_none(), effect.is_repeatable(), "{effect:?}");
-            let error = response.unwrap_or_else(|| attempts.give_up().to_owned());
-            assert_eq!(error.contains("unknown"), effect != Read, "{error}");
-            assert_eq!(held(), [false, false, false, effect != Read], "{effect:?}");
+        for effect in EFFECTS {
+            for failure in [NotSent, Missed(PositionMiss::Behind), Refused, Lost, TimedOut] {
+                let members = RpcForwarderBackends::start(&config, 1, None, &stopped);
+                let begin = |effect| {
+                    RequestAttempts::new(
+                        &members,
+                        RequestClass { effect, ..RequestClass::PAGE },
+                        true,
+                    )
+                };
+                let mut attempts = begin(effect);
+                attempts.start(&members.stamp_issuer, 0);
+                let response = attempts.record_failure(&members, 0, failure, body);
+
+                let is_in_doubt = effect != Read && matches!(failure, Lost | TimedOut);
+                let case = format!("{effect:?}, {failure:?}");
+                assert_eq!(response.is_some(), is_in_doubt && !effect.is_repeatable(), "{case}");
+                let error = response.unwrap_or_else(|| attempts.give_up(&members).to_owned());
+                assert_eq!(error.contains("unknown"), is_in_doubt, "{case}");
+                let held = EFFECTS.map(|effect| begin(effect).is_held(&members.stamp_issuer));
+                assert_eq!(held, [false, false, false, is_in_doubt], "{case}");
+            }
         }
     }
 }

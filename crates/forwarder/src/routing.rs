@@ -1,25 +1,26 @@
 //! Chooses the members that the forwarder sends requests to, from the results of probes and
-//! requests. It reads no clock: callers pass the time. This file chooses the primary.
+//! requests. It reads no clock: callers pass the time. This file records the probes.
 
 mod balancing;
 mod discovery;
 mod positions;
+mod primary;
 #[cfg(test)]
 mod tests;
 
 pub(super) use balancing::{Placement, Route};
+pub(super) use positions::ReadRequirement;
 
 use super::{RpcForwarderConfig, cluster_identity::ClusterIdentity};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_rpc_transport::protocol::{MemberProfile, MembershipReport, VisibleLogPosition};
+use positions::{Coverage, ShownPosition};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// How long a member may fail `/readyz` before its requests go to another.
 /// Every member is unready during an election.
 const UNREADY_GRACE_PERIOD: Duration = Duration::from_millis(700);
-/// How long a running majority of the cluster may have no ready member before forwarded reads stop
-/// waiting for a leader.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member's health according to its last probe, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +40,9 @@ pub(super) struct ProbeResult {
     pub(super) health: ProbedMemberHealth,
     pub(super) number: Option<u64>,
     pub(super) is_leader: bool,
+    pub(super) block: u64,
+    /// The node numbers of the voters.
+    pub(super) voters: Vec<u64>,
     pub(super) membership: Option<MembershipReport>,
     /// `None` for a release before 0.6.0, as is `position`.
     pub(super) profile: Option<MemberProfile>,
@@ -51,6 +55,8 @@ impl ProbeResult {
         health: ProbedMemberHealth::Down,
         number: None,
         is_leader: false,
+        block: 0,
+        voters: Vec::new(),
         membership: None,
         profile: None,
         position: None,
@@ -61,6 +67,8 @@ impl ProbeResult {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RoutingEvent {
     ClusterChanged,
+    PositionLost { index: u64 },
+    AccessRulesAdopted { differences: String },
     PrimaryChanged { from: Arc<str>, to: Arc<str>, reason: &'static str },
     Discovered(usize, Arc<str>),
     Forgotten(Arc<str>),
@@ -74,6 +82,10 @@ pub(super) enum Exclusion {
     Foreign,
     #[error("it differs from the given members in {0}: start it with their keys and flags")]
     OtherAccess(String),
+    #[error(
+        "it lacks a key or adds a namespace, and no given member is left: restart the forwarder with the current members"
+    )]
+    WiderAccess,
     #[error(
         "it cannot be compared with the given members until they run 0.6.0 or later, and have the same keys and access rules"
     )]
@@ -93,29 +105,18 @@ pub(super) struct ForwarderRouting {
     pub(super) members: Vec<RoutedMember>,
     /// The member that gets WebSockets, and all requests that are not divided.
     pub(super) primary: usize,
-    /// A counter that increases whenever a member may lack something that a client has seen and
-    /// that no position covers, so that a read barrier is needed.
-    pub(super) epoch: u64,
-    /// Whether the probes show no leader and no election, so that requests wait for no read
-    /// barrier. A leader may still exist beyond the forwarder's reach.
-    pub(super) is_leaderless: bool,
     pub(super) identity: ClusterIdentity,
     /// The changes that the caller has not logged yet.
     pub(super) events: Vec<RoutingEvent>,
     pub(super) balances: bool,
+    pub(super) allows_stale_reads: bool,
     discovers: bool,
     given_count: usize,
     /// The profile that discovered members must match; `None` unless the given members agree.
     given_profile: Option<MemberProfile>,
-    /// The highest position of a response or notification.
-    shown_position: VisibleLogPosition,
-    /// Whether requests carry no position, because the primary has failed to reach it without a
-    /// leader.
-    is_position_waived: bool,
-    /// The last epoch in which `shown_position` has taken in the position of a read barrier.
-    barrier_epoch: Option<u64>,
-    /// The time since which a majority has been running without a ready member.
-    electing_since: Option<Instant>,
+    shown: ShownPosition,
+    /// The time since which another member has ranked higher than the primary.
+    outranked_since: Option<Instant>,
 }
 
 /// The forwarder's record of one address.
@@ -141,6 +142,13 @@ pub(super) struct RoutedMember {
     reported_index: u64,
     /// The last log index that the member has failed to reach in time.
     missed_index: u64,
+    /// The last log index that a primary has failed to reach in the longest wait. It is cleared
+    /// when the member becomes ready, because a leader then brings the entry or refutes it.
+    overdue_index: u64,
+    /// The time at which `overdue_index` was set, until a probe shows that the member has it.
+    overdue_since: Option<Instant>,
+    /// The last Raft id that a given address has reported.
+    raft_id: Option<NodeId>,
 }
 
 impl ForwarderRouting {
@@ -154,18 +162,15 @@ impl ForwarderRouting {
         Self {
             members: config.members.iter().map(given).collect(),
             primary: 0,
-            epoch: 0,
-            is_leaderless: false,
             identity: ClusterIdentity::new(config.members.len()),
             events: Vec::new(),
             balances: config.balances,
+            allows_stale_reads: config.allows_stale_reads,
             discovers: config.discovers,
             given_count: config.members.len(),
             given_profile: None,
-            shown_position: VisibleLogPosition::default(),
-            is_position_waived: false,
-            barrier_epoch: None,
-            electing_since: None,
+            shown: ShownPosition::default(),
+            outranked_since: None,
         }
     }
 
@@ -177,23 +182,15 @@ impl ForwarderRouting {
     /// Records the result of a member's health probe, and returns whether waiting requests must
     /// check the routing again.
     pub(super) fn record_probe(&mut self, member: usize, probe: ProbeResult, now: Instant) -> bool {
-        let awaited = |this: &Self| {
-            let members: Vec<_> =
-                this.members.iter().map(|it| (it.health, it.shares_load)).collect();
-            (this.epoch, this.is_leaderless, this.events.len(), members)
+        let awaited = |this: &Self| -> Vec<_> {
+            this.members.iter().map(|member| (member.health, member.shares_load)).collect()
         };
         let before = awaited(self);
 
-        // An upgrade or a downgrade in place changes whether responses have positions.
-        if member == self.primary
-            && self.members[member].probe.is_some()
-            && probe.profile.is_some() != self.members[member].profile().is_some()
-        {
-            self.epoch += 1;
-        }
         self.record_identity(member, &probe);
         self.members[member].reported_index = probe.position.map_or(0, |position| position.pool);
         self.members[member].probe = Some(probe);
+        self.renew_overdue_index(member, now);
 
         // One probe can also decide on the processes that were probed earlier.
         self.update_given_profile();
@@ -201,10 +198,8 @@ impl ForwarderRouting {
             self.update_health(index, index == member, now);
         }
         self.discover_from(member);
-        self.fail_over_if_needed(now);
+        self.choose_primary(now);
         self.update_load_sharing(now);
-        self.update_leaderless(now);
-        self.prefer_freshest_if_leaderless(now);
         before != awaited(self)
     }
 
@@ -246,11 +241,15 @@ impl ForwarderRouting {
         }
         if self.members[member].is_member != Some(false) && probe.number.is_some() {
             self.members[member].number = probe.number;
+            let mut ids = probe.membership.iter().flat_map(MembershipReport::raft_ids);
+            if let Some(id) = ids.find(|id| Some(node_number_from_raft_id(*id)) == probe.number) {
+                self.members[member].raft_id = Some(id);
+            }
         }
 
         if self.identity.generation != generation {
             self.events.push(RoutingEvent::ClusterChanged);
-            self.discard_position();
+            self.reset_position(Coverage::Starting);
             self.forget_discovered(|_| true);
         }
     }
@@ -260,6 +259,10 @@ impl ForwarderRouting {
         let member = &mut self.members[index];
         let (Some(probe), Some(_)) = (&member.probe, member.is_member) else { return };
         let health = if is_usable { probe.health } else { ProbedMemberHealth::Down };
+        if health == ProbedMemberHealth::Ready && !member.is_ready() {
+            member.overdue_index = 0;
+            member.overdue_since = None;
+        }
         if is_probed_now || health != member.health {
             member.health = health;
             match health {
@@ -270,47 +273,6 @@ impl ForwarderRouting {
                 ProbedMemberHealth::Unready { .. } => {}
             }
         }
-    }
-
-    fn fail_over_if_needed(&mut self, now: Instant) {
-        let candidates = self.members.iter().enumerate().filter(|(it, _)| self.may_be_primary(*it));
-        let (index, best) = candidates
-            .rev()
-            .max_by_key(|(_, member)| (member.was_ready(now), member.health))
-            .expect("a given member may be the primary");
-        let primary = &self.members[self.primary];
-        if (best.is_ready() && !primary.was_ready(now))
-            || (best.is_running() && !primary.is_running())
-        {
-            let reason = match primary.health {
-                ProbedMemberHealth::Down => "down",
-                ProbedMemberHealth::Stopping => "stopping",
-                ProbedMemberHealth::Unready { .. } | ProbedMemberHealth::Ready => "unready",
-            };
-            self.change_primary(index, reason);
-        }
-    }
-
-    fn change_primary(&mut self, member: usize, reason: &'static str) {
-        let [from, to] = [self.primary, member].map(|it| self.members[it].address.clone());
-        self.events.push(RoutingEvent::PrimaryChanged { from, to, reason });
-        self.primary = member;
-        self.is_position_waived = false;
-        self.epoch += 1;
-    }
-
-    fn update_leaderless(&mut self, now: Instant) {
-        let has_majority = |members: &[RoutedMember]| {
-            let running = members.iter().filter(|member| member.is_running()).count();
-            2 * running > members.iter().filter(|member| !member.is_vacant).count()
-        };
-        let has_ready = self.members.iter().any(RoutedMember::is_ready);
-        let is_electing = !has_ready
-            && (has_majority(&self.members[..self.given_count]) || has_majority(&self.members));
-        self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
-        self.is_leaderless =
-            !has_ready && self.electing_since.is_none_or(|since| now - since >= LEADERLESS_TIMEOUT);
-        self.is_position_waived &= self.is_leaderless;
     }
 }
 
@@ -328,6 +290,9 @@ impl RoutedMember {
             last_ready_at: None,
             reported_index: 0,
             missed_index: 0,
+            overdue_index: 0,
+            overdue_since: None,
+            raft_id: None,
         }
     }
 
@@ -346,6 +311,10 @@ impl RoutedMember {
 
     fn is_running(&self) -> bool {
         self.health > ProbedMemberHealth::Stopping
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.profile().is_some_and(|profile| profile.is_quarantined)
     }
 
     fn profile(&self) -> Option<&MemberProfile> {

@@ -32,6 +32,7 @@ pub(super) struct ForwarderTelemetry {
     exclusions: EventCounter,
     retries: EventCounter,
     position_timeouts: EventCounter,
+    stale_reads: EventCounter,
     unknown_outcomes: EventCounter,
     unserved: EventCounter,
 }
@@ -109,6 +110,16 @@ impl ForwarderTelemetry {
         }
     }
 
+    pub(super) fn report_stale_read(&self, member: &str) {
+        if let Some(LogPermit { omitted }) = self.stale_reads.record(Instant::now()) {
+            tracing::warn!(
+                member,
+                omitted,
+                "the cluster address serves a read from a member that is behind, because of --allow-stale-reads"
+            );
+        }
+    }
+
     /// Reports a request that no member has served. `receiver` may have executed its write.
     pub(super) fn report_unserved(&self, receiver: Option<&str>) {
         if let Some(member) = receiver {
@@ -136,6 +147,15 @@ impl ForwarderTelemetry {
             RoutingEvent::ClusterChanged => tracing::warn!(
                 omitted,
                 "the cluster address now serves a different cluster, because a majority of its addresses belong to it"
+            ),
+            RoutingEvent::PositionLost { index } => tracing::warn!(
+                index,
+                omitted,
+                "the cluster has lost log entries that the cluster address has shown, as after a rollback of its disks; reads go back, and WebSockets and filters end"
+            ),
+            RoutingEvent::AccessRulesAdopted { differences } => tracing::warn!(
+                %differences, omitted,
+                "the cluster address now follows the access rules of the voters, because no given member is left; update its list of members"
             ),
             RoutingEvent::PrimaryChanged { from, to, reason } => tracing::info!(
                 %from, %to, reason, omitted,
@@ -177,7 +197,12 @@ impl ForwarderTelemetry {
             })
         };
         let members: Vec<_> = listed_members(routing).map(describe).collect();
-        json!({ "balancing": routing.balances, "members": members }).to_string()
+        json!({
+            "balancing": routing.balances,
+            "allowsStaleReads": routing.allows_stale_reads,
+            "members": members,
+        })
+        .to_string()
     }
 
     /// Returns the metrics in Prometheus' text format.
@@ -191,6 +216,7 @@ impl ForwarderTelemetry {
                 "Attempts at a member that was behind.",
                 &self.position_timeouts,
             ),
+            ("stale_reads_total", "Reads that were allowed to go back.", &self.stale_reads),
             ("unknown_outcomes_total", "Writes with an unknown outcome.", &self.unknown_outcomes),
             ("unserved_total", "Requests that found no member.", &self.unserved),
         ] {

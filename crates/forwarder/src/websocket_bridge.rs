@@ -17,8 +17,8 @@ use super::{
         MemberHandshakeError, MemberMessageStream, MemberSocketEndReason, MemberWebSocket,
         malformed_message,
     },
-    request_attempts::RequestAttempts,
-    routing::{ForwarderRouting, Placement},
+    request_attempts::{AttemptFailure, RequestAttempts},
+    routing::{ForwarderRouting, ReadRequirement},
     subscriptions::SubscriptionTracker,
 };
 use alloy_primitives::U128;
@@ -29,8 +29,8 @@ use blockraft_rpc_transport::{
     connections::{ClientConnection, RunningCallGuard},
     idempotent_requests::{RequestClass, fail_all_calls},
     protocol::{
-        CONSISTENCY_HEADER, ForwarderControlLine, MIN_BLOCK_HEADER, MemberControlLine, MinPosition,
-        SubscriptionChanges, VisibleLogPosition,
+        CONSISTENCY_HEADER, ForwarderControlLine, MIN_BLOCK_HEADER, MemberControlLine,
+        PositionMiss, ReturnedCursors, SubscriptionChanges, VisibleLogPosition,
     },
     request_body::RequestBuffer,
     websocket::{
@@ -103,10 +103,7 @@ pub(super) async fn bridge_websocket(
         let body = Bytes::from(take(&mut text.bytes));
         let class = RequestClass::of_request(&body, members.classify_method);
         let _closing = requests.send(InFlightRequest {
-            attempts: RequestAttempts::new(&members.stamp_issuer, class.effect)
-                .with_cursors(&members.cursors, &class),
-            reads_pool: class.reads_pool,
-            min_position: None,
+            attempts: RequestAttempts::new(&members, class, false),
             body,
             _memory: text,
             _busy: client.start_call(),
@@ -121,9 +118,6 @@ pub(super) async fn bridge_websocket(
 /// A client's message that has no response yet.
 struct InFlightRequest {
     attempts: RequestAttempts,
-    reads_pool: bool,
-    /// The position that the running attempt requires.
-    min_position: Option<MinPosition>,
     body: Bytes,
     _memory: RequestBuffer,
     _busy: RunningCallGuard,
@@ -138,7 +132,7 @@ struct WebSocketBridge {
     /// The WebSocket session with the client.
     session: WebSocketSender,
     handshake: Request<()>,
-    /// The forwarder's count of cluster switches when the client's WebSocket was opened.
+    /// The generation in which the client's WebSocket was opened.
     generation: Option<u64>,
     incoming: mpsc::UnboundedReceiver<InFlightRequest>,
     unsent: VecDeque<InFlightRequest>,
@@ -157,9 +151,8 @@ struct WebSocketBridge {
 /// The progress of the pings on the forwarder's WebSocket to the primary.
 #[derive(Default)]
 struct MemberPings {
-    /// The value of `ForwarderRouting::epoch` at the last read barrier. If it is outdated, the
-    /// member may lack an acknowledged write.
-    barrier_epoch: Option<u64>,
+    /// The sequence number of the last request that arrived before a read barrier that has passed.
+    barrier_sequence: Option<u64>,
     /// The ping to the member that must be acknowledged before the waiting requests are sent.
     pending: Option<PendingPing>,
     /// The sequence number of the last request that arrived before an acknowledged ping.
@@ -168,7 +161,6 @@ struct MemberPings {
 
 struct PendingPing {
     has_barrier: bool,
-    epoch: u64,
     last_sequence: Option<u64>,
 }
 
@@ -293,7 +285,7 @@ impl WebSocketBridge {
     }
 
     /// Sends the client's waiting requests to the member, in order. A ping comes first if the
-    /// member may lack acknowledged writes, and before a request that has only one attempt, which
+    /// member cannot wait for a position, and before a request that has only one attempt, which
     /// is not spent on a member that failed after its last probe.
     fn send_unsent(
         &mut self,
@@ -301,7 +293,6 @@ impl WebSocketBridge {
         pings: &mut MemberPings,
         routing: &ForwarderRouting,
     ) {
-        let epoch = routing.epoch;
         while pings.pending.is_none()
             && let Some(mut request) = self.unsent.pop_front()
         {
@@ -313,19 +304,20 @@ impl WebSocketBridge {
             }
 
             let sequence = request.attempts.sequence();
-            let barrier = !routing.is_leaderless && pings.barrier_epoch != Some(epoch);
+            let min_position = request.attempts.prepare(routing, self.generation);
+            let barrier = min_position.is_some()
+                && !stream.knows_positions
+                && Some(sequence) > pings.barrier_sequence;
             let is_confirmed = Some(sequence) <= pings.confirmed_sequence;
             if barrier || !(request.attempts.may_repeat() || is_confirmed) {
                 self.unsent.push_front(request);
                 let last_sequence = self.unsent.iter().map(|it| it.attempts.sequence()).max();
-                pings.pending = Some(PendingPing { has_barrier: barrier, epoch, last_sequence });
+                pings.pending = Some(PendingPing { has_barrier: barrier, last_sequence });
                 return stream.send(ForwarderControlLine::Ping { barrier }, Bytes::new());
             }
 
             let stamp = request.attempts.start(&self.members.stamp_issuer, stream.member);
-            let route = routing.route(Placement::Primary, request.reads_pool, |_| 0);
-            request.min_position = route.min_position.filter(|_| stream.knows_positions);
-            let line = match request.min_position {
+            let line = match min_position.filter(|_| stream.knows_positions) {
                 Some(min_position) => ForwarderControlLine::RequestAt(stamp, min_position),
                 None => ForwarderControlLine::Request(stamp),
             };
@@ -379,13 +371,12 @@ impl WebSocketBridge {
     ) -> Result<(), MemberSocketEndReason> {
         match line {
             MemberControlLine::Response { sequence, changes, position, cursors } => {
-                let mut request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
-                request.attempts.deliver(cursors);
-                self.on_response(member, request, changes, position, body).await?;
-            }
-            MemberControlLine::Behind { sequence } => {
                 let request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
-                self.on_behind(member, request).await;
+                self.on_response(member, request, changes, position, cursors, body).await?;
+            }
+            MemberControlLine::Behind { sequence, miss } => {
+                let request = self.sent.remove(&sequence).ok_or_else(malformed_message)?;
+                self.on_miss(member, request, miss).await;
             }
             MemberControlLine::Notification(id) => {
                 self.on_notification(member, id, None, body).await
@@ -393,7 +384,11 @@ impl WebSocketBridge {
             MemberControlLine::NotificationAt(id, position) => {
                 self.on_notification(member, id, Some(position), body).await;
             }
-            MemberControlLine::Checkpoint { id, cursor } => {
+            MemberControlLine::Checkpoint { id, cursor, position } => {
+                // A cursor also advances without notifications, and a rollback must not pass it.
+                if position.is_some() {
+                    self.record_subscription_position(member, position);
+                }
                 self.subscriptions.on_checkpoint(id, cursor)
             }
             // Client libraries ignore the last notification, but all notice a closed socket.
@@ -406,9 +401,17 @@ impl WebSocketBridge {
                 let ping = pings.pending.take().ok_or_else(malformed_message)?;
                 pings.confirmed_sequence = ping.last_sequence;
                 if passed_barrier {
-                    pings.barrier_epoch = Some(ping.epoch);
+                    pings.barrier_sequence = ping.last_sequence;
                 } else if ping.has_barrier {
-                    self.members.record_failed_barrier(member);
+                    let failure = AttemptFailure::Missed(PositionMiss::Behind);
+                    for request in &mut self.unsent {
+                        request.attempts.record_failure(
+                            &self.members,
+                            member,
+                            failure,
+                            &request.body,
+                        );
+                    }
                 }
             }
         }
@@ -428,34 +431,32 @@ impl WebSocketBridge {
             self.abandon_former(former).await;
             return Ok(());
         };
-        let (MemberControlLine::Response { sequence, .. } | MemberControlLine::Behind { sequence }) =
-            line
+        let (MemberControlLine::Response { sequence, .. }
+        | MemberControlLine::Behind { sequence, .. }) = line
         else {
             return Ok(());
         };
-        let Some(mut request) = self.finishing.remove(&sequence) else { return Ok(()) };
+        let Some(request) = self.finishing.remove(&sequence) else { return Ok(()) };
         if self.finishing.is_empty() {
             *former = None;
         }
 
         let MemberControlLine::Response { changes, position, cursors, .. } = line else {
-            self.on_behind(member, request).await;
+            // If the position is lost, the current member reports that too.
+            self.on_miss(member, request, PositionMiss::Behind).await;
             return Ok(());
         };
-        request.attempts.deliver(cursors);
         for added in &changes.added {
             let line = ForwarderControlLine::Resume { id: added.id, cursor: added.cursor };
             current.send(line, added.params.clone().into());
         }
-        self.on_response(member, request, changes, position, body).await
+        self.on_response(member, request, changes, position, cursors, body).await
     }
 
     /// Queues a request again that a member has returned without running it.
-    async fn on_behind(&mut self, member: usize, mut request: InFlightRequest) {
-        request.attempts.finish(&self.members.stamp_issuer, member);
-        if let Some(missed) = request.min_position {
-            self.members.record_behind(member, missed);
-        }
+    async fn on_miss(&mut self, member: usize, mut request: InFlightRequest, miss: PositionMiss) {
+        let failure = AttemptFailure::Missed(miss);
+        request.attempts.record_failure(&self.members, member, failure, &request.body);
 
         self.release_held_writes();
         let sequence = request.attempts.sequence();
@@ -472,9 +473,15 @@ impl WebSocketBridge {
         body: String,
     ) {
         if self.subscriptions.on_notification(id) {
-            self.members.record_position(member, self.generation, position, None);
+            self.record_subscription_position(member, position);
             self.send_to_client(body).await;
         }
+    }
+
+    fn record_subscription_position(&self, member: usize, position: Option<VisibleLogPosition>) {
+        // The member met the requirement when the subscription began or was resumed there.
+        let met = Some(ReadRequirement::default());
+        self.members.record_position(member, self.generation, position, met);
     }
 
     async fn on_response(
@@ -483,13 +490,16 @@ impl WebSocketBridge {
         mut request: InFlightRequest,
         changes: SubscriptionChanges,
         position: Option<VisibleLogPosition>,
+        cursors: ReturnedCursors,
         body: String,
     ) -> Result<(), MemberSocketEndReason> {
         self.subscriptions.apply(changes);
         self.session.connection.set_has_subscriptions(!self.subscriptions.is_empty());
-        self.members.record_position(member, self.generation, position, request.min_position);
-        self.members.telemetry.count_request(member);
-        request.attempts.finish(&self.members.stamp_issuer, member);
+        request.attempts.record_response(&self.members, member, position);
+        if let Some(filters) = request.attempts.filters.take() {
+            filters.deliver(&request.body, body.as_bytes(), cursors, true);
+        }
+
         self.send_to_client(body).await;
         if self.subscriptions.params_bytes > RPC_CONNECTION_BUFFER_BYTES_MAX {
             let reason = "the parameters of this connection's subscriptions are too large: use \
@@ -514,17 +524,14 @@ impl WebSocketBridge {
         if requests.is_empty() {
             return;
         }
-        self.members.record_possible_write(member);
         self.release_held_writes();
 
         // All leases end before the first error is sent, which may wait for the client.
         let mut retries = VecDeque::new();
         let mut errors = Vec::new();
         for mut request in requests.into_values() {
-            self.members
-                .telemetry
-                .report_abandoned(&self.members.address(member), request.attempts.may_repeat());
-            match request.attempts.abandon(&self.members.stamp_issuer, member, &request.body) {
+            let failure = AttemptFailure::Lost;
+            match request.attempts.record_failure(&self.members, member, failure, &request.body) {
                 Some(error) => errors.push((request, error)),
                 None => retries.push_back(request),
             }
@@ -546,8 +553,9 @@ impl WebSocketBridge {
             let changed = self.members.wait_for_routing(|routing| routing.primary != failed);
             let _elapsed = timeout(FAILOVER_BACKOFF, changed).await;
             let member = self.members.routing.borrow().primary;
+            let resumes = !self.subscriptions.is_empty();
             let opened = tokio::select! {
-                opened = MemberWebSocket::open(&self.members, member, &self.handshake) => opened,
+                opened = MemberWebSocket::open(&self.members, member, &self.handshake, resumes) => opened,
                 () = self.members.wait_for_routing(|routing| routing.primary != member) => Err(MemberHandshakeError::Unavailable),
             };
             match opened {
@@ -570,8 +578,7 @@ impl WebSocketBridge {
 
     /// Sends the client an error for a request that no member has served.
     async fn fail_request(&self, request: InFlightRequest) {
-        self.members.report_unserved(&request.attempts);
-        let message = request.attempts.give_up();
+        let message = request.attempts.give_up(&self.members);
         self.send_to_client(fail_all_calls(&request.body, message)).await;
     }
 

@@ -107,7 +107,7 @@ pub(crate) fn open_chain(
         pool_threads: TxPoolUpdateThreads::new(thread_count),
         local_options: options.local,
         head_history: Arc::new(HeadHistory::new(&store)),
-        visible_position: Mutex::new(VisibleLogPosition::at(store.applied_index().unwrap_or(0))),
+        visible_position: Mutex::new(applied_visible_position(&store)),
         pending_transactions: broadcast::channel(16 * 1024).0,
         shared_work: WorkForPeersTotals::default(),
         finality: watch::Sender::new(store.finality()),
@@ -235,8 +235,7 @@ impl ReplicatedChain {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let _replacement = self.head_history.begin_replacement();
-        *self.visible_position.lock() =
-            VisibleLogPosition::at(staged.store().applied_index().unwrap_or(0));
+        *self.visible_position.lock() = applied_visible_position(staged.store());
         self.install_store_and_fork_backend(staged)?;
         self.restart_base_fee_history();
         self.finality.send_replace(self.store.finality());
@@ -253,6 +252,12 @@ impl ReplicatedChain {
         self.head_history.record_state_transfer(&self.store);
         Ok(())
     }
+}
+
+/// Returns the position that covers all entries that a store has applied.
+fn applied_visible_position(store: &Store) -> VisibleLogPosition {
+    let index = store.applied_index().unwrap_or(0);
+    VisibleLogPosition::at(index, store.settings().stored_form().leaderships.id_at_index(index))
 }
 
 impl std::fmt::Debug for ReplicatedChain {

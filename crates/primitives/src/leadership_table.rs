@@ -149,6 +149,12 @@ impl LeadershipTable {
         self.0.binary_search_by_key(&term, |it| it.term).ok().map(|position| &self.0[position])
     }
 
+    /// Returns the id of the last leadership that began at or before `index`; `None` if that entry
+    /// is older than the table.
+    pub fn id_at_index(&self, index: u64) -> Option<u64> {
+        self.0.iter().rfind(|record| record.first_index <= index).map(|record| record.id)
+    }
+
     /// Returns whether the record of `term` may have been evicted: the table is full, and starts
     /// with a later term.
     pub fn may_have_evicted_term(&self, term: u64) -> bool {

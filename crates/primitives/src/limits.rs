@@ -576,6 +576,12 @@ pub const RPC_FILTER_COUNT_MAX: usize = 1000;
 /// Maximum number of filters whose cursors the cluster's forwarding RPC endpoint holds; the least
 /// recently polled is evicted first, and may then repeat events. At the limit: evicts.
 pub const RPC_FORWARDER_CURSOR_COUNT_MAX: usize = 16_000;
+/// Maximum total size of the filter criteria that the cluster address holds, in bytes; the least
+/// recently polled filter is evicted first. At the limit: evicts.
+pub const RPC_FORWARDER_CRITERIA_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum size of one filter that the cluster address can install again, in bytes; a larger one is
+/// held only by the members. At the limit: evicts.
+pub const RPC_FORWARDER_FILTER_BYTES_MAX: usize = 96 * 1024;
 /// Idle time after which a filter is removed, in milliseconds (geth: 5 min). At the limit: evicts.
 pub const RPC_FILTER_IDLE_TIMEOUT_MS: u64 = 300_000;
 /// Maximum total size of the pending transactions that wait for a poll of any filter, in bytes; the

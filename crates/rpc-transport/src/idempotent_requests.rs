@@ -3,14 +3,16 @@
 
 use crate::{
     error_objects::{UNAVAILABLE_CODE, error_object, invalid_request_response},
+    protocol::FilterCriteria,
     request_ids::into_response_text,
     request_parser::{ParsedRequest, parse_request},
 };
+use alloy_eips::BlockNumberOrTag;
 use alloy_primitives::U128;
 use jsonrpsee::{MethodResponse, core::middleware::BatchEntry, types::Params};
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The strongest effect of a request's calls on the chain, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +42,19 @@ pub enum PoolReadCondition {
     Always,
 }
 
+/// The replicated state on which a request depends. Each scope includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReadScope {
+    /// The response only describes the member.
+    Member,
+    /// The request reads blocks or their state.
+    Chain,
+    /// The request estimates gas, which on some chains reads the pool.
+    GasEstimate,
+    /// The request reads the transaction pool.
+    Pool,
+}
+
 /// The properties of a method that decide how the forwarder routes its calls.
 #[derive(Clone, Copy, Debug)]
 pub struct MethodClass {
@@ -47,6 +62,8 @@ pub struct MethodClass {
     pub effect: RequestEffect,
     /// Whether any member can serve a call.
     pub is_balanced: bool,
+    /// Whether a call reads the chain, and does not only describe the member.
+    pub reads_chain: bool,
     /// The condition under which a call reads the transaction pool.
     pub pool_read_condition: PoolReadCondition,
 }
@@ -61,12 +78,31 @@ pub struct RequestClass {
     pub effect: RequestEffect,
     /// Whether any member can serve all calls.
     pub is_balanced: bool,
-    /// Whether a call may depend on the transaction pool.
-    pub reads_pool: bool,
+    /// The widest scope of the calls.
+    pub scope: ReadScope,
     /// The number of calls that submit a signed transaction.
     pub signed_transaction_count: usize,
-    /// The ids of the filters that the calls poll.
-    pub polled_filters: BTreeSet<U128>,
+    /// The calls of filter methods.
+    pub filters: FilterCalls,
+}
+
+/// The filters that a request uses.
+#[derive(Clone, Debug, Default)]
+pub struct FilterCalls {
+    /// Whether a call installs a log or block filter.
+    pub installs: bool,
+    /// The ids that any call names.
+    pub named: BTreeSet<U128>,
+    /// The ids that are polled.
+    pub polled: BTreeSet<U128>,
+    /// The ids that are uninstalled.
+    pub uninstalled: BTreeSet<U128>,
+}
+
+#[derive(Deserialize)]
+struct CallResponse<'a> {
+    #[serde(borrow)]
+    result: Option<&'a RawValue>,
 }
 
 impl RequestClass {
@@ -74,9 +110,14 @@ impl RequestClass {
     pub const PAGE: Self = Self {
         effect: RequestEffect::Read,
         is_balanced: false,
-        reads_pool: false,
+        scope: ReadScope::Member,
         signed_transaction_count: 0,
-        polled_filters: BTreeSet::new(),
+        filters: FilterCalls {
+            installs: false,
+            named: BTreeSet::new(),
+            polled: BTreeSet::new(),
+            uninstalled: BTreeSet::new(),
+        },
     };
 
     /// Classifies the text of a request.
@@ -89,16 +130,43 @@ impl RequestClass {
             class.signed_transaction_count +=
                 usize::from(effect == RequestEffect::SignedTransaction);
 
-            class.polled_filters.extend(polled_filter(entry));
-            let balanced = method.filter(|method| method.is_balanced);
-            class.is_balanced &= balanced.is_some();
-            class.reads_pool |= match balanced.map(|method| method.pool_read_condition) {
-                Some(PoolReadCondition::Never) => false,
-                Some(PoolReadCondition::IfPendingBlock) => may_name_pending_block(entry),
-                Some(PoolReadCondition::IfUnknownHash | PoolReadCondition::Always) | None => true,
-            };
+            class.filters.add(entry);
+            class.is_balanced &= method.is_some_and(|method| method.is_balanced);
+            class.scope =
+                class.scope.max(method.map_or(ReadScope::Pool, |method| method.scope_of(entry)));
         }
         class
+    }
+}
+
+impl MethodClass {
+    fn scope_of(self, call: &BatchEntry<'_>) -> ReadScope {
+        let reads_pool = match self.pool_read_condition {
+            // A test method may mine or drop pooled transactions.
+            PoolReadCondition::Never => self.effect == RequestEffect::Command,
+            PoolReadCondition::IfPendingBlock => may_name_pending_block(call),
+            PoolReadCondition::IfUnknownHash | PoolReadCondition::Always => true,
+        };
+        if reads_pool {
+            ReadScope::Pool
+        } else if call.method_name() == "eth_estimateGas" {
+            ReadScope::GasEstimate
+        } else if self.reads_chain {
+            ReadScope::Chain
+        } else {
+            ReadScope::Member
+        }
+    }
+}
+
+impl FilterCalls {
+    fn add(&mut self, call: &BatchEntry<'_>) {
+        self.installs |= filter_criteria(call).is_some();
+        let polled = polled_filter(call);
+        let uninstalled = filter_id(call, "eth_uninstallFilter");
+        self.polled.extend(polled);
+        self.uninstalled.extend(uninstalled);
+        self.named.extend(polled.or(uninstalled).or_else(|| filter_id(call, "eth_getFilterLogs")));
     }
 }
 
@@ -113,11 +181,6 @@ impl RequestEffect {
 /// Returns the filters whose events are missing from a response. A poll that has run can still
 /// fail, if its batch exceeds the limit on size or time.
 pub fn filters_with_failed_polls(request: &[u8], response: &str) -> BTreeSet<U128> {
-    #[derive(Deserialize)]
-    struct CallResponse<'a> {
-        #[serde(borrow)]
-        result: Option<&'a RawValue>,
-    }
     if !response.contains(r#""error":"#) {
         return BTreeSet::new();
     }
@@ -140,13 +203,52 @@ pub fn filters_with_failed_polls(request: &[u8], response: &str) -> BTreeSet<U12
     &failed - &delivered
 }
 
-/// Returns whether a call's parameters contain the tag `pending`.
-pub fn may_name_pending_block(entry: &BatchEntry<'_>) -> bool {
-    entry.params().is_some_and(|params| params.get().contains("\"pending\""))
+/// Returns the criteria of the log and block filters whose ids a response returns.
+pub fn installed_filters(request: &[u8], response: &[u8]) -> BTreeMap<U128, FilterCriteria> {
+    let responses: Vec<CallResponse<'_>> = if response.starts_with(b"[") {
+        serde_json::from_slice(response).unwrap_or_default()
+    } else {
+        Vec::from_iter(serde_json::from_slice::<CallResponse<'_>>(response).ok())
+    };
+    let request = parse_request(request);
+    let calls =
+        request.entries().iter().filter(|entry| !matches!(entry, Ok(BatchEntry::Notification(_))));
+
+    calls
+        .zip(responses)
+        .filter_map(|(call, response)| {
+            let criteria = filter_criteria(call.as_ref().ok()?)?;
+            Some((serde_json::from_str::<U128>(response.result?.get()).ok()?, criteria))
+        })
+        .collect()
 }
 
-fn polled_filter(entry: &BatchEntry<'_>) -> Option<U128> {
-    let params = entry.params().filter(|_| entry.method_name() == "eth_getFilterChanges")?;
+/// Returns whether a call's parameters contain the tag `pending`, or an escape that may hide it.
+pub fn may_name_pending_block(entry: &BatchEntry<'_>) -> bool {
+    let params = entry.params().map_or("", |params| params.get());
+    params.contains('\\') || params.split('"').any(is_pending_tag)
+}
+
+/// Returns whether the parser of block tags reads `text` as `pending`.
+pub fn is_pending_tag(text: &str) -> bool {
+    text.len() == "pending".len()
+        && serde_json::from_value::<BlockNumberOrTag>(text.into()).is_ok_and(|tag| tag.is_pending())
+}
+
+fn filter_criteria(call: &BatchEntry<'_>) -> Option<FilterCriteria> {
+    match call.method_name() {
+        "eth_newBlockFilter" => Some(FilterCriteria::Blocks),
+        "eth_newFilter" => Some(FilterCriteria::Logs(call.params()?.get().to_owned())),
+        _ => None,
+    }
+}
+
+fn polled_filter(call: &BatchEntry<'_>) -> Option<U128> {
+    filter_id(call, "eth_getFilterChanges")
+}
+
+fn filter_id(call: &BatchEntry<'_>, method: &str) -> Option<U128> {
+    let params = call.params().filter(|_| call.method_name() == method)?;
     Params::new(Some(params.get())).sequence().next().ok()
 }
 

@@ -15,7 +15,10 @@ mod process_clock;
 mod resumption;
 mod visible_position;
 
-pub use cursor_exchange::{CURSORS_HEADER, GrantedPolls, ReturnedCursors};
+pub use cursor_exchange::{
+    CURSORS_HEADER, FilterCriteria, ForwardedFilter, ForwardedFilters, GrantedPolls,
+    ReturnedCursors,
+};
 pub use filter_cursor::{FilterCursor, PollStart};
 pub use head_cursor::{HeadChangePosition, HeadHistoryCursor};
 pub use headers::{
@@ -26,10 +29,13 @@ pub use idempotency_key::{
     CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, DeadlineExtension, ForwardedRequestId,
     RequestStamp, STAMP_HEADER, unknown_outcome_advice,
 };
-pub use member_profile::{MemberProfile, PROFILE_HEADER, SettingHashes};
+pub use member_profile::{
+    HistoryRetention, MemberExposure, MemberProfile, PROFILE_HEADER, SettingHashes,
+};
 pub use membership::{MEMBERSHIP_HEADER, MembershipReport, membership_header};
 pub use min_position::{
     BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, POSITION_WAIT_MS_MAX,
+    PositionMiss,
 };
 pub use process_clock::{ProcessClockTime, RemoteClockReading};
 pub use resumption::{

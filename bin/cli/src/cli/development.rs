@@ -149,6 +149,10 @@ pub(crate) struct DevnetArgs {
     /// transactions are divided among the members under load.
     #[arg(long, env = "BLOCKRAFT_NO_BALANCE", value_parser = clap::builder::FalseyValueParser::new())]
     pub(crate) no_balance: bool,
+    /// While no member is ready, serve reads at the cluster address from a member that lacks data
+    /// which the address has already shown. By default, such reads fail.
+    #[arg(long, env = "BLOCKRAFT_ALLOW_STALE_READS", value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) allow_stale_reads: bool,
     /// RPC port of node 1; each further node uses the next port. Defaults to 8545; 0 selects free
     /// ports.
     #[arg(short, long, env = "BLOCKRAFT_PORT")]
@@ -260,6 +264,10 @@ pub(crate) struct RpcForwarderArgs {
     /// they have the same keys and access rules as the given ones.
     #[arg(long, env = "BLOCKRAFT_DISCOVER", value_parser = clap::builder::FalseyValueParser::new())]
     pub(crate) discover: bool,
+    /// While no member is ready, serve reads at the cluster address from a member that lacks data
+    /// which the address has already shown. By default, such reads fail.
+    #[arg(long, env = "BLOCKRAFT_ALLOW_STALE_READS", value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) allow_stale_reads: bool,
     /// PEM file with the certificate chain for serving HTTPS. The file is reloaded when it changes,
     /// without a restart.
     #[arg(long = "http.tls-cert", env = "BLOCKRAFT_HTTP_TLS_CERT", value_name = "FILE")]

@@ -31,6 +31,7 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
         classify_method: blockraft_rpc::classify_rpc_method,
         balances: !args.no_balance,
         discovers: args.discover,
+        allows_stale_reads: args.allow_stale_reads,
         certificate: certificate_source_from_files(args.http_tls_cert, args.http_tls_key)?,
     };
 

@@ -167,6 +167,7 @@ async fn supervise(
         classify_method: blockraft_rpc::classify_rpc_method,
         balances: plan.balances,
         discovers: true,
+        allows_stale_reads: plan.allows_stale_reads,
         certificate: None,
     };
     // It ends with the members, so it does not drain.

@@ -2,7 +2,7 @@
 //! does.
 
 use super::{Exclusion, ForwarderRouting, ProbedMemberHealth, RoutingEvent};
-use blockraft_rpc_transport::protocol::{MinPosition, POSITION_WAIT_MS_MAX};
+use blockraft_rpc_transport::protocol::POSITION_WAIT_MS_MAX;
 use tokio::time::Instant;
 
 /// The number of requests in flight at the primary from which further ones are divided.
@@ -28,31 +28,30 @@ pub(crate) enum Placement {
     },
 }
 
-/// The member and the position for one attempt.
+impl Placement {
+    /// Returns how long the selected member may take to reach a position.
+    pub(crate) fn position_wait_ms(self) -> u64 {
+        match self {
+            Self::LeastBusy | Self::Leader => SHORT_POSITION_WAIT_MS,
+            Self::Primary | Self::Freshest { .. } => POSITION_WAIT_MS_MAX,
+        }
+    }
+}
+
+/// The member for one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) member: usize,
     /// Whether the member is not the primary.
     pub(crate) is_divided: bool,
-    pub(crate) min_position: Option<MinPosition>,
 }
 
 impl ForwarderRouting {
     /// Chooses the route of an attempt. `in_flight` returns a member's number of running requests.
-    pub(crate) fn route(
-        &self,
-        placement: Placement,
-        reads_pool: bool,
-        in_flight: impl Fn(usize) -> usize,
-    ) -> Route {
-        // Only the primary passes read barriers, so the others need its position after one.
-        let may_divide = self.barrier_epoch == Some(self.epoch);
+    pub(crate) fn route(&self, placement: Placement, in_flight: impl Fn(usize) -> usize) -> Route {
         let is_candidate = |index: &usize| {
             let member = &self.members[*index];
-            may_divide
-                && member.shares_load
-                && member.is_ready()
-                && member.reported_index >= member.missed_index
+            member.shares_load && member.is_ready() && member.reported_index >= member.missed_index
         };
         let candidates = (0..self.members.len()).filter(is_candidate);
 
@@ -75,13 +74,7 @@ impl ForwarderRouting {
                 .max_by_key(|it| self.members[*it].reported_index),
         };
         let member = chosen.unwrap_or(self.primary);
-        let wait_ms = if matches!(placement, Placement::LeastBusy | Placement::Leader) {
-            SHORT_POSITION_WAIT_MS
-        } else {
-            POSITION_WAIT_MS_MAX
-        };
-        let min_position = self.min_index(reads_pool).map(|index| MinPosition { index, wait_ms });
-        Route { member, is_divided: member != self.primary, min_position }
+        Route { member, is_divided: member != self.primary }
     }
 
     /// Returns whether a route may still be taken, after a wait for a connection.
@@ -90,61 +83,6 @@ impl ForwarderRouting {
             self.members[route.member].shares_load
         } else {
             route.member == self.primary
-        }
-    }
-
-    /// Records that a member has not reached a position in time. It gets no divided request until
-    /// it has. After the longest wait, a member that has the position replaces the primary.
-    /// Without a leader the primary is the freshest member already, so it serves what it has.
-    pub(crate) fn record_behind(&mut self, member: usize, missed: MinPosition, now: Instant) {
-        // The position may have been discarded during the wait.
-        if missed.index > self.shown_position.pool {
-            return;
-        }
-        self.members[member].missed_index = missed.index;
-        if member != self.primary || missed.wait_ms != POSITION_WAIT_MS_MAX {
-            return;
-        }
-
-        if self.is_leaderless {
-            self.is_position_waived = self.members[member].is_running();
-        } else {
-            self.replace_lagging_primary(missed.index, now);
-        }
-    }
-
-    /// Replaces a primary that lacks something that clients have seen, and has no leader to get it
-    /// from, by a member that is further ahead.
-    pub(super) fn prefer_freshest_if_leaderless(&mut self, now: Instant) {
-        let primary = &self.members[self.primary];
-        let index = primary.reported_index;
-        if self.is_leaderless && primary.profile().is_some() && index < self.shown_position.pool {
-            self.replace_lagging_primary(index + 1, now);
-        }
-    }
-
-    /// Records that a member has not passed a read barrier in time. A primary that is ready has a
-    /// leader, so it is behind, and under steady writes it would fail every further barrier too.
-    pub(crate) fn record_failed_barrier(&mut self, member: usize, now: Instant) {
-        let failed = &self.members[member];
-        if member == self.primary && failed.is_ready() && failed.profile().is_some() {
-            self.replace_lagging_primary(failed.reported_index + 1, now);
-        }
-    }
-
-    /// Makes the freshest other member the primary, if it has reached `min_index`.
-    fn replace_lagging_primary(&mut self, min_index: u64, now: Instant) {
-        let can_replace = |index: &usize| {
-            let other = &self.members[*index];
-            *index != self.primary
-                && (other.is_ready() || (self.is_leaderless && other.is_running()))
-                && other.reported_index >= min_index
-                && self.may_be_primary(*index)
-        };
-        let candidates = (0..self.members.len()).rev().filter(can_replace);
-        if let Some(next) = candidates.max_by_key(|it| self.members[*it].reported_index) {
-            self.change_primary(next, "behind");
-            self.update_load_sharing(now);
         }
     }
 

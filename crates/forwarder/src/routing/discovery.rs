@@ -1,7 +1,8 @@
 //! Follows the replicated membership, and decides whether a discovered member may be used.
 
 use super::{Exclusion, ForwarderRouting, RoutedMember, RoutingEvent};
-use blockraft_primitives::limits::RPC_FORWARDER_DISCOVERED_COUNT_MAX;
+use blockraft_primitives::{limits::RPC_FORWARDER_DISCOVERED_COUNT_MAX, node_number_from_raft_id};
+use blockraft_rpc_transport::protocol::MemberProfile;
 
 impl ForwarderRouting {
     /// Checks whether the process at an address may get any request. A discovered member without
@@ -17,6 +18,9 @@ impl ForwarderRouting {
 
         let own = member.profile().ok_or(Exclusion::EarlierRelease)?;
         let given = self.given_profile.as_ref().ok_or(Exclusion::Incomparable)?;
+        if own.may_expose_more_than(given) && self.have_given_members_left() {
+            return Err(Exclusion::WiderAccess);
+        }
         own.access.differences(&given.access).map(Exclusion::OtherAccess).map_or(Ok(()), Err)
     }
 
@@ -27,7 +31,8 @@ impl ForwarderRouting {
             || profiles.is_some_and(|(own, given)| own.accounts == given.accounts)
     }
 
-    /// Takes the access rules from the given members that are ready. Without one, the last stay.
+    /// Takes the access rules from the given members that are ready. Without one, the last stay,
+    /// unless all given members have left the membership.
     pub(super) fn update_given_profile(&mut self) {
         let mut profiles = self.members[..self.given_count]
             .iter()
@@ -37,7 +42,62 @@ impl ForwarderRouting {
             let access = first.map(|profile| &profile.access);
             let all_agree = profiles.all(|other| other.map(|profile| &profile.access) == access);
             self.given_profile = first.filter(|_| all_agree).cloned();
+        } else if self.discovers && self.have_given_members_left() {
+            self.adopt_voters_profile();
         }
+    }
+
+    /// Returns whether the membership has none of the given members. An address that has never
+    /// responded may be that of any member that was not discovered.
+    fn have_given_members_left(&self) -> bool {
+        let Some(membership) = &self.identity.membership else { return false };
+        self.members[..self.given_count].iter().all(|given| {
+            membership.raft_ids().all(|id| match given.raft_id {
+                Some(given_id) => id != given_id,
+                None => self.discovered_profile(node_number_from_raft_id(id)).is_some(),
+            })
+        })
+    }
+
+    /// Takes the rules that all voters share, unless they drop a key or add a namespace.
+    fn adopt_voters_profile(&mut self) {
+        let (Some(shared), Some(known)) = (self.voters_profile(), &self.given_profile) else {
+            return;
+        };
+        if shared.may_expose_more_than(known) {
+            return;
+        }
+
+        let access = shared.access.differences(&known.access);
+        let differences = access.or_else(|| shared.accounts.differences(&known.accounts));
+        self.given_profile = Some(shared.clone());
+        if let Some(differences) = differences {
+            self.events.push(RoutingEvent::AccessRulesAdopted { differences });
+        }
+    }
+
+    /// Returns the profile of a voter, if all voters respond with the same access rules. A voter
+    /// with the known signing accounts is preferred, so those change only once none has them.
+    fn voters_profile(&self) -> Option<&MemberProfile> {
+        let reporters = self
+            .members
+            .iter()
+            .filter(|member| member.is_member == Some(true) && member.reports_ready());
+        let voters =
+            reporters.filter_map(|member| member.probe.as_ref()).flat_map(|probe| &probe.voters);
+        let profiles: Vec<_> =
+            voters.map(|number| self.discovered_profile(*number)).collect::<Option<_>>()?;
+
+        let known = self.given_profile.as_ref()?;
+        let chosen = *profiles.iter().max_by_key(|profile| profile.accounts == known.accounts)?;
+        profiles.iter().all(|profile| profile.access == chosen.access).then_some(chosen)
+    }
+
+    fn discovered_profile(&self, number: u64) -> Option<&MemberProfile> {
+        self.members[self.given_count..]
+            .iter()
+            .find(|member| member.number == Some(number) && member.is_member == Some(true))?
+            .profile()
     }
 
     /// Adds the members that a ready member lists, and forgets those that have left.

@@ -1,6 +1,12 @@
 use super::{ProbedMemberHealth::*, *};
 use alloy_primitives::B256;
-use blockraft_rpc_transport::protocol::{MinPosition, SettingHashes, membership_header};
+use blockraft_rpc_transport::{
+    idempotent_requests::ReadScope,
+    protocol::{
+        HistoryRetention, MemberExposure, MinPosition, POSITION_WAIT_MS_MAX, PositionMiss,
+        SettingHashes, membership_header,
+    },
+};
 
 fn config(count: usize) -> RpcForwarderConfig {
     let members = (1..=count).map(|number| format!("node{number}:1")).collect();
@@ -16,9 +22,11 @@ fn ready(member: usize) -> ProbeResult {
         health: Ready,
         number: Some(member as u64 + 1),
         is_leader: member == 0,
+        block: 1000,
+        voters: Vec::new(),
         membership: membership(1),
         profile: Some(MemberProfile::default()),
-        position: Some(VisibleLogPosition::at(10)),
+        position: Some(at(10)),
     }
 }
 
@@ -32,8 +40,41 @@ fn setting(name: &'static str) -> SettingHashes {
     SettingHashes::new(&[(name, String::new())])
 }
 
-fn pass_barrier(routing: &mut ForwarderRouting) {
-    routing.record_barrier(routing.epoch, VisibleLogPosition::at(10));
+fn at(index: u64) -> VisibleLogPosition {
+    VisibleLogPosition::at(index, Some(1))
+}
+
+/// Returns the requirement of an attempt that begins after all recorded responses.
+fn require(routing: &ForwarderRouting, scope: ReadScope) -> ReadRequirement {
+    routing
+        .requirement(scope, POSITION_WAIT_MS_MAX, Instant::now() + Duration::from_secs(1))
+        .unwrap()
+}
+
+fn demanded(routing: &ForwarderRouting) -> MinPosition {
+    require(routing, ReadScope::Chain).min_position()
+}
+
+fn serve(routing: &mut ForwarderRouting, member: usize, position: Option<VisibleLogPosition>) {
+    let met = Some(require(routing, ReadScope::Chain));
+    routing.record_position(
+        member,
+        Some(routing.identity.generation),
+        position,
+        met,
+        Instant::now(),
+    );
+}
+
+fn miss_at_primary(routing: &mut ForwarderRouting, scope: ReadScope, miss: PositionMiss) {
+    let missed = require(routing, scope);
+    routing.record_miss(
+        routing.primary,
+        Some(routing.identity.generation),
+        missed,
+        miss,
+        Instant::now(),
+    );
 }
 
 fn started(config: &RpcForwarderConfig) -> ForwarderRouting {
@@ -41,7 +82,7 @@ fn started(config: &RpcForwarderConfig) -> ForwarderRouting {
     for member in 0..config.members.len() {
         routing.record_probe(member, ready(member), Instant::now());
     }
-    pass_barrier(&mut routing);
+    serve(&mut routing, 0, Some(at(10)));
     routing
 }
 
@@ -49,7 +90,7 @@ fn started(config: &RpcForwarderConfig) -> ForwarderRouting {
 fn shares(routing: &ForwarderRouting, count: usize) -> Vec<usize> {
     let mut in_flight = vec![0; routing.members.len()];
     for _ in 0..count {
-        let route = routing.route(Placement::LeastBusy, false, |member| in_flight[member]);
+        let route = routing.route(Placement::LeastBusy, |member| in_flight[member]);
         in_flight[route.member] += 1;
     }
     in_flight
@@ -60,16 +101,16 @@ fn forwarder_switches_to_another_member_only_on_failure() {
     let start = Instant::now();
     let mut routing = ForwarderRouting::new(&config(3), start);
     let [behind, ahead] = [5, 6].map(|block| Unready { block });
-    for (claim, ms, health, current, is_leaderless) in [
-        ("the start", 0, [Ready, Ready, Ready], 0, false),
-        ("an election", 300, [behind, Ready, Down], 0, false),
-        ("lasting unreadiness", 900, [behind, Ready, Ready], 1, false),
-        ("a recovered member", 1_000, [Ready, Ready, Ready], 1, false),
-        ("the leader's death", 1_100, [behind, Down, ahead], 2, false),
-        ("a majority that elects no leader", 7_000, [behind, Down, ahead], 2, true),
-        ("a minority", 7_100, [behind, Down, Down], 0, true),
-        ("a majority that returns", 20_000, [behind, ahead, Down], 0, false),
-        ("a stop", 20_100, [Stopping, Ready, Ready], 1, false),
+    for (claim, ms, health, current) in [
+        ("the start", 0, [Ready, Ready, Ready], 0),
+        ("an election", 300, [behind, Ready, Down], 0),
+        ("lasting unreadiness", 900, [behind, Ready, Ready], 1),
+        ("a recovered member", 1_000, [Ready, Ready, Ready], 1),
+        ("the leader's death", 1_100, [behind, Down, ahead], 2),
+        ("a majority that elects no leader", 7_000, [behind, Down, ahead], 2),
+        ("a minority", 7_100, [behind, Down, Down], 0),
+        ("a majority that returns", 20_000, [behind, ahead, Down], 0),
+        ("a stop", 20_100, [Stopping, Ready, Ready], 1),
     ] {
         for (member, health) in health.into_iter().enumerate() {
             routing.record_probe(
@@ -78,16 +119,15 @@ fn forwarder_switches_to_another_member_only_on_failure() {
                 start + Duration::from_millis(ms),
             );
         }
-        assert_eq!((routing.primary, routing.is_leaderless), (current, is_leaderless), "{claim}");
+        assert_eq!(routing.primary, current, "{claim}");
     }
-    assert_eq!(routing.epoch, 4);
 }
 
 #[test]
 fn requests_are_divided_only_under_load_and_if_balancing_is_on() {
     let routing = started(&config(3));
     assert_eq!([4, 6, 30].map(|count| shares(&routing, count)), [[4, 0, 0], [4, 1, 1], [10; 3]]);
-    assert_eq!(routing.route(Placement::Primary, false, |member| 9 - member).member, 0);
+    assert_eq!(routing.route(Placement::Primary, |member| 9 - member).member, 0);
     assert_eq!(
         shares(&started(&RpcForwarderConfig { balances: false, ..config(3) }), 30),
         [30, 0, 0]
@@ -114,7 +154,7 @@ fn single_transactions_go_to_the_leader_under_load_until_it_is_far_busier() {
                 Instant::now(),
             );
         }
-        let route = routing.route(Placement::Leader, false, |member| in_flight[member]);
+        let route = routing.route(Placement::Leader, |member| in_flight[member]);
         assert_eq!(route.member, expected, "{leader}, {in_flight:?}");
     }
 }
@@ -138,118 +178,257 @@ fn requests_are_divided_only_among_members_that_serve_them_as_the_primary_does()
     ] {
         let mut routing = started(&config(3));
         routing.record_probe(member, probe.clone(), Instant::now());
-        pass_barrier(&mut routing);
         assert_eq!(shares(&routing, 30), expected, "{probe:?}");
     }
 }
 
 #[test]
 fn member_that_is_behind_gets_nothing_until_it_has_caught_up() {
+    let now = Instant::now();
     let mut routing = started(&config(3));
-    routing.record_position(2, Some(VisibleLogPosition { chain: 20, pool: 21 }), Some(10));
-    assert_eq!([false, true].map(|reads_pool| routing.min_index(reads_pool)), [Some(20), Some(21)]);
+    serve(&mut routing, 2, Some(VisibleLogPosition { pool: 21, ..at(20) }));
+    let scopes = [ReadScope::Chain, ReadScope::GasEstimate, ReadScope::Pool];
+    assert_eq!(scopes.map(|scope| require(&routing, scope).min_position().index), [20, 20, 21]);
 
-    routing.record_behind(0, MinPosition { index: 20, wait_ms: 1 }, Instant::now());
-    assert_eq!((routing.primary, shares(&routing, 30)), (0, vec![0, 15, 15]));
-    let retry = routing.route(Placement::Freshest { except: 0 }, false, |_| 0);
-    assert_eq!(retry.member, 2);
+    let brief = routing.requirement(ReadScope::Chain, 1, now).unwrap();
+    routing.record_miss(0, Some(0), brief, PositionMiss::Behind, now);
+    assert_eq!(routing.primary, 0);
+    assert_eq!(shares(&routing, 30), [0, 15, 15]);
+    assert_eq!(routing.route(Placement::Freshest { except: 0 }, |_| 0).member, 2);
 
-    routing.record_behind(0, retry.min_position.unwrap(), Instant::now());
+    miss_at_primary(&mut routing, ReadScope::Chain, PositionMiss::Behind);
     assert_eq!(routing.primary, 2);
-    let position = Some(VisibleLogPosition::at(20));
-    routing.record_probe(0, ProbeResult { position, ..ready(0) }, Instant::now());
-    pass_barrier(&mut routing);
+    routing.record_probe(0, ProbeResult { position: Some(at(20)), ..ready(0) }, now);
     assert_eq!(shares(&routing, 30), [10; 3]);
 }
 
-#[test]
-fn ready_primary_that_fails_a_barrier_is_replaced_by_a_member_that_is_ahead() {
-    for (probe, failed, other_index, primary) in [
-        (ready(0), 0, 11, 2),
-        (ready(0), 0, 10, 0),
-        (ready(0), 1, 11, 0),
-        (ProbeResult { health: Unready { block: 0 }, ..ready(0) }, 0, 11, 0),
-        (ProbeResult { profile: None, position: None, ..ready(0) }, 0, 11, 0),
-    ] {
-        let now = Instant::now();
-        let mut routing = started(&config(3));
-        let position = Some(VisibleLogPosition::at(other_index));
-        routing.record_probe(0, probe.clone(), now);
-        routing.record_probe(2, ProbeResult { position, ..ready(2) }, now);
-        routing.record_failed_barrier(failed, now);
-        assert_eq!(routing.primary, primary, "{probe:?}, {failed}, {other_index}");
-    }
-}
-
-#[test]
-fn only_a_later_barrier_covers_a_missing_or_unreachable_position() {
-    for (position, min_index) in [(None, 50), (Some(VisibleLogPosition::at(5)), 12)] {
-        let mut routing = started(&config(3));
-        routing.record_position(0, Some(VisibleLogPosition::at(50)), None);
-        let earlier_epoch = routing.epoch;
-        routing.record_position(1, position, Some(50));
-        routing.record_barrier(earlier_epoch, VisibleLogPosition::at(5));
-        assert_eq!(shares(&routing, 30), [30, 0, 0]);
-
-        routing.record_position(0, Some(VisibleLogPosition::at(12)), None);
-        pass_barrier(&mut routing);
-        assert_eq!(
-            (shares(&routing, 30), routing.min_index(false)),
-            (vec![10; 3], Some(min_index))
-        );
-    }
-}
-
-#[test]
-fn position_belongs_to_one_cluster() {
-    let mut routing = started(&config(3));
-    for member in 0..3 {
-        let probe = ProbeResult { membership: membership(2), ..ready(member) };
-        routing.record_probe(member, probe, Instant::now());
-    }
-    assert_eq!(routing.min_index(true), Some(0));
-}
-
 fn unready_at(member: usize, index: u64) -> ProbeResult {
-    let position = Some(VisibleLogPosition::at(index));
-    ProbeResult { health: Unready { block: 1 }, position, ..ready(member) }
+    ProbeResult { health: Unready { block: 1 }, position: Some(at(index)), ..ready(member) }
 }
 
-/// Returns a routing that has shown position 10, and reaches only two of five members.
-fn minority_at(indexes: [u64; 2]) -> ForwarderRouting {
-    let mut routing = started(&config(5));
-    for member in (0..5).rev() {
-        let probe = indexes.get(member).map_or(ProbeResult::DOWN, |it| unready_at(member, *it));
-        routing.record_probe(member, probe, Instant::now());
+/// Returns all states of three members that are down, quarantined, or at 8 to 11 without a leader,
+/// each with the indexes that the members may serve.
+fn outages() -> impl Iterator<Item = ([ProbeResult; 3], [u64; 3])> {
+    (0..6 * 6 * 6).map(|code: u64| {
+        let states = [code % 6, code / 6 % 6, code / 36];
+        let probes = [0, 1, 2].map(|member| match states[member] {
+            4 => ProbeResult::DOWN,
+            5 => ProbeResult {
+                profile: Some(MemberProfile { is_quarantined: true, ..MemberProfile::default() }),
+                ..unready_at(member, 99)
+            },
+            state => unready_at(member, 8 + state),
+        });
+        (probes, states.map(|state| if state < 4 { 8 + state } else { 0 }))
+    })
+}
+
+fn probe_all(routing: &mut ForwarderRouting, probes: &[ProbeResult], now: Instant) {
+    for (member, probe) in probes.iter().enumerate() {
+        routing.record_probe(member, probe.clone(), now);
     }
-    assert!(routing.is_leaderless);
-    routing
 }
 
 #[test]
-fn without_a_leader_a_primary_that_lacks_the_position_yields_to_a_fresher_member() {
-    for (indexes, primary) in [([8, 10], 1), ([8, 9], 1), ([8, 8], 0), ([9, 8], 0), ([10, 11], 0)] {
-        let routing = minority_at(indexes);
-        assert_eq!((routing.primary, routing.min_index(true)), (primary, Some(10)), "{indexes:?}");
-    }
-}
+fn no_outage_lowers_the_position_and_any_member_that_has_it_becomes_the_primary() {
+    for (probes, indexes) in outages() {
+        for (scope, index) in [(ReadScope::Chain, 10), (ReadScope::Pool, 11)] {
+            for allows_stale_reads in [false, true] {
+                let mut routing = started(&RpcForwarderConfig { allows_stale_reads, ..config(3) });
+                serve(&mut routing, 0, Some(VisibleLogPosition { pool: 11, ..at(10) }));
+                let later = Instant::now() + UNREADY_GRACE_PERIOD;
+                probe_all(&mut routing, &probes, later);
+                let requirement = require(&routing, scope);
+                assert!(!routing.permits_stale_read(requirement, None));
 
-#[test]
-fn position_is_waived_only_after_the_longest_wait_and_until_a_better_member_returns() {
-    for (probe, min_index) in
-        [(unready_at(2, 8), None), (unready_at(2, 10), Some(10)), (ready(2), Some(10))]
-    {
-        let mut routing = minority_at([8, 8]);
-        for (placement, expected) in [(Placement::LeastBusy, Some(10)), (Placement::Primary, None)]
-        {
-            let missed = routing.route(placement, true, |_| 0).min_position.unwrap();
-            routing.record_behind(0, missed, Instant::now());
-            assert_eq!(routing.min_index(true), expected, "{placement:?}");
+                let overdue = Some(routing.primary).filter(|member| indexes[*member] < index);
+                if let Some(member) = overdue {
+                    routing.record_miss(member, Some(0), requirement, PositionMiss::Behind, later);
+                }
+                let is_served = indexes.iter().any(|own| *own >= index);
+                assert_eq!(indexes[routing.primary] >= index, is_served, "{indexes:?}");
+                assert_eq!(require(&routing, scope).min_position().index, index);
+                assert_eq!(
+                    routing.permits_stale_read(requirement, overdue),
+                    allows_stale_reads && !is_served,
+                    "{indexes:?}"
+                );
+                assert_eq!(routing.requirement(ReadScope::Member, 0, later), None);
+            }
         }
+    }
+}
 
-        routing.record_probe(1, ProbeResult::DOWN, Instant::now());
-        routing.record_probe(2, probe.clone(), Instant::now());
-        assert_eq!(routing.min_index(true), min_index, "{probe:?}");
+#[test]
+fn new_forwarder_tries_one_barrier_and_then_demands_the_highest_position() {
+    for (probes, indexes) in outages() {
+        let mut routing = ForwarderRouting::new(&config(3), Instant::now() - UNREADY_GRACE_PERIOD);
+        probe_all(&mut routing, &probes, Instant::now());
+        assert_eq!(demanded(&routing), MinPosition::READ_BARRIER);
+
+        miss_at_primary(&mut routing, ReadScope::Chain, PositionMiss::Behind);
+        let highest = indexes.into_iter().max().unwrap();
+        assert_eq!(demanded(&routing).index, highest, "{indexes:?}");
+        assert_eq!(indexes[routing.primary], highest, "{indexes:?}");
+    }
+}
+
+#[test]
+fn only_a_later_barrier_covers_a_response_without_a_position() {
+    let mut routing = started(&config(3));
+    serve(&mut routing, 1, None);
+    let earlier = routing.requirement(ReadScope::Chain, 0, Instant::now());
+    serve(&mut routing, 1, None);
+    routing.record_position(0, Some(0), Some(at(11)), earlier, Instant::now());
+    miss_at_primary(&mut routing, ReadScope::Chain, PositionMiss::Behind);
+    assert_eq!(demanded(&routing), MinPosition::READ_BARRIER);
+
+    serve(&mut routing, 0, Some(at(12)));
+    assert_eq!(demanded(&routing).index, 12);
+}
+
+#[test]
+fn lowering_begins_one_generation_that_late_responses_do_not_affect() {
+    let causes: [fn(&mut ForwarderRouting); 3] = [
+        |routing| miss_at_primary(routing, ReadScope::Chain, PositionMiss::Lost),
+        |routing| serve(routing, 0, Some(VisibleLogPosition::at(5, None))),
+        |routing| {
+            let probes =
+                [0, 1, 2].map(|member| ProbeResult { membership: membership(2), ..ready(member) });
+            probe_all(routing, &probes, Instant::now());
+        },
+    ];
+    for lower in causes {
+        let mut routing = started(&config(3));
+        let late = require(&routing, ReadScope::Chain);
+        lower(&mut routing);
+        routing.record_miss(1, Some(0), late, PositionMiss::Lost, Instant::now());
+        routing.record_position(1, Some(0), Some(at(50)), Some(late), Instant::now());
+        serve(&mut routing, 0, Some(at(6)));
+        assert_eq!(routing.identity.generation, 1);
+        assert_eq!(demanded(&routing).index, 6);
+    }
+}
+
+#[test]
+fn unchecked_response_raises_the_position_only_within_its_leadership() {
+    for (leadership, expected) in [(1, 20), (2, 10)] {
+        let mut routing = started(&config(3));
+        let position = VisibleLogPosition::at(20, Some(leadership));
+        routing.record_position(0, Some(0), Some(position), None, Instant::now());
+        assert_eq!(demanded(&routing).index, expected);
+    }
+}
+
+#[test]
+fn primary_is_a_ready_member_with_the_most_history() {
+    let full = HistoryRetention { block_count: u64::MAX, state_count: u64::MAX };
+    let unready = Unready { block: 0 };
+    for (retention, lacks_blocks_below) in [
+        (HistoryRetention { block_count: 128, ..full }, 0),
+        (HistoryRetention { state_count: 128, ..full }, 0),
+        (full, 500),
+    ] {
+        let start = Instant::now();
+        let mut routing = started(&config(3));
+        let mut probes =
+            [0, 1, 2].map(|member| with_profile(member, |profile| profile.retention = Some(full)));
+        probes[1].profile = Some(MemberProfile {
+            retention: Some(retention),
+            lacks_blocks_below,
+            ..MemberProfile::default()
+        });
+
+        for (claim, times_ms, health, primary) in [
+            ("the start", [0, 100], [Ready, Ready, Ready], 0),
+            ("a failover", [200, 300], [Down, Ready, Ready], 2),
+            ("an election", [400, 2000], [Down, unready, unready], 2),
+            ("the first ready member", [2100, 2300], [Down, Ready, unready], 2),
+            ("the only ready member", [2400, 3000], [Down, Ready, unready], 1),
+            ("a return", [3100, 3900], [Ready, Ready, unready], 0),
+        ] {
+            for (probe, health) in probes.iter_mut().zip(health) {
+                probe.health = health;
+            }
+            for ms in times_ms {
+                probe_all(&mut routing, &probes, start + Duration::from_millis(ms));
+            }
+            assert_eq!(routing.primary, primary, "{claim}: {retention:?}");
+        }
+    }
+}
+
+#[test]
+fn member_with_more_history_returns_only_once_it_keeps_up() {
+    let start = Instant::now();
+    let probe = |member, block_count, index| ProbeResult {
+        position: Some(at(index)),
+        ..with_profile(member, |profile| {
+            profile.retention = Some(HistoryRetention { block_count, state_count: 0 })
+        })
+    };
+    let mut routing = started(&config(2));
+    probe_all(&mut routing, &[probe(0, u64::MAX, 10), probe(1, 128, 10)], start);
+    serve(&mut routing, 1, Some(at(20)));
+    let missed = require(&routing, ReadScope::Chain);
+    routing.record_miss(0, Some(0), missed, PositionMiss::Behind, start);
+
+    for (ms, shown, reached, primary) in [(3000, 30, 20, 1), (6000, 40, 30, 1), (6200, 41, 40, 0)] {
+        serve(&mut routing, 1, Some(at(shown)));
+        routing.record_probe(0, probe(0, u64::MAX, reached), start + Duration::from_millis(ms));
+        assert_eq!(routing.primary, primary, "{ms}");
+    }
+}
+
+#[test]
+fn rules_of_all_voters_count_once_the_given_member_has_left_unless_they_expose_more() {
+    let given = MemberExposure {
+        has_test_key: true,
+        has_admin_key: true,
+        namespaces: vec!["eth".into(), "net".into()],
+    };
+    let probe = |member, voters: &[u64], access, exposure: &MemberExposure| {
+        let ids: Vec<_> = voters.iter().map(|id| (*id, String::new())).collect();
+        ProbeResult {
+            voters: voters.to_vec(),
+            membership: MembershipReport::from_header(&membership_header(B256::ZERO, &ids)),
+            ..with_profile(member, |profile| {
+                profile.access = setting(access);
+                profile.exposure = Some(exposure.clone());
+                profile.replicating_members = vec![(2, "node2:1".into()), (3, "node3:1".into())];
+            })
+        }
+    };
+
+    for (exposure, is_safe) in [
+        (given.clone(), true),
+        (MemberExposure { namespaces: vec!["eth".into()], ..given }, true),
+        (MemberExposure { namespaces: vec!["debug".into()], ..given }, false),
+        (MemberExposure { namespaces: Vec::new(), ..given }, false),
+        (MemberExposure { has_test_key: false, ..given.clone() }, false),
+        (MemberExposure { has_admin_key: false, ..given.clone() }, false),
+    ] {
+        for voters in [&[1, 2, 3][..], &[2, 3]] {
+            let now = Instant::now();
+            let mut routing = started(&config(1));
+            probe_all(
+                &mut routing,
+                &[0, 1, 2].map(|member| probe(member, &[1, 2, 3], "old", &given)),
+                now,
+            );
+            routing.record_probe(0, ProbeResult::DOWN, now);
+            routing.record_probe(2, probe(2, voters, "old", &given), now);
+            routing.record_probe(1, probe(1, voters, "new", &exposure), now);
+            assert_eq!([1, 2].map(|member| routing.is_verified(member)), [false, true]);
+
+            routing.record_probe(2, probe(2, voters, "new", &exposure), now);
+            let is_adopted = is_safe && voters.len() == 2;
+            assert_eq!(
+                [1, 2].map(|member| routing.is_verified(member)),
+                [is_adopted; 2],
+                "{exposure:?}"
+            );
+        }
     }
 }
 

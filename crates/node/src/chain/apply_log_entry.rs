@@ -4,14 +4,16 @@
 //! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
 //! step, so that the three are always at the same head.
 
-use super::{ReplicatedChain, state_divergence::FailedLogEntry, trie::TrieBlockUpdate};
+use super::{
+    ReplicatedChain, applied_visible_position, state_divergence::FailedLogEntry,
+    trie::TrieBlockUpdate,
+};
 use crate::{
     clock::Stopwatch,
     error::NodeError,
     observe::{pool_lock_timing::TimedLockGuard, transaction_log},
 };
 use alloy_eips::BlockNumHash;
-use blockraft_api::VisibleLogPosition;
 use blockraft_primitives::{
     AppliedLogPosition, LogEntry, RaftLogPosition, SealedBlock, StateMachineUpdate,
     is_tx_admission_entry,
@@ -31,6 +33,7 @@ impl ReplicatedChain {
     /// change.
     pub(crate) fn apply_blank_entry(&self, position: AppliedLogPosition) {
         self.store.apply(StateMachineUpdate::applied_position_only(position));
+        self.visible_position.lock().pool = self.store.applied_index().unwrap_or(0);
         self.record_chain_point();
     }
 
@@ -74,6 +77,7 @@ impl ReplicatedChain {
             Some(entry) => Ok(entry),
             None => LogEntry::decode(bytes),
         };
+        let begins_leadership = matches!(decoded, Ok(LogEntry::Leadership { .. }));
         let mut steps = match decoded {
             Ok(entry) => {
                 self.read_ahead.prefetch_for_entry(&entry);
@@ -109,8 +113,8 @@ impl ReplicatedChain {
             // A block advances the position later, so that reads do not wait for its state root.
             if is_tx_admission_entry(bytes) {
                 self.visible_position.lock().pool = position.index;
-            } else if !appends {
-                *self.visible_position.lock() = VisibleLogPosition::at(position.index);
+            } else if !appends && !begins_leadership {
+                self.visible_position.lock().advance_to(position.index);
             }
 
             let (event, result) = self.run_step(position.index, step)?;
@@ -140,6 +144,10 @@ impl ReplicatedChain {
             }
         };
 
+        // The index and the id change in one step. Clients see nothing of this entry.
+        if begins_leadership {
+            *self.visible_position.lock() = applied_visible_position(&self.store);
+        }
         if let Some(finality) = steps.finality_hashes() {
             self.finality.send_replace(finality);
         }
@@ -210,7 +218,7 @@ impl ReplicatedChain {
         let committed = self.timelines.record_commit(index, diff);
 
         let updated = self.trie.apply_block(TrieBlockUpdate { hash, header, diff });
-        *self.visible_position.lock() = VisibleLogPosition::at(index);
+        self.visible_position.lock().advance_to(index);
         let trie = match updated {
             // The trie has verified the parent's root. The block's builder has applied it without
             // this check, and is repaired once the members have compared their chains.

@@ -12,8 +12,8 @@ use crate::{
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
-    ExecutionEvidence, ExecutionWitness, ForkOpener, ProofError, RpcBackend, RpcBackendError,
-    RpcContext, TxTimeline, VisibleLogPosition, async_trait,
+    ExecutionEvidence, ExecutionWitness, ForkOpener, MinPosition, PositionMiss, ProofError,
+    RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
@@ -24,14 +24,14 @@ use blockraft_upstream::ForkBackend;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex as AsyncMutex, watch},
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep_until, timeout_at},
 };
 
 /// How long a linearizable read waits for the read barrier: about one election.
 const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a read of the pool waits for the entries in this member's log. After that it is served
 /// from the current pool.
-const LOGGED_ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
+const LOGGED_ENTRIES_TIMEOUT_MS: u64 = 1_000;
 /// How long a request waits for replication to bring its position, before the leader is queried.
 const CATCH_UP_BARRIER_DELAY: Duration = Duration::from_millis(1);
 
@@ -79,6 +79,31 @@ struct NodeRpcBackend {
     /// The start time of the last read barrier that `catch_up_to` has passed. The lock is held
     /// during a barrier, so that waiting requests share the next one.
     catch_up_barrier: AsyncMutex<Option<Instant>>,
+}
+
+impl NodeRpcBackend {
+    /// Returns whether this member has applied the entry at a position, and may show it.
+    fn has_position(&self, position: MinPosition) -> bool {
+        if *self.peers.applied_index.borrow() < position.index || self.is_quarantined() {
+            return false;
+        }
+        let own = self.chain.store.settings().stored_form().leaderships.id_at_index(position.index);
+        own.zip(position.leadership).is_none_or(|(own, demanded)| own == demanded)
+    }
+
+    /// Returns whether a read barrier that began after `arrived_at` has passed in time.
+    async fn pass_shared_barrier(&self, arrived_at: Instant, deadline: Instant) -> bool {
+        sleep_until(arrived_at + CATCH_UP_BARRIER_DELAY).await;
+        let mut last_started_at = self.catch_up_barrier.lock().await;
+        if *last_started_at <= Some(arrived_at) {
+            let started_at = Instant::now();
+            if self.peers.read_barrier(deadline).await.is_err() {
+                return false;
+            }
+            *last_started_at = Some(started_at);
+        }
+        true
+    }
 }
 
 #[async_trait]
@@ -175,33 +200,43 @@ impl RpcBackend for NodeRpcBackend {
     }
 
     fn visible_position(&self) -> Option<VisibleLogPosition> {
-        // Entries without application data advance only the applied index.
-        let mut position =
-            VisibleLogPosition { chain: 0, pool: *self.peers.applied_index.borrow() };
-        position.raise_to(*self.chain.visible_position.lock());
-        Some(position)
+        Some(*self.chain.visible_position.lock())
     }
 
-    async fn catch_up_to(&self, index: u64, deadline: Instant) -> bool {
-        if *self.peers.applied_index.borrow() >= index {
-            return true;
+    fn is_quarantined(&self) -> bool {
+        self.peers.raft.status().borrow().is_quarantined
+    }
+
+    async fn catch_up_to(
+        &self,
+        position: MinPosition,
+        arrived_at: Instant,
+    ) -> Result<(), PositionMiss> {
+        if self.has_position(position) {
+            return Ok(());
         }
 
-        let called_at = Instant::now();
-        let barrier = async {
-            sleep(CATCH_UP_BARRIER_DELAY).await;
-            let mut last_started_at = self.catch_up_barrier.lock().await;
-            if *last_started_at <= Some(called_at) {
-                let started_at = Instant::now();
-                self.peers.read_barrier(deadline).await.ok()?;
-                *last_started_at = Some(started_at);
-            }
-            Some(())
+        let deadline = position.deadline(arrived_at);
+        let reached = async {
+            self.peers.wait_for_index(position.index, deadline).await.is_ok()
+                && self.has_position(position)
         };
-        tokio::select! {
+        let barrier = async {
+            self.pass_shared_barrier(arrived_at, deadline).await && !self.is_quarantined()
+        };
+        let has_passed_barrier = tokio::select! {
             biased;
-            applied = self.peers.wait_for_index(index, deadline) => applied.is_ok(),
-            Some(()) = Box::pin(barrier) => true,
+            true = reached => return Ok(()),
+            true = Box::pin(barrier) => true,
+            () = sleep_until(deadline) => false,
+        };
+
+        if !has_passed_barrier {
+            Err(PositionMiss::Behind)
+        } else if position.leadership.is_none() || self.has_position(position) {
+            Ok(())
+        } else {
+            Err(PositionMiss::Lost)
         }
     }
 
@@ -226,7 +261,9 @@ impl RpcBackend for NodeRpcBackend {
 
     async fn apply_logged_entries(&self) {
         let last_index = self.peers.raft.last_log_index().unwrap_or(0);
-        self.catch_up_to(last_index, Instant::now() + LOGGED_ENTRIES_TIMEOUT).await;
+        let position =
+            MinPosition { index: last_index, leadership: None, wait_ms: LOGGED_ENTRIES_TIMEOUT_MS };
+        let _behind = self.catch_up_to(position, Instant::now()).await;
     }
 
     async fn forward_to_member(&self, member: u64, request: String) -> Option<String> {

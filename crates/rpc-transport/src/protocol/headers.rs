@@ -17,7 +17,9 @@ pub const FORWARDER_STATUS_PATH: &str = "/forwarder/status";
 /// Encodes a message between forwarder and member as a JSON header value.
 pub fn to_json_header(value: &impl Serialize) -> HeaderValue {
     let json = serde_json::to_string(value).expect("plain fields serialise");
-    HeaderValue::try_from(json).expect("these messages have only printable ASCII")
+    // A client's filter criteria may contain the one control character that JSON does not escape.
+    let json = if json.contains('\x7f') { json.replace('\x7f', r"\u007f") } else { json };
+    HeaderValue::try_from(json).expect("control characters are escaped")
 }
 
 /// Decodes the JSON value of a header; `None` if it is missing or malformed.

@@ -4,7 +4,7 @@
 //! probe for as long as it waits for the response, so a slow attempt succeeds, and an abandoned one
 //! soon becomes unable to write.
 
-use super::{GrantedPolls, ProcessClockTime};
+use super::{ForwardedFilters, GrantedPolls, ProcessClockTime};
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
 use http::HeaderName;
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,9 @@ pub struct RequestStamp {
     /// release 0.6.0. Members of those releases ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub polls: Option<GrantedPolls>,
+    /// The filters that the request names. Releases before 0.7.0 neither send nor read them.
+    #[serde(default, skip_serializing_if = "ForwardedFilters::is_empty")]
+    pub filters: ForwardedFilters,
 }
 
 /// A message that extends the deadlines of the requests for which a forwarder still waits.

@@ -20,7 +20,7 @@ pub struct MemberProfile {
     pub accounts: SettingHashes,
     /// Whether the chain is a fork, whose members each have their own cache of the upstream.
     pub is_fork: bool,
-    /// Whether a call can read the pool without naming the pending block.
+    /// Whether a gas estimate reads the pool without naming the pending block.
     pub defaults_to_pending: bool,
     /// The first stored block if the member lacks some that it would retain, and otherwise 0.
     pub lacks_blocks_below: u64,
@@ -28,6 +28,54 @@ pub struct MemberProfile {
     pub lacks_states_below: u64,
     /// The node numbers and RPC addresses of the members that a forwarder may discover.
     pub replicating_members: Vec<(u64, String)>,
+    /// Whether a leader has contradicted the member's log, so that it serves no position.
+    #[serde(default)]
+    pub is_quarantined: bool,
+    /// The configured retention; `None` from release 0.6.0.
+    pub retention: Option<HistoryRetention>,
+    /// The methods that clients can reach; `None` from release 0.6.0.
+    pub exposure: Option<MemberExposure>,
+}
+
+/// The amount of history at a member, ordered by blocks and then by states.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HistoryRetention {
+    /// The number of recent blocks.
+    pub block_count: u64,
+    /// The number of recent states.
+    pub state_count: u64,
+}
+
+/// The access rules whose direction of change matters, which hashes do not show.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberExposure {
+    /// Whether test methods need a key.
+    pub has_test_key: bool,
+    /// Whether the member has an admin key.
+    pub has_admin_key: bool,
+    /// The served namespaces; empty for all.
+    pub namespaces: Vec<String>,
+}
+
+impl MemberProfile {
+    /// The name of the keys in [`Self::access`].
+    pub const KEYS_SETTING: &str = "the test key or admin key";
+
+    /// Returns whether this member may lack a key of `other`, or serve a further namespace.
+    pub fn may_expose_more_than(&self, other: &Self) -> bool {
+        let (Some(own), Some(former)) = (&self.exposure, &other.exposure) else {
+            return [Self::KEYS_SETTING, "--http.api"]
+                .iter()
+                .any(|name| self.access.0.get(*name) != other.access.0.get(*name));
+        };
+
+        let adds_namespace = !former.namespaces.is_empty()
+            && (own.namespaces.is_empty()
+                || own.namespaces.iter().any(|name| !former.namespaces.contains(name)));
+        adds_namespace
+            || (former.has_test_key && !own.has_test_key)
+            || (former.has_admin_key && !own.has_admin_key)
+    }
 }
 
 /// The hashed values of settings, by the names that log messages use.

@@ -46,6 +46,11 @@ impl MembershipReport {
         Some(Self { cluster_id: cluster_id.parse().ok()?, members })
     }
 
+    /// Returns the Raft ids of the members.
+    pub fn raft_ids(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().map(|member| member.raft_id)
+    }
+
     /// Returns the number of members.
     pub fn member_count(&self) -> usize {
         self.members.len()

@@ -13,6 +13,7 @@ pub const POSITION_HEADER: HeaderName = HeaderName::from_static("x-blockraft-pos
 /// The request header with a [`MinPosition`].
 pub const MIN_POSITION_HEADER: HeaderName = HeaderName::from_static("x-blockraft-min-position");
 /// The response header of a member that has not reached a [`MinPosition`], and has run no call.
+/// It holds a [`PositionMiss`], or `1` from release 0.6.0.
 pub const BEHIND_HEADER: HeaderName = HeaderName::from_static("x-blockraft-behind");
 
 /// The longest wait of one attempt for a position, in milliseconds. It is shorter than a write's
@@ -24,13 +25,31 @@ pub const POSITION_WAIT_MS_MAX: u64 = 2_000;
 pub struct MinPosition {
     /// The index of the entry.
     pub index: u64,
+    /// The id of the entry's leadership. Without one, a member also serves the request after a read
+    /// barrier, as release 0.6.0 always does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leadership: Option<u64>,
     /// How long the member waits before it returns the request.
     pub wait_ms: u64,
 }
 
+/// The reason why a member does not serve a request with a [`MinPosition`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PositionMiss {
+    /// The member has not reached the position in time, or is in quarantine.
+    #[default]
+    Behind,
+    /// The member lacks the entry after a read barrier, so the cluster has lost it.
+    Lost,
+}
+
 impl MinPosition {
-    /// Returns the end of a wait that starts now.
-    pub fn deadline(self) -> Instant {
-        Instant::now() + Duration::from_millis(self.wait_ms.min(POSITION_WAIT_MS_MAX))
+    /// The position that demands a read barrier, because no log reaches it.
+    pub const READ_BARRIER: Self =
+        Self { index: u64::MAX, leadership: None, wait_ms: POSITION_WAIT_MS_MAX };
+
+    /// Returns the end of the wait of a request that arrived at this time.
+    pub fn deadline(self, arrived_at: Instant) -> Instant {
+        arrived_at + Duration::from_millis(self.wait_ms.min(POSITION_WAIT_MS_MAX))
     }
 }

@@ -5,9 +5,11 @@
 //! then a control line of JSON, followed by a body. The lines carry the ids and cursors with which
 //! the forwarder continues on another member, so it never interprets a subscription.
 
-use super::{HeadHistoryCursor, MinPosition, RequestStamp, ReturnedCursors, VisibleLogPosition};
+use super::{
+    HeadHistoryCursor, MinPosition, PositionMiss, RequestStamp, ReturnedCursors, VisibleLogPosition,
+};
 use alloy_primitives::U128;
-use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
+use blockraft_primitives::limits::{RPC_BATCH_LEN_MAX, RPC_FORWARDER_FILTER_BYTES_MAX};
 use http::HeaderName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -22,7 +24,7 @@ pub const CONTROL_LINE_BYTES_MAX: usize = 1024;
 /// An upper bound on the encoded size of a [`ForwarderControlLine`] with a cursor for each call of
 /// a batch, in bytes.
 pub const FORWARDER_LINE_BYTES_MAX: usize =
-    CONTROL_LINE_BYTES_MAX + 300 * RPC_BATCH_LEN_MAX as usize;
+    CONTROL_LINE_BYTES_MAX + 300 * RPC_BATCH_LEN_MAX as usize + RPC_FORWARDER_FILTER_BYTES_MAX;
 
 /// The JSON line that starts each WebSocket message from the forwarding proxy to a member.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,6 +68,9 @@ pub enum MemberControlLine {
     Behind {
         /// The request's sequence number.
         sequence: u64,
+        /// The reason, which release 0.6.0 omits.
+        #[serde(default)]
+        miss: PositionMiss,
     },
     /// The rest of the WebSocket message is a notification of this subscription.
     Notification(U128),
@@ -77,6 +82,8 @@ pub enum MemberControlLine {
         id: U128,
         /// The point up to which notifications have been sent.
         cursor: HeadHistoryCursor,
+        /// The member's position, which covers the cursor; `None` before release 0.7.0.
+        position: Option<VisibleLogPosition>,
     },
     /// The subscription cannot continue. The body is its last notification.
     End {

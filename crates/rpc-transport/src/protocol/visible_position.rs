@@ -11,17 +11,20 @@ pub struct VisibleLogPosition {
     pub chain: u64,
     /// The index of the last entry of any kind.
     pub pool: u64,
+    /// The random id of the leadership of both entries, because indexes and terms repeat after
+    /// disks were rolled back. `None` before a log's first leadership, and from release 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leadership: Option<u64>,
 }
 
 impl VisibleLogPosition {
     /// Returns the position that covers all entries up to `index`.
-    pub fn at(index: u64) -> Self {
-        Self { chain: index, pool: index }
+    pub fn at(index: u64, leadership: Option<u64>) -> Self {
+        Self { chain: index, pool: index, leadership }
     }
 
-    /// Raises this position so that it also covers `other`.
-    pub fn raise_to(&mut self, other: Self) {
-        self.chain = self.chain.max(other.chain);
-        self.pool = self.pool.max(other.pool);
+    /// Advances the position to an entry of the same leadership that may change the chain.
+    pub fn advance_to(&mut self, index: u64) {
+        *self = Self::at(index, self.leadership);
     }
 }

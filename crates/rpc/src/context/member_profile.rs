@@ -1,13 +1,15 @@
 //! Describes this member to a forwarder.
 
 use super::{key_label::KeyLabelExchange, shared_state::RpcApi};
-use blockraft_rpc_transport::protocol::{MemberProfile, SettingHashes};
+use blockraft_rpc_transport::protocol::{
+    HistoryRetention, MemberExposure, MemberProfile, SettingHashes,
+};
 
 /// Returns this member's current profile.
 pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
     let store = &api.store;
     let key_label = api.key_exchange.as_ref().map(KeyLabelExchange::label);
-    let keys = [("the test key or admin key", format!("{key_label:?}"))];
+    let keys = [(MemberProfile::KEYS_SETTING, format!("{key_label:?}"))];
     let limits = [
         ("the version", env!("CARGO_PKG_VERSION").to_owned()),
         ("--history", store.state_retention_blocks().to_string()),
@@ -36,5 +38,15 @@ pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
         lacks_blocks_below: gap_end(first_block, store.retained_block_count()),
         lacks_states_below: gap_end(store.oldest_state_block(), store.state_retention_blocks()),
         replicating_members,
+        is_quarantined: api.backend.is_quarantined(),
+        retention: Some(HistoryRetention {
+            block_count: store.retained_block_count(),
+            state_count: store.state_retention_blocks(),
+        }),
+        exposure: Some(MemberExposure {
+            has_test_key: api.key_exchange.as_ref().is_some_and(|keys| keys.has_test_key),
+            has_admin_key: api.key_exchange.as_ref().is_some_and(|keys| keys.has_admin_key),
+            namespaces: api.namespaces.clone(),
+        }),
     }
 }

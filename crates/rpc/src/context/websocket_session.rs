@@ -222,7 +222,9 @@ impl SubscriptionSender {
             return Ok(());
         }
         let reservation = self.reserve(CONTROL_LINE_BYTES_MAX).await?;
-        let line = MemberControlLine::Checkpoint { id: self.id, cursor };
+        let source = self.session.position_source.as_ref();
+        let position = source.and_then(|backend| backend.visible_position());
+        let line = MemberControlLine::Checkpoint { id: self.id, cursor, position };
         self.send(prepend_control_line(&line, String::new()), reservation).await
     }
 

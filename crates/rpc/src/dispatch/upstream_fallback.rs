@@ -7,6 +7,7 @@ use crate::{
 };
 use alloy_primitives::U64;
 use blockraft_api::ChainFollowBackend;
+use blockraft_rpc_transport::idempotent_requests::is_pending_tag;
 use blockraft_upstream::UpstreamCall;
 use jsonrpsee::MethodResponse;
 use serde::Deserialize;
@@ -35,7 +36,9 @@ pub(super) async fn respond_with_upstream_fallback(
     let local_result =
         serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
     let result = match route {
-        UpstreamRpcRouting::PendingNonce if call.decode_params()[1] == "pending" => {
+        UpstreamRpcRouting::PendingNonce
+            if call.decode_params()[1].as_str().is_some_and(is_pending_tag) =>
+        {
             upstream_pending_nonce(follower, call, &local_result).await
         }
         UpstreamRpcRouting::UnknownTransaction if local_result.is_null() => {

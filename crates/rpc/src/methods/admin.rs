@@ -4,7 +4,7 @@
 use crate::{
     context::shared_state::RpcApi,
     methods::{
-        method_metadata::LOCAL_READ,
+        method_metadata::{LOCAL_READ, MEMBER_INFO},
         registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
@@ -12,10 +12,10 @@ use blockraft_api::MemberStatus;
 use serde_json::{Value, json};
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(RpcMethodThreadPolicy::Inline, "admin_nodeInfo", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "admin_nodeInfo", MEMBER_INFO, |api, ()| {
         Ok(node_info(api))
     });
-    module.add(RpcMethodThreadPolicy::Inline, "admin_peers", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "admin_peers", MEMBER_INFO, |api, ()| {
         Ok(peer_infos(api))
     });
     module.add(RpcMethodThreadPolicy::Inline, "debug_chainConfig", LOCAL_READ, |api, ()| {

@@ -1,7 +1,7 @@
 //! The server of the `blockraft` namespace.
 
 use super::{
-    method_metadata::{LOCAL_READ, PoolReadCondition, RpcMethodProperties},
+    method_metadata::{LOCAL_READ, MEMBER_INFO, PoolReadCondition, RpcMethodProperties},
     params::{self, FromParams},
     registry::MethodRegistry,
 };
@@ -24,13 +24,13 @@ use std::sync::Arc;
 pub(crate) fn register(module: &mut MethodRegistry) {
     let status =
         RpcMethodProperties { pool_read_condition: PoolReadCondition::IfUnknownHash, ..LOCAL_READ };
-    add_with_param_check::<()>(module, "blockraft_status", LOCAL_READ);
-    add_with_param_check::<(Option<Quantity>,)>(module, "blockraft_clusterReport", LOCAL_READ);
+    add_with_param_check::<()>(module, "blockraft_status", MEMBER_INFO);
+    add_with_param_check::<(Option<Quantity>,)>(module, "blockraft_clusterReport", MEMBER_INFO);
     add_with_param_check::<(B256,)>(module, "blockraft_txStatus", status);
     add_with_param_check::<(B256,)>(module, "blockraft_txTimeline", LOCAL_READ);
     add_with_param_check::<(B256,)>(module, "blockraft_txTimelines", LOCAL_READ);
     add_with_param_check::<()>(module, "blockraft_settings", LOCAL_READ);
-    add_with_param_check::<()>(module, "blockraft_evidence", LOCAL_READ);
+    add_with_param_check::<()>(module, "blockraft_evidence", MEMBER_INFO);
 }
 
 fn check_params<P: FromParams>(params: &Params<'_>) -> RpcResult<()> {

@@ -19,6 +19,7 @@ use crate::{
             BlockParamLocation, BlockRangeQuery, ForkRpcRouting, LOCAL_READ, MemberAffinity,
             ResponseSizeLimit, RpcMethodProperties, read_with_block_param,
         },
+        params,
         registry::{MethodRegistry, to_raw_json},
     },
 };
@@ -27,9 +28,10 @@ use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
-use blockraft_rpc_transport::protocol::FilterCursor;
+use blockraft_rpc_transport::protocol::{FilterCriteria, FilterCursor};
 use changes::{initial_cursor, read_changes};
 use failover_records::MemberProcessId;
+use jsonrpsee::types::Params;
 use parking_lot::Mutex;
 use pending_tx_queue::PendingTxQueue;
 use progress::{FilterProgress, PollSource};
@@ -335,6 +337,18 @@ impl LocalEthFilters {
         }
         Ok(Some(served))
     }
+}
+
+/// Decodes the criteria that a forwarder has kept, as `eth_newFilter` did; `None` for blocks.
+fn decode_criteria(api: &RpcApi, criteria: FilterCriteria) -> RpcResult<Option<Arc<LogFilter>>> {
+    let FilterCriteria::Logs(json) = criteria else { return Ok(None) };
+    let json = RawValue::from_string(json).map_err(|_| filter_not_found_error())?;
+    let normalized =
+        api.rules.normalize_params.and_then(|normalize| normalize("eth_newFilter", &json));
+    let json = normalized.unwrap_or(json);
+    let (filter,): (LogFilter,) =
+        params::parse_with_server_rules(api, &Params::new(Some(json.get())))?;
+    Ok(Some(Arc::new(filter.validated()?)))
 }
 
 fn no_events() -> RpcResult<Box<RawValue>> {

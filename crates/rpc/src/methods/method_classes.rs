@@ -20,6 +20,7 @@ pub fn classify_rpc_method(name: &str) -> Option<MethodClass> {
     Some(MethodClass {
         effect,
         is_balanced: method.is_balanced(),
+        reads_chain: method.reads_chain,
         pool_read_condition: method.pool_read_condition,
     })
 }
@@ -28,6 +29,30 @@ pub fn classify_rpc_method(name: &str) -> Option<MethodClass> {
 mod tests {
     use super::{RequestEffect::*, *};
     use blockraft_rpc_transport::idempotent_requests::RequestClass;
+
+    #[test]
+    fn only_reads_of_the_pool_demand_it_however_the_tag_is_spelled() {
+        use blockraft_rpc_transport::idempotent_requests::ReadScope::*;
+        for (method, params, expected) in [
+            ("blockraft_status", "", Member),
+            ("eth_chainId", "", Member),
+            ("eth_getFilterChanges", r#""0x1""#, Chain),
+            ("eth_subscribe", r#""newHeads""#, Chain),
+            ("eth_getBalance", r#""latest""#, Chain),
+            ("eth_estimateGas", "{}", GasEstimate),
+            ("eth_getBalance", r#""pending""#, Pool),
+            ("eth_getBalance", r#""Pending""#, Pool),
+            ("eth_getBalance", r#""p\u0065nding""#, Pool),
+            ("eth_getBalance", r#"{"blockNumber":"PENDING"}"#, Pool),
+            ("txpool_status", "", Pool),
+            ("evm_mine", "", Pool),
+        ] {
+            let text =
+                format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":[{params}]}}"#);
+            let class = RequestClass::of_request(text.as_bytes(), classify_rpc_method);
+            assert_eq!(class.scope, expected, "{text}");
+        }
+    }
 
     #[test]
     fn request_has_the_strongest_effect_of_its_calls() {

@@ -17,6 +17,8 @@ pub struct RpcMethodProperties {
     pub effect: RpcMethodSideEffect,
     /// Which members the cluster address may send a call to.
     pub affinity: MemberAffinity,
+    /// Whether a call reads the chain. Otherwise the cluster address serves it in an outage too.
+    pub reads_chain: bool,
     /// The position of the parameter that selects a block.
     pub block_param: BlockParamLocation,
     /// Which calls a fork of another chain sends to its upstream node.
@@ -218,6 +220,7 @@ pub(crate) const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
     access: RpcMethodCredential::Public,
     effect: RpcMethodSideEffect::Read,
     affinity: MemberAffinity::Primary,
+    reads_chain: true,
     block_param: BlockParamLocation::None,
     fork_route: ForkRpcRouting::Local,
     follower_route: UpstreamRpcRouting::Local,
@@ -225,6 +228,14 @@ pub(crate) const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
     response_limit: ResponseSizeLimit::Standard,
     param_list_limits: &[],
 };
+
+/// Declares a public method that describes the member, and works while it is behind.
+pub(crate) const MEMBER_INFO: RpcMethodProperties =
+    RpcMethodProperties { reads_chain: false, ..LOCAL_READ };
+
+/// Declares a public method that returns the chain's id, and works at a member that is behind.
+pub(crate) const CHAIN_ID_READ: RpcMethodProperties =
+    RpcMethodProperties { reads_chain: false, ..CHAIN_READ };
 
 /// Declares a public read of the replicated chain that names no block.
 pub(crate) const CHAIN_READ: RpcMethodProperties =

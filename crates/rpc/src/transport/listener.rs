@@ -307,10 +307,11 @@ async fn handle_rpc_request(
     }
     let _busy = connection.start_call();
     if let Some(min) = min_position
-        && !port.filter.api.backend.catch_up_to(min.index, min.deadline()).await
+        && let Err(miss) =
+            port.filter.api.backend.catch_up_to(min, tokio::time::Instant::now()).await
     {
         let mut response = new_http_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", "");
-        response.headers_mut().insert(BEHIND_HEADER, HeaderValue::from_static("1"));
+        response.headers_mut().insert(BEHIND_HEADER, to_json_header(&miss));
         return response;
     }
 

@@ -20,6 +20,7 @@ use blockraft_rpc_transport::{
 };
 use futures::{FutureExt, future::BoxFuture};
 use std::{mem::take, sync::Arc};
+use tokio::time::Instant;
 
 impl RpcPort {
     /// Responds to a request that came through the forwarding proxy, within the deadline that the
@@ -42,7 +43,8 @@ impl RpcPort {
         let calls = calls.map(|it| it.unwrap_or_else(|| Some(fail_all_calls(text, expired))));
         let Some(granted) = &stamp.polls else { return (calls.await, ReturnedCursors::new()) };
 
-        let (response, mut cursors) = Box::pin(run_with_cursors(granted.clone(), calls)).await;
+        let (response, mut cursors) =
+            Box::pin(run_with_cursors(granted.clone(), stamp.filters.clone(), calls)).await;
         if !cursors.is_empty() {
             let failed = filters_with_failed_polls(text, response.as_deref().unwrap_or_default());
             cursors.retain(|filter, _| !failed.contains(filter));
@@ -71,15 +73,15 @@ pub(super) fn accept_forwarder_message(
             respond_to_forwarded_request(port, session, stamp, text).boxed()
         }
         Some(ForwarderControlLine::RequestAt(stamp, min)) => async move {
-            let deadline = min.deadline();
+            let arrived_at = Instant::now();
             let turn = session.position_wait.lock().await;
-            let has_caught_up = port.filter.api.backend.catch_up_to(min.index, deadline).await;
+            let caught_up = port.filter.api.backend.catch_up_to(min, arrived_at).await;
             drop(turn);
-            if has_caught_up {
-                respond_to_forwarded_request(port, session, stamp, text).await;
-            } else {
-                let line = MemberControlLine::Behind { sequence: stamp.id.sequence };
+            if let Err(miss) = caught_up {
+                let line = MemberControlLine::Behind { sequence: stamp.id.sequence, miss };
                 session.sender.send(prepend_control_line(&line, String::new())).await;
+            } else {
+                respond_to_forwarded_request(port, session, stamp, text).await;
             }
         }
         .boxed(),

@@ -4,6 +4,7 @@ mod balancing;
 mod deadlines;
 mod filter_polls;
 mod late_members;
+mod outages;
 mod service;
 mod websockets;
 

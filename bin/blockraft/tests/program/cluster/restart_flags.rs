@@ -183,6 +183,7 @@ async fn no_flag_is_silently_ignored_on_restart() {
                 "plain",
                 vec![
                     row("--load-state other.json", IgnoredSeed),
+                    row("--allow-stale-reads", ForwarderStatusText(r#""allowsStaleReads":true"#)),
                     row("--no-balance", ForwarderStatusText(r#""balancing":false"#)),
                     row(
                         "--rpc.gascap 123456",

@@ -78,6 +78,8 @@ pub(super) struct DevnetLaunchPlan {
     pub(super) exit_with_parent: bool,
     /// Whether the cluster address divides requests among the members.
     pub(super) balances: bool,
+    /// Whether reads at the cluster address may go back while no member is ready.
+    pub(super) allows_stale_reads: bool,
 }
 
 pub(super) struct DevnetNodePlan {
@@ -233,6 +235,7 @@ impl DevnetLaunchPlan {
             is_new: existing.is_empty(),
             exit_with_parent: args.exit_with_parent,
             balances: !args.no_balance,
+            allows_stale_reads: args.allow_stale_reads,
         })
     }
 

@@ -1,7 +1,9 @@
 //! Gives the calls of a forwarded request its filter cursors, and collects those that they reach.
 
 use alloy_primitives::U128;
-use blockraft_rpc_transport::protocol::{FilterCursor, GrantedPolls, ReturnedCursors};
+use blockraft_rpc_transport::protocol::{
+    FilterCursor, ForwardedFilter, ForwardedFilters, GrantedPolls, ReturnedCursors,
+};
 use parking_lot::Mutex;
 
 tokio::task_local! {
@@ -10,6 +12,7 @@ tokio::task_local! {
 
 struct CursorExchange {
     unclaimed: GrantedPolls,
+    filters: ForwardedFilters,
     returned: ReturnedCursors,
 }
 
@@ -17,9 +20,10 @@ struct CursorExchange {
 /// that they have reached.
 pub(crate) async fn run_with_cursors<T>(
     granted: GrantedPolls,
+    filters: ForwardedFilters,
     calls: impl Future<Output = T> + Send,
 ) -> (T, ReturnedCursors) {
-    let exchange = CursorExchange { unclaimed: granted, returned: ReturnedCursors::new() };
+    let exchange = CursorExchange { unclaimed: granted, filters, returned: ReturnedCursors::new() };
     let run = async { (calls.await, EXCHANGE.with(|it| std::mem::take(&mut it.lock().returned))) };
     EXCHANGE.scope(Mutex::new(exchange), run).await
 }
@@ -33,6 +37,11 @@ pub(crate) fn forwarder_holds_cursors() -> bool {
 /// that is not the first of its batch.
 pub(crate) fn claim_poll(filter: U128) -> Option<Option<FilterCursor>> {
     EXCHANGE.try_with(|it| it.lock().unclaimed.remove(&filter)).ok()?
+}
+
+/// Returns the forwarder's record of a filter, if the running request has brought one.
+pub(crate) fn forwarded_filter(filter: U128) -> Option<ForwardedFilter> {
+    EXCHANGE.try_with(|exchange| exchange.lock().filters.get(&filter).cloned()).ok()?
 }
 
 /// Adds a cursor to the response, if the running request was forwarded.

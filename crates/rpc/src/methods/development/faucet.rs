@@ -9,7 +9,7 @@ use crate::{
     },
     error::{RpcError, RpcResult},
     methods::{
-        method_metadata::{LOCAL_READ, RpcMethodCredential, RpcMethodProperties, TEST_COMMAND},
+        method_metadata::{MEMBER_INFO, RpcMethodCredential, RpcMethodProperties, TEST_COMMAND},
         registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
@@ -21,7 +21,7 @@ use serde_json::json;
 use std::sync::Arc;
 
 pub(super) fn register(module: &mut MethodRegistry) {
-    module.add(RpcMethodThreadPolicy::Inline, "blockraft_access", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "blockraft_access", MEMBER_INFO, |api, ()| {
         let faucet_balance = api.dev_chain.faucet_balance;
         Ok(json!({ "needsTestKey": is_unauthenticated(), "faucetBalance": faucet_balance }))
     });

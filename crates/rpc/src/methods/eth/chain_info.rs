@@ -4,7 +4,7 @@
 use crate::{
     context::shared_state::RpcApi,
     methods::{
-        method_metadata::{CHAIN_READ, LOCAL_READ},
+        method_metadata::{CHAIN_ID_READ, CHAIN_READ, LOCAL_READ, MEMBER_INFO},
         registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
@@ -14,17 +14,17 @@ use serde::Serialize;
 use serde_json::json;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
-    module.add(RpcMethodThreadPolicy::Inline, "eth_chainId", CHAIN_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_chainId", CHAIN_ID_READ, |api, ()| {
         Ok(U64::from(api.chain_spec().chain_id))
     });
     module.add(RpcMethodThreadPolicy::Inline, "eth_blockNumber", CHAIN_READ, |api, ()| {
         Ok(U64::from(api.store.stable_head_number()))
     });
-    module.add(RpcMethodThreadPolicy::Inline, "eth_syncing", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_syncing", MEMBER_INFO, |api, ()| {
         Ok(SyncProgress::current(api).map_or_else(|| json!(false), |progress| json!(progress)))
     });
     // Clients hold their own keys, except for the accounts of a development chain.
-    module.add(RpcMethodThreadPolicy::Inline, "eth_accounts", LOCAL_READ, |api, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_accounts", MEMBER_INFO, |api, ()| {
         Ok(api.accounts())
     });
     module.add(RpcMethodThreadPolicy::Inline, "eth_coinbase", LOCAL_READ, |api, ()| {
@@ -37,7 +37,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
         Ok(!is_driven && api.cluster_status.borrow().leader.is_some())
     });
     // eth/68, the last version of the wire protocol whose receipts and headers match this node's.
-    module.add(RpcMethodThreadPolicy::Inline, "eth_protocolVersion", LOCAL_READ, |_, ()| {
+    module.add(RpcMethodThreadPolicy::Inline, "eth_protocolVersion", MEMBER_INFO, |_, ()| {
         Ok(U64::from(68))
     });
 }

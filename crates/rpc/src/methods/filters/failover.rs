@@ -5,10 +5,10 @@
 //! client. A member that cannot reach the owner continues the filter from that record.
 //!
 //! A call through the cluster address is not relayed. Its member has the position that the client
-//! must see, so it takes the filter over.
+//! must see, so it takes the filter over, or installs it again from the forwarder's record.
 
 use super::{
-    FilterCall, FilterKind, FilterMethod, LocalEthFilters, ServedFilterCall,
+    FilterCall, FilterKind, FilterMethod, LocalEthFilters, ServedFilterCall, decode_criteria,
     failover_records::{EthFilterRecordTable, FilterRecord, MemberProcessId},
     has_events, no_events,
     progress::{FilterProgress, PollSource},
@@ -17,7 +17,9 @@ use crate::{
     context::{
         cancel_on_disconnect::cancel_if_abandoned,
         proxy_retry::{
-            cursor_exchange::{claim_poll, forwarder_holds_cursors, return_cursor},
+            cursor_exchange::{
+                claim_poll, forwarded_filter, forwarder_holds_cursors, return_cursor,
+            },
             is_retried_request,
         },
         shared_state::RpcApi,
@@ -27,12 +29,21 @@ use crate::{
     methods::registry::to_raw_json,
 };
 use alloy_primitives::{B64, U128};
+use blockraft_primitives::limits::RPC_FORWARDER_CURSOR_COUNT_MAX;
+use blockraft_rpc_transport::{
+    error_objects::UNAVAILABLE_CODE,
+    protocol::{FilterCriteria, FilterCursor, ForwardedFilter},
+};
 use futures::future::{join, join_all};
 use jsonrpsee::types::ErrorObjectOwned;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The timeout for a short filter message to another member, after which a member is treated as
@@ -91,6 +102,8 @@ pub(crate) struct ReplicatedEthFilters {
     run_id: B64,
     local: Arc<LocalEthFilters>,
     records: Mutex<EthFilterRecordTable>,
+    /// The last uninstalled filters, which a forwarder that has missed that must not bring back.
+    uninstalled: Mutex<VecDeque<U128>>,
     stall_detector: Mutex<ProcessPauseDetector>,
 }
 
@@ -103,6 +116,7 @@ impl ReplicatedEthFilters {
             run_id: B64::random(),
             local: Arc::default(),
             records: Mutex::default(),
+            uninstalled: Mutex::default(),
             stall_detector,
         }
     }
@@ -209,6 +223,19 @@ impl ReplicatedEthFilters {
         let local_process = self.local_process();
         let is_retry = is_retried_request();
         let call = FilterCall { id, method, gateway: local_process, is_retry };
+
+        let is_missing = || !self.local.contains(id) && !self.uninstalled.lock().contains(&id);
+        match forwarded_filter(id) {
+            Some(ForwardedFilter::Ended) => return method.unknown_filter_response(),
+            Some(ForwardedFilter::Active { criteria, checkpoint }) if is_missing() => {
+                self.install_again(id, criteria, checkpoint).await?;
+            }
+            Some(ForwardedFilter::Omitted) if is_missing() => match self.record(id) {
+                Some(record) => self.take_over(record, None).await,
+                None => return omitted_filter_response(method),
+            },
+            _ => {}
+        }
         if forwarder_holds_cursors() && method != FilterMethod::Uninstall {
             return self.serve_forwarded(call).await;
         }
@@ -257,6 +284,32 @@ impl ReplicatedEthFilters {
             }
         }
         method.unknown_filter_response()
+    }
+
+    /// Makes this member the owner of a filter that a forwarder has kept.
+    async fn install_again(
+        &self,
+        id: U128,
+        criteria: FilterCriteria,
+        checkpoint: FilterCursor,
+    ) -> RpcResult<()> {
+        if self.record(id).is_none() {
+            let criteria = decode_criteria(&self.api, criteria)?;
+            let owner = self.local_process();
+            self.store_record(FilterRecord {
+                id,
+                criteria,
+                owner,
+                epoch: 0,
+                sequence: 0,
+                checkpoint,
+                age_ms: 0,
+            });
+        }
+        if let Some(record) = self.record(id) {
+            self.take_over(record, None).await;
+        }
+        Ok(())
     }
 
     /// Executes a poll or a request for all logs that has come through the cluster address.
@@ -534,6 +587,10 @@ impl ReplicatedEthFilters {
     fn remove(&self, id: U128) {
         self.local.uninstall(id);
         self.records.lock().remove(id);
+
+        let mut uninstalled = self.uninstalled.lock();
+        uninstalled.push_front(id);
+        uninstalled.truncate(RPC_FORWARDER_CURSOR_COUNT_MAX);
     }
 
     fn record(&self, id: U128) -> Option<FilterRecord> {
@@ -546,6 +603,17 @@ impl ReplicatedEthFilters {
 
     fn peers(&self) -> BTreeSet<u64> {
         self.api.cluster_status.borrow().peers()
+    }
+}
+
+/// Returns the response for a filter whose criteria the forwarder brings with a later request.
+fn omitted_filter_response(method: FilterMethod) -> RpcResult<Box<RawValue>> {
+    match method {
+        FilterMethod::Changes => no_events(),
+        FilterMethod::Uninstall => to_raw_json(&true),
+        FilterMethod::Logs => {
+            Err(RpcError::new(UNAVAILABLE_CODE, "the filter is being installed again; try again"))
+        }
     }
 }
 

@@ -52,7 +52,7 @@ async fn wait_for_shares(url: &str, ids: &[u64]) {
 }
 
 /// Starts `blockraft forward`, and returns it with its port.
-fn forward(dir: &Path, args: &[&str]) -> (ChildProcessGuard, u16) {
+pub(super) fn forward(dir: &Path, args: &[&str]) -> (ChildProcessGuard, u16) {
     let port = reserve_ports(1);
     let mut command = blockraft_command(&["forward", "--port", &port.to_string()]);
     (ChildProcessGuard::spawn(command.args(args).current_dir(dir).stderr(Stdio::null())), port)

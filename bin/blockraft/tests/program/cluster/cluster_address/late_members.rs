@@ -18,7 +18,7 @@ use tokio::{
 
 /// The state of the link between the forwarder and a member.
 #[derive(Clone, Copy, PartialEq)]
-enum LinkState {
+pub(super) enum LinkState {
     Open,
     /// The member's probes report that it is not ready, as if it had lost its peers.
     Unready,
@@ -27,7 +27,7 @@ enum LinkState {
 }
 
 /// Starts a relay to a member, and returns its address and its state.
-async fn start_link(member: &str) -> (String, watch::Sender<LinkState>) {
+pub(super) async fn start_link(member: &str) -> (String, watch::Sender<LinkState>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let member = member.replace("http://", "");

@@ -1,0 +1,232 @@
+//! Tests of reads and filters at the cluster address when all members fail.
+
+use super::{
+    ALICE, OPERATION_TIMEOUT,
+    balancing::forward,
+    deadlines::post_json,
+    emit_log, expect_result, json_rpc_request,
+    late_members::{LinkState, start_link},
+    start_forwarder, wait_until_ready,
+    websockets::WebSocketClient,
+};
+use crate::cluster::harness::{
+    Devnet, eventually, http_client_with_timeout, latest_block_number, signed_transfer,
+};
+use alloy_primitives::Address;
+use blockraft_primitives::limits::{RPC_FILTER_ITEM_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
+use futures::future::join_all;
+use serde_json::{Value, json};
+use std::{fs, process::Command, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::Instant,
+};
+
+/// Returns a call's result, or else its error message.
+async fn outcome(url: &str, uses_socket: bool, method: &str, params: Value) -> Value {
+    let request = json_rpc_request(method, params);
+    let response = if uses_socket {
+        let mut socket = WebSocketClient::connect(url, "/").await;
+        socket.send(request).await;
+        socket.next_response().await
+    } else {
+        post_json(url, "", &request).await
+    };
+    response.get("result").unwrap_or_else(|| &response["error"]["message"]).clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_member_serves_exactly_the_reads_that_do_not_go_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let last = net.leader % 3 + 1;
+    let leader = net.node(net.leader).client();
+    let urls: Vec<_> = net.nodes.iter().map(|node| node.url.clone()).collect();
+    let members: Vec<_> = urls.iter().map(String::as_str).collect();
+    let show = async |url: &str| {
+        let read = json_rpc_request("eth_blockNumber", json!([]));
+        let response = post_json(url, "x-blockraft-consistency: linearizable\r\n", &read).await;
+        assert!(response["result"].is_string(), "{response}");
+    };
+
+    // The last member crashes directly after it has shown a block.
+    let saw_no_more = start_forwarder(&[members[last as usize - 1]]).await;
+    expect_result(&leader, "evm_setAutomine", json!([false])).await;
+    emit_log(&leader).await;
+    expect_result(&leader, "evm_mine", json!([])).await;
+    show(&saw_no_more).await;
+    net.node(last).kill();
+
+    let (_, raw) = signed_transfer(&net.keys[0], 1, Address::ZERO);
+    expect_result(&leader, "eth_sendRawTransaction", json!([raw])).await;
+    let saw_admission = start_forwarder(&members).await;
+    show(&saw_admission).await;
+
+    expect_result(&leader, "evm_mine", json!([])).await;
+    let saw_block = start_forwarder(&members).await;
+    show(&saw_block).await;
+    let (_process, port) = forward(dir.path(), &[&["--allow-stale-reads"], &members[..]].concat());
+    let allows_stale = format!("http://127.0.0.1:{port}");
+    wait_until_ready(&allows_stale).await;
+    show(&allows_stale).await;
+
+    for id in (1..=3).filter(|id| *id != last) {
+        net.node(id).kill();
+    }
+    net.node(last).restart();
+    let direct = net.node(last).client();
+    eventually("the member runs", OPERATION_TIMEOUT, async || latest_block_number(&direct).await)
+        .await;
+    let new = start_forwarder(&members).await;
+
+    let mut reads = Vec::new();
+    for (name, url, served_tags) in [
+        ("no more", &saw_no_more, "latest Pending"),
+        ("an admission", &saw_admission, "latest"),
+        ("a block", &saw_block, ""),
+        ("stale", &allows_stale, "latest Pending"),
+        ("new", &new, "latest Pending"),
+    ] {
+        for uses_socket in [false, true] {
+            assert_eq!(
+                outcome(url, uses_socket, "blockraft_status", json!([])).await["nodeId"],
+                last
+            );
+            assert_eq!(outcome(url, uses_socket, "eth_chainId", json!([])).await, "0x539");
+            for tag in ["latest", "Pending"] {
+                reads.push(async move {
+                    let nonce =
+                        outcome(url, uses_socket, "eth_getTransactionCount", json!([ALICE, tag]))
+                            .await;
+                    let expected =
+                        if served_tags.contains(tag) { "0x1" } else { "--allow-stale-reads" };
+                    assert!(nonce.as_str().unwrap().ends_with(expected), "{name}, {tag}: {nonce}");
+                });
+            }
+        }
+    }
+    join_all(reads).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filters_outlive_all_members_unless_they_were_uninstalled() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[]);
+    let member = net.nodes[0].url.clone();
+    let url = start_forwarder(&[&member]).await;
+    let cluster = http_client_with_timeout(&url, OPERATION_TIMEOUT);
+    let others = vec![Address::ZERO; RPC_FILTER_ITEM_COUNT_MAX];
+
+    let mut filters = Vec::new();
+    for uses_socket in [false, true] {
+        for (method, params, count) in [
+            ("eth_newBlockFilter", json!([]), 1),
+            ("eth_newFilter", json!([{}]), 1),
+            ("eth_newFilter", json!([{ "address": others }]), 0),
+        ] {
+            filters.push((
+                json!([outcome(&url, uses_socket, method, params).await]),
+                !uses_socket,
+                count,
+            ));
+        }
+    }
+    let install = async || json!([expect_result(&cluster, "eth_newFilter", json!([{}])).await]);
+    let [removed, unpolled] = [install().await, install().await];
+    assert_eq!(expect_result(&cluster, "eth_uninstallFilter", removed.clone()).await, true);
+
+    for method in ["eth_getFilterLogs", "eth_uninstallFilter"] {
+        emit_log(&cluster).await;
+        net.node(1).kill();
+        net.node(1).restart();
+        wait_until_ready(&url).await;
+        assert_ne!(expect_result(&cluster, method, unpolled.clone()).await, false);
+        for (filter, uses_socket, count) in &filters {
+            let events = outcome(&url, *uses_socket, "eth_getFilterChanges", filter.clone()).await;
+            assert_eq!(events.as_array().map(Vec::len), Some(*count), "{events}");
+        }
+    }
+
+    let removed_directly = install().await;
+    assert_eq!(
+        outcome(&member, false, "eth_uninstallFilter", removed_directly.clone()).await,
+        true
+    );
+    for filter in [removed, unpolled, removed_directly] {
+        assert_eq!(outcome(&url, false, "eth_getFilterChanges", filter).await, "filter not found");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rolled_back_disk_ends_sockets_and_filters_whether_the_new_log_is_shorter_or_longer() {
+    for new_block_count in [0, 8] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut net = Devnet::start_nodes(1, &dir.path().join("net"), &["--block-time", "0"], &[]);
+        let node = net.node(1);
+        let image = dir.path().join("image");
+        emit_log(&node.client()).await;
+        node.stop().await;
+        assert!(
+            Command::new("cp").arg("-R").args([&node.datadir, &image]).status().unwrap().success()
+        );
+        node.restart();
+        wait_until_ready(&node.url).await;
+
+        // One forwarder learns of the rollback through a subscription, and one through a poll.
+        let (link, state) = start_link(&node.url).await;
+        let mut socket = WebSocketClient::connect(&start_forwarder(&[&link]).await, "/").await;
+        let heads = socket.subscribe(json!(["newHeads"])).await;
+        let url = start_forwarder(&[&node.url]).await;
+        let filter = outcome(&url, false, "eth_newBlockFilter", json!([])).await;
+        for _ in 0..3 {
+            outcome(&url, false, "evm_mine", json!([])).await;
+        }
+        socket.events_until(&heads, "number", &json!("0x4")).await;
+
+        let gives_up_at = Instant::now() + Duration::from_millis(RPC_FORWARDER_RETRY_TIMEOUT_MS);
+        state.send_replace(LinkState::Stalled);
+        node.kill();
+        fs::rename(&node.datadir, dir.path().join("lost")).unwrap();
+        fs::rename(&image, &node.datadir).unwrap();
+        node.restart();
+        wait_until_ready(&node.url).await;
+        for _ in 0..new_block_count {
+            emit_log(&node.client()).await;
+        }
+        state.send_replace(LinkState::Open);
+
+        let close = socket.receive().await.unwrap_err();
+        assert!(close.code == 1012 || Instant::now() >= gives_up_at, "{close:?}");
+        assert_eq!(
+            outcome(&url, false, "eth_getFilterChanges", json!([filter])).await,
+            "filter not found"
+        );
+        assert_eq!(
+            outcome(&url, false, "eth_blockNumber", json!([])).await,
+            format!("{:#x}", 1 + new_block_count)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn poll_on_a_closed_connection_consumes_no_event() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[]);
+    let (link, state) = start_link(&net.nodes[0].url).await;
+    let url = start_forwarder(&[&link]).await;
+    let filter = json!([outcome(&url, false, "eth_newBlockFilter", json!([])).await]);
+    outcome(&url, false, "evm_mine", json!([])).await;
+
+    state.send_replace(LinkState::Stalled);
+    let poll = json_rpc_request("eth_getFilterChanges", filter.clone()).to_string();
+    let head = "POST / HTTP/1.0\r\ncontent-type: application/json\r\ncontent-length";
+    let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
+    socket.write_all(format!("{head}: {}\r\n\r\n{poll}", poll.len()).as_bytes()).await.unwrap();
+    socket.shutdown().await.unwrap();
+    state.send_replace(LinkState::Open);
+    socket.read_to_end(&mut Vec::new()).await.unwrap();
+
+    let events = outcome(&url, false, "eth_getFilterChanges", filter).await;
+    assert_eq!(events.as_array().map(Vec::len), Some(1), "{events}");
+}
