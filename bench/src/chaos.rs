@@ -1,19 +1,22 @@
 //! `blockraft-bench chaos`: injects faults into real processes under load: crashes, pauses,
 //! partitions, delays, bad disks, clock jumps, restarts and a rolling upgrade, several at once,
 //! combined with pruning, replicas and backups (`feature_selection.rs`). Clients at the cluster
-//! address also meet stalled links and a paused forwarder (`address_clients.rs`). Afterwards the
+//! address also meet outages and faults of the forwarder (`address_clients.rs`). Afterwards the
 //! chain is compared with the responses that clients received, and every member with the others.
 //! Finally it runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
 
 mod address_clients;
 mod address_connection;
 mod address_history;
+mod address_listeners;
 mod address_readers;
+mod address_report;
 mod backup_checker;
 mod cluster_address;
 mod data_directories;
 mod data_loss_scenarios;
 mod disk_faults;
+mod event_streams;
 mod execution_audit;
 mod fake_clocks;
 mod fault_injector;
@@ -26,6 +29,7 @@ mod network_proxies;
 mod nonce_check;
 mod read_order;
 mod report;
+mod timeline;
 mod upstream_node;
 
 use crate::{
@@ -34,7 +38,9 @@ use crate::{
     funded_accounts::stress_accounts,
     genesis::CHAIN_ID,
     http_client::HttpEndpoint,
-    local_cluster::{EnvVariables, LocalCluster, LocalClusterConfig, RAFT_PORT_OFFSET},
+    local_cluster::{
+        EnvVariables, LocalCluster, LocalClusterConfig, RAFT_PORT_OFFSET, RPC_PROXY_PORT_OFFSET,
+    },
     rpc::JsonRpcClient,
     stdout::BenchOutputFormat,
     workload_generator,
@@ -49,13 +55,11 @@ use disk_faults::MemberFileSystems;
 use execution_audit::{count_audit_findings, wait_for_audits};
 use fake_clocks::FakeWallClocks;
 use fault_injector::FaultInjector;
-use fault_plan::FaultPlan;
-use feature_selection::{
-    ChaosClusterFeatures, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT, MemberHistoryRetention,
-};
+use fault_plan::{AddressFault, FaultPlan};
+use feature_selection::{ChaosClusterFeatures, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT};
 use flush_delays::FlushDelayInjector;
 use latest_block_reads::LatestBlockPollers;
-use member_comparison::MemberComparisonReport;
+use member_comparison::{ComparedNode, MemberComparisonReport, last_transfer_block};
 use network_proxies::{NetworkConditions, NetworkFaultProxies, ProxiedPort};
 use report::{
     CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
@@ -65,7 +69,7 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
-use tokio::task::JoinSet;
+use timeline::{PROBE_DELAY, RunCondition};
 use upstream_node::UpstreamDevNode;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
@@ -74,8 +78,10 @@ const PROXY_PORT_OFFSET: u16 = 100;
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
 /// How long a fault injection step waits for the acknowledgement of a call of [`LOGGER_CONTRACT`].
 const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between calls of [`LOGGER_CONTRACT`] at one member, on a chain without a block time.
-const LOGGER_CALL_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of steps after which the cluster recovers fully, and must serve every read.
+const STEPS_PER_RECOVERY: usize = 25;
+/// The conditions that end with any fault.
+const HEALTHY_CONDITIONS: [RunCondition; 2] = [RunCondition::Healthy, RunCondition::HasAllBlocks];
 /// The round trip between members during the last reads at the cluster address. Followers are then
 /// behind the leader half of the time.
 const FINAL_READS_DELAY: Duration = Duration::from_millis(100);
@@ -195,15 +201,9 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let plan = FaultPlan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let plan = if args.stay_mixed { plan.with_mixed_releases() } else { plan };
-    let voters = &injector.cluster.endpoints()[..args.nodes.into()];
-    let clients = AddressClients::start(
-        &injector.address,
-        voters,
-        &features,
-        readers.subscribe(),
-        plan.is_mixed(),
-    )
-    .await?;
+    let members = injector.cluster.endpoints();
+    injector.address.begin(injector.older_release_conditions()?);
+    let clients = AddressClients::start(&injector.address, &members, &features).await?;
     let (faults, last_fault) = run_fault_plan(
         &mut injector,
         plan,
@@ -216,27 +216,27 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     .await?;
     let majority_ready = last_fault.elapsed()
         + data_loss_scenarios::wait_until_cluster_settles(&mut injector).await?;
-    if !args.stay_mixed {
-        let delayed =
-            NetworkConditions { round_trip_delay: FINAL_READS_DELAY, ..Default::default() };
-        injector.proxies.set_conditions(delayed);
-        clients.wait_for_checked_reads(features.divides_requests()).await?;
-        injector.proxies.set_conditions(NetworkConditions::default());
+
+    // A discovered archive would be the primary, and share its requests with no voter.
+    let must_divide = features.divides_requests() && !args.stay_mixed;
+    if must_divide && injector.address.discovers {
+        injector.address.inject_fault(AddressFault::ForwarderRestart).await?;
     }
-    let archive_index = features.archive_replica_id() as usize - 1;
-    let address = clients.finish(&injector.cluster.endpoints()[archive_index]).await?;
+    begin_healthy_period(&mut injector).await?;
+    let delayed = NetworkConditions { round_trip_delay: FINAL_READS_DELAY, ..Default::default() };
+    injector.proxies.set_conditions(delayed);
+    clients.wait_for_healthy_reads(must_divide).await?;
+    injector.proxies.set_conditions(NetworkConditions::default());
     if let Some(upstream) = upstream {
         scenario
             .format
             .print_progress(format_args!("taking over the followed chain and killing the leader"));
+        injector.address.end(&HEALTHY_CONDITIONS);
         upstream.take_over_with_leader_crash(&mut injector, seed).await?;
     }
 
-    // The archive comes first: the final chain is read from it.
-    let mut nodes: Vec<_> =
-        injector.cluster.endpoints().into_iter().zip(features.member_retentions()).collect();
-    nodes.swap(0, archive_index);
-    let endpoints: Vec<_> = nodes.iter().map(|(endpoint, _)| endpoint.clone()).collect();
+    let nodes = compared_nodes(&injector)?;
+    let endpoints: Vec<_> = nodes.iter().map(|node| node.endpoint.clone()).collect();
     load.ensure_running()?;
     let history = readers.stop();
     injector
@@ -250,7 +250,6 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let load = load.stop_and_collect_receipts(&endpoints[..1]).await?;
     let reads = history.compare_with_final_chain(&endpoints[0]).await?;
     let height = wait_for_common_height(&mut injector.cluster).await?;
-    let nonces = nonce_check::check_nonce_sequences(&endpoints, height).await?;
     let audit = wait_for_audits(&injector.cluster).await?;
 
     let mut comparison = MemberComparisonReport::default();
@@ -260,33 +259,32 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         "cannot save and restore a backup of the archive replica; see backups.log"
     );
     let restored = injector.backups.start_restored_node().await?;
-    let endpoint = restored.client.endpoint().clone();
-    comparison
-        .compare_nodes(
-            &[&nodes[..], &[(endpoint, MemberHistoryRetention::ARCHIVE)]].concat(),
-            height,
-        )
-        .await?;
+    let mut nodes = compared_nodes(&injector)?;
+    nodes.push(ComparedNode { endpoint: restored.client.endpoint().clone(), ..nodes[0].clone() });
+    comparison.compare_nodes(&nodes, height).await?;
     drop(restored);
 
-    let callers = endpoints.iter().filter(|_| args.instant_blocks);
-    let callers: JoinSet<()> = callers.cloned().map(emit_logs_forever).collect();
+    injector.address.end(&HEALTHY_CONDITIONS);
     let rounds = if args.stay_mixed { 0 } else { args.mistakes };
     let mistakes = data_loss_scenarios::run(&mut injector, seed, rounds, scenario.format).await?;
-    drop(callers);
-    let cluster = &mut injector.cluster;
     if rounds > 0 {
-        comparison.compare_nodes(&nodes, wait_for_common_height(cluster).await?).await?;
+        begin_healthy_period(&mut injector).await?;
+        let height = wait_for_common_height(&mut injector.cluster).await?;
+        comparison.compare_nodes(&compared_nodes(&injector)?, height).await?;
     }
-    let mut archive = JsonRpcClient::new(endpoints[0].clone());
-    let block_one = archive.call::<Value>("eth_getBlockByNumber", json!(["0x1", false])).await;
+    let address = clients.finish(&endpoints[0]).await?;
+
+    let cluster = &mut injector.cluster;
+    let height = wait_for_common_height(cluster).await?;
+    let nonces = nonce_check::check_nonce_sequences(&endpoints, height).await?;
+    let archive_has_block_one = has_block_one(endpoints[0].clone()).await;
     wait_for_audits(cluster).await?;
     for id in cluster.running_member_ids() {
         cluster.stop_member(id).await?;
     }
     let end = FinalClusterReport {
         majority_ready_ms: majority_ready.as_secs_f64() * 1e3,
-        archive_has_block_one: block_one.is_ok_and(|block| !block.is_null()),
+        archive_has_block_one,
         panics: cluster.count_in_logs(PANIC_LOG_TEXT)? - mistakes.excused_panics,
         healthy_abandoned: cluster.count_in_logs(CHAIN_ABANDONED_LOG_TEXT)?
             - mistakes.rightly_abandoned,
@@ -311,9 +309,51 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     })
 }
 
+/// Waits until all members are ready, and records that no read may fail from then on.
+async fn begin_healthy_period(injector: &mut FaultInjector) -> anyhow::Result<()> {
+    data_loss_scenarios::wait_until_cluster_settles(injector).await?;
+    tokio::time::sleep(PROBE_DELAY).await;
+    injector.address.begin(&[RunCondition::Healthy]);
+    for (voter, endpoint) in injector.features.voters.iter().zip(injector.cluster.endpoints()) {
+        if voter.blocks.is_none() && has_block_one(endpoint).await {
+            injector.address.begin(&[RunCondition::HasAllBlocks]);
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn has_block_one(endpoint: HttpEndpoint) -> bool {
+    let mut client = JsonRpcClient::new(endpoint);
+    let block = client.call::<Value>("eth_getBlockByNumber", json!(["0x1", false])).await;
+    block.is_ok_and(|block| !block.is_null())
+}
+
+/// Returns all members. The archive comes first, because the final chain is read from it.
+fn compared_nodes(injector: &FaultInjector) -> anyhow::Result<Vec<ComparedNode>> {
+    let archive_id = injector.features.archive_replica_id();
+    let members =
+        injector.cluster.endpoints().into_iter().zip(injector.features.member_retentions());
+    let mut nodes = Vec::new();
+    for ((endpoint, retention), id) in members.zip(1_u64..) {
+        let log = std::fs::read(injector.dir.join(format!("node{id}.log")))?;
+        let log = String::from_utf8_lossy(&log);
+        // The archive keeps its disk, so it loses states only by retiring its database.
+        let may_lose_states = id != archive_id || log.contains("no divergence");
+        let transfer_block = if may_lose_states { last_transfer_block(&log) } else { 0 };
+        nodes.push(ComparedNode { endpoint, retention, transfer_block });
+    }
+    nodes.swap(0, archive_id as usize - 1);
+    Ok(nodes)
+}
+
 /// Waits until all members have the highest block that any has now, and returns its number.
 async fn wait_for_common_height(cluster: &mut LocalCluster) -> anyhow::Result<u64> {
-    let height = cluster.highest_head_number().await;
+    let mut height = 0;
+    for endpoint in cluster.endpoints() {
+        let head: U64 = JsonRpcClient::new(endpoint).call("eth_blockNumber", json!([])).await?;
+        height = head.to::<u64>().max(height);
+    }
     for id in cluster.running_member_ids() {
         cluster.wait_for_member_height(id, height, CLUSTER_SETTLE_TIMEOUT).await?;
     }
@@ -335,16 +375,6 @@ async fn emit_log(endpoint: HttpEndpoint) -> anyhow::Result<B256> {
         LOGGER_CALL_GAS_LIMIT,
     );
     client.call("eth_sendRawTransaction", json!([tx.raw])).await
-}
-
-/// Sends calls of [`LOGGER_CONTRACT`] in a loop, so that a chain without a block time keeps
-/// growing.
-async fn emit_logs_forever(endpoint: HttpEndpoint) {
-    loop {
-        // The member may be down.
-        let _ = tokio::time::timeout(LOGGER_CALL_TIMEOUT, emit_log(endpoint.clone())).await;
-        tokio::time::sleep(LOGGER_CALL_INTERVAL).await;
-    }
 }
 
 /// Starts the cluster behind its proxies, with a separate file system and wall clock for each
@@ -415,9 +445,16 @@ async fn start_cluster(
         cluster.add_replica(&config, &binary, env(id)).await?;
     }
     cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
-    let address =
-        ClusterAddress::start(&binary, &scenario.dir, args.nodes, args.port, args.mask_positions)
-            .await?;
+    let first_link_port = raft + PROXY_PORT_OFFSET + RPC_PROXY_PORT_OFFSET;
+    let address = ClusterAddress::start(
+        &binary,
+        &scenario.dir,
+        args.nodes.into(),
+        first_link_port..first_link_port + count,
+        args.port,
+        args.mask_positions,
+    )
+    .await?;
     let backups = BackupChecker {
         binary: binary.clone(),
         dir: scenario.dir.clone(),
@@ -467,10 +504,11 @@ async fn run_fault_plan(
 ) -> anyhow::Result<(InjectedFaultReport, Instant)> {
     let mut report = InjectedFaultReport::default();
     let started_at = Instant::now();
+    injector.address.history.send_modify(|history| history.timeline.origin = Some(started_at));
     let mut fault_count = 0;
+    let mut step_count = 0_usize;
     loop {
         let is_upgraded = !plan.is_upgrading();
-        let is_mixed = plan.is_mixed();
         let mut step = plan.next_step();
         step.faults.retain(|fault| injector.supports(fault));
         if step.faults.is_empty() {
@@ -484,7 +522,6 @@ async fn run_fault_plan(
         .await;
         format
             .print_progress(format_args!("{:>7.1} s  {step}", started_at.elapsed().as_secs_f64()));
-        clients.begin_step(&step, is_mixed);
         injector
             .run_step(&step)
             .await
@@ -497,7 +534,10 @@ async fn run_fault_plan(
             .ensure_running()
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
-        clients.end_step();
+        if !plan.is_mixed() {
+            injector.address.end(&[RunCondition::MixedReleases, RunCondition::NoPositions]);
+        }
+
         report.record_step(&step, step_ended_at.elapsed());
         fault_count += step.faults.len() + usize::from(step.address_fault.is_some());
         if is_upgraded
@@ -507,5 +547,12 @@ async fn run_fault_plan(
             return Ok((report, step_ended_at));
         }
         tokio::time::sleep_until((step_ended_at + step.quiet_period).into()).await;
+
+        step_count += 1;
+        if step_count.is_multiple_of(STEPS_PER_RECOVERY) {
+            begin_healthy_period(injector).await?;
+            clients.wait_for_healthy_reads(false).await?;
+            injector.address.end(&HEALTHY_CONDITIONS);
+        }
     }
 }

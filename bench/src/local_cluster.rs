@@ -19,6 +19,8 @@ use std::{
 
 /// Offset from a member's RPC port to its Raft port.
 pub(crate) const RAFT_PORT_OFFSET: u16 = 100;
+/// Offset from the port of a member's Raft proxy to that of its RPC proxy.
+pub(crate) const RPC_PROXY_PORT_OFFSET: u16 = 100;
 /// Interval at which a node's status is polled.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout of a status request. A slower node is treated as unresponsive.
@@ -74,7 +76,7 @@ pub(crate) struct LocalClusterConfig<'a> {
     /// RPC port of the first member. The other members use the following ports.
     pub(crate) first_rpc_port: u16,
     /// The port of the first member's Raft proxy, if any. Other members connect to it instead of
-    /// the Raft port.
+    /// the Raft port. The membership then also lists proxies for the RPC ports.
     pub(crate) first_raft_proxy_port: Option<u16>,
     /// Additional environment variables of each member; may be empty.
     pub(crate) member_envs: Vec<EnvVariables>,
@@ -98,8 +100,6 @@ impl LocalCluster {
             extra_settings,
             ..
         } = *plan;
-        let first_raft_proxy_port =
-            first_raft_proxy_port.unwrap_or(first_rpc_port + RAFT_PORT_OFFSET);
         let mut cluster = Self { members: Vec::new(), genesis: genesis.to_owned() };
         for index in 0..voter_count {
             ensure_port_free(first_rpc_port + index)?;
@@ -162,7 +162,7 @@ impl LocalCluster {
         let config_file = file(".toml");
         let log_file = file(".log");
         init_datadir(binary, plan.genesis, &datadir, id)?;
-        let member_config = node_config_toml(&datadir, 0, plan.first_rpc_port, raft_port, index);
+        let member_config = node_config_toml(&datadir, 0, plan.first_rpc_port, None, index);
         std::fs::write(
             &config_file,
             format!("{}bootstrap = false\n{member_config}", plan.extra_settings),
@@ -170,13 +170,9 @@ impl LocalCluster {
         let (leader, _) = self.wait_for_leader(ADD_MEMBER_TIMEOUT).await?;
         let LocalClusterMember { binary: program, datadir: leader_datadir, .. } =
             self.member_mut(leader);
-        let advertised_raft_port = plan.first_raft_proxy_port.unwrap_or(raft_port) + index;
+        let [raft, rpc] = listed_addresses(plan.first_rpc_port, plan.first_raft_proxy_port, index);
         let mut add = Command::new(program);
-        add.args([
-            "member",
-            "add",
-            &format!("{id}=127.0.0.1:{advertised_raft_port}/127.0.0.1:{port}"),
-        ]);
+        add.args(["member", "add", &format!("{id}={raft}/{rpc}")]);
         ChildProcess::start(add.arg("--datadir").arg(leader_datadir), &log_file)?
             .wait_for_success(ADD_MEMBER_TIMEOUT)
             .await?;
@@ -465,7 +461,13 @@ pub(crate) fn init_datadir(
 }
 
 /// Returns the text of a member's `node.toml`, whose keys are the flags of `blockraft node`.
-fn node_config_toml(datadir: &Path, count: u16, port: u16, proxy: u16, index: u16) -> String {
+fn node_config_toml(
+    datadir: &Path,
+    count: u16,
+    port: u16,
+    proxy: Option<u16>,
+    index: u16,
+) -> String {
     let raft_port = port + RAFT_PORT_OFFSET;
     let mut text = format!(
         "datadir = {datadir:?}\nnode-id = {}\nraft-addr = \"127.0.0.1:{}\"\nrpc-addr = \"127.0.0.1:{}\"\n",
@@ -474,14 +476,26 @@ fn node_config_toml(datadir: &Path, count: u16, port: u16, proxy: u16, index: u1
         port + index
     );
     for member in 0..count {
+        let [raft, rpc] = listed_addresses(port, proxy, member);
+        let id = member + 1;
         text.push_str(&format!(
-            "\n[[members]]\nid = {}\nraft-addr = \"127.0.0.1:{}\"\nrpc-addr = \"127.0.0.1:{}\"\n",
-            member + 1,
-            proxy + member,
-            port + member
+            "\n[[members]]\nid = {id}\nraft-addr = {raft:?}\nrpc-addr = {rpc:?}\n"
         ));
     }
     text
+}
+
+/// Returns the Raft address and the RPC address that the membership lists for a member.
+fn listed_addresses(
+    first_rpc_port: u16,
+    first_raft_proxy_port: Option<u16>,
+    index: u16,
+) -> [String; 2] {
+    let first_ports = match first_raft_proxy_port {
+        Some(proxy) => [proxy, proxy + RPC_PROXY_PORT_OFFSET],
+        None => [first_rpc_port + RAFT_PORT_OFFSET, first_rpc_port],
+    };
+    first_ports.map(|port| format!("127.0.0.1:{}", port + index))
 }
 
 #[cfg(test)]
@@ -505,6 +519,6 @@ id = 2
 raft-addr = "127.0.0.1:9101"
 rpc-addr = "127.0.0.1:9001"
 "#;
-        assert_eq!(node_config_toml(Path::new("/d/node2"), 2, 9000, 9100, 1), expected);
+        assert_eq!(node_config_toml(Path::new("/d/node2"), 2, 9000, None, 1), expected);
     }
 }

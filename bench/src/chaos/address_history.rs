@@ -1,20 +1,22 @@
 //! The responses that the clients of the cluster address received, and their comparison with the
 //! final chain.
 
-use super::read_order::{ReadOrderHistory, ReadOrderReport};
+use super::{
+    address_report::{AddressReport, Exemption},
+    event_streams::{ChainEvent, EventStream},
+    read_order::{ValueObservation, check_read_order},
+    timeline::{RunCondition, RunTimeline, TimeSpan},
+};
 use alloy_primitives::{B256, Bytes};
-use serde::Serialize;
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
+    collections::BTreeMap,
+    time::{Duration, Instant},
 };
 
 /// The longest wait for a read at the cluster address, according to the manual.
 const READ_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The longest wait for a write at the cluster address, according to the manual.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(45);
-/// The number of violations that the report describes.
-const EXAMPLE_COUNT_MAX: usize = 10;
 
 /// Parts of the errors that `errors.md` lists as without effect.
 const ERRORS_WITHOUT_EFFECT: [&str; 10] = [
@@ -42,7 +44,8 @@ pub(crate) enum PaymentOutcome {
 impl PaymentOutcome {
     /// Returns the outcome of a call that has failed with this text.
     pub(crate) fn of_error(text: &str) -> Self {
-        if !text.contains("unknown") && ERRORS_WITHOUT_EFFECT.iter().any(|it| text.contains(it)) {
+        if !text.contains("unknown") && ERRORS_WITHOUT_EFFECT.iter().any(|part| text.contains(part))
+        {
             Self::Refused
         } else {
             Self::Unknown
@@ -51,40 +54,25 @@ impl PaymentOutcome {
 }
 
 /// The calls that make one payment: a raw transaction, or equal calls of `eth_sendTransaction`.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct PaymentCalls {
-    pub(crate) outcomes: Vec<PaymentOutcome>,
-    /// Whether a member ran an earlier release, which promises only that no hash is lost and that
-    /// no call pays twice.
-    pub(crate) is_mixed: bool,
-}
-
-/// A block or a log, identified by its block's hash and by the log's index.
-pub(crate) type ChainEvent = (B256, Option<u64>);
-
-/// The events of one filter or subscription, from its creation to its end.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct EventStream {
-    /// The kind of the listener, for the report.
-    pub(crate) name: String,
-    pub(crate) has_logs: bool,
-    pub(crate) events: Vec<ChainEvent>,
-    /// Whether the listener was told that the stream has ended.
-    pub(crate) has_ended: bool,
-    /// Whether a member ran an earlier release, which may lose or repeat events.
-    pub(crate) is_mixed: bool,
+#[derive(Clone, Debug)]
+struct PaymentCalls {
+    outcomes: Vec<PaymentOutcome>,
+    /// The time from the first request to the last response.
+    span: TimeSpan,
 }
 
 /// The responses that the clients of the cluster address have received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressHistory {
-    /// Whether a member runs an earlier release now.
-    pub(crate) is_mixed: bool,
-    /// The payments, by the call data that marks them.
-    pub(crate) payments: BTreeMap<Bytes, PaymentCalls>,
+    pub(crate) timeline: RunTimeline,
     pub(crate) streams: Vec<EventStream>,
-    pub(crate) order: ReadOrderHistory,
-    waits: AddressReport,
+    pub(crate) observations: Vec<ValueObservation>,
+    /// The hashes of the acknowledged calls, oldest first.
+    pub(crate) tx_hashes: Vec<B256>,
+    /// The findings that do not depend on the final chain.
+    pub(crate) report: AddressReport,
+    /// The payments, by the call data that marks them.
+    payments: BTreeMap<Bytes, PaymentCalls>,
 }
 
 /// The part of the final chain that the clients' history refers to.
@@ -94,211 +82,219 @@ pub(crate) struct ObservedChain {
     pub(crate) blocks: BTreeMap<ChainEvent, usize>,
     /// The position of each log.
     pub(crate) logs: BTreeMap<ChainEvent, usize>,
-    pub(crate) tx_hashes: BTreeSet<B256>,
-    /// The number of transactions with each call data.
-    pub(crate) payment_counts: BTreeMap<Bytes, usize>,
+    /// The transactions with each call data.
+    pub(crate) payments: BTreeMap<Bytes, Vec<MinedPayment>>,
 }
 
-/// The results of the clients of the cluster address.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct AddressReport {
-    pub(crate) acknowledged: usize,
-    pub(crate) refused: usize,
-    pub(crate) unknown: usize,
-    /// Number of acknowledged calls whose hash is not in the chain.
-    pub(crate) lost: usize,
-    /// Number of acknowledged calls that share their transaction with another.
-    pub(crate) merged: usize,
-    /// Number of transactions beyond one for each call.
-    pub(crate) paid_twice: usize,
-    /// Number of transactions of calls that got an error without effect.
-    pub(crate) paid_after_refusal: usize,
-    pub(crate) events: usize,
-    pub(crate) missed_events: usize,
-    /// Number of events that were repeated while a member ran an earlier release.
-    pub(crate) allowed_repeats: usize,
-    /// Number of other events that were repeated, or that are not in the chain.
-    pub(crate) wrong_events: usize,
-    pub(crate) longest_read_ms: u64,
-    pub(crate) longest_write_ms: u64,
-    /// Number of requests that waited for longer than their limit.
-    pub(crate) overdue_requests: usize,
-    pub(crate) read_order: ReadOrderReport,
-    /// Descriptions of the first violations.
-    pub(crate) examples: Vec<String>,
+/// A payer's transaction in the final chain.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MinedPayment {
+    pub(crate) hash: B256,
+    /// The events that precede the transaction's block.
+    pub(crate) earlier_events: EventCounts,
 }
 
-impl AddressReport {
-    fn describe(&mut self, violation: String) {
-        if self.examples.len() < EXAMPLE_COUNT_MAX {
-            self.examples.push(violation);
+/// The numbers of blocks and logs in a prefix of the chain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EventCounts {
+    blocks: usize,
+    logs: usize,
+}
+
+impl ObservedChain {
+    pub(crate) fn event_counts(&self) -> EventCounts {
+        EventCounts { blocks: self.blocks.len(), logs: self.logs.len() }
+    }
+}
+
+impl AddressHistory {
+    pub(crate) fn record_payment(
+        &mut self,
+        marker: Bytes,
+        outcome: PaymentOutcome,
+        span: TimeSpan,
+    ) {
+        let first = PaymentCalls { outcomes: Vec::new(), span: span.clone() };
+        let calls = self.payments.entry(marker).or_insert(first);
+        calls.outcomes.push(outcome);
+        calls.span = calls.span.start.min(span.start)..span.end;
+        if let PaymentOutcome::Acknowledged(hash) = outcome {
+            self.tx_hashes.push(hash);
         }
     }
 
-    fn check_payment(&mut self, marker: &Bytes, calls: &PaymentCalls, chain: &ObservedChain) {
+    /// Checks how long a request has waited, and whether a read was allowed to fail.
+    pub(crate) fn record_request(&mut self, method: &str, span: &TimeSpan, error: Option<String>) {
+        let Self { report, timeline, .. } = self;
+        let time = timeline.format_time(span.end);
+        let is_write = method.starts_with("eth_send");
+        let (longest_ms, limit) = if is_write {
+            (&mut report.longest_write_ms, WRITE_WAIT_MAX)
+        } else {
+            (&mut report.longest_read_ms, READ_WAIT_MAX)
+        };
+        let wait = span.end - span.start - timeline.duration(RunCondition::ForwarderPaused, span);
+        *longest_ms = (*longest_ms).max(wait.as_millis() as u64);
+        if wait > limit {
+            report.overdue_requests += 1;
+            report.examples.add(format!("{time}: {method} waited for {wait:.1?}"));
+        }
+        if is_write {
+            return;
+        }
+
+        let is_healthy = timeline.is_healthy(span);
+        report.healthy_reads += usize::from(is_healthy);
+        let Some(error) = error else { return };
+        if is_healthy {
+            report.failed_healthy_reads += 1;
+            report.examples.add(format!("{time}: {method} failed: {error}"));
+        } else {
+            report.excuse(Exemption::FailedDuringFault, 1);
+        }
+    }
+
+    /// Compares the history with the chain. The listeners must have reached the `due` events.
+    /// `retained_blocks` is the smallest `--blocks` of any member.
+    pub(crate) fn compare(
+        &self,
+        chain: &ObservedChain,
+        due: EventCounts,
+        retained_blocks: Option<u64>,
+    ) -> AddressReport {
+        let mut report = self.report.clone();
+        check_read_order(&self.observations, &self.timeline, retained_blocks, &mut report);
+        for (marker, calls) in &self.payments {
+            let mined = chain.payments.get(marker).map(Vec::as_slice).unwrap_or_default();
+            self.check_payment(calls, mined, &mut report);
+        }
+
+        for stream in &self.streams {
+            let first = self.first_block_after(stream.creation.end, chain);
+            let first = first.unwrap_or_else(|| chain.event_counts());
+            if stream.has_logs {
+                stream.check(&chain.logs, first.logs..due.logs, &self.timeline, &mut report);
+            } else {
+                stream.check(&chain.blocks, first.blocks..due.blocks, &self.timeline, &mut report);
+            }
+        }
+        report
+    }
+
+    /// Returns the position of the first block that is certainly younger than `time`, because it
+    /// has a payment that was sent later.
+    fn first_block_after(&self, time: Instant, chain: &ObservedChain) -> Option<EventCounts> {
+        let later = self.payments.iter().filter(|(_, calls)| calls.span.start > time);
+        let mined = later.filter_map(|(marker, _)| chain.payments.get(marker)).flatten();
+        mined.map(|payment| payment.earlier_events).min()
+    }
+
+    fn check_payment(
+        &self,
+        calls: &PaymentCalls,
+        mined: &[MinedPayment],
+        report: &mut AddressReport,
+    ) {
         let (mut acknowledged, mut unknown, mut lost) = (0_usize, 0, 0);
         for outcome in &calls.outcomes {
             match outcome {
                 PaymentOutcome::Acknowledged(hash) => {
                     acknowledged += 1;
-                    lost += usize::from(!chain.tx_hashes.contains(hash));
+                    lost += usize::from(!mined.iter().any(|payment| payment.hash == *hash));
                 }
                 PaymentOutcome::Unknown => unknown += 1,
-                PaymentOutcome::Refused => self.refused += 1,
+                PaymentOutcome::Refused => report.refused += 1,
             }
         }
 
-        let paid = chain.payment_counts.get(marker).copied().unwrap_or(0);
+        let paid = mined.len();
         let paid_twice = paid.saturating_sub(calls.outcomes.len());
-        let (mut merged, mut paid_after_refusal) = (0, 0);
-        if !calls.is_mixed {
-            merged = (acknowledged - lost).saturating_sub(paid);
-            paid_after_refusal = (paid - paid_twice).saturating_sub(acknowledged + unknown);
+        let paid_after_refusal = (paid - paid_twice).saturating_sub(acknowledged + unknown);
+        let mut merged = (acknowledged - lost).saturating_sub(paid);
+        if self.timeline.overlaps(RunCondition::Undoable, &calls.span) {
+            report.excuse(Exemption::UndonePayment, lost + merged);
+            lost = 0;
+            merged = 0;
         }
         if lost + merged + paid_twice + paid_after_refusal > 0 {
-            self.describe(format!("payment {marker} was made {paid} times: {:?}", calls.outcomes));
+            let time = self.timeline.format_time(calls.span.start);
+            report.examples.add(format!("{time}: {:?} paid {paid} times", calls.outcomes));
         }
 
-        self.acknowledged += acknowledged;
-        self.unknown += unknown;
-        self.lost += lost;
-        self.merged += merged;
-        self.paid_twice += paid_twice;
-        self.paid_after_refusal += paid_after_refusal;
-    }
-
-    /// Checks a stream from its first event on. Unless it has ended, it must have reached the first
-    /// `due_count` events of the chain.
-    fn check_stream(
-        &mut self,
-        stream: &EventStream,
-        positions: &BTreeMap<ChainEvent, usize>,
-        due_count: usize,
-    ) {
-        let name = &stream.name;
-        let mut next = None;
-        for event in &stream.events {
-            self.events += 1;
-            let Some(&index) = positions.get(event) else {
-                self.wrong_events += 1;
-                self.describe(format!("{name}: {event:?} is not in the chain"));
-                continue;
-            };
-            let expected_index = next.unwrap_or(index);
-            if index > expected_index && !stream.is_mixed {
-                self.missed_events += index - expected_index;
-                self.describe(format!(
-                    "{name}: events {expected_index} to {} were missed",
-                    index - 1
-                ));
-            } else if index < expected_index && stream.is_mixed {
-                self.allowed_repeats += 1;
-            } else if index < expected_index {
-                self.wrong_events += 1;
-                self.describe(format!("{name}: event {index} was repeated"));
-            }
-            next = Some(expected_index.max(index + 1));
-        }
-
-        let unreported = due_count.saturating_sub(next.unwrap_or(due_count));
-        if unreported > 0 && !stream.has_ended && !stream.is_mixed {
-            self.missed_events += unreported;
-            self.describe(format!("{name}: the last {unreported} events did not arrive"));
-        }
-    }
-}
-
-impl AddressHistory {
-    /// Records how long a request has waited. Members of an earlier release promise no limit.
-    pub(crate) fn record_wait(&mut self, method: &str, wait: Duration, was_mixed: bool) {
-        let waits = &mut self.waits;
-        let (longest_ms, limit) = if method.starts_with("eth_send") {
-            (&mut waits.longest_write_ms, WRITE_WAIT_MAX)
-        } else {
-            (&mut waits.longest_read_ms, READ_WAIT_MAX)
-        };
-        *longest_ms = (*longest_ms).max(wait.as_millis() as u64);
-        if wait > limit && !was_mixed {
-            waits.overdue_requests += 1;
-            waits.describe(format!("{method} waited for {wait:.1?}"));
-        }
-    }
-
-    /// Compares the history with the chain. `due_counts` are the numbers of its blocks and logs
-    /// that the listeners must have reached.
-    pub(crate) fn compare(
-        &self,
-        chain: &ObservedChain,
-        due_counts: (usize, usize),
-    ) -> AddressReport {
-        let mut report = AddressReport { read_order: self.order.report(), ..self.waits.clone() };
-        for (marker, calls) in &self.payments {
-            report.check_payment(marker, calls, chain);
-        }
-        for stream in &self.streams {
-            if stream.has_logs {
-                report.check_stream(stream, &chain.logs, due_counts.1);
-            } else {
-                report.check_stream(stream, &chain.blocks, due_counts.0);
-            }
-        }
-        report
+        report.acknowledged += acknowledged;
+        report.unknown += unknown;
+        report.lost += lost;
+        report.merged += merged;
+        report.paid_twice += paid_twice;
+        report.paid_after_refusal += paid_after_refusal;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{PaymentOutcome::*, *};
+    use super::{PaymentOutcome::*, RunCondition::*, *};
+    use crate::chaos::timeline::tests::{span, timeline};
+
+    fn history_with(condition: RunCondition) -> AddressHistory {
+        AddressHistory { timeline: timeline(&[(condition, 0..10)]), ..AddressHistory::default() }
+    }
 
     #[test]
     fn payments_lie_between_the_acknowledged_calls_and_those_that_may_have_paid() {
         let [paid, missing] = [B256::ZERO, B256::repeat_byte(1)].map(Acknowledged);
-        // The columns are lost, merged, paid twice, and paid after a refusal.
-        for (outcomes, count, is_mixed, expected) in [
-            (vec![paid, Unknown, Refused], 1, false, [0, 0, 0, 0]),
-            (vec![paid, Unknown, Refused], 2, false, [0, 0, 0, 0]),
-            (vec![paid, Unknown, Refused], 3, false, [0, 0, 0, 1]),
-            (vec![missing], 0, true, [1, 0, 0, 0]),
-            (vec![paid, paid], 1, false, [0, 1, 0, 0]),
-            (vec![paid, paid], 1, true, [0, 0, 0, 0]),
-            (vec![Unknown], 2, true, [0, 0, 1, 0]),
-            (vec![Refused], 1, true, [0, 0, 0, 0]),
+        // The columns are lost, merged, paid twice, paid after a refusal, and excused.
+        for (outcomes, count, condition, expected) in [
+            (vec![paid, Unknown, Refused], 1, Healthy, [0, 0, 0, 0, 0]),
+            (vec![paid, Unknown, Refused], 2, Healthy, [0, 0, 0, 0, 0]),
+            (vec![paid, Unknown, Refused], 3, MixedReleases, [0, 0, 0, 1, 0]),
+            (vec![missing], 0, MixedReleases, [1, 0, 0, 0, 0]),
+            (vec![paid, paid], 1, MixedReleases, [0, 1, 0, 0, 0]),
+            (vec![paid, paid, missing], 1, Undoable, [0, 0, 0, 0, 2]),
+            (vec![Unknown], 2, Undoable, [0, 0, 1, 0, 0]),
+            (vec![Refused], 1, Undoable, [0, 0, 0, 1, 0]),
         ] {
-            let chain = ObservedChain {
-                tx_hashes: [B256::ZERO].into(),
-                payment_counts: [(Bytes::new(), count)].into(),
-                ..ObservedChain::default()
-            };
-            let calls = PaymentCalls { outcomes, is_mixed };
+            let calls = PaymentCalls { outcomes, span: span(1..2) };
+            let mined = vec![MinedPayment::default(); count];
             let mut report = AddressReport::default();
-            report.check_payment(&Bytes::new(), &calls, &chain);
-            let found = [report.lost, report.merged, report.paid_twice, report.paid_after_refusal];
+            history_with(condition).check_payment(&calls, &mined, &mut report);
+            let AddressReport { lost, merged, paid_twice, paid_after_refusal, .. } = report;
+            let excused = report.exemptions.values().sum();
+            let found = [lost, merged, paid_twice, paid_after_refusal, excused];
             assert_eq!(found, expected, "{calls:?}, paid {count} times");
         }
     }
 
     #[test]
-    fn stream_must_have_each_event_once_and_in_order() {
-        let event = |number| (B256::with_last_byte(number), None);
-        let positions = (1..=5).map(event).zip(0..).collect();
-        // The columns are missed events, allowed repeats and wrong events.
-        for (numbers, is_mixed, has_ended, expected) in [
-            (vec![2, 3, 4, 5], false, false, [0, 0, 0]),
-            (vec![1, 2], false, true, [0, 0, 0]),
-            (vec![1, 2], false, false, [2, 0, 0]),
-            (vec![1, 4], false, false, [2, 0, 0]),
-            (vec![2, 3, 2, 3, 4], false, false, [0, 0, 2]),
-            (vec![2, 3, 2, 3, 4], true, false, [0, 2, 0]),
-            (vec![2, 4, 3], false, false, [1, 0, 1]),
-            (vec![0], false, true, [0, 0, 1]),
+    fn read_fails_only_during_faults_and_within_its_time() {
+        // The columns are failed reads of a healthy cluster, excused ones, and overdue requests.
+        for (method, seconds, condition, expected) in [
+            ("eth_blockNumber", 1..2, Healthy, [1, 0, 0]),
+            ("eth_blockNumber", 9..11, Healthy, [0, 1, 0]),
+            ("eth_blockNumber", 0..25, MixedReleases, [0, 1, 1]),
+            ("eth_blockNumber", 0..25, ForwarderPaused, [0, 1, 0]),
+            ("eth_sendTransaction", 0..25, Healthy, [0, 0, 0]),
+            ("eth_sendTransaction", 0..46, Healthy, [0, 0, 1]),
         ] {
-            let events = numbers.iter().copied().map(event).collect();
-            let stream = EventStream { events, has_ended, is_mixed, ..EventStream::default() };
-            let mut report = AddressReport::default();
-            report.check_stream(&stream, &positions, 4);
-            let found = [report.missed_events, report.allowed_repeats, report.wrong_events];
-            assert_eq!(found, expected, "{numbers:?}");
+            let mut history = history_with(condition);
+            history.record_request(method, &span(seconds.clone()), Some("error".to_owned()));
+            let report = history.report;
+            let excused = report.exemptions.values().sum();
+            let found = [report.failed_healthy_reads, excused, report.overdue_requests];
+            assert_eq!(found, expected, "{method} at {seconds:?}, {condition:?}");
         }
+    }
+
+    #[test]
+    fn stream_owes_the_blocks_of_payments_whose_calls_all_followed_its_creation() {
+        let mut history = AddressHistory::default();
+        let mut chain = ObservedChain::default();
+        for (blocks, seconds) in [(1, 6..7), (1, 4..8), (3, 6..8), (2, 7..9)] {
+            let marker = Bytes::from(vec![0; blocks]);
+            let earlier_events = EventCounts { blocks, logs: 0 };
+            history.record_payment(marker.clone(), Unknown, span(seconds));
+            chain.payments.insert(marker, vec![MinedPayment { hash: B256::ZERO, earlier_events }]);
+        }
+        let first = history.first_block_after(span(0..5).end, &chain);
+        assert_eq!(first, Some(EventCounts { blocks: 2, logs: 0 }));
     }
 }

@@ -2,16 +2,20 @@
 //! enough requests in flight for the forwarder to divide them.
 
 use super::{
-    address_connection::RecordedClient, address_history::AddressHistory, read_order::MonotonicValue,
+    address_connection::RecordedClient,
+    address_history::AddressHistory,
+    read_order::MonotonicValue,
+    timeline::{PROBE_DELAY, RunCondition},
 };
-use crate::{cluster_harness::metrics_scraper::fetch_page, http_client::HttpEndpoint};
-use alloy_primitives::U64;
+use crate::{
+    cluster_harness::metrics_scraper::fetch_page, http_client::HttpEndpoint, rpc::JsonRpcClient,
+};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::{
     sync::watch,
-    time::{MissedTickBehavior, interval_at, sleep},
+    time::{MissedTickBehavior, interval_at, sleep, timeout},
 };
 
 /// The number of readers that use HTTP. The forwarder divides beyond four requests in flight.
@@ -20,6 +24,8 @@ pub(crate) const HTTP_READER_COUNT: usize = 12;
 const BURST_INTERVAL: Duration = Duration::from_millis(430);
 /// The number of consecutive reads of one reader in a burst.
 const READS_PER_BURST: usize = 3;
+/// How long a healthy member may take to report its status: less than the forwarder allows a probe.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response of `/forwarder/status`.
 #[derive(Debug, Default, Deserialize)]
@@ -33,8 +39,8 @@ struct MemberShare {
     requests: u64,
 }
 
-/// Reads one of `values` in each burst. Readers with the same `origin` read the same value at the
-/// same time.
+/// Reads one of `values`, the oldest receipt or the newest in each burst. Readers with the same
+/// `origin` read the same value at the same time.
 pub(crate) async fn read_in_bursts(
     mut client: RecordedClient,
     values: Vec<MonotonicValue>,
@@ -45,20 +51,47 @@ pub(crate) async fn read_in_bursts(
     loop {
         bursts.tick().await;
         let burst = origin.elapsed().as_millis() / BURST_INTERVAL.as_millis();
+        let receipts = receipts_to_read(&client.history.borrow());
+        let values = [&values[..], &receipts[..]].concat();
         let value = values[burst as usize % values.len()];
-        let nonce = |sender, tag| ("eth_getTransactionCount", vec![json!(sender), json!(tag)]);
-        let (method, params) = match value {
-            MonotonicValue::BlockNumber => ("eth_blockNumber", Vec::new()),
-            MonotonicValue::LatestNonce(sender) => nonce(sender, "latest"),
-            MonotonicValue::PendingNonce(sender) => nonce(sender, "pending"),
-        };
 
         for _ in 0..READS_PER_BURST {
-            let read = client.history.borrow().order.start_read(value, Instant::now());
-            let Ok(result) = client.call::<U64>(method, params.clone()).await else { break };
-            let now = Instant::now();
-            client.history.send_modify(|it| it.order.complete_read(read, result.to(), now));
+            if client.read(value).await.is_err() {
+                break;
+            }
         }
+    }
+}
+
+fn receipts_to_read(history: &AddressHistory) -> Vec<MonotonicValue> {
+    let hashes = history.tx_hashes.first().into_iter().chain(history.tx_hashes.last());
+    hashes.copied().map(MonotonicValue::ReceiptBlock).collect()
+}
+
+/// Records when a member is not ready although no fault is injected. It does not probe `/readyz`,
+/// which would lengthen the member's drain.
+pub(crate) async fn record_overload(member: HttpEndpoint, history: watch::Sender<AddressHistory>) {
+    loop {
+        sleep(BURST_INTERVAL).await;
+        let sent_at = Instant::now();
+        if !history.borrow().timeline.covers(RunCondition::Healthy, &(sent_at..sent_at)) {
+            continue;
+        }
+
+        let mut client = JsonRpcClient::new(member.clone());
+        let status =
+            timeout(STATUS_TIMEOUT, client.call::<Value>("blockraft_status", json!([]))).await;
+        if let Ok(Ok(status)) = status
+            && status["leader"].is_u64()
+            && status["fault"].is_null()
+            && status["syncing"].is_null()
+        {
+            continue;
+        }
+        history.send_modify(|history| {
+            history.timeline.begin(&[RunCondition::Overloaded], sent_at - BURST_INTERVAL);
+            history.timeline.end(&[RunCondition::Overloaded], Instant::now() + PROBE_DELAY);
+        });
     }
 }
 
@@ -70,12 +103,12 @@ pub(crate) async fn count_divided_requests(
     let mut previous = ForwarderStatus::default();
     loop {
         sleep(BURST_INTERVAL).await;
-        // The forwarder may be paused.
+        // The forwarder may be paused or restarting.
         let Some(status) = fetch_status(&address).await else { continue };
         for (before, now) in previous.members.iter().zip(&status.members) {
             if !before.primary && !now.primary {
                 let added = now.requests.saturating_sub(before.requests);
-                history.send_modify(|history| history.order.divided_requests += added);
+                history.send_modify(|history| history.report.read_order.divided_requests += added);
             }
         }
         previous = status;

@@ -1,104 +1,187 @@
-//! The cluster address of a chaos run: a forwarder whose links to the voters can stall.
+//! The cluster address of a chaos run: a forwarder that is paused and restarted, and whose links to
+//! the members can stall.
 
 use super::{
+    address_history::AddressHistory,
     fault_plan::AddressFault,
     network_proxies::{NetworkConditions, NetworkFaultProxies, ProxiedPort},
+    timeline::RunCondition,
 };
 use crate::{
-    child_process::ChildProcess, http_client::HttpEndpoint, node_launcher::NodeLauncher,
+    child_process::{ChildProcess, ensure_port_free},
+    cluster_harness::{CLUSTER_SETTLE_TIMEOUT, metrics_scraper::fetch_page},
+    http_client::HttpEndpoint,
     rpc::JsonRpcClient,
 };
+use anyhow::ensure;
 use serde_json::{Value, json};
 use std::{
-    path::Path,
+    collections::BTreeSet,
+    ops::Range,
+    path::{Path, PathBuf},
+    process::Command,
     time::{Duration, Instant},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::sleep};
 
-/// Distance from the members' RPC ports to the ports of their proxies. The forwarder's port follows
-/// those.
-const RPC_PROXY_PORT_OFFSET: u16 = 300;
 /// How long the forwarder may take to name its current member.
 const CURRENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(300);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the forwarder may drain before it is killed. Without a leader it could take a minute.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which the forwarder passes on a response, or notices a closed connection.
+const DELIVERY_TIME: Duration = Duration::from_secs(1);
 
-/// A running forwarder, with the proxies through which it reaches the voters.
+/// A running forwarder, with the proxies through which it reaches the members.
 #[derive(Debug)]
 pub(crate) struct ClusterAddress {
     pub(crate) endpoint: HttpEndpoint,
-    /// The periods in which the forwarder was suspended, which do not count as a client's wait.
-    pub(crate) pauses: watch::Sender<Vec<ForwarderPause>>,
-    forwarder: ChildProcess,
+    /// The record to which the clients add their responses, and the faults their periods.
+    pub(crate) history: watch::Sender<AddressHistory>,
+    /// Whether the forwarder runs with `--discover`, and so uses the replicas too.
+    pub(crate) discovers: bool,
+    binary: PathBuf,
+    log: PathBuf,
+    forwarder: Option<ChildProcess>,
     links: NetworkFaultProxies,
-    voter_count: u64,
+    /// The ports of the links. The forwarder's port follows them.
+    link_ports: Range<u16>,
+    voter_count: usize,
     /// The member that the forwarder has last named as its current one.
     current_member: u64,
 }
 
-/// A period in which the forwarder was suspended.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ForwarderPause {
-    pub(crate) from: Instant,
-    /// The end of the pause; `None` while it lasts.
-    pub(crate) until: Option<Instant>,
-}
-
 impl ClusterAddress {
-    /// Starts a forwarder for the voters, whose RPC ports begin at `first_rpc_port`.
+    /// Starts a forwarder that is given the voters, and discovers the replicas. The `link_ports`
+    /// lead to the members' RPC ports, which begin at `first_rpc_port`.
     pub(crate) async fn start(
         binary: &Path,
         dir: &Path,
-        voter_count: u16,
+        voter_count: usize,
+        link_ports: Range<u16>,
         first_rpc_port: u16,
         masks_positions: bool,
     ) -> anyhow::Result<Self> {
-        let first_link_port = first_rpc_port + RPC_PROXY_PORT_OFFSET;
-        let port = first_link_port + voter_count;
+        ensure_port_free(link_ports.end)?;
         let links = NetworkFaultProxies::open(
             if masks_positions { ProxiedPort::RpcWithoutPositions } else { ProxiedPort::Rpc },
-            voter_count,
-            first_link_port,
+            link_ports.end - link_ports.start,
+            link_ports.start,
             first_rpc_port,
         )
         .await?;
-        let launcher = NodeLauncher::forwarder(binary, first_link_port..port);
-        let launched = launcher.launch(&dir.join("forwarder.log")).await?;
-        Ok(Self {
-            endpoint: HttpEndpoint::localhost(port),
-            pauses: watch::Sender::default(),
-            forwarder: launched.process,
+
+        let mut address = Self {
+            endpoint: HttpEndpoint::localhost(link_ports.end),
+            history: watch::Sender::default(),
+            discovers: true,
+            binary: binary.to_owned(),
+            log: dir.join("forwarder.log"),
+            forwarder: None,
             links,
-            voter_count: voter_count.into(),
+            link_ports,
+            voter_count,
             current_member: 1,
-        })
+        };
+        address.start_forwarder().await?;
+        Ok(address)
+    }
+
+    /// Records that conditions hold from now on.
+    pub(crate) fn begin(&self, conditions: &[RunCondition]) {
+        self.history.send_modify(|history| history.timeline.begin(conditions, Instant::now()));
+    }
+
+    /// Records that conditions no longer hold.
+    pub(crate) fn end(&self, conditions: &[RunCondition]) {
+        self.history.send_modify(|history| history.timeline.end(conditions, Instant::now()));
     }
 
     pub(crate) async fn inject_fault(&mut self, fault: AddressFault) -> anyhow::Result<()> {
-        let stalled = match fault {
-            AddressFault::StalledLink => [self.find_current_member().await].into(),
-            AddressFault::StalledLinks => (1..=self.voter_count).collect(),
-            AddressFault::ForwarderPause => {
-                let pause = ForwarderPause { from: Instant::now(), until: None };
-                self.pauses.send_modify(|pauses| pauses.push(pause));
-                return self.forwarder.send_signal("STOP");
+        match fault {
+            AddressFault::StalledLink => {
+                let member = self.find_current_member().await;
+                self.stall_links([member].into());
             }
-        };
-        self.links.set_conditions(NetworkConditions {
-            inbound_blocked_members: stalled,
-            ..NetworkConditions::default()
-        });
+            AddressFault::StalledLinks => {
+                self.stall_links((1..=self.link_ports.len() as u64).collect());
+                self.abandon_polls().await;
+            }
+            AddressFault::ForwarderPause => {
+                self.begin(&[RunCondition::ForwarderPaused]);
+                self.forwarder().send_signal("STOP")?;
+            }
+            AddressFault::ForwarderRestart => self.restart("TERM").await?,
+            AddressFault::ForwarderCrash => self.restart("KILL").await?,
+        }
         Ok(())
     }
 
-    /// Ends a fault, and fails if the forwarder has exited.
-    pub(crate) fn remove_fault(&mut self, fault: AddressFault) -> anyhow::Result<()> {
-        self.links.set_conditions(NetworkConditions::default());
-        if fault == AddressFault::ForwarderPause {
-            self.forwarder.send_signal("CONT")?;
-            self.pauses.send_modify(|pauses| {
-                pauses.last_mut().expect("the pause was recorded").until = Some(Instant::now());
-            });
+    /// Ends all faults, and fails if the forwarder has exited.
+    pub(crate) fn remove_faults(&mut self) -> anyhow::Result<()> {
+        self.stall_links(BTreeSet::new());
+        self.forwarder().ensure_running()?;
+        self.forwarder().send_signal("CONT")?;
+        self.end(&[RunCondition::ForwarderPaused]);
+        Ok(())
+    }
+
+    /// Stalls the links to exactly these members.
+    pub(crate) fn stall_links(&self, members: BTreeSet<u64>) {
+        self.links.set_conditions(NetworkConditions {
+            inbound_blocked_members: members,
+            ..NetworkConditions::default()
+        });
+    }
+
+    /// Makes the impatient listeners leave their polls. No member may be reachable meanwhile.
+    pub(crate) async fn abandon_polls(&self) {
+        sleep(DELIVERY_TIME).await;
+        self.begin(&[RunCondition::Unreachable]);
+        self.end(&[RunCondition::Unreachable]);
+        sleep(DELIVERY_TIME).await;
+    }
+
+    /// Replaces the forwarder. Every second one runs without `--discover`.
+    async fn restart(&mut self, signal: &str) -> anyhow::Result<()> {
+        let mut process = self.forwarder.take().expect("the forwarder runs");
+        process.ensure_running()?;
+        self.begin(&[RunCondition::ForwarderExiting]);
+        process.send_signal(signal)?;
+        if process.wait(DRAIN_TIMEOUT).await.is_err() {
+            process.kill()?;
         }
-        self.forwarder.ensure_running()
+        // The clients read the last notifications.
+        sleep(START_POLL_INTERVAL).await;
+        self.end(&[RunCondition::ForwarderExiting]);
+
+        self.discovers = !self.discovers;
+        self.start_forwarder().await
+    }
+
+    /// Starts the forwarder, and waits until it listens. All members may be down.
+    async fn start_forwarder(&mut self) -> anyhow::Result<()> {
+        let mut command = Command::new(&self.binary);
+        command.args(["forward", "--cluster-port", &self.link_ports.end.to_string()]);
+        command.args(
+            self.link_ports.clone().take(self.voter_count).map(|port| format!("127.0.0.1:{port}")),
+        );
+        if self.discovers {
+            command.arg("--discover");
+        }
+        self.forwarder = Some(ChildProcess::start(&mut command, &self.log)?);
+
+        let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+        while fetch_page(&self.endpoint, "/forwarder/status").await.is_err() {
+            self.forwarder().ensure_running()?;
+            ensure!(Instant::now() < deadline, "the forwarder did not start; see forwarder.log");
+            sleep(START_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn forwarder(&mut self) -> &mut ChildProcess {
+        self.forwarder.as_mut().expect("the forwarder runs")
     }
 
     /// Returns the forwarder's current member. During a failover, it is the last known one.

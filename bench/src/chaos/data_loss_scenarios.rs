@@ -1,7 +1,7 @@
 //! Data loss scenarios that Raft's guarantees do not cover: chain reverts, a data directory
 //! restored to an older state (with or without an earlier release), and a flipped bit. They run
 //! after the load, one at a time, because a lost transaction would block all later ones of its
-//! sender.
+//! sender. The clients of the cluster address continue.
 //!
 //! Acknowledged transactions may be lost here, and are counted. Two ready members never have two
 //! hashes at one height.
@@ -11,6 +11,7 @@ use super::{
     execution_audit::AUDIT_FINDING_LOG_TEXTS,
     fault_injector::FaultInjector,
     report::{CHAIN_ABANDONED_LOG_TEXT, DataLossReport, PANIC_LOG_TEXT},
+    timeline::RunCondition,
 };
 use crate::{
     cluster_harness::CLUSTER_SETTLE_TIMEOUT,
@@ -71,7 +72,7 @@ struct BlockHashResponse {
     hash: B256,
 }
 
-/// Runs the data loss scenarios on a cluster that is not under load.
+/// Runs the data loss scenarios after the load has ended.
 struct DataLossScenarios<'a> {
     injector: &'a mut FaultInjector,
     /// Ids of the voters.
@@ -143,6 +144,7 @@ impl<'a> DataLossScenarios<'a> {
         ids.shuffle(&mut self.rng);
         let rpc_member = ids[0];
         let absent = self.rng.random::<bool>().then_some(ids[1]);
+        self.injector.address.begin(&[RunCondition::Undoable]);
         let snapshot: Value = self.call_member(rpc_member, "evm_snapshot", json!([])).await?;
         let sent = self.send_transfers(rpc_member).await?;
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
@@ -153,6 +155,8 @@ impl<'a> DataLossScenarios<'a> {
             .wait_for_member_height(rpc_member, height, CLUSTER_SETTLE_TIMEOUT)
             .await?;
         let (leader, _) = self.injector.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
+
+        self.injector.address.begin(&[RunCondition::Undoing]);
         let is_reverted =
             match self.call_member::<bool>(leader, "evm_revert", json!([snapshot])).await {
                 // The snapshot is older than the retained history.
@@ -183,7 +187,9 @@ impl<'a> DataLossScenarios<'a> {
                  transaction in the affected blocks is {receipt}"
             );
         }
-        self.wait_until_settled().await.map(drop)
+        self.wait_until_settled().await?;
+        self.injector.address.end(&[RunCondition::Undoable, RunCondition::Undoing]);
+        Ok(())
     }
 
     /// Loses acknowledged transactions by restoring outdated data directories. A bare majority
@@ -200,15 +206,25 @@ impl<'a> DataLossScenarios<'a> {
             self.injector.cluster.start_member(*id)?;
             self.wait_until_settled().await?;
         }
+
         // A replica that had the lost blocks would abandon its whole chain, like any member that is
-        // outvoted.
+        // outvoted. So the absent voters first get all that the replicas have.
+        self.injector.address.begin(&[RunCondition::Undoable]);
+        let cluster = &mut self.injector.cluster;
+        self.replicas.iter().try_for_each(|id| cluster.kill_member(*id))?;
+        let height = cluster.highest_head_number().await + 2;
+        for id in absent {
+            cluster.wait_for_member_height(*id, height, CLUSTER_SETTLE_TIMEOUT).await?;
+            cluster.kill_member(*id)?;
+        }
         let absent = [absent, &self.replicas].concat();
-        absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
         let acked = self.send_transfers(up_to_date[0]).await?;
         // A clean shutdown persists all applied blocks, so these members restart with them.
         for id in holders {
             self.injector.cluster.stop_member(*id).await?;
         }
+
+        self.injector.address.begin(&[RunCondition::Undoing]);
         for id in rolled_back {
             replace_dir_contents(&self.outdated_datadir(*id), &self.injector.datadir(*id))?;
         }
@@ -220,6 +236,8 @@ impl<'a> DataLossScenarios<'a> {
         let abandoned = self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)?;
         up_to_date.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.wait_until_settled().await?;
+        self.injector.address.end(&[RunCondition::Undoable, RunCondition::Undoing]);
+
         self.report.rightly_abandoned +=
             self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
         let mut evidence = String::new();
@@ -253,7 +271,11 @@ impl<'a> DataLossScenarios<'a> {
         self.injector.cluster.stop_member(id).await?;
         replace_dir_contents(&self.injector.pre_upgrade_datadir(id), &self.injector.datadir(id))?;
         self.injector.cluster.set_binary(id, old_binary);
+        let conditions = self.injector.older_release_conditions()?;
+        self.injector.address.begin(conditions);
         self.observe_with_faulty_member(id).await?;
+        self.injector.address.end(conditions);
+
         let FaultInjector { cluster, binary, wiped_members, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);
         cluster.start_member(id)?;

@@ -6,13 +6,15 @@ use super::{
     data_directories::replace_dir_contents,
     disk_faults::MemberFileSystems,
     fake_clocks::{FakeWallClocks, remove_faketime_shared_memory},
-    fault_plan::{FaultPlanStep, InjectedFault},
+    fault_plan::{FaultPlanStep, InjectedFault, OutageKind},
     feature_selection::ChaosClusterFeatures,
     flush_delays::FlushDelayInjector,
     network_proxies::{NetworkConditions, NetworkFaultProxies},
+    timeline::RunCondition,
 };
 use crate::{
-    child_process::ChildProcess, cluster_harness::CLUSTER_SETTLE_TIMEOUT,
+    child_process::{ChildProcess, program_version},
+    cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     local_cluster::LocalCluster,
 };
 use anyhow::Context;
@@ -21,6 +23,8 @@ use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 /// Timeout for a member with a wiped disk to download the state and become a voter again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member is cut off before an outage, so that clients are shown blocks that it lacks.
+const LAG_DURATION: Duration = Duration::from_millis(2500);
 
 /// Injects faults into a cluster's processes, network, disks and clocks.
 #[derive(Debug)]
@@ -85,9 +89,7 @@ impl FaultInjector {
             self.address.inject_fault(fault).await?;
         }
         tokio::time::sleep(step.duration).await;
-        if let Some(fault) = step.address_fault {
-            self.address.remove_fault(fault)?;
-        }
+        self.address.remove_faults()?;
         exited_pids.retain(|pid| !self.cluster.pids().contains(pid));
         exited_pids.into_iter().for_each(remove_faketime_shared_memory);
         self.proxies.set_conditions(NetworkConditions::default());
@@ -98,6 +100,16 @@ impl FaultInjector {
             self.cluster.wait_until_voter(id, REJOIN_TIMEOUT).await?;
         }
         Ok(())
+    }
+
+    /// Returns the conditions that hold while a member runs the older program.
+    pub(crate) fn older_release_conditions(&self) -> anyhow::Result<&'static [RunCondition]> {
+        let Some(binary) = &self.old_binary else { return Ok(&[]) };
+        if program_version(binary)?.starts_with("blockraft 0.5.") {
+            Ok(&[RunCondition::MixedReleases, RunCondition::NoPositions])
+        } else {
+            Ok(&[RunCondition::MixedReleases])
+        }
     }
 
     /// Deletes the retired databases of archive members, as an operator would. These are replaced
@@ -170,11 +182,37 @@ impl FaultInjector {
             InjectedFault::ClockJump { id, ahead_s } => self.clocks().set_offset(*id, *ahead_s),
             InjectedFault::SlowDisk { id, ms } => self.flush_delays().set_delay(*id, *ms),
             InjectedFault::HangingDisk(id) => self.flush_delays().set_delay(*id, 0),
+            InjectedFault::Outage(kind, id) => self.begin_outage(*kind, *id).await,
             InjectedFault::NetworkPartition(_)
             | InjectedFault::OneWayPartition(..)
             | InjectedFault::InboundBlocked(_)
             | InjectedFault::NetworkDelay(_) => Ok(()),
         }
+    }
+
+    async fn begin_outage(&mut self, kind: OutageKind, id: u64) -> anyhow::Result<()> {
+        let mut others = self.other_members(id);
+        match kind {
+            OutageKind::CutOff => {
+                tokio::time::sleep(LAG_DURATION).await;
+                self.address.stall_links(others.collect());
+                Ok(())
+            }
+            OutageKind::LaggingSurvivor => {
+                tokio::time::sleep(LAG_DURATION).await;
+                others.try_for_each(|other| self.cluster.kill_member(other))
+            }
+            OutageKind::LoneRestart => {
+                self.cluster.kill_member(id)?;
+                others.try_for_each(|other| self.cluster.kill_member(other))?;
+                self.address.abandon_polls().await;
+                self.cluster.start_member(id)
+            }
+        }
+    }
+
+    fn other_members(&self, id: u64) -> impl Iterator<Item = u64> + use<> {
+        (1..=self.cluster.endpoints().len() as u64).filter(move |other| *other != id)
     }
 
     fn remove_fault(&mut self, fault: &InjectedFault) -> anyhow::Result<()> {
@@ -191,7 +229,11 @@ impl FaultInjector {
             InjectedFault::SlowDisk { id, .. } | InjectedFault::HangingDisk(id) => {
                 self.flush_delays().clear_delay(*id)
             }
-            InjectedFault::Restart(_)
+            InjectedFault::Outage(OutageKind::LaggingSurvivor | OutageKind::LoneRestart, id) => {
+                self.other_members(*id).try_for_each(|other| self.cluster.start_member(other))
+            }
+            InjectedFault::Outage(OutageKind::CutOff, _)
+            | InjectedFault::Restart(_)
             | InjectedFault::Compaction(_)
             | InjectedFault::Backup(_)
             | InjectedFault::Upgrade(_)

@@ -19,6 +19,21 @@ const LOG_COMPACTION_DELAY: Duration = Duration::from_secs(5);
 const ADDRESS_FAULT_DURATION_MIN: Duration = Duration::from_millis(2200);
 /// How long all links of the forwarder stall: longer than a read may wait.
 const ADDRESS_OUTAGE_DURATION: Duration = Duration::from_secs(22);
+/// One in this many steps is an outage.
+const STEPS_PER_OUTAGE: u64 = 5;
+/// The durations of an outage. In the last, the forwarder gives up on the waiting requests.
+const OUTAGE_DURATIONS_S: [u64; 3] = [5, 6, 13];
+
+/// A way to leave the forwarder with one member, which may lack what clients were shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OutageKind {
+    /// The member is cut off, and later the forwarder with it. The majority keeps mining.
+    CutOff,
+    /// The member is cut off, and later all others crash.
+    LaggingSurvivor,
+    /// All members crash, and this one returns first.
+    LoneRestart,
+}
 
 /// A fault between the clients of the cluster address and the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +44,10 @@ pub(crate) enum AddressFault {
     StalledLinks,
     /// Suspends the forwarder with SIGSTOP.
     ForwarderPause,
+    /// Stops the forwarder with SIGTERM, and starts it again.
+    ForwarderRestart,
+    /// Sends SIGKILL to the forwarder, and starts it again.
+    ForwarderCrash,
 }
 
 impl AddressFault {
@@ -38,6 +57,8 @@ impl AddressFault {
             Self::StalledLink => "stalled link of the forwarder",
             Self::StalledLinks => "stall of all links of the forwarder",
             Self::ForwarderPause => "pause of the forwarder",
+            Self::ForwarderRestart => "restart of the forwarder",
+            Self::ForwarderCrash => "crash of the forwarder",
         }
     }
 }
@@ -86,6 +107,8 @@ pub(crate) enum InjectedFault {
     FullDisk(u64),
     /// The member's wall clock jumps, and jumps back at the end of the step.
     ClockJump { id: u64, ahead_s: i64 },
+    /// The forwarder reaches only this voter, which has no leader.
+    Outage(OutageKind, u64),
 }
 
 /// One step of a chaos run: a set of faults that are in effect at the same time.
@@ -117,6 +140,10 @@ pub(crate) struct FaultPlan {
     /// Faults that even a short run must include. After the upgrade, every second step takes one of
     /// them.
     mandatory_faults: Vec<InjectedFault>,
+    /// The kinds of outages, which take turns.
+    outages: [OutageKind; 3],
+    steps_until_outage: u64,
+    /// The number of steps so far, without the outages.
     step_count: u64,
     has_power_cuts: bool,
     /// Whether a member keeps the older release for the whole run.
@@ -140,13 +167,20 @@ impl FaultPlan {
             InjectedFault::Backup(voter_count + 1),
         ];
         mandatory_faults.shuffle(&mut rng);
+
+        let mut address_rng = SmallRng::seed_from_u64(!seed);
+        let mut outages =
+            [OutageKind::CutOff, OutageKind::LaggingSurvivor, OutageKind::LoneRestart];
+        outages.shuffle(&mut address_rng);
         Self {
             rng,
-            address_rng: SmallRng::seed_from_u64(!seed),
+            address_rng,
             voter_count,
             replica_count,
             members_to_upgrade,
             mandatory_faults,
+            outages,
+            steps_until_outage: STEPS_PER_OUTAGE - 1,
             step_count: 0,
             has_power_cuts: false,
             stays_mixed: false,
@@ -174,9 +208,31 @@ impl FaultPlan {
         !self.members_to_upgrade.is_empty()
     }
 
-    /// Returns the next step, which has one to three random faults of members. Every second
-    /// step, on average, also has one at the cluster address.
     pub(crate) fn next_step(&mut self) -> FaultPlanStep {
+        if self.steps_until_outage > 0 {
+            self.steps_until_outage -= 1;
+            return self.random_step();
+        }
+
+        self.steps_until_outage = STEPS_PER_OUTAGE - 1;
+        self.outages.rotate_left(1);
+        let rng = &mut self.address_rng;
+        let duration_s = OUTAGE_DURATIONS_S[rng.random_range(0..OUTAGE_DURATIONS_S.len())];
+        FaultPlanStep {
+            faults: vec![InjectedFault::Outage(
+                self.outages[0],
+                rng.random_range(1..=self.voter_count),
+            )],
+            address_fault: None,
+            delay_between_faults: Duration::ZERO,
+            duration: Duration::from_secs(duration_s),
+            quiet_period: Duration::from_secs(1),
+        }
+    }
+
+    /// Returns a step with one to three random faults of members. Most steps also have one at the
+    /// cluster address.
+    fn random_step(&mut self) -> FaultPlanStep {
         let is_mixed = self.is_mixed();
         let mut faults = Vec::new();
         if self.step_count.is_multiple_of(2) {
@@ -210,6 +266,8 @@ impl FaultPlan {
             0 => (Some(AddressFault::StalledLinks), ADDRESS_OUTAGE_DURATION),
             1..16 => (Some(AddressFault::StalledLink), ADDRESS_FAULT_DURATION_MIN),
             16..20 => (Some(AddressFault::ForwarderPause), ADDRESS_FAULT_DURATION_MIN),
+            20..23 => (Some(AddressFault::ForwarderRestart), Duration::ZERO),
+            23..26 => (Some(AddressFault::ForwarderCrash), Duration::ZERO),
             _ => (None, Duration::ZERO),
         };
         let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
@@ -296,6 +354,9 @@ impl InjectedFault {
             Self::HangingDisk(_) => "hanging disk",
             Self::FullDisk(_) => "full disk",
             Self::ClockJump { .. } => "clock jump",
+            Self::Outage(OutageKind::CutOff, _) => "isolation",
+            Self::Outage(OutageKind::LaggingSurvivor, _) => "lone survival",
+            Self::Outage(OutageKind::LoneRestart, _) => "lone restart",
         }
     }
 
@@ -307,6 +368,9 @@ impl InjectedFault {
                 all.filter(|(from, to)| side.contains(from) != side.contains(to)).collect()
             }
             Self::OneWayPartition(from, to) => vec![(*from, *to)],
+            Self::Outage(OutageKind::CutOff | OutageKind::LaggingSurvivor, id) => {
+                Self::NetworkPartition(vec![*id]).blocked_links(members)
+            }
             _ => Vec::new(),
         }
     }
@@ -323,11 +387,7 @@ impl InjectedFault {
         self.is_exclusive()
             || matches!(
                 self,
-                Self::FullDisk(_)
-                    | Self::PowerCut { .. }
-                    | Self::ClockJump { .. }
-                    | Self::Compaction(_)
-                    | Self::Backup(_)
+                Self::FullDisk(_) | Self::ClockJump { .. } | Self::Compaction(_) | Self::Backup(_)
             )
     }
 
@@ -358,6 +418,7 @@ impl InjectedFault {
             | Self::Pause(id)
             | Self::FullDisk(id)
             | Self::SlowDisk { id, .. }
+            | Self::Outage(_, id)
             | Self::HangingDisk(id) => std::slice::from_ref(id),
             Self::NetworkPartition(_)
             | Self::OneWayPartition(..)
@@ -389,6 +450,7 @@ impl fmt::Display for InjectedFault {
             | Self::Pause(id)
             | Self::FullDisk(id)
             | Self::InboundBlocked(id)
+            | Self::Outage(_, id)
             | Self::HangingDisk(id) => {
                 write!(f, "{kind} of node {id}")
             }
@@ -422,7 +484,7 @@ mod tests {
     fn fault_plan_is_deterministic_and_covers_every_fault_kind() {
         assert_eq!(steps(7, true), steps(7, true));
         assert_ne!(steps(7, true), steps(8, true));
-        assert_eq!(kinds(&steps(7, true)).len(), 18);
+        assert_eq!(kinds(&steps(7, true)).len(), 21);
         assert!(!kinds(&steps(7, false)).contains("upgrade"));
         let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
         assert_eq!(sizes, [1, 2, 3].into());
@@ -431,7 +493,7 @@ mod tests {
     #[test]
     fn plan_has_every_fault_at_the_cluster_address() {
         let faults = steps(7, false).into_iter().filter_map(|step| step.address_fault);
-        assert_eq!(faults.map(AddressFault::kind_name).collect::<BTreeSet<_>>().len(), 3);
+        assert_eq!(faults.map(AddressFault::kind_name).collect::<BTreeSet<_>>().len(), 5);
     }
 
     #[test]
@@ -454,7 +516,7 @@ mod tests {
     fn upgrades_are_scheduled_before_disk_and_clock_faults() {
         for seed in 0..20 {
             let steps = steps(seed, true);
-            let (first, rest) = steps.split_at(9);
+            let (first, rest) = steps.split_at(11);
             for id in 1..=5 {
                 assert!(first.iter().any(|step| step.faults.contains(&InjectedFault::Upgrade(id))));
             }
@@ -466,7 +528,7 @@ mod tests {
     #[test]
     fn short_chaos_run_includes_the_faults_that_interact_with_pruning() {
         let expected = ["absence", "shortened log", "compaction", "backup"].into();
-        assert!((0..20).all(|seed| kinds(&steps(seed, false)[..11]).is_superset(&expected)));
+        assert!((0..20).all(|seed| kinds(&steps(seed, false)[..13]).is_superset(&expected)));
     }
 
     #[test]

@@ -14,7 +14,7 @@ const LOGGER_CODE: &str = "0x435f55435f5fa100";
 pub(crate) const LOGGER_CALL_GAS_LIMIT: u64 = 100_000;
 /// The number of accounts that pay through the cluster address. They follow the first stress
 /// account, which the harness itself uses.
-pub(crate) const ADDRESS_PAYER_COUNT: usize = 3;
+pub(crate) const ADDRESS_PAYER_COUNT: usize = 4;
 
 /// The block and state history retention settings that a voter may be given. Even the shortest
 /// `--blocks` outlasts a replica's absence, so that the replica can catch up without a gap in its

@@ -64,11 +64,6 @@ impl LatestBlockPollers {
         self.history.borrow().highest_seen_height()
     }
 
-    /// Returns a receiver that is notified of each successful read, which proves a majority.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<BlockReadHistory> {
-        self.history.subscribe()
-    }
-
     /// Stops the clients and returns the blocks that they have seen.
     pub(crate) fn stop(self) -> BlockReadHistory {
         self.history.send_replace(BlockReadHistory::default())

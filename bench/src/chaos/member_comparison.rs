@@ -1,5 +1,5 @@
 //! Compares blocks, receipts by hash, logs and historical state across all members. A member may
-//! lack only data that its flags allow it to prune.
+//! lack only data that its flags allow it to prune, and states that a transfer did not bring.
 
 use super::feature_selection::{LOGGER_CONTRACT, MemberHistoryRetention};
 use crate::{
@@ -28,8 +28,47 @@ pub(crate) struct MemberComparisonReport {
     /// Number of RPC results that differed between nodes, or were missing although the node must
     /// retain their data.
     pub(crate) differences: u64,
+    /// Number of results that were missing because of the node's `--blocks` or `--history`.
+    pub(crate) pruned_results: u64,
+    /// Number of other states that were missing because of a state transfer.
+    pub(crate) untransferred_states: u64,
     /// Descriptions of the first few RPC results that differed between nodes.
     pub(crate) examples: Vec<String>,
+}
+
+/// A node whose results are compared, and the data that it must have.
+#[derive(Clone, Debug)]
+pub(crate) struct ComparedNode {
+    pub(crate) endpoint: HttpEndpoint,
+    pub(crate) retention: MemberHistoryRetention,
+    /// The block of the last state transfer that may have shortened the node's history, or 0.
+    pub(crate) transfer_block: u64,
+}
+
+/// The reason why a node may lack a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AbsenceCause {
+    Pruning,
+    StateTransfer,
+}
+
+impl ComparedNode {
+    fn absence_cause(&self, reads_state: bool, block: u64, head: u64) -> Option<AbsenceCause> {
+        let retained = if reads_state { self.retention.history } else { self.retention.blocks };
+        if retained.is_some_and(|count| block + count <= head) {
+            Some(AbsenceCause::Pruning)
+        } else if reads_state && block < self.transfer_block {
+            Some(AbsenceCause::StateTransfer)
+        } else {
+            None
+        }
+    }
+}
+
+/// Returns the highest block that a member's log names as installed by a state transfer, or 0.
+pub(crate) fn last_transfer_block(log: &str) -> u64 {
+    let transfers = log.split("snapshot installed block=").skip(1);
+    transfers.filter_map(|rest| rest.split_whitespace().next()?.parse().ok()).max().unwrap_or(0)
 }
 
 /// The RPC methods whose results are compared between nodes.
@@ -62,7 +101,7 @@ impl MemberComparisonReport {
     /// `height`. All nodes must have that block, and the first must be an archive node.
     pub(crate) async fn compare_nodes(
         &mut self,
-        nodes: &[(HttpEndpoint, MemberHistoryRetention)],
+        nodes: &[ComparedNode],
         height: u64,
     ) -> anyhow::Result<()> {
         let [blocks, receipts, logs, balances, slots] = COMPARED_METHODS;
@@ -109,13 +148,14 @@ impl MemberComparisonReport {
     /// for each query.
     async fn compare_method(
         &mut self,
-        nodes: &[(HttpEndpoint, MemberHistoryRetention)],
+        nodes: &[ComparedNode],
         compared: ComparedRpcMethod,
         queries: &[ComparisonQuery],
     ) -> anyhow::Result<Vec<Option<Value>>> {
         let ComparedRpcMethod { name: method, reads_state } = compared;
         let mut expected = vec![None; queries.len()];
-        for (endpoint, retention) in nodes {
+        for node in nodes {
+            let endpoint = &node.endpoint;
             let mut client = JsonRpcClient::new(endpoint.clone());
             let chunks = queries.chunks(CALLS_PER_REQUEST);
             for (queries, expected) in chunks.zip(expected.chunks_mut(CALLS_PER_REQUEST)) {
@@ -126,13 +166,8 @@ impl MemberComparisonReport {
                 for ((result, (params, block)), expected) in
                     results.into_iter().zip(queries).zip(expected)
                 {
-                    let is_pruned = if reads_state {
-                        // A state transfer can shorten any member's history.
-                        result.as_ref().is_err_and(|e| e.kind() == JsonRpcErrorKind::Pruned)
-                    } else {
-                        retention.blocks.is_some_and(|retained| block + retained <= head)
-                    };
-                    if let Some(found) = self.record_result(method, result, expected, is_pruned) {
+                    let cause = node.absence_cause(reads_state, *block, head);
+                    if let Some(found) = self.record_result(method, result, expected, cause) {
                         let example = format!("{method} {params} at {endpoint}: {found:.200}");
                         self.examples.push(example);
                         self.examples.truncate(QUOTED_DIFFERENCE_COUNT_MAX);
@@ -149,10 +184,21 @@ impl MemberComparisonReport {
         method: &'static str,
         result: Result<Value, JsonRpcError>,
         expected: &mut Option<Value>,
-        is_pruned: bool,
+        cause: Option<AbsenceCause>,
     ) -> Option<String> {
+        let is_absent = match &result {
+            Ok(value) => value.is_null(),
+            Err(error) => error.kind() == JsonRpcErrorKind::Pruned,
+        };
+        if is_absent && let Some(cause) = cause {
+            match cause {
+                AbsenceCause::Pruning => self.pruned_results += 1,
+                AbsenceCause::StateTransfer => self.untransferred_states += 1,
+            }
+            return None;
+        }
+
         let difference = match result {
-            Err(_) | Ok(Value::Null) if is_pruned => return None,
             Err(error) => error.message,
             Ok(Value::Null) => "null".to_owned(),
             Ok(value) if expected.is_none() => {
@@ -190,11 +236,32 @@ mod tests {
             (error(), true, None),
             (error(), false, Some("gone")),
         ] {
+            let cause = is_pruned.then_some(AbsenceCause::Pruning);
             assert_eq!(
-                report.record_result("m", result, &mut expected, is_pruned).as_deref(),
+                report.record_result("m", result, &mut expected, cause).as_deref(),
                 difference
             );
         }
         assert_eq!((report.equal_results["m"], report.differences), (1, 3));
+    }
+
+    #[test]
+    fn node_may_lack_only_what_it_prunes_or_states_before_its_transfer() {
+        let transfers = "INFO snapshot installed block=7\nINFO snapshot installed block=50\n";
+        for (history, log, reads_state, block, expected) in [
+            (None, "", true, 1, None),
+            (Some(10), "", true, 90, Some(AbsenceCause::Pruning)),
+            (Some(10), "", true, 91, None),
+            (Some(10), transfers, false, 1, None),
+            (None, transfers, true, 49, Some(AbsenceCause::StateTransfer)),
+            (None, transfers, true, 50, None),
+        ] {
+            let node = ComparedNode {
+                endpoint: HttpEndpoint::localhost(1),
+                retention: MemberHistoryRetention { blocks: None, history },
+                transfer_block: last_transfer_block(log),
+            };
+            assert_eq!(node.absence_cause(reads_state, block, 100), expected, "{node:?}, {block}");
+        }
     }
 }

@@ -1,23 +1,12 @@
-//! The check that the cluster address never goes back: while the cluster has a majority, a request
-//! sees everything that an earlier response or notification has shown to any client.
-//!
-//! Successful linearizable reads at the members prove the majority. The fault plan cannot, because
-//! a member may still be recovering from the previous step.
+//! The check that the cluster address never goes back: a read that succeeds sees everything that an
+//! earlier response or notification has shown to any client, with or without a majority.
 
-use alloy_primitives::Address;
-use serde::Serialize;
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    time::{Duration, Instant},
+use super::{
+    address_report::{AddressReport, Exemption},
+    timeline::{RunCondition, RunTimeline, TimeSpan},
 };
-
-/// The longest time between two proofs of a majority that does not count as an outage.
-const PROOF_GAP_MAX: Duration = Duration::from_millis(500);
-/// The time that members and the forwarder get to notice the end of an outage.
-const RECOVERY_TIME: Duration = Duration::from_secs(2);
-/// The number of stale reads that the report describes.
-const EXAMPLE_COUNT_MAX: usize = 5;
+use alloy_primitives::{Address, B256};
+use std::collections::BTreeMap;
 
 /// A value that only grows while the chain is not reverted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,143 +14,179 @@ pub(crate) enum MonotonicValue {
     BlockNumber,
     LatestNonce(Address),
     PendingNonce(Address),
+    /// The block number in a transaction's receipt, or 0 without a receipt.
+    ReceiptBlock(B256),
 }
 
-/// A read that has been sent.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StartedRead {
-    value: MonotonicValue,
-    sent_at: Instant,
-    /// The highest result that any client had been shown by then.
-    shown: u64,
+/// The kind of message that has shown a value. All but a read show only a lower bound.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ObservationSource {
+    Read,
+    Acknowledgement,
+    Refusal,
+    Event,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct CompletedRead {
-    start: StartedRead,
-    received_at: Instant,
-    result: u64,
+/// A value that the cluster address has shown to a client.
+#[derive(Clone, Debug)]
+pub(crate) struct ValueObservation {
+    pub(crate) value: MonotonicValue,
+    pub(crate) result: u64,
+    pub(crate) source: ObservationSource,
+    pub(crate) span: TimeSpan,
 }
 
-/// The values that the cluster address has shown, and the periods in which its guarantee applied.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ReadOrderHistory {
-    /// Whether the guarantee does not apply now, even with a majority.
-    pub(crate) is_suspended: bool,
-    /// Number of requests that went to another member than the forwarder's primary.
-    pub(crate) divided_requests: u64,
-    shown: BTreeMap<MonotonicValue, u64>,
-    reads: Vec<CompletedRead>,
-    majority_periods: Vec<Range<Instant>>,
-}
-
-/// The result of the check that reads at the cluster address never go back.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ReadOrderReport {
-    /// Number of reads to which the guarantee applied.
-    pub(crate) checked: usize,
-    /// Number of checked reads that went back.
-    pub(crate) stale: usize,
-    /// Number of other reads.
-    pub(crate) exempt: usize,
-    /// Number of exempt reads that went back.
-    pub(crate) exempt_stale: usize,
-    pub(crate) divided_requests: u64,
-    /// Descriptions of the first violations.
-    pub(crate) examples: Vec<String>,
-}
-
-impl ReadOrderHistory {
-    /// Records that a response or a notification has shown a value to be at least `result`.
-    pub(crate) fn record_shown(&mut self, value: MonotonicValue, result: u64) {
-        let shown = self.shown.entry(value).or_default();
-        *shown = result.max(*shown);
-    }
-
-    pub(crate) fn start_read(&self, value: MonotonicValue, now: Instant) -> StartedRead {
-        StartedRead { value, sent_at: now, shown: self.shown.get(&value).copied().unwrap_or(0) }
-    }
-
-    pub(crate) fn complete_read(&mut self, start: StartedRead, result: u64, now: Instant) {
-        self.record_shown(start.value, result);
-        self.reads.push(CompletedRead { start, received_at: now, result });
-    }
-
-    /// Records that a linearizable read has succeeded at a member.
-    pub(crate) fn record_majority(&mut self, now: Instant) {
-        if self.is_suspended {
-            return;
+/// Checks every read among `observations`, which are in the order of their arrival.
+/// `retained_blocks` is the smallest `--blocks` of any member.
+pub(crate) fn check_read_order(
+    observations: &[ValueObservation],
+    timeline: &RunTimeline,
+    retained_blocks: Option<u64>,
+    report: &mut AddressReport,
+) {
+    let mut by_result = BTreeMap::<_, Vec<&ValueObservation>>::new();
+    for (index, read) in observations.iter().enumerate() {
+        let ValueObservation { value, result, .. } = *read;
+        by_result.entry((value, result)).or_default().push(read);
+        if read.source != ObservationSource::Read {
+            continue;
         }
-        match self.majority_periods.last_mut() {
-            Some(period) if now <= period.end + PROOF_GAP_MAX => period.end = now,
-            _ => self.majority_periods.push(now..now),
+
+        report.read_order.checked += 1;
+        let mut contradicted = by_result
+            .range((value, result + 1)..=(value, u64::MAX))
+            .flat_map(|(_, shown)| shown)
+            .filter(|shown| shown.span.end < read.span.start)
+            .peekable();
+        let Some(&first) = contradicted.peek() else { continue };
+
+        if matches!((value, result), (MonotonicValue::ReceiptBlock(_), 0))
+            && (!timeline.covers(RunCondition::HasAllBlocks, &read.span)
+                || timeline.overlaps(RunCondition::Overloaded, &read.span)
+                || timeline.overlaps(RunCondition::MixedReleases, &read.span))
+            && let Some(count) = retained_blocks
+            && head_after(observations, index) >= first.result + count
+        {
+            report.excuse(Exemption::PrunedReceipt, 1);
+        } else if let Some(shown) =
+            contradicted.find(|shown| exemption(shown, read, timeline).is_none())
+        {
+            report.read_order.stale += 1;
+            report.read_order.examples.add(format!(
+                "{}: {value:?} went from {} ({:?}) to {result}",
+                timeline.format_time(read.span.end),
+                shown.result,
+                shown.source
+            ));
+        } else {
+            report.excuse(exemption(first, read, timeline).expect("all are exempt"), 1);
         }
     }
+}
 
-    pub(crate) fn report(&self) -> ReadOrderReport {
-        let mut report =
-            ReadOrderReport { divided_requests: self.divided_requests, ..Default::default() };
-        for read in &self.reads {
-            let StartedRead { value, shown, .. } = read.start;
-            let is_stale = read.result < shown;
-            if !self.is_guaranteed(read) {
-                report.exempt += 1;
-                report.exempt_stale += usize::from(is_stale);
-                continue;
-            }
+/// Estimates the head that the read at `index` has met: the next block number that was read, or at
+/// the end of the run the last one.
+fn head_after(observations: &[ValueObservation], index: usize) -> u64 {
+    let received_at = observations[index].span.end;
+    let later = observations[index..].iter().filter(|next| next.span.start > received_at);
+    let head = later.chain(observations.iter().rev()).find(|other| {
+        other.value == MonotonicValue::BlockNumber && other.source == ObservationSource::Read
+    });
+    head.map_or(0, |head| head.result)
+}
 
-            report.checked += 1;
-            report.stale += usize::from(is_stale);
-            if is_stale && report.examples.len() < EXAMPLE_COUNT_MAX {
-                report.examples.push(format!("{value:?} went from {shown} to {}", read.result));
-            }
-        }
-        report
-    }
-
-    fn is_guaranteed(&self, read: &CompletedRead) -> bool {
-        let index = self.majority_periods.partition_point(|period| period.end < read.received_at);
-        let period = self.majority_periods.get(index);
-        period.is_some_and(|period| period.start + RECOVERY_TIME <= read.start.sent_at)
+/// Returns the reason why `read` need not see `shown`, if there is one.
+fn exemption(
+    shown: &ValueObservation,
+    read: &ValueObservation,
+    timeline: &RunTimeline,
+) -> Option<Exemption> {
+    let between = shown.span.start..read.span.end;
+    if timeline.overlaps(RunCondition::Undoable, &shown.span)
+        && timeline.overlaps(RunCondition::Undoing, &between)
+    {
+        Some(Exemption::StaleAfterUndo)
+    } else if timeline.overlaps(RunCondition::ForwarderExiting, &between)
+        && !timeline.covers(RunCondition::ForwarderExiting, &read.span)
+    {
+        Some(Exemption::StaleAfterRestart)
+    } else if shown.source == ObservationSource::Refusal
+        && timeline.overlaps(RunCondition::MixedReleases, &shown.span)
+    {
+        Some(Exemption::StaleAfterOlderRefusal)
+    } else {
+        None
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{MonotonicValue::*, *};
+    use super::{Exemption::*, MonotonicValue::*, ObservationSource::*, RunCondition::*, *};
+    use crate::chaos::timeline::tests::{span, timeline};
+    use std::ops::Range;
+
+    fn read(value: MonotonicValue, result: u64, seconds: Range<u64>) -> ValueObservation {
+        ValueObservation { value, result, source: Read, span: span(seconds) }
+    }
+
+    /// Returns the number of violations, and the exemption that was used.
+    fn check(
+        observations: &[ValueObservation],
+        periods: &[(RunCondition, Range<u64>)],
+    ) -> (usize, Option<Exemption>) {
+        let mut report = AddressReport::default();
+        check_read_order(observations, &timeline(periods), Some(100), &mut report);
+        (report.read_order.stale, report.exemptions.into_keys().next())
+    }
 
     #[test]
-    fn read_must_reach_what_was_shown_before_it_was_sent_while_a_majority_exists() {
-        let origin = Instant::now();
-        let at = |ms| origin + Duration::from_millis(ms);
-        let mut history = ReadOrderHistory::default();
-        // An outage from 5 to 6 s, and a suspension from 10 s on.
-        for ms in (0..=5_000).step_by(100).chain((6_000..15_000).step_by(100)) {
-            history.is_suspended = ms > 10_000;
-            history.record_majority(at(ms));
-        }
-        let earlier = history.start_read(BlockNumber, origin);
-        history.complete_read(earlier, 7, origin);
-
-        // The columns are checked reads, stale ones among them, and stale ones that are exempt.
-        for (value, result, time_ms, expected) in [
-            (BlockNumber, 7, 3_000..3_010, [1, 0, 0]),
-            (BlockNumber, 6, 3_000..3_010, [1, 1, 0]),
-            (LatestNonce(Address::ZERO), 6, 3_000..3_010, [1, 0, 0]),
-            (BlockNumber, 6, 4_900..9_000, [0, 0, 1]),
-            (BlockNumber, 6, 5_500..5_510, [0, 0, 1]),
-            (BlockNumber, 6, 7_000..7_010, [0, 0, 1]),
-            (BlockNumber, 6, 8_000..8_010, [1, 1, 0]),
-            (BlockNumber, 6, 13_000..13_010, [0, 0, 1]),
+    fn read_must_reach_the_value_that_was_shown_before_it_was_sent() {
+        for (second, stale) in [
+            (read(BlockNumber, 7, 4..5), 0),
+            (read(BlockNumber, 6, 4..5), 1),
+            (read(BlockNumber, 6, 2..5), 0),
+            (read(LatestNonce(Address::ZERO), 6, 4..5), 0),
+            (ValueObservation { source: Event, ..read(BlockNumber, 6, 4..5) }, 0),
         ] {
-            let mut history = history.clone();
-            let read = history.start_read(value, at(time_ms.start));
-            // A response that arrives meanwhile requires nothing of this read.
-            history.record_shown(value, 9);
-            history.complete_read(read, result, at(time_ms.end));
-            let ReadOrderReport { checked, stale, exempt_stale, .. } = history.report();
-            assert_eq!([checked, stale, exempt_stale], expected, "{result} at {time_ms:?}");
+            let observations = [read(BlockNumber, 7, 1..3), second];
+            assert_eq!(check(&observations, &[]), (stale, None), "{observations:?}");
+        }
+    }
+
+    #[test]
+    fn stale_read_needs_an_exemption_for_every_response_that_it_contradicts() {
+        for (periods, source, result, expected) in [
+            (vec![(Unreachable, 0..40)], Read, 5, None),
+            (vec![(ForwarderExiting, 25..26)], Read, 4, Some(StaleAfterRestart)),
+            (vec![(ForwarderExiting, 15..16)], Read, 4, None),
+            (vec![(ForwarderExiting, 25..35)], Read, 4, None),
+            (vec![(Undoable, 15..26), (Undoing, 25..26)], Read, 5, Some(StaleAfterUndo)),
+            (vec![(Undoable, 15..26), (Undoing, 25..26)], Read, 4, None),
+            (vec![(Undoable, 15..36), (Undoing, 35..36)], Read, 5, None),
+            (vec![(NoPositions, 0..40)], Read, 4, None),
+            (vec![(MixedReleases, 0..40)], Read, 5, None),
+            (vec![(MixedReleases, 0..40)], Refusal, 5, Some(StaleAfterOlderRefusal)),
+            (vec![], Refusal, 5, None),
+        ] {
+            let nonce = LatestNonce(Address::ZERO);
+            let second = ValueObservation { source, ..read(nonce, 7, 20..21) };
+            let found =
+                check(&[read(nonce, 5, 10..11), second, read(nonce, result, 30..31)], &periods);
+            assert_eq!(found, (usize::from(expected.is_none()), expected), "{periods:?}, {result}");
+        }
+    }
+
+    #[test]
+    fn receipt_may_vanish_only_when_it_is_old_and_no_healthy_voter_has_all_blocks() {
+        let receipt = ReceiptBlock(B256::ZERO);
+        for (head, condition, expected) in [
+            (104, Healthy, (1, None)),
+            (105, Healthy, (0, Some(PrunedReceipt))),
+            (105, HasAllBlocks, (1, None)),
+        ] {
+            let reads =
+                [read(receipt, 5, 1..2), read(receipt, 0, 3..4), read(BlockNumber, head, 5..6)];
+            assert_eq!(check(&reads, &[(condition, 0..9)]), expected, "{head}, {condition:?}");
         }
     }
 }

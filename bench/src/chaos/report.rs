@@ -1,11 +1,14 @@
 //! The report of a chaos run.
 
 use super::{
-    address_history::AddressReport, backup_checker::BackupReport,
-    execution_audit::ExecutionAuditReport, fault_plan::FaultPlanStep,
-    feature_selection::ChaosClusterFeatures, latest_block_reads::ReadConsistencyReport,
-    member_comparison::MemberComparisonReport, nonce_check::NonceGapReport,
-    read_order::ReadOrderReport,
+    address_report::{AddressReport, Exemption, ReadOrderReport},
+    backup_checker::BackupReport,
+    execution_audit::ExecutionAuditReport,
+    fault_plan::FaultPlanStep,
+    feature_selection::ChaosClusterFeatures,
+    latest_block_reads::ReadConsistencyReport,
+    member_comparison::MemberComparisonReport,
+    nonce_check::NonceGapReport,
 };
 use crate::{
     cluster_harness::{
@@ -169,7 +172,11 @@ impl ChaosReport {
             ),
             ("none runs twice", format!("{duplicated} twice"), duplicated == 0),
             ("none is refused or fails", format!("{errors} of {sent}"), errors == 0),
-            ("nonces have no gaps", format!("{nonce_gaps} in {nonces}"), nonce_gaps == 0),
+            (
+                "nonces have no gaps",
+                format!("{nonce_gaps} in {nonces}"),
+                nonce_gaps == 0 && nonces > 0,
+            ),
             (
                 "one hash a height, on all members and at all times",
                 format!("{heights_with_two_hashes} of {height} heights with two"),
@@ -242,22 +249,55 @@ impl ChaosReport {
             ("no member panics", format!("{panics} panics"), panics == 0),
         ]
     }
+
+    /// Returns everything that the checks excuse, with the number of times that they did.
+    fn exemption_rows(&self) -> Vec<(String, u64)> {
+        let mistakes = &self.mistakes;
+        let of_members = [
+            ("results beyond a member's --blocks or --history", self.comparison.pruned_results),
+            ("states that a member lacked after a transfer", self.comparison.untransferred_states),
+            (
+                "blocks that the audit skipped for a listed reason",
+                self.audit.skipped_blocks.values().sum(),
+            ),
+            ("backups that a member refused during faults", self.backups.backups_refused),
+            ("transfers that a rollback undid", mistakes.lost_to_older),
+            ("panics after a flipped bit or a downgrade", mistakes.excused_panics as u64),
+            (
+                "audit findings after a flipped bit or a downgrade",
+                mistakes.excused_audit_findings as u64,
+            ),
+            (
+                "chains abandoned after a flipped bit, a downgrade or a rollback",
+                mistakes.rightly_abandoned as u64,
+            ),
+        ];
+
+        let mut rows = Vec::from(of_members.map(|(text, count)| (text.to_owned(), count)));
+        for (exemption, text) in Exemption::DESCRIPTIONS {
+            let count = self.address.exemptions.get(&exemption).copied().unwrap_or(0);
+            rows.push((format!("address: {text}"), count as u64));
+        }
+        rows
+    }
 }
 
 /// Returns the rows of the guarantees of the cluster address, like [`ChaosReport::guarantee_rows`].
-fn address_rows(report: &AddressReport) -> [(&'static str, String, bool); 6] {
+fn address_rows(report: &AddressReport) -> [(&'static str, String, bool); 8] {
     let AddressReport { acknowledged, refused, unknown, lost, merged, paid_twice, .. } = *report;
     let AddressReport { paid_after_refusal, overdue_requests, .. } = *report;
-    let AddressReport { events, missed_events, allowed_repeats, wrong_events, .. } = *report;
-    let ReadOrderReport { checked, stale, exempt, exempt_stale, divided_requests, .. } =
-        report.read_order;
+    let AddressReport { events, missed_events, wrong_events, .. } = *report;
+    let ReadOrderReport { checked, stale, divided_requests, .. } = report.read_order;
     [
         (
             "address: reads never go back",
-            format!(
-                "{stale} of {checked}, and {exempt_stale} of {exempt} exempt ones; {divided_requests} requests were divided"
-            ),
-            stale == 0,
+            format!("{stale} of {checked}; {divided_requests} requests were divided"),
+            stale == 0 && checked > 0,
+        ),
+        (
+            "address: no read fails while all members are ready",
+            format!("{} of {}", report.failed_healthy_reads, report.healthy_reads),
+            report.failed_healthy_reads == 0,
         ),
         (
             "address: each acknowledged call has its own transaction",
@@ -276,16 +316,19 @@ fn address_rows(report: &AddressReport) -> [(&'static str, String, bool); 6] {
         ),
         (
             "address: each event arrives once and in order",
-            format!(
-                "{missed_events} missed, {wrong_events} wrong and {allowed_repeats} allowed repeats in {events}"
-            ),
+            format!("{missed_events} missed and {wrong_events} wrong in {events}"),
             missed_events + wrong_events == 0 && events > 0,
+        ),
+        (
+            "address: no filter or subscription ends without a cause",
+            format!("{} of {}", report.lost_streams, report.streams),
+            report.lost_streams == 0,
         ),
         (
             "address: no wait exceeds its limit",
             format!(
-                "{overdue_requests} overdue; reads took up to {} ms, writes {} ms",
-                report.longest_read_ms, report.longest_write_ms
+                "{overdue_requests} overdue; reads took up to {} ms, writes {} ms; clients left {}",
+                report.longest_read_ms, report.longest_write_ms, report.abandoned_requests
             ),
             overdue_requests == 0,
         ),
@@ -312,6 +355,13 @@ impl fmt::Display for ChaosReport {
                 table.format_row(&[promise, &found, if holds { "yes" } else { "NO" }])
             )?;
         }
+
+        let table = TableLayout::Markdown(&["exempt", "count"]);
+        writeln!(f, "\n{}", table.format_header())?;
+        for (exemption, count) in self.exemption_rows() {
+            writeln!(f, "{}", table.format_row(&[exemption.as_str(), &count.to_string()]))?;
+        }
+
         let InjectedFaultReport { faults, concurrent_faults, .. } = &self.faults;
         let total: usize = faults.values().sum();
         let kinds: Vec<String> = faults.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
@@ -333,7 +383,8 @@ impl fmt::Display for ChaosReport {
             mistakes.ended_by_flip,
         )?;
         self.comparison.examples.iter().try_for_each(|text| write!(f, "\ndiffers: {text}"))?;
-        let mut examples = self.address.examples.iter().chain(&self.address.read_order.examples);
+        let mut examples =
+            self.address.examples.0.iter().chain(&self.address.read_order.examples.0);
         examples.try_for_each(|text| write!(f, "\naddress: {text}"))?;
         self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))

@@ -1,0 +1,154 @@
+//! The periods of a chaos run on which the promises of the cluster address depend.
+
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
+
+/// The time in which the forwarder notices that all members are ready.
+pub(crate) const PROBE_DELAY: Duration = Duration::from_secs(2);
+
+/// The time from a request to its response, or between two observations of a client.
+pub(crate) type TimeSpan = Range<Instant>;
+
+/// A state of the cluster or of its forwarder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RunCondition {
+    /// All members have recovered from the faults, and the forwarder has had time to notice that.
+    Healthy,
+    /// A member is unready or slow without an injected fault, as on an overloaded machine.
+    Overloaded,
+    /// The cluster is healthy, and a voter has all blocks.
+    HasAllBlocks,
+    /// No member has been able to respond for a while, and none will for a while.
+    Unreachable,
+    ForwarderPaused,
+    /// The forwarder has been signalled to exit, and its successor has not started yet.
+    ForwarderExiting,
+    /// A member runs an earlier release.
+    MixedReleases,
+    /// A member runs release 0.5.0, which reports no log positions.
+    NoPositions,
+    /// A revert or a rollback may undo the current changes of the chain.
+    Undoable,
+    /// A revert or a rollback has begun, and has not reached all members yet.
+    Undoing,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ConditionPeriod {
+    condition: RunCondition,
+    from: Instant,
+    /// The end of the period; `None` while it lasts.
+    until: Option<Instant>,
+}
+
+/// The periods in which each [`RunCondition`] held.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RunTimeline {
+    /// The time from which the progress lines count.
+    pub(crate) origin: Option<Instant>,
+    periods: Vec<ConditionPeriod>,
+}
+
+impl RunTimeline {
+    pub(crate) fn begin(&mut self, conditions: &[RunCondition], from: Instant) {
+        for &condition in conditions {
+            self.periods.push(ConditionPeriod { condition, from, until: None });
+        }
+    }
+
+    /// Ends those of `conditions` that hold.
+    pub(crate) fn end(&mut self, conditions: &[RunCondition], now: Instant) {
+        for period in &mut self.periods {
+            if conditions.contains(&period.condition) {
+                period.until.get_or_insert(now);
+            }
+        }
+    }
+
+    /// Returns whether a condition held at any time of `span`.
+    pub(crate) fn overlaps(&self, condition: RunCondition, span: &TimeSpan) -> bool {
+        self.intersections(condition, span).next().is_some()
+    }
+
+    /// Returns whether a condition held during all of `span`.
+    pub(crate) fn covers(&self, condition: RunCondition, span: &TimeSpan) -> bool {
+        self.intersections(condition, span).any(|part| part == *span)
+    }
+
+    /// Returns whether all members were ready during all of `span`.
+    pub(crate) fn is_healthy(&self, span: &TimeSpan) -> bool {
+        self.covers(RunCondition::Healthy, span) && !self.overlaps(RunCondition::Overloaded, span)
+    }
+
+    /// Returns how long a condition held during `span`.
+    pub(crate) fn duration(&self, condition: RunCondition, span: &TimeSpan) -> Duration {
+        self.intersections(condition, span).map(|part| part.end - part.start).sum()
+    }
+
+    /// Formats a time so that it can be found among the progress lines.
+    pub(crate) fn format_time(&self, at: Instant) -> String {
+        format!("at {} s", (at - self.origin.unwrap_or(at)).as_secs())
+    }
+
+    fn intersections(
+        &self,
+        condition: RunCondition,
+        span: &TimeSpan,
+    ) -> impl Iterator<Item = TimeSpan> {
+        let Range { start, end } = *span;
+        self.periods
+            .iter()
+            .filter(move |period| period.condition == condition)
+            .map(move |period| period.from.max(start)..period.until.unwrap_or(end).min(end))
+            .filter(|part| part.start <= part.end)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::{RunCondition::*, *};
+    use std::sync::LazyLock;
+
+    /// Returns a span from the seconds since a fixed origin.
+    pub(crate) fn span(seconds: Range<u64>) -> TimeSpan {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        *ORIGIN + Duration::from_secs(seconds.start)..*ORIGIN + Duration::from_secs(seconds.end)
+    }
+
+    pub(crate) fn timeline(periods: &[(RunCondition, Range<u64>)]) -> RunTimeline {
+        let mut timeline = RunTimeline::default();
+        for (condition, seconds) in periods {
+            let period = span(seconds.clone());
+            timeline.begin(&[*condition], period.start);
+            timeline.end(&[*condition], period.end);
+        }
+        timeline
+    }
+
+    #[test]
+    fn unready_member_interrupts_a_healthy_period() {
+        let timeline = timeline(&[(Healthy, 0..10), (Overloaded, 4..5)]);
+        let found = [1..3, 3..6, 6..9, 9..11].map(|seconds| timeline.is_healthy(&span(seconds)));
+        assert_eq!(found, [true, false, true, false]);
+    }
+
+    #[test]
+    fn spans_are_compared_with_past_and_lasting_periods() {
+        let mut timeline = timeline(&[(Healthy, 2..5), (Undoing, 0..20)]);
+        timeline.begin(&[Healthy], span(8..8).start);
+        for (seconds, overlaps, covers, duration) in [
+            (0..1, false, false, 0),
+            (3..3, true, true, 0),
+            (4..10, true, false, 3),
+            (6..7, false, false, 0),
+            (9..30, true, true, 21),
+        ] {
+            let span = span(seconds.clone());
+            assert_eq!(timeline.overlaps(Healthy, &span), overlaps, "{seconds:?}");
+            assert_eq!(timeline.covers(Healthy, &span), covers, "{seconds:?}");
+            assert_eq!(timeline.duration(Healthy, &span).as_secs(), duration, "{seconds:?}");
+        }
+    }
+}
