@@ -85,15 +85,17 @@ fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (mount, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        let (mount, names): (_, &[_]) = match controllers {
+            // Above `memory.high`, the kernel throttles a process instead of killing it.
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
-        let path = Path::new(path.trim_start_matches('/'));
-        files.extend(path.ancestors().map(|group| Path::new(mount).join(group).join(file)));
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            files.extend(names.iter().map(|name| Path::new(mount).join(group).join(name)));
+        }
     }
     files
 }
@@ -111,8 +113,11 @@ mod tests {
             files("0::/a/b\n"),
             [
                 "/sys/fs/cgroup/a/b/memory.max",
+                "/sys/fs/cgroup/a/b/memory.high",
                 "/sys/fs/cgroup/a/memory.max",
+                "/sys/fs/cgroup/a/memory.high",
                 "/sys/fs/cgroup/memory.max",
+                "/sys/fs/cgroup/memory.high",
             ]
         );
         assert_eq!(
