@@ -120,3 +120,58 @@ fn commands_on_a_devnets_directory_avoid_a_removed_member() {
     wait_until("node 2 has no leader", || http_get(&second_url).ok().filter(|it| it.0 != 200));
     assert_eq!(save("leaderless"), (true, true));
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn members_get_a_flag_or_else_its_variable() {
+    let options = [
+        ("history", "400", "full"),
+        ("blocks", "500", "full"),
+        ("block-time", "0.5", "1.5"),
+        ("empty-block-time", "2.5", "3.5"),
+        ("client-name", "variable", "flag"),
+        ("distribution", "off", "auto"),
+        ("http-vhosts", "variable.test", "flag.test"),
+        ("raft-election-ms", "1100", "1200"),
+        ("rpc.gascap", "1000000", "2000000"),
+        ("admin-key", "the-key-of-the-variable", "the-key-of-the-flag"),
+        ("follow-lag", "11", "12"),
+    ];
+    let variable =
+        |option: &str| format!("BLOCKRAFT_{}", option.to_uppercase().replace(['-', '.'], "_"));
+    for has_flags in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = blockraft_command(&["devnet", "-ojson", "--nodes=1", "-p0", "--datadir"]);
+        command.arg(dir.path()).env("BLOCKRAFT_NODE_ID", "9").env("BLOCKRAFT_TRIE_MEMORY", "64");
+        for (option, of_variable, of_flag) in options {
+            command.env(variable(option), of_variable);
+            if has_flags {
+                command.arg(format!("--{option}={of_flag}"));
+            }
+        }
+        let mut devnet = NodeProcess::spawn_graceful(&mut command);
+        let banner = devnet.wait_for_banner().unwrap();
+
+        let pid = &banner["nodes"][0]["pid"];
+        let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap();
+        let file = fs::read_to_string(dir.path().join("node-1/node.toml")).unwrap();
+        let file: toml::Table = file.parse().unwrap();
+        let effective = |option: &str| {
+            let prefix = variable(option) + "=";
+            match environment.split('\0').find_map(|entry| entry.strip_prefix(&prefix)) {
+                Some(value) => value.to_owned(),
+                None => file[option].to_string().replace(['"', '[', ']'], ""),
+            }
+        };
+
+        for (option, of_variable, of_flag) in options {
+            assert_eq!(
+                effective(option),
+                if has_flags { of_flag } else { of_variable },
+                "{option}"
+            );
+        }
+        assert_eq!(effective("node-id"), "1");
+        assert_eq!(effective("trie-memory"), "64");
+    }
+}

@@ -164,9 +164,6 @@ impl DevnetLaunchPlan {
         let has_signers = !args.follow.is_enabled() && !keys.is_empty();
         env_vars.extend(has_signers.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
         env_vars.extend(args.follow.to_env_vars());
-        // An inherited variable would override the flag, which is in the nodes' files.
-        let hosts = args.http_vhosts.as_ref().map(|hosts| hosts.join(","));
-        env_vars.extend(hosts.map(|hosts| ("BLOCKRAFT_HTTP_VHOSTS", hosts)));
         // Earlier releases would refuse these keys in `node.toml`.
         env_vars.extend(args.team.rpc_gascap.map(|gas| ("BLOCKRAFT_RPC_GASCAP", gas.to_string())));
         let audit = args.audit.and_then(|mode| mode.to_possible_value());

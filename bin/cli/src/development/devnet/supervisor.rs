@@ -10,6 +10,7 @@ use super::{
     member_restarts::MemberRestarts,
 };
 use crate::{
+    cli::DevnetArgs,
     commands::{
         devnet_control_socket::{
             self, DEVNET_SOCKET_NAME, DevnetAttachResponse, DevnetRequest, MemberCommandLine,
@@ -23,6 +24,7 @@ use anyhow::{Context, ensure};
 use blockraft_api::{DevConsoleLine, DevConsoleLineKind};
 use blockraft_node::operator_api::UnixSocketPath;
 use blockraft_primitives::NodeId;
+use clap::{Arg, Args};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -30,6 +32,7 @@ use nix::{
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
     fs, io,
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -518,23 +521,15 @@ fn bind_devnet_socket(root: &Path) -> io::Result<UnixListener> {
 /// Returns the command line that starts a node. The node exits when the devnet closes its standard
 /// input.
 fn member_command_line(node: &DevnetNodePlan, plan: &DevnetLaunchPlan) -> MemberCommandLine {
-    // These variables are not inherited, because they would override the per-node values in the
-    // configuration file. The container image sets the first of them.
-    const PER_NODE_ENV_VARS: [&str; 11] = [
-        "BLOCKRAFT_DATADIR",
-        "BLOCKRAFT_GENESIS",
-        "BLOCKRAFT_NODE_ID",
-        "BLOCKRAFT_MEMBERS",
-        "BLOCKRAFT_RPC_ADDR",
-        "BLOCKRAFT_RAFT_ADDR",
-        "BLOCKRAFT_AUTHRPC_PORT",
-        "BLOCKRAFT_DISTRIBUTION",
-        "BLOCKRAFT_ARTIFACTS",
-        "BLOCKRAFT_FAUCET",
-        "BLOCKRAFT_EMPTY_BLOCK_TIME",
-    ];
-    let inherited = std::env::vars_os()
-        .filter(|(name, _)| !PER_NODE_ENV_VARS.iter().any(|excluded| name == excluded));
+    // An inherited variable would override the node's file. The plan already has the value of each
+    // of the devnet's own options, whether a flag or a variable has set it.
+    const PER_NODE_ENV_VARS: [&str; 4] =
+        ["BLOCKRAFT_NODE_ID", "BLOCKRAFT_MEMBERS", "BLOCKRAFT_RPC_ADDR", "BLOCKRAFT_RAFT_ADDR"];
+    let devnet = DevnetArgs::augment_args(clap::Command::new("devnet"));
+    let declared = devnet.get_arguments().filter_map(Arg::get_env);
+    let excluded: BTreeSet<_> = declared.chain(PER_NODE_ENV_VARS.map(OsStr::new)).collect();
+
+    let inherited = std::env::vars_os().filter(|(name, _)| !excluded.contains(name.as_os_str()));
     let planned = plan.env_vars.iter().map(|(name, value)| (name.into(), value.into()));
     let mut arguments = Vec::from(["node", "--exit-with-parent", "--config"].map(Into::into));
     arguments.push(node_config_path(&node.datadir).into_os_string());
