@@ -1,10 +1,14 @@
 //! Reaches a node's RPC port for the commands that query a node, with or without TLS.
 
 use super::text_file;
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use blockraft_primitives::NodeId;
 use blockraft_upstream::EndpointUrl;
-use jsonrpsee::http_client::{HttpClient, HttpClientBuilder, HttpRequest};
+use jsonrpsee::{
+    core::ClientError,
+    http_client::{HttpClient, HttpClientBuilder, HttpRequest},
+    types::error::METHOD_NOT_FOUND_CODE,
+};
 use reqwest::redirect::Policy;
 use rustls_platform_verifier::ConfigVerifierExt;
 use serde::{Deserialize, Serialize};
@@ -190,11 +194,22 @@ pub(crate) fn redact_url(url: &str) -> String {
 
 /// Adds troubleshooting advice to the error of a failed request to the node at `url`.
 pub(crate) fn explain_request_error(error: impl Into<anyhow::Error>, url: &str) -> anyhow::Error {
-    let advice = format!(
-        "no response from {}: use --rpc to specify a running node whose --http.api includes `blockraft`",
-        redact_url(url)
-    );
-    with_connection_advice(error.into(), advice)
+    let error: anyhow::Error = error.into();
+    let url = redact_url(url);
+    match error.downcast_ref::<ClientError>() {
+        Some(ClientError::Call(refusal)) if refusal.code() == METHOD_NOT_FOUND_CODE => anyhow!(
+            "{url} does not serve the `blockraft` namespace: add it to the node's --http.api, or \
+             choose another member with --rpc. `blockraft status --ready` and `blockraft member \
+             list --datadir DIR` work without it"
+        ),
+        Some(ClientError::Call(refusal)) => {
+            anyhow!("{url} refused the request: {}", refusal.message())
+        }
+        _ => {
+            let advice = format!("no response from {url}: use --rpc to specify a running node");
+            with_connection_advice(error, advice)
+        }
+    }
 }
 
 /// Adds `advice` to the error of a request, or other advice if the node's certificate was the

@@ -108,3 +108,30 @@ fn a_node_starts_from_a_homestead_genesis_that_init_accepted() {
         http_get(&format!("http://{rpc}/readyz")).ok().filter(|(status, _)| *status == 200)
     });
 }
+
+#[test]
+fn commands_name_a_missing_namespace_and_what_works_without_it() {
+    let dir = tempfile::tempdir().unwrap();
+    expect_success(dir.path(), "genesis --chain-id 5 --free-gas --out genesis.json");
+    let port = reserve_ports(2);
+    let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
+    let line = format!(
+        "node --genesis genesis.json --datadir node --node-id 1 --rpc-addr {rpc} \
+         --raft-addr {raft} --members 1={raft}/{rpc} --http.api eth,net,web3"
+    );
+    let mut node = NodeProcess::spawn(&mut command_in_dir(dir.path(), &line));
+    let url = format!("http://{rpc}/readyz");
+    node.wait_until(|_| http_get(&url).ok().filter(|(status, _)| *status == 200)).unwrap();
+
+    for command in ["status", "status -o json", "top", &format!("tx 0x{}", "11".repeat(32))] {
+        let output =
+            command_in_dir(dir.path(), &format!("{command} --rpc {rpc}")).output().unwrap();
+        assert!(!output.status.success(), "{command}");
+        let text = String::from_utf8(output.stderr).unwrap();
+        for part in ["does not serve the `blockraft` namespace", "--http.api", "status --ready"] {
+            assert!(text.contains(part), "{command}: {text}");
+        }
+    }
+    expect_success(dir.path(), &format!("status --ready --rpc {rpc}"));
+    expect_success(dir.path(), "member list --datadir node");
+}
