@@ -45,9 +45,12 @@ use submission_queue::TxSubmissionQueue;
 const BLOCK_BUILD_RETRY_DELAY_MS: u64 = 100;
 /// The delay before a leader requests a leadership transfer again, in milliseconds.
 const STEP_DOWN_RETRY_DELAY_MS: u64 = 1000;
-/// The number of consecutive failed block builds after which a leader requests a leadership
-/// transfer.
-const BUILD_FAILURE_COUNT_MAX: u32 = 3;
+/// The number of consecutive failed builds after which a leader requests a leadership transfer, for
+/// each of its requests since the last block. The last number repeats, and takes ten minutes.
+///
+/// Elections cannot help once every member has failed, and each takes a row of the bounded table of
+/// leaderships.
+const BUILD_FAILURE_COUNTS_MAX: [u32; 5] = [3, 100, 400, 1600, 6000];
 /// The minimum interval between pool evictions, in milliseconds. Evicted records are only removed
 /// with a later block.
 const POOL_EVICTION_INTERVAL_MS: u64 = 250;
@@ -230,6 +233,8 @@ pub struct LeaderStateMachine {
     has_executable_txs: bool,
     next_build_seq: u64,
     build_failure_count: u32,
+    /// The position in [`BUILD_FAILURE_COUNTS_MAX`]. It outlasts terms.
+    step_down_backoff: usize,
     timer_at: Option<MonotonicMillis>,
     is_fit: bool,
     /// Earliest time of the next eviction of transactions from the pool.
@@ -259,6 +264,7 @@ impl LeaderStateMachine {
             has_executable_txs: false,
             next_build_seq: 0,
             build_failure_count: 0,
+            step_down_backoff: 0,
             timer_at: None,
             is_fit: true,
             next_eviction_at: MonotonicMillis::default(),
@@ -504,9 +510,11 @@ impl LeaderStateMachine {
             return;
         }
         self.build_failure_count += 1;
-        if self.build_failure_count == BUILD_FAILURE_COUNT_MAX {
+        if self.build_failure_count >= BUILD_FAILURE_COUNTS_MAX[self.step_down_backoff] {
             // Keep retrying, because there may be no other node to take over.
             self.build_failure_count = 0;
+            self.step_down_backoff =
+                (self.step_down_backoff + 1).min(BUILD_FAILURE_COUNTS_MAX.len() - 1);
             self.pending_commands.push(LeaderCommand::StepDown { term: build_id.term });
         }
         self.schedule.schedule_retry(now.monotonic.plus_millis(BLOCK_BUILD_RETRY_DELAY_MS));
@@ -515,6 +523,7 @@ impl LeaderStateMachine {
     /// Reports the new head after blocks of any leader were applied on this node.
     pub fn on_block_applied(&mut self, head: ParentBlockRef) {
         self.head = head;
+        self.step_down_backoff = 0;
         self.pipeline.on_applied(head, &mut self.pending_commands);
     }
 

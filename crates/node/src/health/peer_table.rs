@@ -140,11 +140,13 @@ impl PeerTable {
             .map(unsupported_release::unsupported_release_message)
     }
 
-    /// Returns the voter with the longest replicated log among those fit to lead.
+    /// Returns the voter with the longest replicated log among those fit to lead. Of equal ones it
+    /// returns the next id after this member's, so that repeated transfers reach every voter.
     pub(crate) fn best_successor(&self, raft: &RaftStatus) -> Option<NodeId> {
         let is_fit = |id| self.clocks.is_peer_fit_to_lead(id) && !self.excluded.contains_key(&id);
         let fit = raft.members.iter().filter(|member| member.is_voter && is_fit(member.id));
-        fit.max_by_key(|member| member.matched_index).map(|member| member.id)
+        fit.max_by_key(|member| (member.matched_index, raft.id.wrapping_sub(member.id)))
+            .map(|member| member.id)
     }
 
     /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow
@@ -221,6 +223,27 @@ mod tests {
             assert!(reason.is_none_or(|reason| table.excluded[&3].contains(reason)), "{claim}");
             assert_eq!(table.unsupported_peer_message().is_some(), program == old, "{claim}");
             assert_eq!(table.best_successor(&raft_status()), Some(successor), "{claim}");
+        }
+    }
+
+    #[test]
+    fn voters_with_equal_logs_succeed_each_other_in_turn() {
+        let now = Instant::now();
+        let mut table = PeerTable::default();
+        let mut raft = raft_status();
+        for member in &mut raft.members {
+            member.matched_index = Some(9);
+            let sample = PeerClockSample {
+                unix_ms: 0,
+                is_fit_to_lead: true,
+                sent_at: now,
+                received_at: now,
+            };
+            table.clocks.record(member.id, sample);
+        }
+        for (leader, successor) in [(1, 2), (2, 3), (3, 1)] {
+            raft.id = leader;
+            assert_eq!(table.best_successor(&raft), Some(successor));
         }
     }
 

@@ -539,3 +539,41 @@ proptest! {
         driver.run_to_completion();
     }
 }
+
+/// Fails every build of a leader until it steps down, and returns the seconds that this takes.
+fn fail_until_step_down(leader: &mut LeaderStateMachine, now: &mut ClockReading) -> u64 {
+    let started_at = now.monotonic.0;
+    for _ in 0..100_000 {
+        now.monotonic = now.monotonic.plus_millis(BLOCK_BUILD_RETRY_DELAY_MS);
+        for command in leader.advance(*now) {
+            if let LeaderCommand::BuildBlock { build_id, .. } = command {
+                leader.on_build_failed(build_id, *now);
+            }
+        }
+        if let [LeaderCommand::StepDown { .. }, ..] = leader.advance(*now)[..] {
+            return (now.monotonic.0 - started_at) / 1000;
+        }
+    }
+    panic!("the leader never steps down");
+}
+
+#[test]
+fn step_downs_for_failed_builds_back_off_until_a_block_is_applied() {
+    for (block_time_ms, has_successor) in [(0, false), (0, true), (250, false), (250, true)] {
+        let mut leader = LeaderStateMachine::new(block_time_ms, GENESIS);
+        let mut now = ClockReading { monotonic: MonotonicMillis(0), unix_ms: 1_000_000 };
+        let mut seconds = Vec::new();
+        for term in 1..=8 {
+            if term == 7 {
+                leader.on_block_applied(ParentBlockRef { number: 1, ..GENESIS });
+            }
+            if term == 1 || has_successor {
+                leader.on_deposed(None);
+                leader.on_elected(term);
+                leader.on_caught_up(term, now);
+            }
+            seconds.push(fail_until_step_down(&mut leader, &mut now));
+        }
+        assert_eq!(seconds, [0, 10, 40, 160, 600, 600, 0, 10], "{block_time_ms}, {has_successor}");
+    }
+}
