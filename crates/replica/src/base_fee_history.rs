@@ -4,13 +4,14 @@
 //! that load has overtaken. Empty blocks lower a fee that load has raised far.
 //!
 //! The history is in a member's memory. It decides only what that member refuses or proposes, never
-//! how an entry is applied. A member that has not seen the earlier blocks queues.
+//! how an entry is applied. The lowest admitted cap follows from the recent headers alone, so a
+//! member that starts admits what the running ones admit.
 
 use crate::{ChainView, next_block_options::next_base_fee};
 use alloy_consensus::Header;
 use alloy_eips::eip1559::{INITIAL_BASE_FEE, MIN_PROTOCOL_BASE_FEE};
 use blockraft_primitives::{BlockTiming, ChainSpec, NextBlockOverrides};
-use std::collections::VecDeque;
+use std::{collections::VecDeque, iter::once};
 
 /// The base fee is elevated once it exceeds its normal level by this factor, which takes 24 full
 /// blocks.
@@ -20,32 +21,78 @@ const ELEVATION_FACTOR: u64 = 16;
 const RECOVERY_BLOCK_INTERVAL_MS: u64 = 25;
 /// The number of changes that are retained for unwinds.
 const CHANGE_COUNT_MAX: usize = 4096;
-/// The number of headers that a starting member searches for a fee that a test method has set.
-const SEARCHED_HEADER_COUNT_MAX: usize = 256;
+/// The number of blocks for which a fee that was set limits admission. It bounds the headers that a
+/// starting member reads. Without load, any fee falls to the protocol's minimum much sooner.
+const SET_FEE_BLOCK_COUNT_MAX: u64 = 4096;
 
 /// The levels of the base fee since the genesis or a test method last set it, in wei per gas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BaseFeeLevels {
+    /// The number of the block whose fee was set.
+    set_at: u64,
     /// The fee that was set, but at least 1 gwei.
     normal: u64,
-    /// The lowest fee of a next block; 0 if it is unknown.
+    /// The lowest fee of a next block; 0 if the fee was set too long ago.
     lowest: u64,
     /// Whether the fee has risen far above `normal`, and not returned to it yet.
     is_elevated: bool,
 }
 
 impl BaseFeeLevels {
-    fn starting_at(base_fee: u64) -> Self {
-        Self { normal: base_fee.max(INITIAL_BASE_FEE), lowest: base_fee, is_elevated: false }
+    fn starting_at(set_at: u64, base_fee: u64) -> Self {
+        Self {
+            set_at,
+            normal: base_fee.max(INITIAL_BASE_FEE),
+            lowest: base_fee,
+            is_elevated: false,
+        }
     }
 
-    fn with_next_fee(self, next_fee: u64) -> Self {
-        let factor = if self.is_elevated { 1 } else { ELEVATION_FACTOR };
-        Self {
-            normal: self.normal,
-            lowest: self.lowest.min(next_fee),
-            is_elevated: next_fee > self.normal.saturating_mul(factor),
+    /// Derives the levels after a block from its fees and those of its ancestors, newest first.
+    /// `genesis_fee` is the normal level unless one of the fees that are read was set.
+    fn from_recent_blocks(blocks: impl Iterator<Item = BlockBaseFees>, genesis_fee: u64) -> Self {
+        let mut recent = Vec::new();
+        for block in blocks.take(SET_FEE_BLOCK_COUNT_MAX as usize) {
+            recent.push(block);
+            if block.set_fee.is_some() || block.next_fee <= MIN_PROTOCOL_BASE_FEE {
+                break;
+            }
         }
+
+        let unknown = Self { lowest: 0, ..Self::starting_at(0, genesis_fee) };
+        recent.into_iter().rfold(unknown, Self::after_block)
+    }
+
+    fn after_block(self, block: BlockBaseFees) -> Self {
+        let levels = block.set_fee.map_or(self, |fee| Self::starting_at(block.number, fee));
+        let is_recent = block.number - levels.set_at < SET_FEE_BLOCK_COUNT_MAX;
+        let factor = if levels.is_elevated { 1 } else { ELEVATION_FACTOR };
+        Self {
+            lowest: if is_recent { levels.lowest.min(block.next_fee) } else { 0 },
+            is_elevated: block.next_fee > levels.normal.saturating_mul(factor),
+            ..levels
+        }
+    }
+}
+
+/// The base fees of one block and of its child.
+#[derive(Clone, Copy, Debug)]
+struct BlockBaseFees {
+    number: u64,
+    /// The block's own fee, if it does not follow from a parent.
+    set_fee: Option<u64>,
+    next_fee: u64,
+}
+
+impl BlockBaseFees {
+    /// Reads a header's fees; `None` before London. Only the genesis has no parent.
+    fn read(spec: &ChainSpec, parent: Option<&Header>, header: &Header) -> Option<Self> {
+        let derived_fee = parent.and_then(|parent| spec.next_base_fee(parent));
+        Some(Self {
+            number: header.number,
+            set_fee: header.base_fee_per_gas.filter(|fee| Some(*fee) != derived_fee),
+            next_fee: spec.next_base_fee(header)?,
+        })
     }
 }
 
@@ -61,18 +108,23 @@ impl BaseFeeHistory {
     pub fn starting_at_head(chain: &impl ChainView) -> Self {
         let head = chain.head();
         let genesis = chain.genesis();
-        let Some(next_fee) = chain.settings().spec().next_base_fee(&head) else {
+        let settings = chain.settings();
+        let Some(next_fee) = settings.spec().next_base_fee(&head) else {
             return Self::default();
         };
 
-        let mut levels = BaseFeeLevels::starting_at(genesis.header.base_fee_per_gas.unwrap_or(0));
-        if let Some(base_fee) = find_fee_set_above(chain, levels.normal) {
-            levels = BaseFeeLevels::starting_at(base_fee);
-        }
-        if head.number > genesis.header.number {
-            levels.lowest = 0;
-        }
-        Self { changes: [(head.number, levels.with_next_fee(next_fee))].into() }
+        // Only test methods set fees, so other chains need no earlier header.
+        let mut blocks = recent_block_fees(chain);
+        let last = if settings.is_development_in_local_view() { blocks.next() } else { None };
+        let genesis_fee = genesis.header.base_fee_per_gas.unwrap_or(0);
+        let levels = match last {
+            Some(last) => BaseFeeLevels::from_recent_blocks(once(last).chain(blocks), genesis_fee),
+            None => {
+                let last = BlockBaseFees { number: head.number, set_fee: None, next_fee };
+                BaseFeeLevels::from_recent_blocks(once(last), genesis_fee)
+            }
+        };
+        Self { changes: [(head.number, levels)].into() }
     }
 
     /// Returns the levels after a block of the chain; `None` before London or this history's start.
@@ -83,27 +135,22 @@ impl BaseFeeHistory {
 
     /// Records a block that is about to be appended to the head of `chain`.
     pub fn record_block(&mut self, chain: &impl ChainView, header: &Header) {
-        let settings = chain.settings();
-        let spec = settings.spec();
-        let Some((base_fee, next_fee)) = header.base_fee_per_gas.zip(spec.next_base_fee(header))
-        else {
-            return;
-        };
-        let is_set = chain.development_state().controls.next.base_fee.is_some()
-            || !follows_from_parent(spec, &chain.head(), header);
-        self.record(header.number, is_set.then_some(base_fee), next_fee);
+        let parent = chain.head();
+        if let Some(block) =
+            BlockBaseFees::read(chain.settings().spec(), Some(parent.inner()), header)
+        {
+            self.record(block);
+        }
     }
 
-    fn record(&mut self, number: u64, set_fee: Option<u64>, next_fee: u64) {
+    fn record(&mut self, block: BlockBaseFees) {
+        let number = block.number;
         // Changes at this height and above belong to unwound blocks.
         self.changes.truncate(self.changes.partition_point(|(changed_at, _)| *changed_at < number));
 
         let previous = self.levels_after(number);
-        let levels = match (set_fee, previous) {
-            (None, Some(levels)) => levels,
-            _ => BaseFeeLevels::starting_at(set_fee.unwrap_or(0)),
-        };
-        let levels = levels.with_next_fee(next_fee);
+        let levels =
+            previous.unwrap_or_else(|| BaseFeeLevels::starting_at(0, 0)).after_block(block);
 
         if previous != Some(levels) {
             self.changes.push_back((number, levels));
@@ -148,28 +195,18 @@ pub(crate) fn with_base_fee_recovery(chain: &impl ChainView, timing: BlockTiming
     BlockTiming { empty_block_time_ms, ..timing }
 }
 
-/// Returns the fee that a test method has last set, if the fee has been above `level` ever since.
-fn find_fee_set_above(chain: &impl ChainView, level: u64) -> Option<u64> {
+/// Returns the fees of the head and its ancestors, as far as their parents can be read.
+fn recent_block_fees(chain: &impl ChainView) -> impl Iterator<Item = BlockBaseFees> {
     let settings = chain.settings();
-    if !settings.is_development_in_local_view() {
-        return None;
-    }
-
-    let mut header = (*chain.head()).clone();
-    for _ in 0..SEARCHED_HEADER_COUNT_MAX {
-        let base_fee = header.base_fee_per_gas.filter(|base_fee| *base_fee > level)?;
-        // The parent may have been pruned.
-        let parent = chain.header(header.number.checked_sub(1)?).ok()??;
-        if !follows_from_parent(settings.spec(), &parent, &header) {
-            return Some(base_fee);
+    let genesis_number = chain.genesis().header.number;
+    let mut next = Some((*chain.head()).clone());
+    std::iter::from_fn(move || {
+        let header = next.take()?;
+        if header.number > genesis_number {
+            next = Some(chain.header(header.number - 1).ok()??);
         }
-        header = parent;
-    }
-    None
-}
-
-fn follows_from_parent(spec: &ChainSpec, parent: &Header, header: &Header) -> bool {
-    spec.next_base_fee(parent) == header.base_fee_per_gas
+        BlockBaseFees::read(settings.spec(), next.as_deref(), &header)
+    })
 }
 
 #[cfg(test)]
@@ -194,9 +231,38 @@ mod tests {
             (3, None, 15 * GWEI, 900, false),
             (1, None, GWEI, 0, false),
         ] {
-            history.record(number, set_fee, next_fee);
+            history.record(BlockBaseFees { number, set_fee, next_fee });
             let levels = history.levels_after(number).unwrap();
             assert_eq!((levels.lowest, levels.is_elevated), (lowest, is_elevated), "{number}");
+        }
+    }
+
+    #[test]
+    fn starting_member_admits_what_a_running_one_admits() {
+        let mut history = BaseFeeHistory::default();
+        let mut blocks = Vec::new();
+        for (block_count, set_fee, next_fee, lowest_cap) in [
+            (1, Some(GWEI), 900, 900),
+            (300, None, 20 * GWEI, 900),
+            (1, None, 7, 7),
+            (3, None, GWEI, 7),
+            (1, Some(5 * GWEI), 6 * GWEI, 5 * GWEI),
+            (1, Some(100), 110, 100),
+            (SET_FEE_BLOCK_COUNT_MAX - 1, None, GWEI, 100),
+            (1, None, GWEI, 7),
+            (1, Some(2 * GWEI), GWEI, GWEI),
+        ] {
+            for _ in 0..block_count {
+                let block = BlockBaseFees { number: blocks.len() as u64, set_fee, next_fee };
+                history.record(block);
+                blocks.push(block);
+            }
+
+            let running = history.levels_after(u64::MAX).unwrap();
+            let started = BaseFeeLevels::from_recent_blocks(blocks.iter().rev().copied(), GWEI);
+            for levels in [running, started] {
+                assert_eq!(levels.lowest.max(MIN_PROTOCOL_BASE_FEE), lowest_cap, "{levels:?}");
+            }
         }
     }
 
@@ -204,9 +270,9 @@ mod tests {
     fn oldest_changes_are_evicted() {
         let mut history = BaseFeeHistory::default();
         for number in 0..=CHANGE_COUNT_MAX as u64 {
-            history.record(number, Some(number), number);
+            history.record(BlockBaseFees { number, set_fee: Some(number), next_fee: number });
         }
         assert_eq!(history.levels_after(0), None);
-        assert_eq!(history.levels_after(1), Some(BaseFeeLevels::starting_at(1)));
+        assert_eq!(history.levels_after(1), Some(BaseFeeLevels::starting_at(1, 1)));
     }
 }

@@ -106,10 +106,22 @@ def only_a_cap_that_never_sufficed_is_refused() -> None:
         chain.call("anvil_reset")
         check_lowest_cap(initial)
 
-        chain.fill_blocks(5)
+
+def lowest_cap_survives_a_restart(command: str, set_fee: int | None, empty_count: int, full_count: int) -> None:
+    with running(command, genesis(), *INSTANT) as chain:
+        if set_fee:
+            chain.call("anvil_setNextBlockBaseFeePerGas", hex(set_fee))
+        chain.call("anvil_mine", empty_count)
+        cap = chain.number("eth_baseFee")
+        if full_count:
+            chain.fill_blocks(full_count)
+        before = refusal(chain, "eth_sendRawTransaction", sign(2, 0, cap - 1))
+        assert BELOW_BASE_FEE in before
+
         chain.stop()
         chain.start(*INSTANT)
-        chain.mine(sign(2, chain.nonce(2), initial))
+        assert chain.send_all([sign(2, 0, cap - 1)])[0].get("error", {}).get("message") == before
+        chain.mine(sign(2, 0, cap))
 
 
 def assert_no_block_after(chain: Chain, height: int) -> None:
@@ -212,9 +224,11 @@ if __name__ == "__main__":
     ]
     # A devnet's members have the rules of `dev`, and take longer to start.
     kinds = [("devnet", "quiet"), *product(["node", "dev"], FEE_SETTINGS)]
+    histories = [("devnet", None, 1, 5), ("dev", None, 150, 5), *product(["dev"], [None, 1000, 100 * GWEI], [2], [0, 5])]
 
     with ThreadPoolExecutor(6) as threads:
         results = [threads.submit(test) for test in tests]
         results += [threads.submit(suggested_and_filled_fees_are_mined, *kind) for kind in kinds]
+        results += [threads.submit(lowest_cap_survives_a_restart, *history) for history in histories]
     for result in results:
         result.result()
