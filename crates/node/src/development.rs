@@ -9,6 +9,7 @@ mod unwind_limit;
 use crate::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
+    health::write_stop::refresh_build_failure_stop,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, wire_messages,
@@ -85,6 +86,7 @@ impl DevCommandService {
         self,
         command: DevelopmentCommand,
     ) -> Result<DevelopmentCommandOutcome, DevelopmentError> {
+        refresh_build_failure_stop(&self.peers, &self.cluster).await;
         self.check_write_stop(&command)?;
         if let Some(base) = self.chain.fork_backend() {
             // Applying the entry must not depend on the upstream.
@@ -110,6 +112,7 @@ impl DevCommandService {
                 Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
             };
         self.wait_until_applied(&response).await?;
+        refresh_build_failure_stop(&self.peers, &self.cluster).await;
         Ok(response.outcome)
     }
 

@@ -14,4 +14,4 @@ pub(crate) mod readiness_faults;
 pub(crate) mod retained_state_range;
 pub(crate) mod supported_features;
 mod sync_state;
-mod write_stop;
+pub(crate) mod write_stop;

@@ -431,7 +431,7 @@ impl BlockProducerTask {
                 Err(_) if request.instant_mining_batch.is_some() => {}
                 Err(_) if request.is_superseded(&DevChainTip::read(&*builder.chain)) => {}
                 Err(error) => {
-                    if fitness.record_build_failure() {
+                    if fitness.record_build_failure(request.last_dev_command_index) {
                         tracing::error!(
                             %error, parent = %request.parent_hash,
                             "failed to build a block; retrying"

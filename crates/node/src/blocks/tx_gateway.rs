@@ -18,7 +18,10 @@ mod batches;
 use crate::{
     blocks::producer::BlockProducerHandle,
     chain::ReplicatedChain,
-    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    health::{
+        readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+        write_stop::refresh_build_failure_stop,
+    },
     observe::transaction_log::log_step,
     peers::{PeerClient, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},
@@ -246,16 +249,27 @@ impl TransactionGateway {
     /// all of its transactions.
     async fn submit_decoded(&self, mut decoded: DecodedTransactionBatch) -> Vec<BoxFuture<'_, ()>> {
         let known = self.take_known_transactions(&mut decoded);
-        if let Some(stop) = self.lasting_write_stop() {
-            for responder in std::mem::take(&mut decoded).responders {
-                responder.send(Err(TxSubmitError::WritesStopped(stop.clone())));
-            }
-        }
-        let mut responses = self.split_and_submit(decoded).await;
+        let mut responses = if self.lasting_write_stop().is_some() {
+            vec![self.refuse_unless_writes_resumed(decoded).boxed()]
+        } else {
+            self.split_and_submit(decoded).await
+        };
         if !known.transactions.is_empty() {
             responses.push(self.respond_to_known_transactions(known).boxed());
         }
         responses
+    }
+
+    /// Refuses a batch that has arrived during a write stop, unless a test method has ended it.
+    async fn refuse_unless_writes_resumed(&self, batch: DecodedTransactionBatch) {
+        refresh_build_failure_stop(&self.peers, &self.cluster).await;
+        if let Some(stop) = self.lasting_write_stop() {
+            for responder in batch.responders {
+                responder.send(Err(TxSubmitError::WritesStopped(stop.clone())));
+            }
+        } else {
+            join_all(self.split_and_submit(batch).await).await;
+        }
     }
 
     /// Splits a transaction batch into parts that each fit a log entry, and submits them to the

@@ -19,21 +19,26 @@ struct FailureStreak {
     head: B256,
     first_at: Instant,
     last_at: Instant,
+    /// The log index of the last test method before the last failure.
+    command_index: u64,
 }
 
 impl BuildFailures {
-    /// Records a failure on this head, and returns whether it begins a streak.
-    pub(super) fn record(&mut self, head: B256, now: Instant) -> bool {
+    /// Records a failure on this head after the test method at `command_index`, and returns whether
+    /// it begins a streak.
+    pub(super) fn record(&mut self, head: B256, command_index: u64, now: Instant) -> bool {
         let earlier = self.current_streak(head, now);
         let first_at = earlier.map_or(now, |streak| streak.first_at);
-        self.0 = Some(FailureStreak { head, first_at, last_at: now });
+        self.0 = Some(FailureStreak { head, first_at, last_at: now, command_index });
         earlier.is_none()
     }
 
-    /// Returns whether builds on this head have been failing for seconds, and still do.
-    pub(super) fn are_persistent(&self, head: B256, now: Instant) -> bool {
+    /// Returns the last failure's command index, if builds on this head have been failing for
+    /// seconds, and still do.
+    pub(super) fn persistent_after_command(&self, head: B256, now: Instant) -> Option<u64> {
         self.current_streak(head, now)
-            .is_some_and(|it| it.last_at - it.first_at >= STREAK_DURATION_MIN)
+            .filter(|streak| streak.last_at - streak.first_at >= STREAK_DURATION_MIN)
+            .map(|streak| streak.command_index)
     }
 
     fn current_streak(&self, head: B256, now: Instant) -> Option<FailureStreak> {
@@ -50,14 +55,18 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         for (failed_at, now, expected) in
-            [(&[0, 1][..], 4, false), (&[0, 3], 4, true), (&[0, 3], 9, false), (&[0, 6], 6, false)]
+            [(&[0, 1][..], 4, None), (&[0, 3], 4, Some(3)), (&[0, 3], 9, None), (&[0, 6], 6, None)]
         {
             let mut failures = BuildFailures::default();
             for seconds in failed_at {
-                failures.record(B256::ZERO, at(*seconds));
+                failures.record(B256::ZERO, *seconds, at(*seconds));
             }
-            assert_eq!(failures.are_persistent(B256::ZERO, at(now)), expected, "{failed_at:?}");
-            assert!(!failures.are_persistent(B256::repeat_byte(1), at(now)));
+            assert_eq!(
+                failures.persistent_after_command(B256::ZERO, at(now)),
+                expected,
+                "{failed_at:?}"
+            );
+            assert_eq!(failures.persistent_after_command(B256::repeat_byte(1), at(now)), None);
         }
     }
 }

@@ -153,7 +153,14 @@ impl ClusterStatusTask {
         status.write_stop = if self.monitor.mode == BlockSourceMode::ReadOnly {
             Some(WriteStop::read_only())
         } else {
-            self.monitor.lock_table().write_stop(raft, &status, is_starting, Instant::now())
+            let command_index = self.chain.store.development_state().last_change_log_index;
+            self.monitor.lock_table().write_stop(
+                raft,
+                &status,
+                is_starting,
+                command_index,
+                Instant::now(),
+            )
         };
         self.report_write_stop(status.write_stop.as_ref());
 

@@ -144,11 +144,12 @@ impl LeaderFitness {
         self.monitor.lock_table().best_successor(&raft)
     }
 
-    /// Records a failed block build, and returns whether it is the first of a streak.
-    pub(crate) fn record_build_failure(&self) -> bool {
+    /// Records a failed block build after the test method at `command_index`, and returns whether
+    /// it is the first of a streak.
+    pub(crate) fn record_build_failure(&self, command_index: u64) -> bool {
         metrics::counter!("blockraft_block_build_failures_total").increment(1);
         let head = self.chain.store.head().hash();
-        self.build_failures.lock().record(head, Instant::now())
+        self.build_failures.lock().record(head, command_index, Instant::now())
     }
 
     /// Records a successful block build.
@@ -256,9 +257,11 @@ impl LeaderFitness {
         let leading = logging.or(unfit).or_else(|| stall.map(|_| WriteStopCause::DiskStalled));
 
         let head = self.chain.store.head().hash();
-        let fails_to_build = self.build_failures.lock().are_persistent(head, Instant::now());
+        let failed_after_command =
+            self.build_failures.lock().persistent_after_command(head, Instant::now());
+        let fails_to_build = failed_after_command.is_some();
         self.monitor.lock_table().local_impediments =
-            WriteImpediments { leading, logging, fails_to_build };
+            WriteImpediments { leading, logging, fails_to_build, failed_after_command };
     }
 
     fn local_stop(&self, cause: WriteStopCause) -> WriteStop {

@@ -4,11 +4,19 @@
 //! cluster's [`WriteStop`] from those of the voters.
 
 use super::{peer_table::PeerTable, sync_state::LEADER_RESPONSE_TTL};
+use crate::peers::PeerClient;
 use blockraft_api::{ClusterStatus, WriteStop, WriteStopCause};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+/// How long a member tries to catch up before it reports a stop that may have ended.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The parts of a write that one member cannot perform. Releases before 0.6.0 report none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +28,9 @@ pub(crate) struct WriteImpediments {
     pub(crate) logging: Option<WriteStopCause>,
     /// Whether the member keeps failing to build a block that no other member has built either.
     pub(crate) fails_to_build: bool,
+    /// The log index of the last test method before the failed build. Release 0.6.0 omits it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failed_after_command: Option<u64>,
 }
 
 impl WriteImpediments {
@@ -32,18 +43,24 @@ impl WriteImpediments {
 impl PeerTable {
     /// Returns why a write that is sent to this member cannot succeed. `status` must already have
     /// the confirmed leader and this member's fault. A starting member only lacks a leader.
+    /// `command_index` is the log index of the last test method.
     pub(super) fn write_stop(
         &self,
         raft: &RaftStatus,
         status: &ClusterStatus,
         is_starting: bool,
+        command_index: u64,
         now: Instant,
     ) -> Option<WriteStop> {
         let voters = raft.members.iter().filter(|member| member.is_voter);
         let majority = voters.clone().count() / 2 + 1;
         let mut responding: Vec<_> = voters
             .filter_map(|voter| {
-                let impediments = self.current_impediments(raft, voter.id, now)?;
+                let mut impediments = self.current_impediments(raft, voter.id, now)?;
+                // A later test method may have removed the cause.
+                if impediments.failed_after_command.is_some_and(|index| index < command_index) {
+                    impediments.fails_to_build = false;
+                }
                 Some((node_number_from_raft_id(voter.id), impediments))
             })
             .collect();
@@ -72,6 +89,26 @@ impl PeerTable {
         }
         let row = self.rows.get(&id).filter(|_| !self.excluded.contains_key(&id))?;
         (now - row.probed_at? <= LEADER_RESPONSE_TTL).then_some(row.impediments)
+    }
+}
+
+/// Waits until a published stop for failed builds accounts for every test method that has returned
+/// on any member. The stop stands if this member cannot catch up.
+pub(crate) async fn refresh_build_failure_stop(
+    peers: &PeerClient,
+    cluster: &watch::Receiver<ClusterStatus>,
+) {
+    let cause = cluster.borrow().write_stop.as_ref().map(|stop| stop.cause);
+    if cause != Some(WriteStopCause::BlockBuildFailed) {
+        return;
+    }
+
+    let deadline = Instant::now() + REFRESH_TIMEOUT;
+    if peers.read_barrier(deadline).await.is_ok() {
+        let index = *peers.applied_index.borrow();
+        let mut cluster = cluster.clone();
+        let _ =
+            timeout_at(deadline, cluster.wait_for(|status| status.applied_index >= index)).await;
     }
 }
 

@@ -2,7 +2,7 @@
 //! remedy.
 
 use super::harness::{
-    blockraft_command, compile_preload_library, reserve_ports, run_on_datadir, send_signal,
+    Devnet, blockraft_command, compile_preload_library, reserve_ports, run_on_datadir, send_signal,
 };
 use alloy_consensus::{Block, BlockBody, Header, TxEnvelope};
 use blockraft_api::{WriteStop, WriteStopCause as Cause};
@@ -57,6 +57,47 @@ fn founder_that_waits_for_the_others_only_lacks_a_leader() {
     });
     let body: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(body["writeStop"], json!(WriteStop::no_leader()));
+}
+
+#[test]
+fn test_method_that_cures_failing_builds_resumes_writes_on_every_member_at_once() {
+    thread::scope(|scope| {
+        for (node_count, remedy) in [(3, "evm_revert"), (2, "anvil_setCode"), (1, "anvil_reset")] {
+            scope.spawn(move || check_immediate_remedy(node_count, remedy));
+        }
+    });
+}
+
+fn check_immediate_remedy(node_count: u16, remedy: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(node_count, dir.path(), &["--raft-election-ms", "2000"], &[]);
+    let members: Vec<_> = net.nodes.iter().map(|node| RpcClient::new(&node.url)).collect();
+    let first = &members[0];
+    let code = first.call("eth_getCode", json!([WITHDRAWAL_CONTRACT, "latest"]));
+    let params = match remedy {
+        "evm_revert" => json!([first.call("evm_snapshot", json!([]))]),
+        "anvil_setCode" => json!([WITHDRAWAL_CONTRACT, code]),
+        _ => json!([]),
+    };
+
+    // The second call cures nothing, so the stop returns.
+    for _ in 0..2 {
+        wait_until("the failing code", || {
+            first.try_call("anvil_setCode", json!([WITHDRAWAL_CONTRACT, "0xfe"])).ok()
+        });
+        wait_until("the stop", || members.iter().all(reports_failing_builds).then_some(()));
+    }
+
+    wait_until(remedy, || first.try_call(remedy, params.clone()).ok());
+    assert!(!reports_failing_builds(first), "{remedy}");
+    for (member, key) in members.iter().rev().zip(&net.keys) {
+        member.call("eth_sendTransaction", json!([{"from": key.address(), "to": key.address()}]));
+    }
+    first.call("evm_mine", json!([]));
+}
+
+fn reports_failing_builds(member: &RpcClient) -> bool {
+    member.call("blockraft_status", json!([])).to_string().contains(Cause::BlockBuildFailed.name())
 }
 
 fn provoke_and_remedy(cause: Cause, folder: &Path, library: &Path) {
