@@ -6,7 +6,7 @@
 
 mod unwinds;
 
-pub use unwinds::{RecentUnwinds, UnwindRecord};
+pub use unwinds::{RecentUnwinds, UnwindRecord, UnwoundBlockLogs};
 
 use crate::{HeadChangePosition, HeadHistoryCursor};
 use alloy_eips::{BlockNumHash, eip2718::Encodable2718};

@@ -55,7 +55,7 @@ pub use execution_mismatch_evidence::{
 };
 pub use head_changes::{
     BlockReplacementGuard, HeadChange, HeadChangeNotification, HeadChangeRecord, HeadHistory,
-    RecentUnwinds, UnwindRecord,
+    RecentUnwinds, UnwindRecord, UnwoundBlockLogs,
 };
 pub use hex_quantity::Quantity;
 pub use jsonrpsee::core::async_trait;

@@ -567,8 +567,8 @@ pub const RPC_FORWARDER_DISCOVERED_COUNT_MAX: usize = 64;
 /// Maximum number of retained head changes from which a subscription catches up or resumes, and
 /// of retained unwinds from which a filter continues. At the limit: evicts.
 pub const HEAD_HISTORY_LEN_MAX: usize = 4096;
-/// Maximum total size of the unwound blocks whose logs filters and lagging subscriptions report as
-/// removed, in bytes; the oldest are evicted first. At the limit: evicts.
+/// Maximum total size of the unwound logs that are retained for filters, and of the unwound blocks
+/// for lagging subscriptions, in bytes; the oldest are evicted first. At the limit: evicts.
 pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of filters installed on one node; the least recently polled is evicted first.
 /// At the limit: evicts.

@@ -25,6 +25,7 @@ mod lagging_members;
 mod lifecycle;
 mod membership;
 mod operator_messages;
+mod removed_logs;
 mod repeated_commands;
 mod replaced_blocks;
 mod restart_flags;

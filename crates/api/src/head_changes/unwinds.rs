@@ -1,13 +1,14 @@
 //! The recent unwinds of the chain, from which filters report removed logs. They are retained apart
 //! from added blocks, so that mining does not evict them.
 
-use super::block_memory_bytes;
 use alloy_eips::BlockNumHash;
+use alloy_primitives::{Bloom, Bytes};
 use blockraft_primitives::{
     SealedBlock,
     limits::{HEAD_HISTORY_BYTES_MAX, HEAD_HISTORY_LEN_MAX},
 };
-use std::{collections::VecDeque, sync::Arc};
+use blockraft_storage::IncludedLog;
+use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 /// One unwind of the chain.
 #[derive(Clone, Debug)]
@@ -17,7 +18,24 @@ pub struct UnwindRecord {
     /// The head after the unwind.
     pub target: BlockNumHash,
     /// The unwound blocks that are still retained, oldest first.
-    pub blocks: VecDeque<Arc<SealedBlock>>,
+    pub blocks: VecDeque<Arc<UnwoundBlockLogs>>,
+    /// The numbers from the first to the last block whose logs were evicted.
+    pub evicted_blocks: Range<u64>,
+    /// The bloom of the evicted logs.
+    pub evicted_bloom: Bloom,
+}
+
+/// The parts of an unwound block that filters need.
+#[derive(Debug)]
+pub struct UnwoundBlockLogs {
+    /// The block's number and hash.
+    pub id: BlockNumHash,
+    /// The block's timestamp, in Unix seconds.
+    pub timestamp: u64,
+    /// All logs, in block order.
+    pub logs: Box<[IncludedLog]>,
+    /// The bloom of the logs; `None` if there are none.
+    bloom: Option<Box<Bloom>>,
 }
 
 /// The unwinds after a log index.
@@ -48,22 +66,30 @@ impl UnwindHistory {
         target: BlockNumHash,
         removed: &[Arc<SealedBlock>],
     ) {
-        let blocks: VecDeque<_> = removed.iter().cloned().collect();
-        self.block_bytes += blocks.iter().map(block_memory_bytes).sum::<usize>();
-        self.records.push_back(UnwindRecord { log_index, target, blocks });
+        let blocks: VecDeque<_> =
+            removed.iter().map(|block| Arc::new(UnwoundBlockLogs::new(block))).collect();
+        self.block_bytes += blocks.iter().map(|block| block.memory_bytes()).sum::<usize>();
+        self.records.push_back(UnwindRecord {
+            log_index,
+            target,
+            blocks,
+            evicted_blocks: 0..0,
+            evicted_bloom: Bloom::ZERO,
+        });
 
         if self.records.len() > HEAD_HISTORY_LEN_MAX
             && let Some(oldest) = self.records.pop_front()
         {
-            self.block_bytes -= oldest.blocks.iter().map(block_memory_bytes).sum::<usize>();
+            self.block_bytes -=
+                oldest.blocks.iter().map(|block| block.memory_bytes()).sum::<usize>();
             self.start_index = oldest.log_index;
         }
 
-        // An unwind keeps its target, so filters still report the blocks that have replaced these.
+        // An unwind keeps its target, so the filters that need none of the evicted logs continue.
         let mut oldest = 0;
         while self.block_bytes > HEAD_HISTORY_BYTES_MAX {
-            match self.records[oldest].blocks.pop_front() {
-                Some(block) => self.block_bytes -= block_memory_bytes(&block),
+            match self.records[oldest].evict_oldest_block() {
+                Some(bytes) => self.block_bytes -= bytes,
                 None => oldest += 1,
             }
         }
@@ -75,5 +101,54 @@ impl UnwindHistory {
             records: self.records.range(first..).cloned().collect(),
             is_complete: log_index >= Some(self.start_index),
         }
+    }
+}
+
+impl UnwindRecord {
+    /// Evicts a block if any is left, and returns its size in bytes.
+    fn evict_oldest_block(&mut self) -> Option<usize> {
+        let block = self.blocks.pop_front()?;
+        if self.blocks.is_empty() {
+            self.blocks.shrink_to_fit();
+        }
+
+        if let Some(bloom) = &block.bloom {
+            if self.evicted_blocks.is_empty() {
+                self.evicted_blocks.start = block.id.number;
+            }
+            self.evicted_blocks.end = block.id.number + 1;
+            self.evicted_bloom.accrue_bloom(bloom);
+        }
+        Some(block.memory_bytes())
+    }
+}
+
+impl UnwoundBlockLogs {
+    fn new(block: &SealedBlock) -> Self {
+        let mut logs = Vec::new();
+        for (tx_index, (tx, receipt)) in block.transactions.iter().zip(&block.receipts).enumerate()
+        {
+            for mut log in receipt.logs.iter().cloned() {
+                // Shared data could keep the buffer of the whole block alive.
+                log.data.data = Bytes::copy_from_slice(&log.data.data);
+                let log_index = logs.len();
+                logs.push(IncludedLog { tx_index, tx_hash: *tx.tx_hash(), log_index, log });
+            }
+        }
+
+        Self {
+            id: BlockNumHash::new(block.number(), block.hash()),
+            timestamp: block.header.timestamp,
+            bloom: if logs.is_empty() { None } else { Some(Box::new(block.header.logs_bloom)) },
+            logs: logs.into(),
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let mut bytes = size_of::<Self>() + self.bloom.as_deref().map_or(0, size_of_val);
+        for IncludedLog { log, .. } in &self.logs {
+            bytes += size_of::<IncludedLog>() + size_of_val(log.topics()) + log.data.data.len();
+        }
+        bytes
     }
 }

@@ -192,7 +192,12 @@ impl LogFilter {
         [addresses.iter().map(Address::into_word).collect(), a, b, c, d]
     }
 
-    fn matches(&self, log: &alloy_primitives::Log) -> bool {
+    /// Returns whether any of the logs with this bloom may match.
+    pub(crate) fn matches_bloom(&self, bloom: alloy_primitives::Bloom) -> bool {
+        self.filter.matches_bloom(bloom)
+    }
+
+    pub(crate) fn matches(&self, log: &alloy_primitives::Log) -> bool {
         log.topics().len() >= self.topic_count
             && self.filter.matches_address(log.address)
             && self.filter.matches_topics(log.topics())

@@ -9,9 +9,10 @@ use crate::{
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use alloy_rpc_types_eth::{FilterBlockOption, Log};
-use blockraft_api::{RecentUnwinds, UnwindRecord};
+use blockraft_api::{RecentUnwinds, UnwindRecord, UnwoundBlockLogs};
 use blockraft_primitives::limits::RPC_LOGS_COUNT_MAX;
 use blockraft_rpc_transport::protocol::{FilterCursor, PollStart};
+use blockraft_storage::IncludedLog;
 use serde_json::value::RawValue;
 use std::ops::Range;
 
@@ -52,7 +53,7 @@ pub(super) fn read_changes(
     let log_index = start.cursor.log_index;
     let read = move |unwinds| {
         let unwinds = unwinds_after(api, &start.cursor, unwinds)?;
-        let removed = rewind(api, criteria, &mut start, &unwinds);
+        let removed = rewind(api, criteria, &mut start, &unwinds)?;
         // A cursor may include the blocks of an entry that was being applied.
         if !has_caught_up && !is_canonical(api, &start.cursor)? {
             return Ok(None);
@@ -77,26 +78,36 @@ fn unwinds_after(
     }
 
     let has_block = |unwind: &UnwindRecord| {
-        unwind.blocks.iter().any(|block| Some(block.hash()) == cursor.parent)
+        unwind.blocks.iter().any(|block| Some(block.id.hash) == cursor.parent)
     };
     Ok(records.iter().position(has_block).map(|first| records.split_off(first)).unwrap_or_default())
 }
 
-/// Moves a cursor back over unwinds, and returns the logs that its client must remove.
+/// Moves a cursor back over unwinds, and returns the logs that its client must remove. Ends the
+/// filter if any of those may have been evicted.
 fn rewind(
     api: &RpcApi,
     criteria: Option<&LogFilter>,
     start: &mut PollStart,
     unwinds: &[UnwindRecord],
-) -> Vec<Log> {
+) -> RpcResult<Vec<Log>> {
     let mut removed = Vec::new();
     for unwind in unwinds {
         let received = start.unwind_to(unwind.target);
         let Some(criteria) = criteria else { continue };
         let received = selected_blocks(criteria, received);
-        let blocks = unwind.blocks.iter().filter(|block| received.contains(&block.number()));
-        let logs: Vec<_> = blocks.flat_map(|block| criteria.matching_logs(block)).collect();
-        removed.extend(logs.into_iter().rev().map(|log| Log { removed: true, ..log }));
+        let evicted = &unwind.evicted_blocks;
+        if received.start.max(evicted.start) < received.end.min(evicted.end)
+            && criteria.matches_bloom(unwind.evicted_bloom)
+        {
+            return Err(filter_not_found_error());
+        }
+
+        for block in unwind.blocks.iter().rev().filter(|block| received.contains(&block.id.number))
+        {
+            let logs = block.logs.iter().rev().filter(|included| criteria.matches(&included.log));
+            removed.extend(logs.map(|included| to_removed_log(block, included)));
+        }
     }
 
     // A fork that was reset may begin above the cursor.
@@ -105,7 +116,20 @@ fn rewind(
         start.cursor.next_block = genesis.header.number + 1;
         start.cursor.parent = Some(genesis.hash());
     }
-    removed
+    Ok(removed)
+}
+
+fn to_removed_log(block: &UnwoundBlockLogs, included: &IncludedLog) -> Log {
+    Log {
+        inner: included.log.clone(),
+        block_hash: Some(block.id.hash),
+        block_number: Some(block.id.number),
+        block_timestamp: Some(block.timestamp),
+        transaction_hash: Some(included.tx_hash),
+        transaction_index: Some(included.tx_index as u64),
+        log_index: Some(included.log_index as u64),
+        removed: true,
+    }
 }
 
 fn read_new_events(
