@@ -5,7 +5,8 @@
 //!
 //! **Public API:** [`run`] and its [`BuildInfo`].
 //!
-//! **Invariants:** only `system/terminal_output.rs` prints.
+//! **Invariants:** only `system/terminal_output.rs` prints. Output that cannot be written never
+//! ends a server.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod accounts;

@@ -39,5 +39,6 @@ mod state_transfer;
 mod submission_patterns;
 mod test_methods;
 mod transaction_timeline;
+mod unwritable_output;
 mod upgrade;
 mod write_stops;

@@ -2,6 +2,7 @@
 //! it fails.
 
 mod layers;
+mod output;
 mod readability;
 
 use std::{

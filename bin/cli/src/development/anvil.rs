@@ -158,9 +158,9 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         match format {
             _ if args.silent => {}
             OutputFormat::Text => {
-                terminal_output::print_result(&banner_text(&args, &node, running.rpc_addr()))
+                terminal_output::print_banner(&banner_text(&args, &node, running.rpc_addr()))
             }
-            OutputFormat::Json => terminal_output::print_json(&config_json(&args, &node)),
+            OutputFormat::Json => terminal_output::print_json_banner(&config_json(&args, &node)),
         }
         drop(note_labels);
         let result = serve_until_stopped(&mut running, relays, stop, &args, dump_path).await;

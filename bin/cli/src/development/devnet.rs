@@ -195,10 +195,10 @@ async fn supervise(
     };
     match format {
         OutputFormat::Text if io::stdout().is_terminal() => {
-            terminal_output::print_result(&banner.compact_text())
+            terminal_output::print_banner(&banner.compact_text())
         }
-        OutputFormat::Text => terminal_output::print_result(&banner.text()),
-        OutputFormat::Json => terminal_output::print_json(&banner),
+        OutputFormat::Text => terminal_output::print_banner(&banner.text()),
+        OutputFormat::Json => terminal_output::print_json_banner(&banner),
     }
     for failure in &failures {
         supervisor.report_startup_failure(failure);

@@ -162,12 +162,12 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         };
         match format {
             OutputFormat::Text if is_terminal => {
-                terminal_output::print_result(&startup_banner::format_compact_banner(&banner))
+                terminal_output::print_banner(&startup_banner::format_compact_banner(&banner))
             }
             OutputFormat::Text => {
-                terminal_output::print_result(&startup_banner::format_banner(&banner))
+                terminal_output::print_banner(&startup_banner::format_banner(&banner))
             }
-            OutputFormat::Json => terminal_output::print_json(&banner),
+            OutputFormat::Json => terminal_output::print_json_banner(&banner),
         }
         serve_until_stopped(running, stop).await
     })

@@ -26,15 +26,21 @@ impl Drop for StartupNoteLabels {
 }
 
 /// Standard error, with labels while a [`StartupNoteLabels`] exists. Each write has whole lines.
+///
+/// A write never fails: the logger would report that with a macro that panics on the same failure.
 #[derive(Debug)]
 pub(crate) struct LabellingStderr;
 
 impl Write for LabellingStderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if !ARE_NOTES_LABELLED.load(Relaxed) {
-            return io::stderr().write(bytes);
+        let written = if ARE_NOTES_LABELLED.load(Relaxed) {
+            io::stderr().write_all(label_lines(&String::from_utf8_lossy(bytes)).as_bytes())
+        } else {
+            io::stderr().write_all(bytes)
+        };
+        if written.is_err() {
+            metrics::counter!("blockraft_output_failures_total").increment(1);
         }
-        io::stderr().write_all(label_lines(&String::from_utf8_lossy(bytes)).as_bytes())?;
         Ok(bytes.len())
     }
 

@@ -26,10 +26,9 @@ pub(crate) enum OutputFormat {
 }
 
 /// Prints a command's result to standard output. A closed pipe (`| head`) is ignored; any other
-/// write error, such as a full disk, exits the process.
+/// write error, such as a full disk, exits the process, so servers use [`print_banner`].
 pub(crate) fn print_result(text: &str) {
-    let mut out = io::stdout().lock();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
+    match write_line(text) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             print_progress(&format!("error: cannot write the result: {error}"));
             std::process::exit(1);
@@ -38,15 +37,42 @@ pub(crate) fn print_result(text: &str) {
     }
 }
 
-/// Prints one line of streaming output. Returns whether standard output is still writable.
+/// Prints a server's banner to standard output, or warns that it cannot.
+pub(crate) fn print_banner(text: &str) {
+    if let Err(error) = write_line(text)
+        && error.kind() != ErrorKind::BrokenPipe
+    {
+        print_warning(&format!("cannot write the banner to standard output: {error}"));
+    }
+}
+
+/// Prints or drops one line of streaming output. Returns `false` if the pipe is closed; a full disk
+/// may have room for later lines.
 pub(crate) fn try_print_line(text: &str) -> bool {
+    !write_line(text).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
+}
+
+fn write_line(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).is_ok()
+    let written = writeln!(out, "{text}").and_then(|()| out.flush());
+    if written.is_err() {
+        metrics::counter!("blockraft_output_failures_total").increment(1);
+    }
+    written
 }
 
 /// Prints a result as JSON.
 pub(crate) fn print_json(value: &impl Serialize) {
-    print_result(&serde_json::to_string_pretty(value).expect("results have string keys"));
+    print_result(&format_json(value));
+}
+
+/// Prints a server's banner as JSON.
+pub(crate) fn print_json_banner(value: &impl Serialize) {
+    print_banner(&format_json(value));
+}
+
+fn format_json(value: &impl Serialize) -> String {
+    serde_json::to_string_pretty(value).expect("results have string keys")
 }
 
 /// Quotes a path or name as one shell word, for commands that are printed for the user to paste.

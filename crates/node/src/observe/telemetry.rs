@@ -69,6 +69,7 @@ blockraft_network_certificate_expiry_timestamp_seconds When this member's certif
 blockraft_network_certificate_valid 1 while this member's certificate passes the checks that other members make: authority, name, dates, usage.
 blockraft_network_sent_bytes_total Bytes sent to other members.
 blockraft_network_tls 1 while all connections to other members must be encrypted; 0 without certificates or with `--raft-tls-optional`.
+blockraft_output_failures_total Writes to standard output or standard error that have failed; their text is dropped.
 blockraft_pipeline_proposed_blocks Own blocks that are proposed and not applied.
 blockraft_pipeline_stage_duration_seconds Time that each stage of making and applying blocks took.
 blockraft_queue_length Entries of the queues on a transaction's way.
