@@ -81,6 +81,7 @@ for file in README.md docs/README.md genesis/devnet-3.json node.toml LICENSE-MIT
     [ -s "$work/tar/$file" ] || fail "the tarball has no $file"
 done
 grep -q libmdbx/NOTICE "$work/tar/THIRD-PARTY-LICENSES" || fail "the tarball lacks the notice of libmdbx"
+[ $system != linux ] || grep -q '^glibc v.*: ' "$work/tar/THIRD-PARTY-LICENSES" || fail "the tarball lacks the licence of glibc"
 links_lead_somewhere "$work/tar"
 cd "$work/tar"
 check_devnet ./blockraft
