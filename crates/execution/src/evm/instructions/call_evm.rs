@@ -52,6 +52,7 @@ struct CancellableDatabase<DB, F> {
     /// The account whose first read cancels the call.
     breakpoint: Option<Address>,
     has_reached_breakpoint: bool,
+    has_read_time_or_number: bool,
 }
 
 impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
@@ -63,6 +64,7 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
         let table = instruction.instruction_table_mut();
         install_stack_loop(table);
         install_cancellation_checks(table);
+        install_time_and_number_tracking::<DB, F>(table);
         install_block_execution_opcodes(table, &cfg_env, &block_env);
         table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(checked_extcodehash);
 
@@ -71,6 +73,7 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
             should_stop,
             breakpoint: None,
             has_reached_breakpoint: false,
+            has_read_time_or_number: false,
         };
         Self(RevmEvm {
             ctx: EthEvmContext::new(database, spec).with_block(block_env).with_cfg(cfg_env),
@@ -97,6 +100,12 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
     /// Returns whether a transaction has failed because of [`Self::set_breakpoint`].
     pub fn has_reached_breakpoint(&self) -> bool {
         self.0.ctx.journaled_state.database.has_reached_breakpoint
+    }
+
+    /// Returns whether any transaction has run an instruction whose result depends on the block's
+    /// timestamp, number or slot.
+    pub fn has_read_time_or_number(&self) -> bool {
+        self.0.ctx.journaled_state.database.has_read_time_or_number
     }
 
     /// Runs a transaction like [`transact_as_in_block`](crate::transact_as_in_block).
@@ -174,9 +183,29 @@ fn install_cancellation_checks<DB: InterruptibleDatabase>(
         };
     }
     check_before!(CALL CALLCODE DELEGATECALL STATICCALL CREATE CREATE2);
-    check_before!(SLOAD SSTORE BALANCE EXTCODESIZE EXTCODECOPY BLOCKHASH);
+    check_before!(SLOAD SSTORE BALANCE EXTCODESIZE EXTCODECOPY);
     check_before!(EXP MCOPY CODECOPY CALLDATACOPY RETURNDATACOPY);
     table[usize::from(opcode::KECCAK256)] = Instruction::new(checked_keccak);
+}
+
+/// Installs the instructions that [`CallEvm::has_read_time_or_number`] reports. They also check for
+/// cancellation, because `BLOCKHASH` may read the disk.
+fn install_time_and_number_tracking<DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
+    table: &mut InstructionTable<EthInterpreter, EthEvmContext<CancellableDatabase<DB, F>>>,
+) {
+    macro_rules! track {
+        ($($name:ident)*) => {
+            $(table[usize::from(opcode::$name)] = Instruction::new(tracked::<{ opcode::$name }, DB, F>);)*
+        };
+    }
+    track!(TIMESTAMP NUMBER SLOTNUM BLOCKHASH);
+}
+
+fn tracked<const OPCODE: u8, DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
+    context: BlockInstructionContext<'_, CancellableDatabase<DB, F>>,
+) -> InstructionExecResult {
+    context.host.journaled_state.database.has_read_time_or_number = true;
+    checked::<OPCODE, _>(context)
 }
 
 fn checked_keccak<DB: InterruptibleDatabase>(
