@@ -7,10 +7,13 @@
 mod incremental_update;
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::{
+        forked_state_reads::attach_current_trial, shared_state::RpcApi, workers::CancelToken,
+    },
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};
+use alloy_eips::BlockId;
 use alloy_primitives::B256;
 use blockraft_execution::{
     BlockAttributes, BlockBuildInput, BuiltBlock, ExecutionDeadline, ExecutionOptions,
@@ -62,6 +65,21 @@ impl RpcApi {
             pending.state_watermark >= watermark || self.extend_pending(pending).is_some()
         })?;
         Ok((view, block.header.inner().clone()))
+    }
+
+    /// Returns the pending state and header for a call at block `id`. Returns `None` for any other
+    /// block, and if the pool has nothing to add to the head's state.
+    pub(crate) fn pending_state_for_call(
+        &self,
+        id: BlockId,
+        cancel: &CancelToken,
+    ) -> RpcResult<Option<(StateView, Header)>> {
+        if !id.is_pending() || self.pool.read().executable_and_queued_counts().0 == 0 {
+            return Ok(None);
+        }
+        cancel.ensure_on_worker()?;
+        let (view, header) = self.pending_state()?;
+        Ok(Some((attach_current_trial(view), header)))
     }
 
     /// Returns the cached pending state and block if `catch_up` brings them up to date, and

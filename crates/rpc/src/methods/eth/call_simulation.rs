@@ -3,7 +3,6 @@
 use crate::{
     context::{
         call_database::CallDatabase,
-        forked_state_reads::attach_current_trial,
         rpc_rules::EthCallRules,
         shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
@@ -60,6 +59,8 @@ pub(crate) struct CallSimulation<'a> {
     /// The accounts with state overrides, each with the address to which its precompile is moved,
     /// if any.
     pub(crate) overridden_accounts: Vec<(Address, Option<Address>)>,
+    /// Whether a run of the last [`Self::search_gas_limit`] has read the block's time or number.
+    pub(crate) search_read_time_or_number: bool,
     spec: Arc<ChainSpec>,
     /// The header from which `env` was derived, without overrides.
     header: Header,
@@ -95,16 +96,8 @@ impl<'a> CallSimulation<'a> {
         overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        if id.is_pending() && api.pool.read().executable_and_queued_counts().0 > 0 {
-            cancel.ensure_on_worker()?;
-            let (view, header) = api.pending_state()?;
-            return Self::with_overrides(
-                api,
-                attach_current_trial(view),
-                &header,
-                overrides,
-                cancel,
-            );
+        if let Some((view, header)) = api.pending_state_for_call(id, cancel)? {
+            return Self::with_overrides(api, view, &header, overrides, cancel);
         }
         let block_state = api.state_at(id)?;
         let header = if id.is_pending() {
@@ -163,6 +156,7 @@ impl<'a> CallSimulation<'a> {
             state,
             env,
             overridden_accounts: Vec::new(),
+            search_read_time_or_number: false,
             spec,
             header: header.clone(),
             unknown_opcode: None,
@@ -394,24 +388,26 @@ impl<'a> CallSimulation<'a> {
         let mut run =
             |gas_limit| classify_outcome(evm.transact(TxEnv { gas_limit, ..tx.clone() }), cancel);
         let outcome = run(tx.gas_limit)?;
-        let failure = match outcome.as_ref().map(|executed| &executed.result) {
+        let limit = match outcome.as_ref().map(|executed| &executed.result) {
             Ok(ExecutionResult::Success { gas, .. }) => {
                 let mut succeeds = |limit| Ok(run(limit)?.is_ok_and(|it| it.result.is_success()));
-                return search(gas, &mut succeeds).map(Ok);
+                Ok(search(gas, &mut succeeds)?)
             }
-            Ok(ExecutionResult::Revert { output, .. }) => CallFailure::Revert(output.clone()),
+            Ok(ExecutionResult::Revert { output, .. }) => Err(CallFailure::Revert(output.clone())),
             Ok(ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. })
             | Err(
                 InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
                 | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
-            ) => CallFailure::OutOfGas,
-            Ok(ExecutionResult::Halt { reason, .. }) => CallFailure::Halt(reason.clone()),
-            Err(invalid) => CallFailure::Invalid(invalid.clone()),
+            ) => Err(CallFailure::OutOfGas),
+            Ok(ExecutionResult::Halt { reason, .. }) => Err(CallFailure::Halt(reason.clone())),
+            Err(invalid) => Err(CallFailure::Invalid(invalid.clone())),
         };
+        let has_read_time_or_number = evm.has_read_time_or_number();
         drop(evm);
 
+        self.search_read_time_or_number = has_read_time_or_number;
         let _same_outcome = self.record_unknown_opcode(tx.clone(), outcome)?;
-        Ok(Err(failure))
+        Ok(limit)
     }
 
     fn run_uninspected(&mut self, tx: TxEnv) -> CallSimulationResult<ResultAndState> {
