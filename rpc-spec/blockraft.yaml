@@ -208,12 +208,12 @@ methods:
   - name: eth_sendRawTransactionSync
     summary: Submits a raw transaction and returns its receipt (EIP-7966).
     description: >-
-      Error code 4 when there is no receipt in time, 5 when the transaction cannot be included now; both
-      carry the hash in `data`.
+      A pooled transaction gets its receipt, or error code 4 after the timeout. Code 5 means that the cluster
+      cannot write and has not pooled it. Both carry the hash in `data`.
     params:
       - {name: Transaction, required: true, schema: {$ref: '#/components/schemas/bytes'}}
       - name: Timeout
-        description: Milliseconds, 2000 by default, at most 30000. A hex quantity is taken too.
+        description: Milliseconds, 20000 by default, at most 30000. A hex quantity is taken too.
         schema: {type: integer, minimum: 1}
     result: {name: Receipt, schema: {$ref: '#/components/schemas/ReceiptInfo'}}
   - name: eth_subscribe

@@ -8,3 +8,4 @@ mod list_limits;
 #[cfg(target_os = "linux")]
 mod memory_limits;
 mod request_fields;
+mod synchronous_sends;

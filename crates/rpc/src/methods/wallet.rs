@@ -83,8 +83,8 @@ pub(crate) fn register(module: &mut MethodRegistry) {
         "eth_sendTransactionSync",
         NODE_SIGNED_SUBMISSION,
         |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
-            let hash = api.sign_and_send(request, false).await?;
-            wait_for_receipt_with_timeout(&api, hash, receipt_timeout_ms(timeout)).await
+            let submission = api.sign_and_submit(request, false).await?;
+            wait_for_receipt_with_timeout(&api, submission, receipt_timeout_ms(timeout)).await
         },
     );
     module.add_async(
@@ -147,6 +147,16 @@ impl RpcApi {
         request: TransactionArgs,
         unsigned: bool,
     ) -> RpcResult<B256> {
+        Ok(self.sign_and_submit(request, unsigned).await??)
+    }
+
+    /// Sends a transaction like [`Self::sign_and_send`], and returns the result of its submission.
+    /// The outer error is for a transaction that was not sent, or whose outcome is unknown.
+    pub(super) async fn sign_and_submit(
+        self: &Arc<Self>,
+        request: TransactionArgs,
+        unsigned: bool,
+    ) -> RpcResult<TxSubmitResult> {
         let arrived_at = Instant::now();
         let mut timed_out_at = self.wallet.send_lock.lock().await;
         // Without a leader, queued calls fail together instead of waiting one after the other.
@@ -184,7 +194,7 @@ impl RpcApi {
                 let text = format!("outcome unknown: the leader did not answer in time; {advice}");
                 Err(RpcError::new(UNAVAILABLE_CODE, text).with_data(&json!({ "hash": hash })))
             }
-            result => Ok(result.unwrap_or(Err(TxSubmitError::ShuttingDown))?),
+            result => Ok(result.unwrap_or(Err(TxSubmitError::ShuttingDown))),
         }
     }
 

@@ -2,7 +2,8 @@
 
 use crate::http_client::RawHttpClient;
 use alloy_consensus::{
-    SignableTransaction, TxEip1559, TxEip4844, TxEip4844Variant, TxEnvelope, transaction::Recovered,
+    SignableTransaction, Transaction as _, TxEip1559, TxEip4844, TxEip4844Variant, TxEnvelope,
+    transaction::Recovered,
 };
 use alloy_eips::{
     eip2718::Encodable2718,
@@ -54,6 +55,8 @@ pub(crate) const ABSENT_ACCOUNT: Address = address!("0x0000000000000000000000000
 /// A transaction hash for which `blockraft_txTimelines` blocks until the test releases it: see
 /// [`TestNode::slow_call_count`].
 pub(crate) const SLOW_TX_HASH: B256 = B256::repeat_byte(0x51);
+/// The value of a transfer that the gateway reports as admitted, but not applied on this member.
+pub(crate) const UNAPPLIED_TRANSFER_WEI: u64 = 0x1a7e_1a7e;
 /// The recipient of the tests' value transfers.
 pub(crate) const BOB: Address = address!("0x70997970C51812dc3A010C7d01b50e0d17dc79C8");
 
@@ -392,7 +395,11 @@ fn admit_raw(
     let head = store.head();
     let genesis = store.genesis();
     let rules = TxAdmissionRules::after_head(&genesis.spec, &head, &genesis.options);
-    admit_decoded(decode_raw_transaction(raw, &rules)?, store, pool, log_index)
+    let tx = decode_raw_transaction(raw, &rules)?;
+    if tx.value() == U256::from(UNAPPLIED_TRANSFER_WEI) {
+        return Err(TxSubmitError::NotAppliedInTime { hash: *tx.tx_hash() });
+    }
+    admit_decoded(tx, store, pool, log_index)
 }
 
 fn admit_decoded(

@@ -1,6 +1,6 @@
 //! Tests transaction submission and the `txpool_*` methods.
 
-use crate::fixture::{TestNode, encode_raw, start_node, transfer};
+use crate::fixture::{TestNode, UNAPPLIED_TRANSFER_WEI, encode_raw, start_node, transfer};
 use serde_json::{Value, json};
 
 async fn send_transfer(node: &TestNode, nonce: u64) -> Value {
@@ -96,9 +96,22 @@ async fn synchronous_send_timeout_returns_the_transaction_hash() {
     assert_eq!(error, json!({"code": 4, "message": text, "data": first.tx_hash()}));
     let gapped = transfer(7, 1);
     let error =
-        node.client.call_error("eth_sendRawTransactionSync", json!([encode_raw(&gapped)])).await;
-    let text = "the transaction was added to the pool but waits for an earlier nonce";
-    assert_eq!(error, json!({"code": 5, "message": text, "data": gapped.tx_hash()}));
+        node.client.call_error("eth_sendRawTransactionSync", json!([encode_raw(&gapped), 1])).await;
+    let text = format!("{text}: it waits for an earlier nonce");
+    assert_eq!(error, json!({"code": 4, "message": text, "data": gapped.tx_hash()}));
+}
+
+#[tokio::test]
+async fn synchronous_send_waits_at_a_member_that_is_behind() {
+    let node = start_node().await;
+    let tx = transfer(0, UNAPPLIED_TRANSFER_WEI);
+    let error = node.client.call_error("eth_sendRawTransaction", json!([encode_raw(&tx)])).await;
+    assert_eq!(error["code"], -32002);
+
+    let params = json!([encode_raw(&tx), 1]);
+    let error = node.client.call_error("eth_sendRawTransactionSync", params).await;
+    let text = "the transaction was added to the pool but was not included within 1 ms";
+    assert_eq!(error, json!({"code": 4, "message": text, "data": tx.tx_hash()}));
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_api::Quantity;
+use blockraft_api::{Quantity, TxSubmitResult};
 use blockraft_primitives::limits::RPC_SEND_SYNC_TIMEOUT_MS_MAX;
 use blockraft_txpool::raw_transaction_hash;
 use serde_json::{Value, json};
@@ -51,7 +51,7 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
         |api, (raw, timeout): (Bytes, Option<Quantity>)| async move {
             wait_for_receipt_with_timeout(
                 &api,
-                send_raw_transaction(&api, raw).await?,
+                submit_raw_transaction(&api, raw).await?,
                 receipt_timeout_ms(timeout),
             )
             .await
@@ -74,7 +74,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
             wait_for_receipt_with_timeout(
                 &api,
-                api.sign_and_send(request, false).await?,
+                api.sign_and_submit(request, false).await?,
                 receipt_timeout_ms(timeout),
             )
             .await
@@ -125,11 +125,16 @@ fn receipt_timeout_ms(requested: Option<Quantity>) -> u64 {
 }
 
 async fn send_raw_transaction(api: &Arc<RpcApi>, raw: Bytes) -> RpcResult<B256> {
+    Ok(submit_raw_transaction(api, raw).await??)
+}
+
+/// Submits a transaction, unless anvil would refuse it as empty or known.
+async fn submit_raw_transaction(api: &Arc<RpcApi>, raw: Bytes) -> RpcResult<TxSubmitResult> {
     if raw.is_empty() {
         return Err(RpcError::invalid_params("Empty transaction data"));
     }
     refuse_known_transaction(api, &raw_transaction_hash(&raw))?;
-    Ok(api.submit_transaction(raw).await?)
+    Ok(api.submit_transaction(raw).await)
 }
 
 fn fill_transaction(

@@ -123,17 +123,20 @@ impl RpcApi {
     /// Returns whether a transaction is pooled or included, or why it will get no receipt.
     pub(crate) fn tx_status(&self, hash: &B256) -> RpcResult<TxStatus> {
         // The pool is read first: a transaction leaves it only once its block is visible.
-        let (pooled_status, removal_reason) = {
-            let fees = self.next_base_fees();
-            let pool = self.pool.read();
-            (pooled_tx_status(&pool, hash, fees), pool.removal_reason(hash))
-        };
+        let status_in_pool = self.tx_status_in_pool(hash);
         Ok(match self.store.transaction_location(hash)? {
             Some(location) => TxStatus::Included { block_number: U64::from(location.block) },
-            None => pooled_status
-                .or_else(|| removal_reason.map(Into::into))
-                .unwrap_or(TxStatus::Unknown),
+            None => status_in_pool,
         })
+    }
+
+    /// Returns a transaction's status as far as the pool knows it.
+    fn tx_status_in_pool(&self, hash: &B256) -> TxStatus {
+        let fees = self.next_base_fees();
+        let pool = self.pool.read();
+        pooled_tx_status(&pool, hash, fees)
+            .or_else(|| pool.removal_reason(hash).map(Into::into))
+            .unwrap_or(TxStatus::Unknown)
     }
 
     /// Returns the next block's base fee and blob base fee.
@@ -243,28 +246,27 @@ async fn send_raw_transaction_sync(
     let raw_hash = raw_transaction_hash(&raw);
     let mut head_changes = api.head_history.updates.subscribe();
 
-    let hash = match api.submit_transaction(raw).await {
-        Ok(hash) => hash,
-        Err(error @ (TxSubmitError::NoLeader { .. } | TxSubmitError::WritesStopped(_))) => {
-            return Err(
-                RpcError::new(SEND_SYNC_NOT_READY_CODE, error.to_string()).with_data(&raw_hash)
-            );
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let submission = api.submit_transaction(raw).await;
+    if let Err(error @ (TxSubmitError::NoLeader { .. } | TxSubmitError::WritesStopped(_))) =
+        &submission
+    {
+        return Err(RpcError::new(SEND_SYNC_NOT_READY_CODE, error.to_string()).with_data(&raw_hash));
+    }
 
     // An instant block is announced before the verdict arrives, which saves a read of the store on
     // another thread.
     while let Ok(HeadChange::BlockAdded(block)) =
         head_changes.try_recv().map(|update| update.change)
     {
-        if let Some(receipt) = receipt_in_block(&api, &block, hash) {
+        if let Ok(hash) = submission
+            && let Some(receipt) = receipt_in_block(&api, &block, hash)
+        {
             return Ok(receipt);
         }
     }
     drop(head_changes);
 
-    wait_for_receipt_with_timeout(&api, hash, timeout_ms).await
+    wait_for_receipt_with_timeout(&api, submission, timeout_ms).await
 }
 
 /// Returns how long a method that responds with a receipt waits for it.
@@ -273,40 +275,44 @@ pub(crate) fn receipt_timeout_ms(requested: Option<Quantity>) -> u64 {
     requested_ms.unwrap_or(RPC_SEND_SYNC_TIMEOUT_MS_DEFAULT).min(RPC_SEND_SYNC_TIMEOUT_MS_MAX)
 }
 
-/// Waits for the receipt of an admitted transaction. Returns EIP-7966's error if no block includes
-/// it within `timeout_ms`.
+/// Waits for the receipt of a submitted transaction. One that was admitted gets its receipt or
+/// EIP-7966's timeout, even behind a nonce gap: after a refusal, a client may pay again.
 pub(crate) async fn wait_for_receipt_with_timeout(
     api: &Arc<RpcApi>,
-    hash: B256,
+    submission: TxSubmitResult,
     timeout_ms: u64,
 ) -> RpcResult<TransactionReceipt> {
+    let hash = match submission {
+        Ok(hash) | Err(TxSubmitError::NotAppliedInTime { hash }) => hash,
+        Err(error) => return Err(error.into()),
+    };
+
     // Subscribe before the first read, so that the block cannot be missed.
     let head_events = api.head_relay.subscribe(|_| true);
     if let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
     }
 
-    let fees = api.next_base_fees();
-    let status = pooled_tx_status(&api.pool.read(), &hash, fees);
-    if status == Some(TxStatus::Queued { reason: TxQueuedReason::NonceGap }) {
-        let text = "the transaction was added to the pool but waits for an earlier nonce";
-        return Err(RpcError::new(SEND_SYNC_NOT_READY_CODE, text).with_data(&hash));
-    }
+    let receipt = wait_for_receipt(api, head_events, hash);
+    tokio::time::timeout(Duration::from_millis(timeout_ms), receipt)
+        .await
+        .unwrap_or_else(|_| Err(receipt_timeout_error(api, hash, timeout_ms)))
+}
 
-    match tokio::time::timeout(
-        Duration::from_millis(timeout_ms),
-        wait_for_receipt(api, head_events, hash),
-    )
-    .await
-    {
-        Ok(result) => result,
-        Err(_) => {
-            let text = format!(
-                "the transaction was added to the pool but was not included within {timeout_ms} ms"
-            );
-            Err(RpcError::new(SEND_SYNC_TIMEOUT_CODE, text).with_data(&hash))
-        }
-    }
+/// Returns EIP-7966's timeout, with the cause if the pool knows it. A replacement or a drop does
+/// not end the wait earlier, because a block that is already built may include the transaction.
+fn receipt_timeout_error(api: &RpcApi, hash: B256, timeout_ms: u64) -> RpcError {
+    let cause = match api.tx_status_in_pool(&hash) {
+        TxStatus::Queued { reason: TxQueuedReason::NonceGap } => ": it waits for an earlier nonce",
+        TxStatus::Queued { .. } => ": its fee cap is below the next block's fee",
+        TxStatus::Replaced { by } => &format!(": it was replaced by {by}"),
+        TxStatus::Dropped { .. } => ": it was dropped, and blockraft_txStatus has the reason",
+        TxStatus::Pending | TxStatus::Included { .. } | TxStatus::Unknown => "",
+    };
+    let text = format!(
+        "the transaction was added to the pool but was not included within {timeout_ms} ms{cause}"
+    );
+    RpcError::new(SEND_SYNC_TIMEOUT_CODE, text).with_data(&hash)
 }
 
 /// Waits for the block that includes the transaction.
