@@ -197,6 +197,15 @@ def gas_cap_bounds_calls() -> None:
                 assert 0 < (5 * 10**7 if flag is None else cap) - default < 60_000
 
 
+def simulation_names_the_gas_cap_that_it_has_reached() -> None:
+    with running("dev", genesis(gas_limit=10**8), "--rpc.gascap", 10**5) as chain:
+        for burnt, gas, is_capped in [(100_000, 21_000, True), (90_000, 21_000, True), (30_000, 20_000, False)]:
+            calls = [{"to": BURNER, "gas": hex(burnt)}, {"to": PAYEE, "gas": hex(gas)}]
+            message = chain.outcome("eth_simulateV1", [{"blockStateCalls": [{"calls": calls}]}])["error"]["message"]
+            assert message.startswith("err: intrinsic gas too low"), message
+            assert ("--rpc.gascap" in message) == is_capped, message
+
+
 def load_waits_for_its_price_with_the_same_accounts() -> None:
     with running("dev", genesis(gas_limit=10**8), "--block-time", 0.05) as chain:
         command = [BINARY, "load", "--rpc", chain.url, "--tps", 20]
@@ -218,6 +227,7 @@ if __name__ == "__main__":
     tests = [
         idle_chain_lowers_only_a_fee_that_load_has_raised_far,
         gas_cap_bounds_calls,
+        simulation_names_the_gas_cap_that_it_has_reached,
         known_transactions_get_their_hash_whatever_rule_has_changed,
         only_a_cap_that_never_sufficed_is_refused,
         load_waits_for_its_price_with_the_same_accounts,

@@ -285,15 +285,33 @@ impl<'a> BlockSimulator<'a> {
     }
 
     fn invalid_tx_error(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> RpcError {
-        let text = self.simulation.invalid_tx_text(invalid, tx);
+        let reason = self.simulation.invalid_tx_text(invalid, tx);
+        let mut text = format!("err: {reason} (supplied gas {})", tx.gas_limit);
+        let lacks_gas = matches!(
+            invalid,
+            InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
+                | InvalidTransaction::GasFloorMoreThanGasLimit { .. }
+        );
+        if lacks_gas && tx.gas_limit == self.gas_left {
+            text = format!("{text}: {}", self.gas_cap_text());
+        }
+
         let code = invalid_tx_error_code(invalid);
-        let error = RpcError::new(code, format!("err: {text} (supplied gas {})", tx.gas_limit));
+        let error = RpcError::new(code, text);
         // Faults without a specific code keep geth's form on every chain.
         if matches!(code, INVALID_PARAMS_CODE | INTERNAL_ERROR_CODE) {
             error
         } else {
             error.with_kind(invalid)
         }
+    }
+
+    /// Returns the explanation for a call that the request's gas cap has left without gas.
+    fn gas_cap_text(&self) -> String {
+        let cap = self.simulation.execution_gas_cap();
+        format!(
+            "the calls of one request may execute at most {cap} gas; --rpc.gascap sets this cap"
+        )
     }
 
     /// Returns the status field of a receipt, which is a state root before EIP-658.
@@ -352,9 +370,7 @@ impl<'a> BlockSimulator<'a> {
             call.nonce = Some(account.unwrap_or_default().nonce);
         }
         if cap.is_some() && self.gas_left == 0 {
-            let limit = self.simulation.execution_gas_cap();
-            let text = format!("the calls of one request may execute at most {limit} gas");
-            return Err(RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, text));
+            return Err(RpcError::new(CLIENT_LIMIT_EXCEEDED_CODE, self.gas_cap_text()));
         }
         // From Amsterdam on the cap bounds a call's execution, and the rest of its gas is state
         // gas.
