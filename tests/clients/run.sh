@@ -2,7 +2,7 @@
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
 # Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page failover listeners team keeping paging
-# decoding hardhat suite anvil providers follow fees overload.
+# decoding hardhat suite anvil providers follow fees overload estimates dapp.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
@@ -19,7 +19,7 @@ binary="${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}"
 shift
 steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team keeping paging decoding hardhat suite anvil providers follow fees overload)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team keeping paging decoding hardhat suite anvil providers follow fees overload estimates dapp)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -290,6 +290,11 @@ if wants decoding; then
     run_alone decoding node decoding.mjs "$binary" "$port" "${contracts[@]}"
 fi
 
+if wants dapp; then
+    install_contracts
+    run_alone dapp node dapp.mjs "$binary" "$work/dapp" "$port" "$packages"/node_modules/@foundry-rs/cast-*/bin/cast "${contracts[@]}"
+fi
+
 if wants hardhat; then
     launch sample dev --port "$port" --client-name anvil --datadir "$work/sample"
     run_alone hardhat run_hardhat_sample
@@ -359,6 +364,10 @@ fi
 
 if wants fees; then
     run_alone fees env PYTHONPATH="$root/tests" "$python" "$work/tests/fees/fees.py" "$binary"
+fi
+
+if wants estimates; then
+    run_alone estimates env PYTHONPATH="$root/tests" "$python" "$work/tests/fees/estimates.py" "$binary"
 fi
 
 if wants overload; then

@@ -59,6 +59,16 @@ fn suggested_fees_are_mined_on_every_kind_of_chain() {
 }
 
 #[test]
+fn estimated_gas_suffices_a_block_and_a_second_later() {
+    run_client_test_steps(&["estimates"]);
+}
+
+#[test]
+fn swaps_and_concurrent_payments_succeed_on_a_default_devnet() {
+    run_client_test_steps(&["dapp"]);
+}
+
+#[test]
 fn overload_only_delays_acknowledged_transactions() {
     run_client_test_steps(&["overload"]);
 }
