@@ -4,6 +4,7 @@
 //! chain is never replaced, and repeating an interrupted command finishes it.
 
 mod backup_source;
+mod member_marks;
 mod state_source;
 mod work_directory;
 
@@ -61,6 +62,7 @@ impl ChainSeed {
         let Some(work) = SeedWorkDirectory::begin(root, "--load-state")? else { return Ok(None) };
         ensure!(!args.authrpc.is_enabled(), "--load-state needs test methods: remove --authrpc.*");
         let state = state_source::open(&file, &mut args.chain, &mut args.fork)?;
+        member_marks::discard_unfinished(root)?;
         Ok(Some(Self { work, source: SeedSource::StateFile(Box::new(state)) }))
     }
 
@@ -82,6 +84,7 @@ impl ChainSeed {
         } else {
             ensure!(!args.authrpc.is_enabled(), "{flag} needs test methods: remove --authrpc.*");
             let state = state_source::open(&path, &mut args.chain, &mut args.fork)?;
+            member_marks::discard_unfinished(root)?;
             SeedSource::StateFile(Box::new(state))
         };
         Ok(Some(Self { work, source }))
@@ -103,7 +106,7 @@ impl ChainSeed {
             }
         };
 
-        work.mark_installing()?;
+        member_marks::discard_unfinished(work.root())?;
         restore_members(&backup, genesis, members)
             .with_context(|| format!("cannot restore {}", backup.display()))?;
         devnet_backup::restore_artifacts(work.root(), &attachments)?;
@@ -117,7 +120,7 @@ impl ChainSeed {
         if run.has_custom_mnemonic_keys() {
             warn_of_funded_public_accounts(&store)?;
         }
-        work.finish()
+        member_marks::remove_all(work.root())
     }
 }
 
@@ -137,12 +140,14 @@ fn restore_members(
     for SeededMember { id, datadir, .. } in members {
         let reader = BackupReader::open(backup)?;
         let mut progress = copy_progress_printer("restored");
-        let position = cluster.restore_member(*id, datadir, genesis, reader, &mut progress)?;
+        let (staging, position) =
+            cluster.stage_member(*id, datadir, genesis, reader, &mut progress)?;
         ensure!(
             previous.is_none_or(|previous| previous == position),
             "the backup has changed meanwhile: repeat this command"
         );
         previous = Some(position);
+        member_marks::install_marked(staging, datadir)?;
         init::record_cluster_name(datadir, &name)?;
     }
     Ok(())

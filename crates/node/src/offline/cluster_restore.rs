@@ -35,19 +35,19 @@ impl RestoredCluster {
         Ok(Self { cluster_id, voters })
     }
 
-    /// Replaces the content of a member's directory by a backup, and returns the backup's position.
+    /// Stages a backup in a member's directory, and returns it with the backup's position.
     /// No member may start unless all have been restored to the same position.
     ///
     /// # Panics
     /// If `number` is not that of a member.
-    pub fn restore_member(
+    pub fn stage_member(
         &self,
         number: u64,
         datadir: &Path,
         genesis: &ClusterGenesis,
         backup: BackupReader,
         progress: &mut dyn FnMut(StateTransferProgress),
-    ) -> Result<AppliedLogPosition, NodeError> {
+    ) -> Result<(StagingDataDir, AppliedLogPosition), NodeError> {
         let node_id = self.voters.keys().find(|id| node_number_from_raft_id(**id) == number);
         let node_id = *node_id.expect("the caller has listed this member");
         let identity = NodeIdentity { cluster_id: self.cluster_id, node_id };
@@ -64,8 +64,7 @@ impl RestoredCluster {
         store.persist()?;
         drop(store);
 
-        staging.install()?;
-        Ok(saved)
+        Ok((staging, saved))
     }
 }
 

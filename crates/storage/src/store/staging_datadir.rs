@@ -58,6 +58,18 @@ impl StagingDataDir {
         generation_retirement::update_downgrade_fence(&self.dir, StoreOptions::default())
     }
 
+    /// Deletes the chain that [`Self::install`] has moved into `datadir`, wholly or in part. The
+    /// caller must have proven that no member has used it.
+    pub fn uninstall(datadir: &Path) -> Result<(), StorageError> {
+        let _lock = DataDirLock::acquire(datadir)?;
+        let dir = DataDir::new(datadir);
+        dir.start_init()?;
+        dir.remove_genesis()?;
+        dir.remove_chain_records()?;
+        dir.generation(0).remove()?;
+        datadir::clear_folder(&dir.log_folder(), datadir::DataFolderKind::RaftLog)
+    }
+
     /// Deletes the staged data. After an interrupted [`Self::install`] the empty folder stays,
     /// because it shows that the parts of a chain beside it may be replaced.
     fn discard(&self) -> Result<(), StorageError> {

@@ -1,5 +1,7 @@
 //! Tests of chains that come from anvil's state files and from the backups of devnets.
 
+mod interruptions;
+
 use super::{
     harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
     upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
@@ -136,7 +138,7 @@ fn loaded_blocks_never_show_a_false_state_through_dumps_and_unwinds() {
 }
 
 #[test]
-fn state_file_seeds_a_new_or_incomplete_chain_and_no_other() {
+fn state_file_seeds_a_new_chain_and_no_other() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path();
     let (hashes, _) = write_anvil_state(folder);
@@ -150,13 +152,6 @@ fn state_file_seeds_a_new_or_incomplete_chain_and_no_other() {
     chain.assert_loaded(&hashes);
     assert!(chain.has_receipt(&later));
     chain.stop();
-
-    let work = folder.join("chain/.blockraft-seeding");
-    fs::create_dir(&work).unwrap();
-    fs::write(work.join("installing"), "").unwrap();
-    assert!(run(folder, &format!("{dev} --port 0")).unwrap_err().contains("repeat that command"));
-    Chain::start(folder, &format!("{dev} --load-state state.json")).assert_loaded(&hashes);
-    assert!(!work.exists());
 }
 
 #[test]

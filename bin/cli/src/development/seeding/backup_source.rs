@@ -1,6 +1,6 @@
 //! Opens the backup of `--restore`, and compares the flags with those of its original.
 
-use super::work_directory::SeedWorkDirectory;
+use super::{member_marks, work_directory::SeedWorkDirectory};
 use crate::{
     accounts::{self, DEV_DERIVATION_PATH, DEV_MNEMONIC},
     cli::DevnetArgs,
@@ -56,9 +56,9 @@ pub(super) fn open(
     // With a name of its own, the cluster refuses the members of its original and of other copies.
     let name = format!("restored-{:x}", B64::random());
     let first = work.root().join("node-1");
-    work.mark_installing()?;
-    StagingDataDir::create(&first, &genesis, &init::member_identity(&genesis, 1, &name)?)?
-        .install()?;
+    member_marks::discard_unfinished(work.root())?;
+    let identity = init::member_identity(&genesis, 1, &name)?;
+    member_marks::install_marked(StagingDataDir::create(&first, &genesis, &identity)?, &first)?;
     init::record_cluster_name(&first, &name)?;
     Ok((path, attachments))
 }

@@ -1,23 +1,17 @@
-//! The folder that holds the temporary files of seeding, and shows that it was interrupted.
+//! The folder that holds the lock and the temporary files of seeding.
 
-use crate::system::{
-    datadir::{DEVNET_NODE_COUNT_MAX, devnet_node_dirs},
-    terminal_output,
-};
+use super::member_marks::{self, DatadirContent};
+use crate::system::{datadir::devnet_node_dirs, terminal_output};
 use anyhow::{Context, ensure};
-use blockraft_storage::{
-    StagingDataDir, create_dirs_durably, datadir_has_chain, remove_file_if_exists, sync_dir,
-    write_file_durably,
-};
+use blockraft_storage::{StagingDataDir, create_dirs_durably, remove_file_if_exists, sync_dir};
 use std::{
     fs::{self, File, TryLockError},
     path::{Path, PathBuf},
 };
 
 const WORK_DIR_NAME: &str = ".blockraft-seeding";
-/// The file that exists while the members' directories are incomplete. No member has run on them,
-/// so they may be replaced.
-const INSTALLING_FILE_NAME: &str = "installing";
+/// The mark of release 0.6.0. It may have outlived the members that it was written for.
+const LEGACY_MARK_FILE_NAME: &str = "installing";
 const SCRATCH_DIR_NAME: &str = "scratch";
 
 /// The locked folder of one run. Its temporary files are deleted on drop.
@@ -30,8 +24,7 @@ impl SeedWorkDirectory {
     /// Creates the folder in the directory of a new chain. If that has a chain, reports that `flag`
     /// does not apply, and returns `None`.
     pub(super) fn begin(root: &Path, flag: &str) -> anyhow::Result<Option<Self>> {
-        let is_complete = || has_chain(root) && !installing_file(root).exists();
-        if is_complete() {
+        if recover(root)? == DatadirContent::Chain {
             terminal_output::print_progress(&format!(
                 "{flag} is ignored: continuing the existing chain in {}; give a new --datadir to start again",
                 root.display()
@@ -39,12 +32,15 @@ impl SeedWorkDirectory {
             return Ok(None);
         }
 
-        StagingDataDir::ensure_no_hidden_chain(root)?;
-        for id in 1..=DEVNET_NODE_COUNT_MAX {
-            StagingDataDir::ensure_no_hidden_chain(&root.join(format!("node-{id}")))?;
+        for datadir in member_marks::member_dirs(root) {
+            StagingDataDir::ensure_no_hidden_chain(&datadir)?;
         }
         let work = Self::lock(root)?;
-        ensure!(!is_complete(), "another process has created a chain in {}", root.display());
+        ensure!(
+            member_marks::inspect(root)? != DatadirContent::Chain,
+            "another process has created a chain in {}",
+            root.display()
+        );
 
         let scratch = work.scratch();
         if scratch.exists() {
@@ -65,25 +61,6 @@ impl SeedWorkDirectory {
         self.root.join(WORK_DIR_NAME).join(SCRATCH_DIR_NAME)
     }
 
-    /// Marks the chain as incomplete. It must precede any change of a member's directory.
-    pub(super) fn mark_installing(&self) -> anyhow::Result<()> {
-        if !installing_file(&self.root).exists() {
-            ensure!(
-                !has_chain(&self.root),
-                "another process has created a chain in {}",
-                self.root.display()
-            );
-            write_file_durably(&installing_file(&self.root), &[])?;
-        }
-        Ok(())
-    }
-
-    /// Marks the chain as complete. It must precede the start of any member.
-    pub(super) fn finish(self) -> anyhow::Result<()> {
-        remove_file_if_exists(&installing_file(&self.root))?;
-        Ok(sync_dir(&self.root.join(WORK_DIR_NAME))?)
-    }
-
     fn lock(root: &Path) -> anyhow::Result<Self> {
         let path = root.join(WORK_DIR_NAME);
         create_dirs_durably(&path)?;
@@ -101,30 +78,56 @@ impl SeedWorkDirectory {
 impl Drop for SeedWorkDirectory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(self.scratch());
-        // This fails while the chain is marked as incomplete.
         let _ = fs::remove_dir(self.root.join(WORK_DIR_NAME));
     }
 }
 
 /// Fails if seeding has left an incomplete chain in `root`, and removes its other leftovers.
 pub(super) fn ensure_not_interrupted(root: &Path) -> anyhow::Result<()> {
-    if !root.join(WORK_DIR_NAME).exists() {
-        return Ok(());
-    }
-    let work = SeedWorkDirectory::lock(root)?;
     ensure!(
-        !(has_chain(root) && installing_file(root).exists()),
+        recover(root)? != DatadirContent::UnfinishedSeed,
         "{} is incomplete, because --load-state or --restore did not finish: repeat that command, \
          or use a new --datadir",
         root.display()
     );
-    work.finish()
+    Ok(())
 }
 
-fn installing_file(root: &Path) -> PathBuf {
-    root.join(WORK_DIR_NAME).join(INSTALLING_FILE_NAME)
+/// Returns the content of `root`, and removes the marks that no longer apply.
+fn recover(root: &Path) -> anyhow::Result<DatadirContent> {
+    if !root.join(WORK_DIR_NAME).exists() && member_marks::marked_dirs(root).next().is_none() {
+        return member_marks::inspect(root);
+    }
+
+    let _work = SeedWorkDirectory::lock(root)?;
+    remove_legacy_mark(root)?;
+    let content = member_marks::inspect(root)?;
+    if content == DatadirContent::Chain {
+        member_marks::remove_all(root)?;
+    }
+    Ok(content)
 }
 
-fn has_chain(root: &Path) -> bool {
-    datadir_has_chain(root) || devnet_node_dirs(root).next().is_some()
+/// Removes the mark of release 0.6.0, or fails if members may be incomplete. A devnet's members get
+/// their configuration only after seeding, and a single node is installed in one step.
+fn remove_legacy_mark(root: &Path) -> anyhow::Result<()> {
+    let folder = root.join(WORK_DIR_NAME);
+    let mark = folder.join(LEGACY_MARK_FILE_NAME);
+    if !mark.exists() {
+        return Ok(());
+    }
+
+    let incomplete: Vec<_> = devnet_node_dirs(root)
+        .filter(|(_, datadir)| !datadir.join("node.toml").exists())
+        .map(|(_, datadir)| datadir.display().to_string())
+        .collect();
+    ensure!(
+        incomplete.is_empty(),
+        "--load-state or --restore of release 0.6.0 did not finish: remove {} and repeat that \
+         command, or use a new --datadir. If you have since put a complete chain there, remove only {}",
+        incomplete.join(", "),
+        mark.display()
+    );
+    remove_file_if_exists(&mark)?;
+    Ok(sync_dir(&folder)?)
 }
