@@ -234,6 +234,16 @@ impl ForkBackend {
         self.call_cached_with_retry(call, UpstreamRetryPolicy::Full, is_final).await
     }
 
+    /// Makes a call as [`Self::call_cached`] does, with few retries. Blocking.
+    pub fn call_cached_blocking(
+        &self,
+        call: UpstreamCall,
+        is_final: impl FnOnce(&str) -> bool,
+    ) -> UpstreamCallResult {
+        let call = self.call_cached_with_retry(call, UpstreamRetryPolicy::Brief, is_final);
+        block_in_place(|| self.0.runtime.block_on(call))
+    }
+
     /// Makes a call as [`Self::call_cached`] does, with a choice of retries.
     pub async fn call_cached_with_retry(
         &self,

@@ -4,6 +4,7 @@
 
 mod chain;
 mod cluster;
+mod contract_names;
 mod harness;
 pub(crate) mod providers;
 mod replay;

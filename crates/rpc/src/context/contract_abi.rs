@@ -18,6 +18,7 @@ mod names;
 mod project_file;
 #[cfg(test)]
 mod tests;
+mod upstream_creations;
 mod value_format;
 mod well_known;
 

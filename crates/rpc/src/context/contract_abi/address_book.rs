@@ -14,6 +14,7 @@ use blockraft_primitives::{
 use blockraft_storage::StateView;
 use serde::Serialize;
 use std::{
+    cell::Cell,
     collections::{BTreeMap, btree_map::Entry},
     sync::Arc,
 };
@@ -91,6 +92,8 @@ struct ContractReader<'a> {
     catalog: Arc<ContractCatalog>,
     view: StateView,
     chain_id: u64,
+    /// Whether a call to the upstream has failed, so that this reader makes no more.
+    has_upstream_failed: Cell<bool>,
 }
 
 impl<'a> ContractReader<'a> {
@@ -99,7 +102,13 @@ impl<'a> ContractReader<'a> {
         let catalog = api.dev_chain.artifacts.as_ref().map(|store| store.catalog());
         let Some(catalog) = catalog.filter(|catalog| !catalog.is_empty()) else { return Ok(None) };
         let view = api.state_at(BlockId::latest())?.view;
-        Ok(Some(Self { api, catalog, view, chain_id: api.chain_spec().chain_id }))
+        Ok(Some(Self {
+            api,
+            catalog,
+            view,
+            chain_id: api.chain_spec().chain_id,
+            has_upstream_failed: Cell::new(false),
+        }))
     }
 
     fn read_with_implementation(&self, address: Address) -> RpcResult<Option<DeployedContract>> {
@@ -131,10 +140,14 @@ impl<'a> ContractReader<'a> {
         }))
     }
 
-    /// Returns whether a transaction of this chain has created a contract. A pruned transaction
-    /// confirms nothing, and must not hide the names of other contracts.
+    /// Returns whether a transaction of this chain or its upstream has created a contract. A pruned
+    /// transaction confirms nothing, and must not hide the names of other contracts.
     fn has_created(&self, hash: &B256, address: Address) -> bool {
-        let Ok(Some((header, included))) = self.api.find_transaction(hash) else { return false };
+        let Ok(Some((header, included))) = self.api.find_transaction(hash) else {
+            let Some(fork) = self.api.fork_backend() else { return false };
+            let cache = &self.catalog.upstream_creations;
+            return cache.has_created(&fork, *hash, address, &self.has_upstream_failed);
+        };
         let tx = &included.transaction;
         if !included.receipt.status.coerce_status() {
             return false;

@@ -8,7 +8,10 @@ use super::{
 };
 use alloy_primitives::{Address, hex};
 use blockraft_primitives::limits::ARTIFACT_NAME_LEN_MAX;
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use std::{collections::BTreeMap, io};
 
 /// The maximum number of ABI entries in one part of an artifact, so that any part fits into a
@@ -82,9 +85,9 @@ impl ContractArtifact {
     /// information. Foundry names a contract only by its file, which `file_name` is for.
     pub fn from_json(file_name: &str, text: &str) -> Result<Option<Self>, ArtifactError> {
         let json: ArtifactJson = if text.trim_start().starts_with('[') {
-            ArtifactJson { abi: serde_json::from_str(text)?, ..ArtifactJson::default() }
+            ArtifactJson { abi: parse_project_json(text)?, ..ArtifactJson::default() }
         } else {
-            serde_json::from_str(text)?
+            parse_project_json(text)?
         };
         let Some(abi) = json.abi else { return Ok(None) };
 
@@ -139,6 +142,14 @@ impl ContractArtifact {
         }
         Ok(self)
     }
+}
+
+/// Parses JSON as JavaScript does: of a repeated key, the last one counts.
+pub(super) fn parse_project_json<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+    // The direct way needs less memory, and its errors have a position.
+    serde_json::from_str(text).or_else(|error| {
+        serde_json::from_str(text).and_then(serde_json::from_value).map_err(|_| error)
+    })
 }
 
 /// Refuses a name that could pose as an address, an argument or markup.

@@ -7,6 +7,7 @@ use super::{
     deployment_record::DeploymentRecord,
     identity::ContractIdentity,
     names::{NamedAbiEntry, ProxyImplementation},
+    upstream_creations::UpstreamCreationCache,
 };
 use alloy_primitives::{Address, B256, Selector};
 use blockraft_api::RpcBackendError;
@@ -35,6 +36,7 @@ pub struct ContractCatalog {
     by_code_len: BTreeMap<usize, Vec<usize>>,
     /// The positions of an artifact and of an entry in its ABI. Topics count by their first bytes.
     by_selector: BTreeMap<Selector, Vec<(usize, usize)>>,
+    pub(super) upstream_creations: UpstreamCreationCache,
 }
 
 impl ContractCatalog {
@@ -124,7 +126,8 @@ impl ContractCatalog {
         self.records(chain_id, address).filter_map(|(_, record)| record.transaction_hash).collect()
     }
 
-    /// Returns the records of an address on one chain, with their positions.
+    /// Returns the records of an address that may apply to a chain, with their positions. A fork or
+    /// a loaded chain has transactions of another chain id, so the id decides only without one.
     fn records(
         &self,
         chain_id: u64,
@@ -132,8 +135,11 @@ impl ContractCatalog {
     ) -> impl Iterator<Item = (usize, &DeploymentRecord)> {
         let positions = self.by_address.get(&address).into_iter().flatten().copied();
         positions
-            .filter(move |position| !self.artifacts[*position].is_of_another_chain(chain_id))
             .filter_map(|position| Some((position, self.artifacts[position].deployment.as_ref()?)))
+            .filter(move |(position, record)| {
+                record.transaction_hash.is_some()
+                    || !self.artifacts[*position].is_of_another_chain(chain_id)
+            })
     }
 
     fn names_at(&self, positions: &[usize]) -> BTreeSet<&str> {

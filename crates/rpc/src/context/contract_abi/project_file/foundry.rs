@@ -3,6 +3,7 @@
 use super::{
     ArtifactError, ContractProjectFile, DeploymentRecord, ParsedContracts, deployment_artifact,
 };
+use crate::context::contract_abi::artifact::parse_project_json;
 use alloy_primitives::{Address, B256, U64};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -58,7 +59,7 @@ pub(super) fn read_broadcast(
     if !file.text.contains(r#""transactionType""#) {
         return Ok(Vec::new());
     }
-    let mut json: BroadcastJson = serde_json::from_str(file.text)?;
+    let mut json: BroadcastJson = parse_project_json(file.text)?;
     let mut broadcasts = std::mem::take(&mut json.deployments);
     broadcasts.push(json);
 

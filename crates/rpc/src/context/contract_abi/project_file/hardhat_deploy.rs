@@ -3,6 +3,7 @@
 use super::{
     ArtifactError, ContractArtifact, ContractProjectFile, DeploymentRecord, deployment_artifact,
 };
+use crate::context::contract_abi::artifact::parse_project_json;
 use alloy_primitives::{Address, B256, U64};
 use serde::Deserialize;
 use std::io;
@@ -43,7 +44,7 @@ pub(super) fn bind_to_address(
     if file.text.trim_start().starts_with('[') {
         return Ok(artifact);
     }
-    let json: DeploymentJson = serde_json::from_str(file.text)?;
+    let json: DeploymentJson = parse_project_json(file.text)?;
     let Some(address) = json.address else { return Ok(artifact) };
 
     let transaction_hash = json
@@ -61,5 +62,5 @@ fn read_chain_id(file: &ContractProjectFile<'_>) -> Result<Option<u64>, Artifact
     if let Some(chain_id) = file.parse_sibling(".chainId", parse_number)? {
         return Ok(Some(chain_id));
     }
-    file.parse_sibling(".chain", |text| Ok(serde_json::from_str::<ChainJson>(text)?.chain_id.to()))
+    file.parse_sibling(".chain", |text| Ok(parse_project_json::<ChainJson>(text)?.chain_id.to()))
 }

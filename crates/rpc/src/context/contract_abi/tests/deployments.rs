@@ -61,7 +61,7 @@ fn files_of_each_tool() -> [Vec<(&'static str, String)>; 5] {
 }
 
 #[test]
-fn record_of_each_tool_names_only_its_address_chain_and_creation() {
+fn record_of_each_tool_names_only_its_address_and_creation() {
     for files in files_of_each_tool() {
         let records: Vec<_> = read("any", &files).into_iter().map(Result::unwrap).collect();
         let upload = json!(records);
@@ -72,7 +72,8 @@ fn record_of_each_tool_names_only_its_address_chain_and_creation() {
         for (address, chain_id, hash, expected) in [
             (FIRST, 7, CREATION, Some("Usd")),
             (SECOND, 7, CREATION, None),
-            (FIRST, 8, CREATION, None),
+            (FIRST, 8, CREATION, Some("Usd")),
+            (FIRST, 8, B256::ZERO, None),
             (FIRST, 7, B256::ZERO, None),
         ] {
             let creation_hashes = [hash].into();
