@@ -29,11 +29,14 @@ pub enum ClusterVersion {
     /// From this version on, a development chain records the blocks that were loaded without their
     /// states, and unsigned transactions in them keep their saved hashes.
     V7,
+    /// From this version on, a load marks blocks in the entry that appends them, and puts its
+    /// accounts into the last block's state. Large account edits are stored once.
+    V8,
 }
 
 impl ClusterVersion {
     /// The newest cluster version that this release supports.
-    pub const LATEST: Self = Self::V7;
+    pub const LATEST: Self = Self::V8;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

@@ -11,19 +11,21 @@
 mod loaded_blocks;
 mod mining_time_controls;
 mod state_edits;
+mod state_load;
+mod stored_form;
 
-pub use loaded_blocks::{LoadedBlockRange, LoadedBlockRanges};
+pub use loaded_blocks::{LoadedAccountsLocation, LoadedBlockRange, LoadedBlockRanges};
 pub use mining_time_controls::{
     DevelopmentControlChange, DevelopmentControlError, DevelopmentControls, NextBlockOverrides,
     PendingMiningRequest,
 };
 pub use state_edits::{DevChainStateEdits, undo_empty_account_clearing};
+pub use state_load::LoadedBlock;
+pub use stored_form::{DevelopmentStatePart, DevelopmentStateRecord};
 
 use crate::{
-    Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, LogEntryDecodeError,
-    SlotChange, StateDiff, StateReadError, StateReader, Transaction, decode_state_diff,
-    decode_stored_transactions, encode_state_diff, encode_stored_transactions,
-    limits::DEVELOPMENT_SNAPSHOT_COUNT_MAX,
+    Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, SlotChange, StateDiff,
+    StateReadError, StateReader, Transaction, limits::DEVELOPMENT_SNAPSHOT_COUNT_MAX,
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
@@ -108,8 +110,23 @@ pub enum DevelopmentCommand {
         balance: U256,
     },
     /// Records the blocks that a load is about to add without their states. It needs cluster
-    /// version 7.
+    /// version 7, and [`Self::LoadBlocks`] replaces it from version 8 on.
     MarkLoaded(LoadedBlockRange),
+    /// Pauses interval mining until [`Self::EndLoad`], the next leader, or a client's own block
+    /// time. It needs cluster version 8.
+    BeginLoad,
+    /// Stores account changes that do not fit into the entry of their block. Clients do not see
+    /// them, and the next block or unwind discards them. It needs cluster version 8.
+    StageAccounts {
+        /// A hash of the edits, by which [`LoadedBlock::staged`] names them.
+        id: B256,
+        /// The account changes.
+        edits: Vec<AccountEdit>,
+    },
+    /// Appends and marks blocks from a saved state. It needs cluster version 8.
+    LoadBlocks(Vec<LoadedBlock>),
+    /// Resumes interval mining, and discards staged accounts. It needs cluster version 8.
+    EndLoad,
 }
 
 /// A block loaded from a development chain's saved state.
@@ -119,7 +136,7 @@ pub struct StateDumpBlock {
     /// The block header. Its parent hash and state root are replaced to match the chain that it is
     /// appended to.
     pub header: Header,
-    /// The transactions, encoded by [`encode_stored_transactions`].
+    /// The transactions, encoded by [`crate::encode_stored_transactions`].
     pub transactions: Bytes,
     /// The receipts, encoded by [`crate::encode_stored_receipts`].
     pub receipts: Bytes,
@@ -131,9 +148,15 @@ impl DevelopmentCommand {
     /// Returns the addresses of the accounts that the command edits.
     pub fn edited_addresses(&self) -> Vec<Address> {
         match self {
-            Self::Edit(edits) => edits.iter().map(|edit| edit.address).collect(),
+            Self::Edit(edits) | Self::StageAccounts { edits, .. } => {
+                edits.iter().map(|edit| edit.address).collect()
+            }
             Self::Restore(blocks) => {
                 blocks.iter().flat_map(|block| &block.edits).map(|edit| edit.address).collect()
+            }
+            Self::LoadBlocks(blocks) => {
+                let edits = blocks.iter().flat_map(|loaded| &loaded.block.edits);
+                edits.map(|edit| edit.address).collect()
             }
             Self::TopUp { address, .. } => vec![*address],
             _ => Vec::new(),
@@ -200,6 +223,9 @@ pub enum DevelopmentCommandOutcome {
     Dropped(Vec<B256>),
     /// The development command was refused, for this reason.
     Refused(String),
+    /// No block of [`DevelopmentCommand::LoadBlocks`] was appended, because another client has
+    /// changed the chain.
+    LoadConflict,
 }
 
 /// The response that the proposer of a development command receives once the command is applied.
@@ -250,6 +276,12 @@ pub struct DevelopmentChainState {
     pub reset_log_index: u64,
     /// The blocks that were loaded from a saved state without their states.
     pub loaded_blocks: LoadedBlockRanges,
+    /// Whether large edits are stored as parts of their own, which needs cluster version 8.
+    pub stores_parts: bool,
+    /// The highest block that [`DevelopmentCommand::LoadBlocks`] has appended, or the block below
+    /// it to which the chain was unwound.
+    last_loaded_block: Option<u64>,
+    staged_accounts: BTreeMap<B256, Arc<[AccountEdit]>>,
     initial_controls: Option<InitialDevChainSettings>,
     edits: StateEditsByBlock,
     /// The chain's `evm_snapshot` snapshots by id. The map is shared, so that only a snapshot or an
@@ -288,7 +320,10 @@ impl DevelopmentChainState {
     /// Returns the development chain's state after a new block, or `None` if it is unchanged.
     pub fn after_block(&self) -> Option<Self> {
         let controls = self.controls.after_block();
-        (controls != self.controls).then(|| Self { controls, ..self.clone() })
+        if controls == self.controls && self.staged_accounts.is_empty() {
+            return None;
+        }
+        Some(Self { controls, staged_accounts: BTreeMap::new(), ..self.clone() })
     }
 
     /// Returns the development chain's state after the entry at `log_index` has edited accounts on
@@ -300,7 +335,7 @@ impl DevelopmentChainState {
         diff: &StateDiff,
     ) -> Self {
         let mut edits = self.edits.with_diff(head, diff);
-        edits.evict_oldest(|block| self.loaded_blocks.ends_at(block));
+        edits.evict_oldest(|block| self.loaded_blocks.has_accounts_in_edits(block));
         Self { last_change_log_index, edits, ..self.clone() }
     }
 
@@ -471,105 +506,16 @@ impl DevelopmentChainState {
         let snapshots = self.snapshots.iter().filter(|(_, snapshot)| is_at_or_below_head(snapshot));
         let snapshots = Arc::new(snapshots.map(|(id, snapshot)| (*id, snapshot.clone())).collect());
         let loaded_blocks = self.loaded_blocks.up_to(head);
-        Self { last_change_log_index, edits, snapshots, loaded_blocks, ..self.clone() }
+        Self {
+            last_change_log_index,
+            edits,
+            snapshots,
+            loaded_blocks,
+            last_loaded_block: self.last_loaded_block.map(|block| block.min(head)),
+            staged_accounts: BTreeMap::new(),
+            ..self.clone()
+        }
     }
-
-    /// Encodes the development chain's controls, account edits and snapshots for storage.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let edits = |edits: &DevChainStateEdits| encode_state_diff(&edits.merged_diff());
-        let stored = StoredDevelopmentChainState {
-            index: self.last_change_log_index,
-            controls: self.controls.clone(),
-            edits: self
-                .edits
-                .iter()
-                .map(|(number, block_edits)| (number, edits(&block_edits)))
-                .collect(),
-            moments: self
-                .snapshots
-                .iter()
-                .map(|(id, snapshot)| StoredDevelopmentSnapshot {
-                    id: *id,
-                    block: snapshot.head_block,
-                    transactions: encode_stored_transactions(&snapshot.pool_transactions).into(),
-                    edits: snapshot.edits.as_ref().map(edits),
-                    controls: snapshot.controls.clone(),
-                    time_ms: snapshot.time_ms,
-                })
-                .collect(),
-            next_moment: self.next_snapshot_id,
-            oldest_block: Some(self.oldest_unwindable_block).filter(|block| *block > 0),
-            start: self.initial_controls.clone(),
-            reset_index: Some(self.reset_log_index).filter(|index| *index > 0),
-            loaded_blocks: self.loaded_blocks.clone(),
-        };
-        serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
-    }
-
-    /// Decodes a development chain's state from the output of [`Self::to_bytes`].
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, LogEntryDecodeError> {
-        let stored: StoredDevelopmentChainState = serde_json::from_slice(bytes)
-            .map_err(|error| LogEntryDecodeError::MalformedDevelopmentCommand(error.to_string()))?;
-        let edits = |bytes: &Bytes| decode_state_diff(bytes).map(DevChainStateEdits::new);
-        let edited = stored.edits.iter().map(|(number, bytes)| Ok((*number, edits(bytes)?)));
-        let snapshot = |snapshot: StoredDevelopmentSnapshot| {
-            let StoredDevelopmentSnapshot {
-                id,
-                block: head_block,
-                transactions: pool_transactions,
-                controls,
-                time_ms,
-                ..
-            } = snapshot;
-            let pool_transactions = decode_stored_transactions(&mut pool_transactions.as_ref())?;
-            let edits = snapshot.edits.as_ref().map(edits).transpose()?;
-            let snapshot =
-                DevelopmentSnapshot { head_block, pool_transactions, edits, controls, time_ms };
-            Ok::<_, LogEntryDecodeError>((id, Arc::new(snapshot)))
-        };
-        Ok(Self {
-            last_change_log_index: stored.index,
-            controls: stored.controls,
-            edits: edited.collect::<Result<_, LogEntryDecodeError>>()?,
-            snapshots: Arc::new(
-                stored.moments.into_iter().map(snapshot).collect::<Result<_, _>>()?,
-            ),
-            next_snapshot_id: stored.next_moment,
-            oldest_unwindable_block: stored.oldest_block.unwrap_or(0),
-            initial_controls: stored.start,
-            reset_log_index: stored.reset_index.unwrap_or(0),
-            loaded_blocks: stored.loaded_blocks,
-        })
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct StoredDevelopmentChainState {
-    index: u64,
-    controls: DevelopmentControls,
-    edits: BTreeMap<u64, Bytes>,
-    moments: Vec<StoredDevelopmentSnapshot>,
-    next_moment: u64,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    oldest_block: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    start: Option<InitialDevChainSettings>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    reset_index: Option<u64>,
-    #[serde(default, skip_serializing_if = "LoadedBlockRanges::is_empty")]
-    loaded_blocks: LoadedBlockRanges,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct StoredDevelopmentSnapshot {
-    id: u64,
-    block: (u64, B256),
-    transactions: Bytes,
-    edits: Option<Bytes>,
-    controls: DevelopmentControls,
-    time_ms: i64,
 }
 
 /// Converts the account edits of development RPC methods into a state diff on `state`. An account

@@ -59,7 +59,8 @@ pub use cluster_version::ClusterVersion;
 pub use development::{
     AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
     DevelopmentCommandOutcome, DevelopmentCommandResponse, DevelopmentControlChange,
-    DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, LoadedBlockRange,
+    DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, DevelopmentStatePart,
+    DevelopmentStateRecord, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
     LoadedBlockRanges, NextBlockOverrides, PendingMiningRequest, StateDumpBlock,
     account_edits_to_diff, undo_empty_account_clearing,
 };

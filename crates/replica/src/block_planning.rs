@@ -223,7 +223,9 @@ impl<'a> BlockBuildPlan<'a> {
     /// Returns whether test RPC methods have overridden anything in the block but its timestamp.
     /// Other members cannot execute such a block.
     pub fn has_overrides(&self) -> bool {
-        self.overrides.edits.is_some() || !self.overrides.controls.has_no_header_overrides()
+        self.overrides.edits.is_some()
+            || self.overrides.has_exact_gas_limit
+            || !self.overrides.controls.has_no_header_overrides()
     }
 
     /// Removes candidate transactions from the planned block before execution. With a `reason` the
@@ -329,6 +331,7 @@ struct DevelopmentBlockOverrides {
     controls: DevelopmentControls,
     /// Account edits, which precede the block's transactions.
     edits: Option<Arc<StateDiff>>,
+    has_exact_gas_limit: bool,
 }
 
 impl DevelopmentBlockOverrides {
@@ -341,6 +344,8 @@ impl DevelopmentBlockOverrides {
         Self {
             controls: (0..unapplied_count).fold(development.controls.clone(), after),
             edits: edits.map(|edits| edits.merged_diff()),
+            has_exact_gas_limit: development
+                .has_exact_gas_limit_after(head + unapplied_count as u64),
         }
     }
 
@@ -371,7 +376,7 @@ impl DevelopmentBlockOverrides {
         let beacon_root = |root| next.beacon_root.unwrap_or(root);
         BlockAttributes {
             base_fee: next.base_fee,
-            use_exact_gas_limit: self.controls.gas_limit.is_some(),
+            use_exact_gas_limit: self.has_exact_gas_limit,
             prev_randao: next.prev_randao.unwrap_or(defaults.prev_randao),
             parent_beacon_block_root: defaults.parent_beacon_block_root.map(beacon_root),
             ..defaults

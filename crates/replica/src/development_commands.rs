@@ -6,13 +6,14 @@ use crate::{
     chain_view::head_state,
     entry_apply_steps::{TxPoolUpdate, development_command_result},
     settings_log_entry,
+    state_dump_restore::SavedBlockQueue,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{
-    AccountEdit, ClusterGenesis, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
-    DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls, RaftLogPosition,
-    SettingsChange, SettingsEntryContent, SettingsLogEntry, StateDumpBlock, StateReadError,
+    AccountEdit, ClusterGenesis, ClusterVersion, DevCommandLogEntry, DevelopmentChainState,
+    DevelopmentCommand, DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls,
+    RaftLogPosition, SettingsChange, SettingsEntryContent, SettingsLogEntry, StateReadError,
     StateReader, StoredClusterSettings, Transaction, account_edits_to_diff,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
@@ -70,7 +71,11 @@ pub fn unwind_refusal_reason(
         DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => start,
         _ => return None,
     };
+    // A snapshot among loaded blocks was taken before their accounts arrived.
+    let undoes_load = matches!(command, DevelopmentCommand::Revert(_))
+        && chain.settings().cluster_version() >= ClusterVersion::V8;
     if target_number < head
+        && !undoes_load
         && let Some(loaded) =
             chain.development_state().loaded_blocks.lacking_state_of(target_number)
     {
@@ -111,7 +116,7 @@ pub(crate) enum DevCommandApplySteps {
     Single(LogEntryApplyStep),
     /// Each block of a development chain's state dump is appended in a step of its own, once its
     /// parent is the head.
-    RestoreSavedBlocks(Vec<StateDumpBlock>),
+    RestoreSavedBlocks(SavedBlockQueue),
 }
 
 /// Decides the state machine steps that apply a `Development` log entry, which holds a test RPC
@@ -124,7 +129,11 @@ pub(crate) fn development_entry_steps(
     let DevCommandLogEntry { now_ms, command } = entry;
     let (_, oldest_unwindable_block) = unwrap_history_window(chain, &command);
     let head = chain.head();
-    let state_before = chain.development_state();
+    let mut state_before = chain.development_state();
+    if !state_before.stores_parts && chain.settings().cluster_version() >= ClusterVersion::V8 {
+        Arc::make_mut(&mut state_before).stores_parts = true;
+    }
+
     let context = DevelopmentCommandContext {
         chain,
         position,
@@ -172,8 +181,23 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let step = match command {
             Command::WithHistory { command, .. } => return self.steps_for_command(*command),
             Command::Restore(blocks) => {
+                let blocks = SavedBlockQueue::for_restore(blocks);
                 return Ok(DevCommandApplySteps::RestoreSavedBlocks(blocks));
             }
+            Command::LoadBlocks(blocks) => match SavedBlockQueue::for_load(chain, index, blocks) {
+                Some(blocks) => return Ok(DevCommandApplySteps::RestoreSavedBlocks(blocks)),
+                None => {
+                    let outcome = DevelopmentCommandOutcome::LoadConflict;
+                    NonBlockUpdateStep::for_development_command(position, outcome).into()
+                }
+            },
+            Command::BeginLoad => {
+                self.successful_update(state_before.after_load_begins(index, position.term)).into()
+            }
+            Command::StageAccounts { id, edits } => {
+                self.successful_update(state_before.with_staged_accounts(index, id, edits)).into()
+            }
+            Command::EndLoad => self.successful_update(state_before.after_load_ends(index)).into(),
             Command::Edit(edits) => self.edit_accounts(&edits)?,
             Command::TopUp { address, balance } => self.top_up(address, balance)?,
             Command::Set(control) => {

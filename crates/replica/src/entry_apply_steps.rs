@@ -202,8 +202,9 @@ pub(crate) enum AppendedBlockContent {
     Instant(Box<InstantBlockLogEntry>),
     /// A block of a consensus client, which the leader has validated.
     Payload(ExecutedPayloadLogEntry),
-    /// A block from a development chain's state dump. Subscribers are not notified of it.
-    Restored(ExecutedPayloadLogEntry),
+    /// A block from a development chain's state dump, with the development state that records it.
+    /// Subscribers are not notified of it.
+    Restored(ExecutedPayloadLogEntry, Option<Box<DevelopmentChainState>>),
 }
 
 /// Where an appended block was built.
@@ -225,7 +226,7 @@ impl AppendBlockStep {
                 AppendedBlockSource::Leader
             }
             AppendedBlockContent::Payload(_) => AppendedBlockSource::External,
-            AppendedBlockContent::Restored(_) => AppendedBlockSource::StateDump,
+            AppendedBlockContent::Restored(..) => AppendedBlockSource::StateDump,
         }
     }
 
@@ -239,7 +240,7 @@ impl AppendBlockStep {
         match &self.content {
             AppendedBlockContent::FromPool(entry) => &entry.header,
             AppendedBlockContent::Instant(entry) => &entry.block.header,
-            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry) => {
+            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry, _) => {
                 &entry.header
             }
         }
@@ -250,7 +251,7 @@ impl AppendBlockStep {
         match &self.content {
             AppendedBlockContent::FromPool(entry) => &entry.diff,
             AppendedBlockContent::Instant(entry) => &entry.block.diff,
-            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry) => {
+            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry, _) => {
                 &entry.diff
             }
         }
@@ -271,7 +272,7 @@ impl AppendBlockStep {
                 Some(ChainEvent::BlockAdded)
             }
             AppendedBlockContent::Instant(_) => Some(ChainEvent::InstantBlockAdded),
-            AppendedBlockContent::Restored(_) => None,
+            AppendedBlockContent::Restored(..) => None,
         };
         let (block, changes, development) = match self.content {
             AppendedBlockContent::FromPool(entry) => {
@@ -287,7 +288,15 @@ impl AppendBlockStep {
                 let block = committed_cluster_block(block, self.hash, tx_batch.transactions);
                 (block, changes, chain.development_state().after_block())
             }
-            AppendedBlockContent::Payload(entry) | AppendedBlockContent::Restored(entry) => {
+            AppendedBlockContent::Restored(entry, development) => {
+                let changes = pool.apply_state_diff(index, &entry.diff);
+                (
+                    committed_payload_block(entry, self.hash),
+                    changes,
+                    development.map(|state| *state),
+                )
+            }
+            AppendedBlockContent::Payload(entry) => {
                 let changes = pool.apply_state_diff(index, &entry.diff);
                 (committed_payload_block(entry, self.hash), changes, None)
             }
@@ -348,6 +357,7 @@ fn committed_payload_block(entry: ExecutedPayloadLogEntry, hash: B256) -> Commit
 pub struct RestoreSavedBlockStep {
     pub(crate) position: RaftLogPosition,
     pub(crate) block: ExecutedPayloadLogEntry,
+    pub(crate) development: Option<Box<DevelopmentChainState>>,
 }
 
 impl RestoreSavedBlockStep {
@@ -359,14 +369,14 @@ impl RestoreSavedBlockStep {
     /// Returns the step that appends the block, given the root after [`Self::diff`]. The block
     /// keeps its saved hash if its parent and its changes are those of the saved chain.
     pub fn with_state_root(self, root: B256) -> AppendBlockStep {
-        let Self { position, mut block } = self;
+        let Self { position, mut block, development } = self;
         block.header.state_root = root;
         let hash = block.header.hash_slow();
         AppendBlockStep {
             position,
             is_last_step: false,
             hash,
-            content: AppendedBlockContent::Restored(block),
+            content: AppendedBlockContent::Restored(block, development),
         }
     }
 }

@@ -5,11 +5,12 @@ use crate::{
     block_entry_validation,
     development_commands::{self, DevCommandApplySteps},
     entry_apply_steps::TxPoolUpdate,
-    forkchoice_entries, instant_block_log_entry, settings_log_entry, state_dump_restore,
+    forkchoice_entries, instant_block_log_entry, settings_log_entry,
+    state_dump_restore::{self, SavedBlockQueue},
     tx_admission,
 };
 use blockraft_primitives::{
-    FinalityHashes, ForkBaseValue, LogEntry, LogEntryDecodeError, RaftLogPosition, StateDumpBlock,
+    FinalityHashes, ForkBaseValue, LogEntry, LogEntryDecodeError, RaftLogPosition,
 };
 use std::{collections::VecDeque, sync::Arc};
 
@@ -23,7 +24,7 @@ pub struct PendingLogEntrySteps {
     steps: VecDeque<LogEntryApplyStep>,
     /// Blocks from a development chain's state dump. Each becomes a step only when its parent is
     /// the head, because its changes depend on that state.
-    saved_blocks: VecDeque<StateDumpBlock>,
+    saved_blocks: SavedBlockQueue,
     finality_hashes: Option<FinalityHashes>,
 }
 
@@ -103,9 +104,15 @@ impl PendingLogEntrySteps {
                 record
                     .leaderships
                     .record_state_checksum(position.index, replicated_state_checksum(chain));
+                let development =
+                    chain.development_state().after_election(position.index, position.term);
                 Self::from_steps(
                     position,
-                    [NonBlockUpdateStep { settings: Some(Arc::new(record)), ..accepted() }],
+                    [NonBlockUpdateStep {
+                        settings: Some(Arc::new(record)),
+                        development,
+                        ..accepted()
+                    }],
                 )
             }
             LogEntry::BaseValues(values) => Self::for_base_values(position, values),
@@ -145,17 +152,12 @@ impl PendingLogEntrySteps {
             LogEntryApplyStep::SetFinality(finality_hashes) => Some(*finality_hashes),
             _ => None,
         });
-        Self { position, steps, saved_blocks: VecDeque::new(), finality_hashes }
+        Self { position, steps, saved_blocks: SavedBlockQueue::default(), finality_hashes }
     }
 
     /// Creates the transition that appends the blocks of a development chain's state dump.
-    fn for_saved_blocks(position: RaftLogPosition, blocks: Vec<StateDumpBlock>) -> Self {
-        Self {
-            position,
-            steps: VecDeque::new(),
-            saved_blocks: blocks.into(),
-            finality_hashes: None,
-        }
+    fn for_saved_blocks(position: RaftLogPosition, saved_blocks: SavedBlockQueue) -> Self {
+        Self { position, steps: VecDeque::new(), saved_blocks, finality_hashes: None }
     }
 
     fn for_base_values(position: RaftLogPosition, values: Vec<ForkBaseValue>) -> Self {

@@ -59,6 +59,7 @@ fn apply_controls(
     empty_block_time_ms: Option<u64>,
 ) -> ClusterOptions {
     let keeps_interval = match controls.block_time_ms {
+        _ if controls.load_term.is_some() => false,
         None => true,
         Some(0) => controls.automine,
         Some(block_time_ms) => block_time_ms == options.block_time_ms,

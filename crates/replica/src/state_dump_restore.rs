@@ -7,17 +7,54 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_rlp::Decodable;
 use blockraft_primitives::{
-    DevelopmentCommandOutcome, ExecutedPayloadLogEntry, RaftLogPosition, StateDiff, StateDumpBlock,
-    account_edits_to_diff, decode_stored_receipts, decode_stored_transactions,
+    DevelopmentCommandOutcome, ExecutedPayloadLogEntry, LoadedBlock, RaftLogPosition, StateDiff,
+    StateDumpBlock, account_edits_to_diff, decode_stored_receipts, decode_stored_transactions,
 };
 use std::collections::VecDeque;
 
-/// Returns the step that restores the next block of a state dump: the first of `blocks` that is
+/// The saved blocks of one log entry that remain to be appended.
+#[derive(Debug, Default)]
+pub(crate) struct SavedBlockQueue {
+    blocks: VecDeque<LoadedBlock>,
+    /// Whether the step of each block also records it in the development state.
+    records_blocks: bool,
+}
+
+impl SavedBlockQueue {
+    /// Queues the blocks of a `Restore` command.
+    pub(crate) fn for_restore(blocks: Vec<StateDumpBlock>) -> Self {
+        let blocks =
+            blocks.into_iter().map(|block| LoadedBlock { block, mark: None, staged: Vec::new() });
+        Self { blocks: blocks.collect(), records_blocks: false }
+    }
+
+    /// Queues the blocks of the `LoadBlocks` command at log index `index`, or returns `None` if
+    /// they no longer fit the chain. Blocks whose heights are taken are skipped, unless the state
+    /// of another block depends on them.
+    pub(crate) fn for_load(
+        chain: &impl ChainView,
+        index: u64,
+        blocks: Vec<LoadedBlock>,
+    ) -> Option<Self> {
+        let development = chain.development_state();
+        let is_resumed = development.last_change_log_index == index;
+        if !is_resumed {
+            let next = chain.head().number + 1;
+            let skipped = blocks.iter().position(|loaded| loaded.block.header.number == next)?;
+            if skipped > 0 && blocks.iter().any(|loaded| loaded.mark.is_none()) {
+                return None;
+            }
+        }
+        Some(Self { blocks: blocks.into(), records_blocks: true })
+    }
+}
+
+/// Returns the step that restores the next block of a state dump: the first of `queue` that is
 /// above the head. After the last block, or at an invalid one, returns the entry's last step.
 pub(crate) fn next_restore_step(
     chain: &impl ChainView,
     position: RaftLogPosition,
-    blocks: &mut VecDeque<StateDumpBlock>,
+    queue: &mut SavedBlockQueue,
 ) -> Result<LogEntryApplyStep, ReplicaError> {
     let head = chain.head();
     let development = chain.development_state();
@@ -29,8 +66,10 @@ pub(crate) fn next_restore_step(
         }
         .into())
     };
-    let mut remaining = std::iter::from_fn(|| blocks.pop_front());
-    let Some(saved) = remaining.find(|block| block.header.number > head.number) else {
+    let mut remaining = std::iter::from_fn(|| queue.blocks.pop_front());
+    let Some(LoadedBlock { block: saved, mark, staged }) =
+        remaining.find(|loaded| loaded.block.header.number > head.number)
+    else {
         return finish(DevelopmentCommandOutcome::Done);
     };
     let mut block = match decode_saved_block(&saved, &head) {
@@ -41,15 +80,28 @@ pub(crate) fn next_restore_step(
             return finish(DevelopmentCommandOutcome::Refused(reason));
         }
     };
+
+    let mut edits = saved.edits;
+    for id in &staged {
+        let Some(staged) = development.staged_accounts(id) else {
+            return finish(DevelopmentCommandOutcome::LoadConflict);
+        };
+        edits.extend_from_slice(staged);
+    }
     let state = head_state(chain)?;
-    let changes = account_edits_to_diff(&state, &saved.edits)?;
+    let changes = account_edits_to_diff(&state, &edits)?;
     let diff = match development.account_edits_at_block(head.number) {
         Some(edits) => edits.merged_diff().merged_with_later(&changes),
         None => changes,
     };
     block.header.parent_hash = head.hash();
     block.diff = to_stored_diff(chain, diff, &state)?;
-    Ok(LogEntryApplyStep::RestoreBlock(Box::new(RestoreSavedBlockStep { position, block })))
+
+    let development = queue.records_blocks.then(|| {
+        Box::new(development.after_loaded_block(position.index, block.header.number, mark))
+    });
+    let step = RestoreSavedBlockStep { position, block, development };
+    Ok(LogEntryApplyStep::RestoreBlock(Box::new(step)))
 }
 
 /// Decodes a block of a state dump, without its state changes, and validates the fields that

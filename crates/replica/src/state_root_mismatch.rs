@@ -37,7 +37,7 @@ impl AppendBlockStep {
                     rejection,
                 )?
             }
-            AppendedBlockContent::Payload(_) | AppendedBlockContent::Restored(_) => {
+            AppendedBlockContent::Payload(_) | AppendedBlockContent::Restored(..) => {
                 return Ok(None);
             }
         };

@@ -138,6 +138,8 @@ pub struct DevChainRpcOptions {
     pub faucet_balance: Option<U256>,
     /// Whether the terminal gets the call tree of each transaction.
     pub prints_traces: bool,
+    /// Whether the user's command has `--load-state`, so that a warning may advise it.
+    pub has_load_state_flag: bool,
     /// Receives the warnings that a devnet shows, because its members log to files.
     pub warning_sender: Option<mpsc::Sender<DevConsoleLine>>,
 }

@@ -56,6 +56,11 @@ impl SimulatedChain {
 
     /// Returns the log entry that loads `count` empty blocks of a state dump.
     pub(crate) fn saved_state_entry(&self, count: u64) -> LogEntry {
+        self.development_command_entry(DevelopmentCommand::Restore(self.saved_blocks(count)))
+    }
+
+    /// Returns `count` empty blocks of a state dump, which follow the head.
+    pub(crate) fn saved_blocks(&self, count: u64) -> Vec<StateDumpBlock> {
         let head = self.head();
         let block = |offset| StateDumpBlock {
             header: Header { number: head.number + offset, ..self.empty_child_header(&head) },
@@ -63,9 +68,7 @@ impl SimulatedChain {
             receipts: encode_stored_receipts(&[]).into(),
             edits: Vec::new(),
         };
-        self.development_command_entry(DevelopmentCommand::Restore(
-            (1..=count).map(block).collect(),
-        ))
+        (1..=count).map(block).collect()
     }
 
     /// Returns the entry that replaces the head by an empty block.

@@ -16,6 +16,7 @@ pub(crate) mod block_search_order;
 pub(crate) mod blocks;
 pub(crate) mod body_encoding;
 mod checksum;
+mod development_record;
 mod immutable_file;
 mod index_keys;
 mod index_merge;
@@ -32,7 +33,7 @@ mod zero_copy_rlp;
 
 use crate::{
     EncodedBlockRecord, StorageError, StoreOptions,
-    chain::blocks::BlockStore,
+    chain::{blocks::BlockStore, development_record::write_development},
     mdbx::env::{MdbxEnv, MdbxWriteTx},
     tables::{CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, POOL},
     types::TxPoolRecordUpdate,
@@ -51,7 +52,6 @@ use std::{path::Path, sync::Arc};
 const CHAIN_META_KEY: &[u8] = b"state";
 const SETTINGS_KEY: &[u8] = b"settings";
 const FINALITY_KEY: &[u8] = b"finality";
-const DEVELOPMENT_KEY: &[u8] = b"development";
 
 /// The chain's open database: its MDBX environment and the block files beside it.
 #[derive(Debug)]
@@ -106,16 +106,6 @@ impl ChainDatabase {
             return Ok(StoredClusterSettings::default());
         };
         decode_settings(&bytes)
-    }
-
-    /// Reads the state that test RPC methods have set, which is empty on a production chain.
-    pub(crate) fn read_development(&self) -> Result<DevelopmentChainState, StorageError> {
-        let tx = self.env.begin_read()?;
-        let Some(bytes) = tx.get(CHAIN_META, DEVELOPMENT_KEY)? else {
-            return Ok(DevelopmentChainState::default());
-        };
-        DevelopmentChainState::from_bytes(&bytes)
-            .map_err(|error| StorageError::corrupt("development", error.to_string()))
     }
 
     /// Atomically and durably appends blocks, applies the pool changes, stores any new settings and
@@ -235,13 +225,6 @@ fn write_pool(tx: &MdbxWriteTx<'_>, pool: &[TxPoolRecordUpdate<'_>]) -> Result<(
         }
     }
     Ok(())
-}
-
-fn write_development(
-    tx: &MdbxWriteTx<'_>,
-    development: Option<&DevelopmentChainState>,
-) -> Result<(), StorageError> {
-    development.map_or(Ok(()), |state| tx.put(CHAIN_META, DEVELOPMENT_KEY, &state.to_bytes()))
 }
 
 impl ChainMeta {

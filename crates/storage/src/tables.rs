@@ -71,6 +71,7 @@ pub(crate) const POOL: TableDefinition = TableDefinition { name: "pool", index: 
 /// log, as JSON (`StoredClusterSettings`); absent if there are none. `finality` ->
 /// `safe (32), finalized (32)`: the blocks that a consensus client last set; absent if it set none.
 /// `development` -> the development state (`Development`); absent on a production chain.
+/// `development-parts` -> the hashes of its parts. `development-parts, hash (32)` -> a part.
 pub(crate) const CHAIN_META: TableDefinition = TableDefinition { name: "meta", index: 7 };
 
 /// The block access lists of recent blocks, from Amsterdam on: `block (8)` -> RLP.

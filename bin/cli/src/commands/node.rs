@@ -57,6 +57,7 @@ pub(crate) fn run(
         config.rpc.dev_chain.artifacts = Some(Arc::new(directories));
     }
     config.rpc.activity_log = devnet.activity_sender.take();
+    config.rpc.dev_chain.has_load_state_flag = devnet.root_dir.is_some();
     config.rpc.dev_chain.warning_sender = devnet.warning_sender.take();
     warn_of_unauthenticated_raft_port(&config, devnet.root_dir.is_some());
     let (runtime, rpc_runtime) = runtimes::create_member_runtimes()?;

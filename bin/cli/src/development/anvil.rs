@@ -109,6 +109,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             ))),
             faucet_balance: None,
             prints_traces: args.print_traces,
+            has_load_state_flag: true,
             warning_sender: None,
         },
         history_blocks: BlockRetention::Full.block_count(),

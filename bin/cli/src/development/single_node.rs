@@ -89,8 +89,11 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
     let is_silent = args.silent || format == OutputFormat::Json;
     // A chain without test methods takes no uploads, and warns only of artifacts that were named.
     let has_test_methods = !args.authrpc.is_enabled() && !genesis.options.engine;
-    let mut rpc_options =
-        DevChainRpcOptions { faucet_balance: args.team.faucet_balance(), ..Default::default() };
+    let mut rpc_options = DevChainRpcOptions {
+        faucet_balance: args.team.faucet_balance(),
+        has_load_state_flag: true,
+        ..Default::default()
+    };
     if has_test_methods || args.team.artifacts.is_some() {
         let roots = args.team.artifacts.take().unwrap_or_default();
         rpc_options.artifacts = Some(Arc::new(ArtifactDirectories::open(roots, Some(&datadir))));

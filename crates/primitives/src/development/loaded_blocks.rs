@@ -4,13 +4,42 @@ use crate::limits::DEVELOPMENT_LOADED_RANGE_COUNT_MAX;
 use serde::{Deserialize, Serialize};
 
 /// Consecutive blocks that a load has added without their account changes, so they cannot be
-/// executed again. Only the state of the last one is known: the loaded accounts are its edits.
+/// executed again. Only the state of the last one is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LoadedBlockRange {
     /// The number of the first block.
     pub first: u64,
     /// The number of the last block.
     pub last: u64,
+    /// Where the last block has the loaded accounts.
+    #[serde(default, skip_serializing_if = "LoadedAccountsLocation::is_edits")]
+    pub accounts: LoadedAccountsLocation,
+}
+
+impl LoadedBlockRange {
+    /// Creates a range as cluster version 7 has it: the accounts are edits of its last block.
+    pub fn with_edits(first: u64, last: u64) -> Self {
+        Self { first, last, accounts: LoadedAccountsLocation::Edits }
+    }
+}
+
+/// Where a loaded block has the accounts of the saved state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum LoadedAccountsLocation {
+    /// In the edits on top of it, which its state root does not cover.
+    #[default]
+    Edits,
+    /// In its state.
+    State,
+    /// Nowhere: a later block has them, or the load was interrupted.
+    Missing,
+}
+
+impl LoadedAccountsLocation {
+    fn is_edits(&self) -> bool {
+        *self == Self::Edits
+    }
 }
 
 /// The ranges of a chain's blocks that were loaded without their states, disjoint and ascending.
@@ -29,9 +58,21 @@ impl LoadedBlockRanges {
         self.containing(block).filter(|range| block < range.last)
     }
 
-    /// Returns whether a block is the last of a range, so that its edits hold loaded accounts.
+    /// Returns whether a block is the last of a range.
     pub fn ends_at(&self, block: u64) -> bool {
         self.containing(block).is_some_and(|range| range.last == block)
+    }
+
+    /// Returns whether the edits of a block hold loaded accounts.
+    pub(super) fn has_accounts_in_edits(&self, block: u64) -> bool {
+        self.containing(block).is_some_and(|range| range.last == block && range.accounts.is_edits())
+    }
+
+    /// Returns whether the state root of a block covers its accounts.
+    pub fn has_complete_root(&self, block: u64) -> bool {
+        self.containing(block).is_none_or(|range| {
+            range.last == block && range.accounts == LoadedAccountsLocation::State
+        })
     }
 
     /// Returns the ranges in ascending order.
@@ -47,8 +88,8 @@ impl LoadedBlockRanges {
         self.0.insert(self.0.partition_point(|earlier| *earlier < range), range);
         self.0.dedup_by(|later, earlier| {
             let overlaps = later.first <= earlier.last;
-            if overlaps {
-                earlier.last = earlier.last.max(later.last);
+            if overlaps && later.last >= earlier.last {
+                *earlier = LoadedBlockRange { first: earlier.first, ..*later };
             }
             overlaps
         });
@@ -59,14 +100,31 @@ impl LoadedBlockRanges {
         }
     }
 
+    /// Adds a new head. It continues the range of its parent if that has no accounts yet.
+    pub(super) fn push_head(&mut self, number: u64, accounts: LoadedAccountsLocation) {
+        let unfinished = self.containing(number - 1).filter(|range| {
+            range.last >= number || range.accounts == LoadedAccountsLocation::Missing
+        });
+        let first = unfinished.map_or(number, |range| range.first);
+        self.0.retain(|range| range.first < first);
+        self.insert(LoadedBlockRange { first, last: number, accounts });
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the ranges that remain when the blocks above `head` are unwound.
     pub(super) fn up_to(&self, head: u64) -> Self {
-        let remaining = self.0.iter().filter(|range| range.first <= head);
-        Self(remaining.map(|it| LoadedBlockRange { last: it.last.min(head), ..*it }).collect())
+        let mut remaining = self.0.clone();
+        remaining.retain(|range| range.first <= head);
+        if let Some(cut) = remaining.last_mut().filter(|range| range.last > head) {
+            cut.last = head;
+            if cut.accounts == LoadedAccountsLocation::State {
+                cut.accounts = LoadedAccountsLocation::Missing;
+            }
+        }
+        Self(remaining)
     }
 }
 
@@ -80,7 +138,8 @@ mod tests {
 
     fn ranges(list: impl IntoIterator<Item = (u64, u64)>) -> LoadedBlockRanges {
         let mut ranges = LoadedBlockRanges::default();
-        list.into_iter().for_each(|(first, last)| ranges.insert(LoadedBlockRange { first, last }));
+        list.into_iter()
+            .for_each(|(first, last)| ranges.insert(LoadedBlockRange::with_edits(first, last)));
         ranges
     }
 
@@ -94,12 +153,12 @@ mod tests {
 
         let full = ranges((0..=DEVELOPMENT_LOADED_RANGE_COUNT_MAX as u64).map(|n| (2 * n, 2 * n)));
         assert_eq!(full.0.len(), DEVELOPMENT_LOADED_RANGE_COUNT_MAX);
-        assert_eq!(full.0[0], LoadedBlockRange { first: 0, last: 2 });
+        assert_eq!(full.0[0], LoadedBlockRange::with_edits(0, 2));
     }
 
     #[test]
     fn loaded_range_has_a_stable_encoding_in_the_log_and_on_disk() {
-        let range = LoadedBlockRange { first: 1, last: 6 };
+        let range = LoadedBlockRange::with_edits(1, 6);
         let command = serde_json::to_string(&DevelopmentCommand::MarkLoaded(range)).unwrap();
         assert_eq!(command, r#"{"markLoaded":{"first":1,"last":6}}"#);
 
@@ -112,7 +171,7 @@ mod tests {
     fn loaded_accounts_are_not_evicted_by_later_edits() {
         let diff = StateDiff::default();
         let mut state = DevelopmentChainState::default()
-            .with_loaded_blocks(1, LoadedBlockRange { first: 1, last: 1 })
+            .with_loaded_blocks(1, LoadedBlockRange::with_edits(1, 1))
             .with_account_edits(2, 1, &diff);
         let edits = state.account_edits_at_block(1).unwrap().clone();
         let count = DEVELOPMENT_EDITED_BLOCK_COUNT_MAX as u64;

@@ -75,6 +75,9 @@ pub struct DevelopmentControls {
     /// The blocks that clients have requested and that are still to be mined.
     #[serde(rename = "owed")]
     pub requested: Option<PendingMiningRequest>,
+    /// The Raft term in which a load has paused interval mining.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load_term: Option<u64>,
 }
 
 /// Header overrides that development RPC methods set for the next block.
@@ -123,6 +126,7 @@ impl Default for DevelopmentControls {
             gas_price: None,
             next: NextBlockOverrides::default(),
             requested: None,
+            load_term: None,
         }
     }
 }
@@ -163,7 +167,8 @@ impl DevelopmentControls {
                 }
             }
             DevelopmentControlChange::BlockTimeMs(block_time_ms) => {
-                updated.block_time_ms = Some(block_time_ms)
+                updated.block_time_ms = Some(block_time_ms);
+                updated.load_term = None;
             }
             DevelopmentControlChange::IncreaseTime(seconds) => updated.advance_clock(seconds),
             DevelopmentControlChange::Time(seconds) => {
@@ -241,9 +246,10 @@ impl DevelopmentControls {
     /// Returns the next block's options: the cluster's settings, with the overrides of development
     /// RPC methods applied.
     pub fn override_block_options(&self, options: ClusterOptions) -> ClusterOptions {
+        let block_time_ms = if self.load_term.is_some() { Some(0) } else { self.block_time_ms };
         ClusterOptions {
-            block_time_ms: self.block_time_ms.unwrap_or(options.block_time_ms),
-            empty_block_time_ms: match self.block_time_ms {
+            block_time_ms: block_time_ms.unwrap_or(options.block_time_ms),
+            empty_block_time_ms: match block_time_ms {
                 Some(_) => 0,
                 None => options.empty_block_time_ms,
             },

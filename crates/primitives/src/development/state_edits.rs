@@ -1,13 +1,19 @@
 //! The account changes that test methods have made on top of blocks.
 
 use crate::{
-    AccountChange, StateDiff, StateDiffIndex, StateReadError, StateReader,
+    AccountChange, StateDiff, StateDiffIndex, StateReadError, StateReader, encode_state_diff,
     limits::DEVELOPMENT_EDITED_BLOCK_COUNT_MAX,
 };
-use std::{collections::BTreeMap, sync::Arc};
+use alloy_primitives::{B256, keccak256};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 /// Bytes of contract code that cost as much as one account or slot when state diffs are merged.
 const CODE_BYTES_PER_KEY: usize = 64;
+/// The size, in accounts and slots, from which a layer is stored as a part of its own.
+const LARGE_LAYER_COST_MIN: usize = 128;
 
 /// The account changes that development RPC methods such as `anvil_setBalance` have made on top of
 /// one block.
@@ -20,16 +26,14 @@ pub struct DevChainStateEdits {
     /// A lookup index over the changes of all layers.
     pub diff_index: Arc<StateDiffIndex>,
     top_layer: Arc<StateDiff>,
+    /// The hash of the top layer's encoding, once it has been stored as a part.
+    top_layer_hash: Arc<OnceLock<B256>>,
     /// The estimated cost of merging the newest layer of edits into another, in accounts and slots.
     merge_cost: usize,
     below: Option<Arc<Self>>,
 }
 
 impl DevChainStateEdits {
-    pub(super) fn new(diff: StateDiff) -> Self {
-        Self::stacked_on(None, diff)
-    }
-
     /// Returns all layers of account edits merged into one state diff. This costs their total size.
     pub fn merged_diff(&self) -> Arc<StateDiff> {
         let mut merged = self.top_layer.clone();
@@ -41,7 +45,22 @@ impl DevChainStateEdits {
         merged
     }
 
-    fn stacked_on(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
+    /// Returns the large layers with their hashes, lowest first, and the merged layers above them.
+    pub(super) fn split_by_size(&self) -> (Vec<(B256, Arc<StateDiff>)>, Option<StateDiff>) {
+        let (mut large, mut rest) =
+            self.below.as_deref().map(Self::split_by_size).unwrap_or_default();
+        // Layers shrink towards the top, so no large one lies above a small one.
+        if self.merge_cost >= LARGE_LAYER_COST_MIN {
+            let hash =
+                self.top_layer_hash.get_or_init(|| keccak256(encode_state_diff(&self.top_layer)));
+            large.push((*hash, self.top_layer.clone()));
+        } else {
+            rest = Some(rest.unwrap_or_default().merged_with_later(&self.top_layer));
+        }
+        (large, rest)
+    }
+
+    pub(super) fn stacked_on(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
         let mut merge_cost = diff_merge_cost(&diff);
         while let Some(lower_layer) = below.take_if(|below| below.merge_cost <= 2 * merge_cost) {
             diff = lower_layer.top_layer.merged_with_later(&diff);
@@ -50,7 +69,13 @@ impl DevChainStateEdits {
         }
         let index =
             StateDiffIndex::stacked_on(below.as_ref().map(|below| below.diff_index.clone()), &diff);
-        Self { diff_index: Arc::new(index), top_layer: Arc::new(diff), merge_cost, below }
+        Self {
+            diff_index: Arc::new(index),
+            top_layer: Arc::new(diff),
+            top_layer_hash: Arc::default(),
+            merge_cost,
+            below,
+        }
     }
 }
 
@@ -160,7 +185,7 @@ pub fn undo_empty_account_clearing(
 mod tests {
     use super::*;
     use crate::{Account, AccountDiff, SlotChange};
-    use alloy_primitives::{Address, U256, keccak256};
+    use alloy_primitives::{Address, U256};
 
     /// Returns a pseudo-random change of one of 4 accounts with 4 slots each.
     fn random_diff(seed: u64, step: u64) -> StateDiff {

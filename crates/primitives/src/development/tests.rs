@@ -1,7 +1,7 @@
 //! Tests of a development chain's account edits, snapshots, resets and stored encoding.
 
 use super::*;
-use crate::MemoryState;
+use crate::{MemoryState, encode_state_diff, encode_stored_transactions};
 use alloy_primitives::hex;
 
 const ALICE: Address = Address::repeat_byte(1);
@@ -135,4 +135,48 @@ fn dev_state_encoding_is_stable() {
         r#"{{"index":2,"controls":{controls},"edits":{{"4":"{edits}"}},"moments":[{snapshot}],"nextMoment":1}}"#
     );
     assert_eq!(String::from_utf8(stored.to_bytes()).unwrap(), expected);
+}
+
+#[test]
+fn large_edits_are_encoded_once_and_only_from_cluster_version_8() {
+    let large = AccountEdit { code: Some(vec![1; 100_000].into()), ..balance_edit(1) };
+    let mut state = apply_edits(&DevelopmentChainState::default(), 1, 4, &[large]);
+    for wei in 2..7 {
+        (state, _) = state.take_snapshot(2 * wei, 0, (4, B256::ZERO), Vec::new());
+        state = apply_edits(&state, 2 * wei + 1, 4, &[balance_edit(wei)]);
+    }
+    assert!(state.to_record().parts.is_empty());
+
+    state.stores_parts = true;
+    let decoded = DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap();
+    assert_eq!(decoded, state);
+    for state in [state, decoded] {
+        let record = state.to_record();
+        assert!(record.bytes.len() < 10_000);
+        assert_eq!(record.parts.len(), 1);
+
+        let parts = record.parts.iter().map(|(id, part)| (*id, part.encode())).collect();
+        assert_eq!(DevelopmentChainState::from_record(&record.bytes, parts), Ok(state));
+        assert!(DevelopmentChainState::from_bytes(&record.bytes).is_err());
+    }
+}
+
+#[test]
+fn encoding_of_a_load_in_progress_is_stable() {
+    let large = AccountEdit { code: Some(vec![1; 100_000].into()), ..balance_edit(1) };
+    let empty = DevelopmentChainState { stores_parts: true, ..Default::default() };
+    let state = apply_edits(&empty, 1, 4, &[large])
+        .after_load_begins(2, 9)
+        .after_loaded_block(3, 5, Some(LoadedAccountsLocation::Missing))
+        .with_staged_accounts(4, B256::ZERO, vec![balance_edit(5)]);
+    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap(), state);
+
+    let layer = encode_state_diff(&state.account_edits_at_block(4).unwrap().merged_diff());
+    let hash = keccak256(&layer);
+    let id = B256::ZERO;
+    let staged = hex::encode_prefixed(format!(r#"[{{"address":"{ALICE}","balance":"0x5"}}]"#));
+    let expected = format!(
+        r#""loadTerm":9}},"edits":{{"4":{{"parts":["{hash}"],"rest":null}}}},"moments":[],"nextMoment":0,"loadedBlocks":[{{"first":5,"last":5,"accounts":"missing"}}],"storesParts":true,"lastLoadedBlock":5,"staged":["{id}"],"parts":{{"{id}":"{staged}","{hash}":"{layer}"}}}}"#
+    );
+    assert!(state.to_bytes().ends_with(expected.as_bytes()));
 }

@@ -18,10 +18,10 @@ use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, BlockLogEntry, ChainSpec, ClusterOptions,
     DevCommandLogEntry, DevelopmentCommand, DroppedTransaction, ExecutedPayloadLogEntry,
-    FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LogEntry, NewHeadLogEntry,
-    PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId, PoolTransactionRecord, Receipt,
-    SlotChange, StateDiff, SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
-    is_submitted_payload_entry,
+    FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LoadedAccountsLocation, LoadedBlock,
+    LogEntry, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId,
+    PoolTransactionRecord, Receipt, SlotChange, StateDiff, StateDumpBlock, SubmittedPayload,
+    Transaction, TransactionDropReason, TxAdmissionBatch, is_submitted_payload_entry,
 };
 use blockraft_replica::{PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse};
 use blockraft_scheduler::{
@@ -321,6 +321,35 @@ fn development() -> DevCommandLogEntry {
         keeps_storage: false,
     };
     DevCommandLogEntry { now_ms: 1_700_000_000_000, command: DevelopmentCommand::Edit(vec![edit]) }
+}
+
+#[test]
+fn encoding_of_the_commands_of_a_load_is_stable() {
+    use LoadedAccountsLocation::{Edits, Missing, State};
+    let edits = vec![AccountEdit { address: ALICE, nonce: Some(3), ..AccountEdit::default() }];
+    let block = StateDumpBlock {
+        header: Header::default(),
+        transactions: Bytes::from_static(&[1]),
+        receipts: Bytes::from_static(&[2]),
+        edits: edits.clone(),
+    };
+    let blocks = [None, Some(Missing), Some(Edits), Some(State)].map(|mark| LoadedBlock {
+        block: block.clone(),
+        mark,
+        staged: vec![WORD],
+    });
+
+    for (name, command) in [
+        ("entry_begin_load", DevelopmentCommand::BeginLoad),
+        ("entry_stage_accounts", DevelopmentCommand::StageAccounts { id: WORD, edits }),
+        ("entry_load_blocks", DevelopmentCommand::LoadBlocks(blocks.to_vec())),
+        ("entry_end_load", DevelopmentCommand::EndLoad),
+    ] {
+        let entry = LogEntry::Development(Box::new(DevCommandLogEntry { now_ms: 7, command }));
+        let bytes = entry.encode();
+        assert_golden(name, &bytes);
+        assert_eq!(LogEntry::decode(&bytes), Ok(entry), "{name}");
+    }
 }
 
 /// An absent list of withdrawals is encoded differently from an empty one.

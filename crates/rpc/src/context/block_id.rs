@@ -127,14 +127,21 @@ impl RpcApi {
         id != BlockId::pending() && gas_used.is_ok_and(|gas| gas <= SMALL_BLOCK_GAS_MAX)
     }
 
-    /// Fails for a block that was loaded without its account changes. It cannot be executed again,
-    /// and its state root does not cover the loaded accounts.
+    /// Fails for a loaded block whose state root does not cover its accounts.
+    pub(crate) fn ensure_complete_state_root(&self, number: u64) -> RpcResult<()> {
+        if self.store.development_state().loaded_blocks.has_complete_root(number) {
+            return Ok(());
+        }
+        self.ensure_block_has_changes(number)
+    }
+
+    /// Fails for a block that was loaded without its account changes. It cannot be executed again.
     pub(crate) fn ensure_block_has_changes(&self, number: u64) -> RpcResult<()> {
         match self.store.development_state().loaded_blocks.containing(number) {
             None => Ok(()),
             Some(loaded) => Err(RpcError::server(format!(
                 "historical state is not available: blocks {} to {} were loaded from a saved \
-                 state, so only later blocks have traces and proofs",
+                 state, which has only the accounts of the last one",
                 loaded.first, loaded.last
             ))),
         }

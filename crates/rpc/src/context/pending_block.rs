@@ -193,11 +193,12 @@ impl RpcApi {
 
     fn next_block_attributes(&self, head: &Header) -> BlockAttributes {
         let options = self.next_block_options();
-        let controls = &self.store.development_state().controls;
+        let development = self.store.development_state();
+        let controls = &development.controls;
         BlockAttributes {
             timestamp: self.next_block_timestamp(head),
             base_fee: controls.next.base_fee,
-            use_exact_gas_limit: controls.gas_limit.is_some(),
+            use_exact_gas_limit: development.has_exact_gas_limit_after(head.number),
             difficulty: None,
             prev_randao: controls.next.prev_randao.unwrap_or_default(),
             fee_recipient: options.fee_recipient,

@@ -1,11 +1,13 @@
 //! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains
 //! have them. Parameters and results follow anvil. Where Hardhat's differ, both forms are accepted.
 
+mod account_batches;
 mod contract_names;
 mod erc20_tokens;
 mod faucet;
 mod fork_reset;
 mod node_metadata;
+mod saved_block_loader;
 mod state_dump;
 mod state_dump_format;
 pub(crate) mod state_dump_index;
@@ -380,11 +382,7 @@ impl RpcApi {
     }
 
     async fn edit_accounts(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
-        // The log of a persistent fork may be read by members of earlier releases, which lack the
-        // field.
-        if self.fork_backend().is_some_and(|base| !base.is_persistent()) {
-            edits.iter_mut().for_each(|edit| edit.keeps_storage = true);
-        }
+        self.keep_forked_storage(&mut edits);
         self.execute_dev_command(Command::Edit(edits)).await.map(drop)
     }
 

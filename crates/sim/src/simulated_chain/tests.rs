@@ -5,10 +5,12 @@ use crate::{
     rng::SeededRng,
     workload::{next_transaction, single_account_genesis},
 };
+use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
-    DevelopmentCommand, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest,
-    PoolAdmissionId, SettingsEntryContent, SettingsLogEntry, SubmittedPayload, Transaction,
-    TxAdmissionBatch,
+    AccountEdit, ClusterVersion, DevelopmentCommand, LoadedAccountsLocation, LoadedBlock,
+    LoadedBlockRange, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest,
+    PoolAdmissionId, SettingsEntryContent, SettingsLogEntry, StateReader, SubmittedPayload,
+    Transaction, TxAdmissionBatch,
 };
 use blockraft_replica::BlockProposer;
 
@@ -60,6 +62,7 @@ fn apply_with_crashes(
             (chain.ledger.head_at_log_index(), chain.pool().executable_and_queued_counts())
         };
         assert_eq!(state(&restarted), state(chain), "after {stored} steps");
+        assert_eq!(restarted.development_state(), chain.development_state());
         chain.persist(1);
     }
     count
@@ -104,6 +107,61 @@ fn automined_block_with_a_wrong_state_root_is_dropped_and_its_transactions_are_p
         chain.block_entry(TEST_PROPOSER, batch, Some(BlockCorruption::StateRoot)).unwrap()
     });
     assert_eq!(chain_counters(&chain), (1, 1, PoolAdmissionId(1)));
+}
+
+#[test]
+fn load_that_ends_after_any_entry_marks_only_its_own_blocks() {
+    use LoadedAccountsLocation::{Missing, State};
+    let address = Address::repeat_byte(7);
+    let marked = |last, accounts| vec![LoadedBlockRange { first: 2, last, accounts }];
+    let rows = [
+        (1, Vec::new(), None),
+        (2, marked(3, Missing), None),
+        (3, marked(3, Missing), None),
+        (4, marked(4, State), Some(5)),
+        (5, marked(4, State), Some(5)),
+    ];
+    for (entry_count, ranges, nonce) in rows {
+        let (mut chain, _) = chain_with_one_block();
+        apply_with_crashes(&mut chain, |chain| {
+            let after = chain.settings().stored_form().index;
+            let content = SettingsEntryContent::Version(ClusterVersion::V8);
+            LogEntry::Settings(Box::new(SettingsLogEntry { after, content }))
+        });
+
+        let saved = chain.saved_blocks(3).into_iter();
+        let mut blocks: Vec<_> = saved
+            .map(|block| LoadedBlock { block, mark: Some(Missing), staged: Vec::new() })
+            .collect();
+        let id = B256::ZERO;
+        let last = LoadedBlock { mark: Some(State), staged: vec![id], ..blocks.remove(2) };
+        let edits = vec![AccountEdit { address, nonce: Some(5), ..AccountEdit::default() }];
+        let commands = [
+            DevelopmentCommand::BeginLoad,
+            DevelopmentCommand::LoadBlocks(blocks),
+            DevelopmentCommand::StageAccounts { id, edits },
+            DevelopmentCommand::LoadBlocks(vec![last]),
+            DevelopmentCommand::EndLoad,
+        ];
+        for command in &commands[..entry_count] {
+            apply_with_crashes(&mut chain, |chain| {
+                chain.development_command_entry(command.clone())
+            });
+        }
+
+        // After a block of the chain's own, the last saved block no longer fits.
+        apply_with_crashes(&mut chain, |chain| {
+            chain.block_entry(TEST_PROPOSER, None, None).unwrap()
+        });
+        apply_with_crashes(&mut chain, |chain| {
+            chain.development_command_entry(commands[3].clone())
+        });
+        let development = chain.development_state();
+        assert_eq!(development.loaded_blocks.as_slice(), ranges, "{entry_count}");
+        assert_eq!(development.staged_accounts(&id), None);
+        let account = chain.state_at(chain.head().number, None).unwrap().account(address).unwrap();
+        assert_eq!(account.map(|account| account.nonce), nonce, "{entry_count}");
+    }
 }
 
 #[test]

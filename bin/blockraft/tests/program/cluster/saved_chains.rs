@@ -1,6 +1,8 @@
 //! Tests of chains that come from anvil's state files and from the backups of devnets.
 
 mod interruptions;
+mod loaded_accounts;
+mod ordinary_files;
 
 use super::{
     harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
@@ -72,7 +74,7 @@ impl Chain {
             ("anvil_rollback", json!([head - 2])),
             ("anvil_reorg", json!([head - 1, []])),
             ("eth_call", json!([{ "to": PAYEE }, "0x1"])),
-            ("eth_getProof", json!([PAYEE, [], "0x3"])),
+            ("eth_getProof", json!([PAYEE, [], "0x2"])),
         ];
         for hash in hashes {
             assert!(self.has_receipt(hash));
@@ -82,6 +84,14 @@ impl Chain {
             let error = self.rpc.try_call(method, params).expect_err(method);
             assert!(error.contains("not available"), "{method}: {error}");
         }
+    }
+
+    fn block(&self, tag: &str) -> Value {
+        self.rpc.call("eth_getBlockByNumber", json!([tag, false]))
+    }
+
+    fn load(&self, state: &Value) {
+        self.rpc.call("anvil_loadState", json!([hex::encode_prefixed(state.to_string())]));
     }
 
     fn stop(mut self) {
@@ -220,13 +230,15 @@ async fn blocks_are_loaded_only_once_every_member_can_record_them() {
 #[test]
 fn devnet_reports_the_history_that_a_load_drops() {
     let dir = tempfile::tempdir().unwrap();
-    let (_, dump) = write_anvil_state(dir.path());
+    let (hashes, dump) = write_anvil_state(dir.path());
     let net = Chain::start(dir.path(), "devnet --nodes 1 -b 0 --datadir net --timestamp now");
-    for reason in ["a block's timestamp", "the chain already has other blocks"] {
-        net.rpc.call("anvil_loadState", dump.clone());
-        wait_until(reason, || net.process.stderr().find(&format!("history was dropped: {reason}")));
-        assert_eq!(net.balances(), [Some(0), None, None, Some(3)]);
-    }
+    net.rpc.call("anvil_mine", json!([1]));
+    net.rpc.call("anvil_loadState", dump);
+
+    let warning = "history was dropped: the chain already has other blocks up to 1; a new chain";
+    wait_until("the warning", || net.process.stderr().find(warning));
+    assert_eq!(hashes.map(|hash| net.has_receipt(&hash)), [false, true, true]);
+    assert_eq!(net.balances(), [Some(0), Some(0), None, Some(3)]);
 }
 
 #[test]

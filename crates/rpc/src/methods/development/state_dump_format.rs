@@ -1,7 +1,8 @@
 //! anvil's format of a saved state.
 
 use alloy_consensus::{
-    EMPTY_ROOT_HASH, Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered,
+    EMPTY_ROOT_HASH, Header, ReceiptEnvelope, TxEnvelope,
+    transaction::{Recovered, to_eip155_value},
 };
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
@@ -97,6 +98,15 @@ fn deserialize_envelope<'de, D: Deserializer<'de>>(
             fields = tagged;
             fields.insert("type".to_owned(), format!("{tx_type:#x}").into());
         }
+    }
+
+    // anvil 1.4 and 1.5 write only the parity as the `v` of a legacy transaction.
+    let quantity = |key: &str| Some(U64::deserialize(fields.get(key)?).ok()?.to::<u64>());
+    if quantity("type").unwrap_or(0) == 0
+        && let Some(parity @ (0 | 1)) = quantity("v")
+    {
+        let v = to_eip155_value(parity == 1, quantity("chainId"));
+        fields.insert("v".to_owned(), format!("{v:#x}").into());
     }
     TxEnvelope::deserialize(Value::Object(fields)).map_err(D::Error::custom)
 }

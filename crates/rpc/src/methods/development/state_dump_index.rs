@@ -29,6 +29,8 @@ use std::{
 
 /// The size of the read buffer for indexing a state dump's JSON.
 const READ_BUFFER_BYTES: usize = 1 << 20;
+const GENESIS_ADVICE: &str = "accounts from `vm.dumpState` or a file of allocs belong under \
+    `alloc` in a genesis file, for --genesis (or anvil's --init)";
 
 /// A seekable reader of a state dump's JSON.
 trait SeekableJsonSource: Read + Seek + Send + Sync {}
@@ -53,6 +55,7 @@ pub(super) struct StateDumpIndex {
     pub(super) base_values: Vec<ForkBaseValue>,
     /// The byte range of each block in the JSON, by block number.
     pub(super) block_ranges: BTreeMap<u64, Range<u64>>,
+    block_timestamps: BTreeMap<u64, u64>,
     /// The byte range of each transaction outcome in the JSON, by block number and transaction
     /// index.
     pub(super) outcome_ranges: BTreeMap<(u64, usize), Range<u64>>,
@@ -67,6 +70,8 @@ pub(super) struct StateDumpIndex {
     has_block_changes: bool,
     /// The blocks that have used gas, and come without account changes.
     blocks_without_changes: Vec<u64>,
+    /// The lowest saved block that has a parent. In the dump of a fork, it follows the base.
+    pub(super) first_child_block: Option<u64>,
     genesis_timestamp: Option<u64>,
     earliest_timestamp: Option<u64>,
     /// The most blob gas that one block of the state dump has used.
@@ -111,6 +116,13 @@ impl IndexedStateDump {
     pub(super) fn read_header(&mut self, number: u64) -> Option<Header> {
         let range = self.index.block_ranges.get(&number)?;
         read_record::<SavedBlock>(&mut *self.source, range).ok().map(|block| block.header)
+    }
+
+    /// Returns the timestamp of the first saved block from `number` on, or else of the saved head.
+    pub(super) fn timestamp_from(&self, number: u64) -> u64 {
+        let saved = self.index.block_ranges.range(number..).next();
+        saved
+            .map_or_else(|| self.index.timestamp(), |(block, _)| self.index.block_timestamps[block])
     }
 
     /// Reads a block from the state dump, and returns it with the number of its transactions.
@@ -181,6 +193,7 @@ impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<StateDumpIndex, A::Error> {
         let mut index = StateDumpIndex::default();
         let mut accounts = None;
+        let mut has_allocation = false;
         while let Some(key) = fields.next_key::<String>()? {
             let mut records = |add_record| {
                 fields.next_value_seed(RecordArrayVisitor {
@@ -192,6 +205,11 @@ impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
             match key.as_str() {
                 "blocks" => records(StateDumpIndex::add_block)?,
                 "transactions" => records(StateDumpIndex::add_outcome)?,
+                "accounts" if index.head.is_none() => {
+                    let advise =
+                        |error: A::Error| A::Error::custom(format!("{error}; {GENESIS_ADVICE}"));
+                    accounts = Some(fields.next_value().map_err(advise)?);
+                }
                 "accounts" => accounts = Some(fields.next_value()?),
                 "block" => index.head = fields.next_value()?,
                 "best_block_number" => index.best_block_number = fields.next_value()?,
@@ -208,8 +226,17 @@ impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
                     let states: Option<Vec<IgnoredAny>> = fields.next_value()?;
                     index.has_unloadable_history |= states.is_some_and(|states| !states.is_empty());
                 }
-                _ => _ = fields.next_value::<IgnoredAny>()?,
+                _ => {
+                    has_allocation |= key == "alloc" || key.parse::<Address>().is_ok();
+                    fields.next_value::<IgnoredAny>()?;
+                }
             }
+        }
+
+        if accounts.is_none() && has_allocation {
+            return Err(A::Error::custom(format!(
+                "{GENESIS_ADVICE}; this is no saved state: it ends without `accounts`"
+            )));
         }
         index.accounts = accounts.ok_or_else(|| A::Error::missing_field("accounts"))?;
         Ok(index)
@@ -257,33 +284,40 @@ impl<'de> Visitor<'de> for RecordArrayVisitor<'_> {
 }
 
 impl StateDumpIndex {
-    /// Returns the blocks among `added` whose states the dump does not give. The changes of its
-    /// blocks give states only if they `continue_head`.
-    pub(super) fn ranges_without_states(
-        &self,
-        added: LoadedBlockRange,
-        continue_head: bool,
-    ) -> LoadedBlockRanges {
-        let mut ranges = LoadedBlockRanges::default();
-        if !self.has_block_changes || !continue_head || self.has_unloadable_history {
-            ranges.insert(added);
-            return ranges;
+    /// Returns the number of the saved head; 0 if the dump has only accounts.
+    pub(super) fn height(&self) -> u64 {
+        self.head.as_ref().map_or(0, |head| self.best_block_number.unwrap_or(head.number).to())
+    }
+
+    /// Returns the timestamp of the saved head; 0 if the dump has only accounts.
+    pub(super) fn timestamp(&self) -> u64 {
+        self.head.as_ref().map_or(0, |head| head.timestamp.to())
+    }
+
+    /// Returns the blocks from `first` to `last` that lacked their states in the saved chain, or
+    /// `None` if the dump does not have the changes of its blocks.
+    pub(super) fn ranges_without_states(&self, first: u64, last: u64) -> Option<LoadedBlockRanges> {
+        if !self.has_block_changes || self.has_unloadable_history {
+            return None;
         }
 
-        for &LoadedBlockRange { first, last } in self.loaded_blocks.as_slice() {
+        let mut ranges = LoadedBlockRanges::default();
+        for saved in self.loaded_blocks.as_slice() {
             ranges.insert(LoadedBlockRange {
-                first: first.max(added.first),
-                last: last.min(added.last),
+                first: saved.first.max(first),
+                last: saved.last.min(last),
+                ..*saved
             });
         }
+
         // Earlier releases saved loaded blocks without recording them.
-        let unrecorded = self.blocks_without_changes.iter().copied();
-        let first =
-            unrecorded.filter(|it| *it >= added.first && ranges.containing(*it).is_none()).min();
-        if let Some(first) = first {
-            ranges.insert(LoadedBlockRange { first, ..added });
+        let unchanged = self.blocks_without_changes.iter().copied();
+        let unrecorded =
+            unchanged.filter(|block| *block >= first && ranges.containing(*block).is_none());
+        if let Some(first) = unrecorded.min() {
+            ranges.insert(LoadedBlockRange::with_edits(first, last));
         }
-        ranges
+        Some(ranges)
     }
 
     fn add_block(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
@@ -313,9 +347,13 @@ impl StateDumpIndex {
         self.earliest_timestamp = Some(timestamp.min(self.earliest_timestamp.unwrap_or(u64::MAX)));
         if header.parent_hash.is_zero() {
             self.genesis_timestamp.get_or_insert(timestamp);
+        } else {
+            let number: u64 = header.number.to();
+            self.first_child_block = Some(number.min(self.first_child_block.unwrap_or(u64::MAX)));
         }
         self.blob_gas_max = self.blob_gas_max.max(header.blob_gas_used.unwrap_or_default().to());
         self.has_excess_blob_gas |= header.excess_blob_gas.is_some_and(|gas| !gas.is_zero());
+        self.block_timestamps.insert(header.number.to(), timestamp);
         self.block_ranges.insert(header.number.to(), range);
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Saving and loading for the program's own state files, which have no limit of size or time.
 
 use super::{
+    saved_block_loader::StateLoadOrigin,
     state_dump,
     state_dump_index::IndexedStateDump,
     state_load::{self, StateLoadReport},
@@ -41,7 +42,9 @@ impl StateDumpHandle {
     /// Loads a state dump into the chain.
     pub fn load(&self, state: IndexedStateDump) -> BoxFuture<'_, io::Result<StateLoadReport>> {
         Box::pin(async {
-            state_load::apply_saved_state(&self.0, state).await.map_err(io::Error::other)
+            state_load::apply_saved_state(&self.0, state, StateLoadOrigin::Flag)
+                .await
+                .map_err(io::Error::other)
         })
     }
 }

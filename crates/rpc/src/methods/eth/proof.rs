@@ -43,7 +43,7 @@ fn get_proof(
         .stored_header(block.unwrap_or_default())?
         .ok_or_else(RpcError::header_not_found)?
         .number;
-    api.ensure_block_has_changes(block)?;
+    api.ensure_complete_state_root(block)?;
     let proof = api.backend.account_proof(block, address, &slots, &|| cancel.should_stop())?;
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof

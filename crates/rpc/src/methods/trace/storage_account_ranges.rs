@@ -137,7 +137,7 @@ fn account_range(
     };
     let no_code = no_code.unwrap_or(false);
     let no_storage = no_storage.unwrap_or(false);
-    api.ensure_block_has_changes(header.number)?;
+    api.ensure_complete_state_root(header.number)?;
     let number = persist_through(api, header.number)?;
     let view = api.state_at(id)?.view;
     let found = api.store.accounts_at(&from, number, count_max + 1)?;

@@ -119,3 +119,27 @@ fn mark_applies_only_to_the_member_that_it_describes() {
     assert_eq!(repeated.rpc.call("eth_chainId", json!([])), "0x9");
     assert!(!folder.join("seed/node-2/genesis.json").exists());
 }
+
+#[test]
+fn node_that_is_killed_during_a_load_mines_ordinary_blocks_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || Chain::start(dir.path(), "dev --datadir chain -b 0.2");
+    let mut chain = start();
+    let state = json!({ "block": { "number": 900_000, "timestamp": 1 }, "accounts": {} });
+    let dump = json!([hex::encode_prefixed(state.to_string())]);
+    let head = |chain: &Chain| parse_quantity(&chain.block("latest")["number"]);
+    let loader = RpcClient::localhost(chain.port);
+    std::thread::scope(|scope| {
+        scope.spawn(|| loader.call_raw("anvil_loadState", dump).unwrap_err());
+        wait_until("loaded blocks", || (head(&chain) > 200).then_some(()));
+        chain.process.stop("KILL");
+    });
+
+    let chain = start();
+    chain.pay();
+    let snapshot = chain.rpc.call("evm_snapshot", json!([]));
+    chain.rpc.call("debug_traceTransaction", json!([chain.pay()]));
+    assert_eq!(chain.rpc.call("evm_revert", json!([snapshot])), true);
+    let reverted = head(&chain);
+    wait_until("an empty block", || (head(&chain) > reverted).then_some(()));
+}

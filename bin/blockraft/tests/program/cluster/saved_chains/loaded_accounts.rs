@@ -1,0 +1,105 @@
+//! Tests of where loaded accounts are, and of what they cost.
+
+use super::*;
+use crate::cluster::upgrade::PREVIOUS_RELEASE;
+use alloy_primitives::keccak256;
+use blockraft_primitives::limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
+
+/// Returns a state in which [`PAYEE`] has 3 wei, and two other accounts have code of this size.
+fn state_with_code(height: u64, code_bytes: usize) -> Value {
+    let mut state = json!({ "block": { "number": height, "timestamp": 1 } });
+    state["accounts"][PAYEE] = json!({ "nonce": 0, "balance": "0x3", "code": "0x", "storage": {} });
+    for byte in [1, 2] {
+        let words = (0..code_bytes / 32).flat_map(|word| keccak256(word.to_be_bytes()).0);
+        let code = hex::encode_prefixed([byte].into_iter().chain(words).collect::<Vec<_>>());
+        state["accounts"][Address::repeat_byte(byte).to_string()] =
+            json!({ "nonce": 1, "balance": "0x0", "code": code, "storage": { "0x1": "0x2" } });
+    }
+    state
+}
+
+fn latest_balance(chain: &Chain) -> u64 {
+    parse_quantity(&chain.rpc.call("eth_getBalance", json!([PAYEE, "latest"])))
+}
+
+#[test]
+fn root_of_the_last_loaded_block_covers_the_accounts_and_never_changes() {
+    for (height, code_bytes) in [(3, 32), (1, ACCOUNT_EDIT_ENTRY_TARGET_BYTES / 2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let state = state_with_code(height, code_bytes);
+        fs::write(dir.path().join("state.json"), state.to_string()).unwrap();
+        let chain = Chain::start(dir.path(), "anvil --state state.json");
+        let loaded = chain.block("latest");
+        let proof = chain.rpc.call("eth_getProof", json!([PAYEE, [], "latest"]));
+        let root_node = hex::decode(proof["accountProof"][0].as_str().unwrap()).unwrap();
+        assert_eq!(json!(keccak256(root_node)), loaded["stateRoot"]);
+        assert_eq!(proof["balance"], "0x3");
+        assert_eq!(chain.balances(), [Some(0)]);
+        chain.rpc.call("anvil_setBalance", json!([PAYEE, "0x9"]));
+        chain.stop();
+
+        let chain = Chain::start(dir.path(), "anvil --load-state state.json");
+        assert_eq!(chain.block("latest"), loaded);
+        assert_eq!(latest_balance(&chain), 9);
+    }
+}
+
+#[test]
+fn snapshots_share_loaded_accounts_and_unwinds_keep_them() {
+    const CODE_BYTES: usize = 100_000;
+    for height in [0, 1, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path();
+        let backup_bytes = |name: &str| {
+            run(folder, &format!("snapshot save {name} --datadir chain")).unwrap();
+            fs::metadata(folder.join(name)).unwrap().len()
+        };
+        let chain = Chain::start(folder, "dev --datadir chain");
+        let before_load = chain.rpc.call("evm_snapshot", json!([]));
+        chain.load(&state_with_code(height, CODE_BYTES));
+        let bytes = backup_bytes("first");
+        let snapshots = [(); 10].map(|()| chain.rpc.call("evm_snapshot", json!([])));
+        assert!(backup_bytes("second") < bytes + CODE_BYTES as u64, "{height}");
+        chain.stop();
+
+        for line in ["dev --datadir chain", "devnet -b 0 --datadir copy --restore second"] {
+            let chain = Chain::start(folder, line);
+            for (method, param, balance) in [
+                ("anvil_rollback", &json!(1), 3),
+                ("evm_revert", &snapshots[5], 3),
+                ("evm_revert", &before_load, 0),
+            ] {
+                chain.pay();
+                chain.rpc.call(method, json!([param]));
+                assert_eq!(latest_balance(&chain), balance, "{height}, {line}: {method}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accounts_are_edits_while_a_member_runs_release_0_6_0() {
+    let Some(release) = release_binary(PREVIOUS_RELEASE) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let (_, dump) = write_anvil_state(dir.path());
+    let mut net = Devnet::start_program(&release, 3, &dir.path().join("net"), &["-b", "0"], &[]);
+    net.node(1).restart_gracefully().await;
+    let upgraded = RpcClient::new(&net.node(1).url);
+    let earlier = RpcClient::new(&net.node(2).url);
+    let prove = |tag: &str| upgraded.try_call("eth_getProof", json!([PAYEE, [], tag]));
+    upgraded.call("anvil_loadState", dump);
+    earlier.call("evm_mine", json!([]));
+    assert_eq!(earlier.call("eth_getBalance", json!([PAYEE, "0x3"])), "0x3");
+    assert!(prove("0x3").unwrap_err().contains("not available"));
+
+    net.node(2).restart_gracefully().await;
+    net.node(3).restart_gracefully().await;
+    let mut height = 4;
+    wait_until("a load of cluster version 8", || {
+        height += 1;
+        let dump = hex::encode_prefixed(state_with_code(height, 32).to_string());
+        upgraded.try_call("anvil_loadState", json!([dump])).ok()?;
+        prove("latest").ok()
+    });
+    assert_eq!(upgraded.call("eth_getBalance", json!([PAYEE, "0x3"])), "0x3");
+}

@@ -1,0 +1,121 @@
+//! Converts the accounts of a saved state to edits, in batches that each fit a log entry.
+
+use super::state_dump_format::SavedAccount;
+use crate::{context::shared_state::RpcApi, error::RpcResult};
+use alloy_primitives::{Address, KECCAK256_EMPTY, U256, keccak256};
+use blockraft_primitives::{
+    Account, AccountEdit, StateDumpBlock, StateReadError, StateReader,
+    limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES,
+};
+use std::{collections::BTreeMap, iter::once, mem::take};
+
+/// The approximate size of an account, or of a slot and its value, in a log entry.
+const EDIT_RECORD_BYTES: usize = 128;
+
+impl RpcApi {
+    /// Makes edits keep empty accounts on a temporary fork. The log of a persistent fork may be
+    /// read by members of earlier releases, which lack that field.
+    pub(super) fn keep_forked_storage(&self, edits: &mut [AccountEdit]) {
+        if self.fork_backend().is_some_and(|base| !base.is_persistent()) {
+            for edit in edits {
+                edit.keeps_storage = true;
+            }
+        }
+    }
+}
+
+/// Returns the edits that write every value of the accounts.
+pub(super) fn whole_account_edits(
+    api: &RpcApi,
+    accounts: &BTreeMap<Address, SavedAccount<U256>>,
+) -> Vec<AccountEdit> {
+    let mut edits = Vec::new();
+    for (address, account) in accounts {
+        edits.push(AccountEdit {
+            address: *address,
+            nonce: Some(account.nonce),
+            balance: Some(account.balance),
+            code: Some(account.code.clone()),
+            storage: account.storage.iter().map(|(slot, value)| (*slot, *value)).collect(),
+            ..AccountEdit::default()
+        });
+    }
+    api.keep_forked_storage(&mut edits);
+    edits
+}
+
+/// Returns the edits that produce the state dump's accounts, in batches that each fit a log entry.
+/// Blocking.
+pub(super) fn batched_account_edits(
+    api: &RpcApi,
+    accounts: BTreeMap<Address, SavedAccount<U256>>,
+) -> RpcResult<Vec<Vec<AccountEdit>>> {
+    // Values that the restored blocks have written need no edit. On a fork, a comparison would
+    // query the upstream.
+    let view = api
+        .fork_backend()
+        .is_none()
+        .then(|| api.store.state_view(api.store.head_number()))
+        .transpose()?;
+    let mut edits = Vec::new();
+    for (address, account) in accounts {
+        edits.push(account_edit(view.as_ref(), address, account)?);
+    }
+    Ok(split_into_batches(edits))
+}
+
+/// Splits edits into batches that each fit a log entry. One account's slots may take several.
+pub(super) fn split_into_batches(edits: Vec<AccountEdit>) -> Vec<Vec<AccountEdit>> {
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    for mut fields in edits {
+        let blank = AccountEdit { address: fields.address, ..AccountEdit::default() };
+        let slots = take(&mut fields.storage);
+        let chunks = slots.chunks(ACCOUNT_EDIT_ENTRY_TARGET_BYTES / EDIT_RECORD_BYTES);
+        let slots = chunks.map(|slots| AccountEdit { storage: slots.to_vec(), ..blank.clone() });
+        for edit in once(fields).filter(|fields| *fields != blank).chain(slots) {
+            bytes += edit_size_bytes(&edit);
+            batch.push(edit);
+            if bytes > ACCOUNT_EDIT_ENTRY_TARGET_BYTES {
+                batches.push(take(&mut batch));
+                bytes = 0;
+            }
+        }
+    }
+    batches.extend(Some(batch).filter(|batch| !batch.is_empty()));
+    batches
+}
+
+/// Returns the edit of one account, without the values that `current_state` already has.
+fn account_edit(
+    current_state: Option<&impl StateReader>,
+    address: Address,
+    SavedAccount { nonce, balance, code, storage }: SavedAccount<U256>,
+) -> Result<AccountEdit, StateReadError> {
+    let mut slots = Vec::new();
+    for (slot, value) in storage {
+        if current_state.map(|state| state.storage(address, slot)).transpose()? != Some(value) {
+            slots.push((slot, value));
+        }
+    }
+    let code_hash = if code.is_empty() { KECCAK256_EMPTY } else { keccak256(&code) };
+    let current_account = current_state
+        .map(|state| state.account(address))
+        .transpose()?
+        .map(Option::unwrap_or_default);
+    let edit = AccountEdit { address, storage: slots, ..AccountEdit::default() };
+    if current_account == Some(Account { nonce, balance, code_hash }) {
+        return Ok(edit);
+    }
+    Ok(AccountEdit { nonce: Some(nonce), balance: Some(balance), code: Some(code), ..edit })
+}
+
+fn edit_size_bytes(edit: &AccountEdit) -> usize {
+    edit.code.as_ref().map_or(0, |code| code.len()) + EDIT_RECORD_BYTES * (1 + edit.storage.len())
+}
+
+pub(super) fn block_size_bytes(block: &StateDumpBlock) -> usize {
+    let edits = block.edits.iter().map(edit_size_bytes).sum::<usize>();
+    block.transactions.len() + block.receipts.len() + edits
+}

@@ -1,0 +1,505 @@
+//! Proposes the log entries that give a chain the blocks and the accounts of a saved state.
+
+use super::{
+    Outcome,
+    account_batches::{
+        batched_account_edits, block_size_bytes, split_into_batches, whole_account_edits,
+    },
+    state_dump_index::IndexedStateDump,
+};
+use crate::{
+    context::shared_state::RpcApi,
+    error::{RpcError, RpcResult},
+};
+use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
+use alloy_primitives::{B256, keccak256};
+use blockraft_api::DevelopmentError;
+use blockraft_execution::{BlockAttributes, next_block_header};
+use blockraft_primitives::{
+    AccountEdit, DevelopmentCommand as Command, DevelopmentControlChange, LoadedAccountsLocation,
+    LoadedBlock, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock, StateReader,
+    encode_stored_receipts, encode_stored_transactions,
+    limits::{
+        ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
+        UNPERSISTED_BLOCK_COUNT_MAX,
+    },
+};
+use std::{mem::take, sync::Arc};
+
+/// How the user has requested a load.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StateLoadOrigin {
+    /// With `--load-state` or `--state`.
+    Flag,
+    /// With `anvil_loadState`.
+    Request,
+}
+
+/// Appends the blocks of a saved state to the chain, and writes its accounts.
+pub(super) struct SavedBlockLoader {
+    api: Arc<RpcApi>,
+    state: IndexedStateDump,
+    origin: StateLoadOrigin,
+    /// Whether the cluster has `LoadBlocks`. Otherwise blocks are marked in advance, and the
+    /// accounts are always edits.
+    is_version_8: bool,
+    /// The number of the next block to append.
+    next: u64,
+    /// The blocks that lacked their states in the saved chain. `None` if the file gives no state of
+    /// the remaining blocks but the last.
+    saved_ranges: Option<LoadedBlockRanges>,
+    /// Whether the chain has refused a batch, so that only empty blocks remain.
+    replaces_blocks: bool,
+    /// The number of the state dump's transactions that the chain now contains.
+    restored_tx_count: usize,
+    /// Messages for the user about the history that was lost.
+    pub(super) warnings: Vec<String>,
+}
+
+/// The blocks of one log entry.
+#[derive(Default)]
+struct SavedBlockBatch {
+    /// The commands that stage the accounts of the first block.
+    staging: Vec<Command>,
+    blocks: Vec<LoadedBlock>,
+    /// Whether the last block has all of the saved accounts.
+    has_accounts: bool,
+    tx_count: usize,
+}
+
+impl SavedBlockLoader {
+    pub(super) fn new(
+        api: Arc<RpcApi>,
+        state: IndexedStateDump,
+        origin: StateLoadOrigin,
+        is_version_8: bool,
+    ) -> Self {
+        Self {
+            api,
+            state,
+            origin,
+            is_version_8,
+            next: 0,
+            saved_ranges: None,
+            replaces_blocks: false,
+            restored_tx_count: 0,
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Advances the chain to the saved height and time, and writes the accounts.
+    pub(super) async fn run(mut self) -> RpcResult<Self> {
+        self = run_blocking(move || self.prepare()).await?;
+        let height = self.state.index.height();
+        let adds_blocks = self.next <= height;
+        self = self.advance_chain().await?;
+        if self.state.index.has_unloadable_history && self.warnings.is_empty() {
+            self.warn_of_dropped_history(
+                "it has historical states or records that are not supported",
+            );
+        }
+
+        // These are the accounts that no block has taken.
+        let accounts = take(&mut self.state.index.accounts);
+        let api = self.api.clone();
+        for batch in run_blocking(move || batched_account_edits(&api, accounts)).await? {
+            self.api.edit_accounts(batch).await?;
+        }
+        if adds_blocks {
+            self.extend_range_to_accounts(height).await?;
+        }
+        Ok(self)
+    }
+
+    /// Returns whether the chain has all of the saved history.
+    pub(super) fn is_complete(&self) -> bool {
+        let index = &self.state.index;
+        !index.has_unloadable_history
+            && self.restored_tx_count >= index.outcome_ranges.len()
+            && self.api.store.head_number() >= index.height()
+    }
+
+    /// Selects the state dump's blocks to append, and reconciles its accounts with the chain.
+    /// Blocking.
+    fn prepare(mut self) -> RpcResult<Self> {
+        let height = self.state.index.height();
+        self.compare_with_chain(height)?;
+        let store = &self.api.store;
+        let index = &mut self.state.index;
+        let head = store.head_number();
+        index.block_ranges.retain(|number, _| (self.next..=height).contains(number));
+        if !self.api.rules.load_state_preserves_nonces {
+            return Ok(self);
+        }
+        // anvil never lowers a nonce: the transactions of the chain stay.
+        let view = store.state_view(head)?;
+        for (address, account) in &mut index.accounts {
+            account.nonce = account.nonce.max(view.account(*address)?.unwrap_or_default().nonce);
+        }
+        // A fork at a transaction has already built its first block.
+        let head_tx_count = store.block(head)?.map_or(0, |block| block.transactions.len());
+        self.restored_tx_count =
+            index.outcome_ranges.range((head, 0)..(head, head_tx_count)).count();
+        Ok(self)
+    }
+
+    /// Finds the blocks that will lack their states, and warns of saved transactions whose heights
+    /// are taken. Blocking.
+    fn compare_with_chain(&mut self, height: u64) -> RpcResult<()> {
+        let head = self.api.store.head();
+        let first = head.number + 1;
+        let is_whole_chain = self.api.is_genesis(head.number)
+            && self.state.index.block_ranges.contains_key(&head.number);
+        let continues_head = is_whole_chain
+            || self
+                .state
+                .read_header(first)
+                .is_some_and(|header| header.parent_hash == head.hash());
+        self.next = first;
+        self.saved_ranges =
+            self.state.index.ranges_without_states(first, height).filter(|_| continues_head);
+        let ranges = self.saved_ranges.clone().unwrap_or_default();
+        self.state.index.loaded_edits.retain(|block, _| ranges.ends_at(*block));
+
+        let last_skipped = self.state.index.outcome_ranges.range(..(first, 0)).next_back();
+        let Some((&(number, _), _)) = last_skipped else { return Ok(()) };
+        let saved = self.state.read_header(number).map(|header| header.transactions_root);
+        let is_stored = number >= self.api.store.first_available_block()?;
+        if !is_stored
+            || saved != self.api.store.header(number)?.map(|header| header.transactions_root)
+        {
+            self.warn_of_dropped_history(&format!(
+                "the chain already has other blocks up to {}{}",
+                head.number,
+                self.new_chain_advice()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the end of a warning: how a new chain would keep the history, if one can.
+    fn new_chain_advice(&self) -> String {
+        let first_saved = self.state.index.first_child_block;
+        let base = first_saved.and_then(|first| first.checked_sub(1));
+        let forked = self.api.fork_backend().map(|fork| fork.origin().number);
+        match base.zip(forked).filter(|(base, forked)| base < forked) {
+            Some((0, _)) => "; to keep it, start a new chain without --fork-url".to_owned(),
+            Some((base, _)) => {
+                format!("; to keep it, start a new fork with --fork-block-number {base}")
+            }
+            None if self.origin == StateLoadOrigin::Request
+                && self.api.dev_chain.has_load_state_flag =>
+            {
+                "; a new chain that starts with --load-state FILE has no such conflict".to_owned()
+            }
+            None => String::new(),
+        }
+    }
+
+    /// Advances the chain to the state dump's height and time, and never moves either backwards.
+    /// Blocks that are missing or cannot be restored are replaced by empty ones.
+    async fn advance_chain(mut self) -> RpcResult<Self> {
+        let api = self.api.clone();
+        let height = self.state.index.height();
+        let head_time = api.store.head().timestamp;
+        let now = api.chain_time_seconds()?.max(head_time);
+        let mut is_clock_moved = false;
+
+        let saved_count = self.state.index.block_ranges.len() as u64;
+        if height.saturating_sub(self.next - 1 + saved_count) > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
+            self.warn_of_dropped_history(&format!(
+                "too many blocks are missing to restore its block number {height}"
+            ));
+        } else {
+            for range in self.saved_ranges.clone().unwrap_or_default().as_slice() {
+                self.mark_in_advance(range.first, range.last).await?;
+            }
+            while self.next <= height {
+                if self.saved_ranges.is_none() {
+                    self.mark_in_advance(self.next, height).await?;
+                }
+                if !self.can_load(self.next) {
+                    is_clock_moved |= self.mine_missing_blocks().await?;
+                    continue;
+                }
+                let (loader, batch) = run_blocking(move || {
+                    let batch = self.read_batch();
+                    Ok((self, batch))
+                })
+                .await?;
+                self = loader;
+                self.append(batch).await?;
+            }
+        }
+
+        let timestamp = self.state.index.timestamp();
+        if timestamp > now || is_clock_moved || api.store.head().timestamp < head_time {
+            api.set_dev_control(DevelopmentControlChange::Time(timestamp.max(now))).await?;
+        }
+        Ok(self)
+    }
+
+    /// Returns the mark of a block that is still to be appended.
+    fn mark_of(&self, number: u64) -> Option<LoadedAccountsLocation> {
+        let (last, accounts) = match &self.saved_ranges {
+            Some(ranges) => ranges.containing(number).map(|range| (range.last, range.accounts))?,
+            None => (self.state.index.height(), LoadedAccountsLocation::State),
+        };
+        Some(if number == last { accounts } else { LoadedAccountsLocation::Missing })
+    }
+
+    /// Returns whether a block goes into a batch. A missing one is mined, unless it needs a mark.
+    fn can_load(&self, number: u64) -> bool {
+        self.state.index.block_ranges.contains_key(&number)
+            || (self.is_version_8 && self.mark_of(number).is_some())
+    }
+
+    /// Mines the next missing blocks. Returns whether that has set the chain's clock.
+    async fn mine_missing_blocks(&mut self) -> RpcResult<bool> {
+        let timestamp = self.state.timestamp_from(self.next);
+        while self.next <= self.state.index.height() && !self.can_load(self.next) {
+            self.next += 1;
+        }
+        mine_up_to(&self.api, self.next - 1, timestamp).await
+    }
+
+    /// Reads the next consecutive blocks, as many as fit into a log entry. Blocking.
+    fn read_batch(&mut self) -> SavedBlockBatch {
+        let height = self.state.index.height();
+        let mut batch = SavedBlockBatch::default();
+        let mut parent = self.api.store.head().into_inner();
+        let mut bytes = 0;
+        for number in (self.next..=height).take(UNPERSISTED_BLOCK_COUNT_MAX / 2) {
+            if !self.can_load(number) {
+                break;
+            }
+            let (mut block, tx_count) = match self.read_block(number, parent) {
+                Ok(read) => read,
+                Err(reason) => {
+                    self.skip_remaining_blocks(&reason);
+                    break;
+                }
+            };
+            self.clear_unless_saved(&block.edits);
+            let has_accounts = self.is_version_8 && number == height && self.saved_ranges.is_none();
+            if has_accounts {
+                block.edits = whole_account_edits(&self.api, &self.state.index.accounts);
+            }
+
+            bytes += block_size_bytes(&block);
+            let is_full = bytes > ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
+            if is_full && !batch.blocks.is_empty() {
+                break;
+            }
+            let mut staged = Vec::new();
+            if is_full && self.is_version_8 {
+                for edits in split_into_batches(take(&mut block.edits)) {
+                    let id = keccak256(serde_json::to_vec(&edits).expect("edits always serialise"));
+                    staged.push(id);
+                    batch.staging.push(Command::StageAccounts { id, edits });
+                }
+            }
+
+            parent = block.header.clone();
+            batch.blocks.push(LoadedBlock { block, mark: self.mark_of(number), staged });
+            batch.has_accounts = has_accounts;
+            batch.tx_count += tx_count;
+            if is_full || self.state.index.loaded_edits.contains_key(&number) {
+                break;
+            }
+        }
+        batch
+    }
+
+    /// Returns a saved block, or an empty one in its place, with the number of its transactions.
+    /// The error is the reason why the history ends here. Blocking.
+    fn read_block(
+        &mut self,
+        number: u64,
+        parent: Header,
+    ) -> Result<(StateDumpBlock, usize), String> {
+        if !self.state.index.block_ranges.contains_key(&number) {
+            return Ok((self.empty_block(number, parent), 0));
+        }
+        let read = self.state.read_block(number);
+        let (block, tx_count) =
+            read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
+
+        // Time may go back, but no hardfork may become inactive again.
+        let spec = self.api.chain_spec();
+        let timestamp = block.header.timestamp;
+        if timestamp < parent.timestamp && !spec.rules().allows_past_timestamps {
+            let hardfork = spec.active_hardfork(&parent);
+            if !self.is_version_8
+                || hardfork != spec.active_hardfork(&Header { timestamp, ..parent })
+            {
+                let advice = self.new_chain_advice();
+                return Err(format!("a block's timestamp is earlier than its parent's{advice}"));
+            }
+        }
+        Ok((block, tx_count))
+    }
+
+    fn empty_block(&self, number: u64, parent: Header) -> StateDumpBlock {
+        let attributes = BlockAttributes {
+            timestamp: self.state.timestamp_from(number).max(parent.timestamp),
+            fee_recipient: parent.beneficiary,
+            gas_limit: parent.gas_limit,
+            gasless: self.api.store.settings().options_at(number).gasless,
+            ..BlockAttributes::default()
+        };
+        // The parent's hash is set when the block is appended.
+        let parent = Sealed::new_unchecked(parent, B256::ZERO);
+        let header = next_block_header(&self.api.chain_spec(), &parent, &attributes);
+        StateDumpBlock {
+            header: Header { number, ..header },
+            transactions: encode_stored_transactions(&[]).into(),
+            receipts: encode_stored_receipts(&[]).into(),
+            edits: Vec::new(),
+        }
+    }
+
+    /// Appends a batch, or prepares to continue without it.
+    async fn append(&mut self, batch: SavedBlockBatch) -> RpcResult<()> {
+        let SavedBlockBatch { staging, blocks, has_accounts, tx_count } = batch;
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        let first = self.next;
+        let roots: Vec<_> =
+            blocks.iter().map(|loaded| loaded.block.header.transactions_root).collect();
+        for command in staging {
+            self.api.execute_dev_command(command).await?;
+        }
+
+        let command = if self.is_version_8 {
+            Command::LoadBlocks(blocks)
+        } else {
+            Command::Restore(blocks.into_iter().map(|loaded| loaded.block).collect())
+        };
+        let outcome = match self.api.development_backend()?.execute_command(command).await {
+            Err(DevelopmentError::ForkPreparationFailed(error)) => {
+                Outcome::Refused(error.to_string())
+            }
+            outcome => outcome?,
+        };
+
+        self.next = self.api.store.head_number() + 1;
+        if self.next < first {
+            return Err(RpcError::server(
+                "the chain was rolled back while the state was being loaded: load it again",
+            ));
+        }
+        match outcome {
+            // Empty blocks would be refused for the same reason.
+            Outcome::Refused(reason) if self.replaces_blocks => {
+                return Err(RpcError::server(reason));
+            }
+            Outcome::Refused(reason) => {
+                self.replaces_blocks = true;
+                self.skip_remaining_blocks(&reason);
+            }
+            Outcome::LoadConflict if self.next == first => {}
+            Outcome::LoadConflict => self.saved_ranges = None,
+            _ => {
+                self.next = first + roots.len() as u64;
+                self.restored_tx_count += tx_count;
+                if has_accounts {
+                    self.state.index.accounts.clear();
+                }
+                self.restore_loaded_edits().await?;
+            }
+        }
+
+        for (number, root) in (first..self.next).zip(roots) {
+            let stored = self.api.store.header(number)?;
+            let is_lost = root != EMPTY_ROOT_HASH
+                && stored.is_some_and(|header| header.transactions_root != root);
+            if is_lost && self.warnings.is_empty() {
+                self.warn_of_dropped_history("other clients have added blocks during the load");
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the edits that the saved chain had on top of the last appended block, if any.
+    async fn restore_loaded_edits(&mut self) -> RpcResult<()> {
+        let edits = self.state.index.loaded_edits.remove(&(self.next - 1)).unwrap_or_default();
+        self.clear_unless_saved(&edits);
+        for batch in split_into_batches(edits) {
+            self.api.edit_accounts(batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the load end by clearing the edited accounts and slots that the saved accounts lack.
+    fn clear_unless_saved(&mut self, edits: &[AccountEdit]) {
+        for edit in edits {
+            let account = self.state.index.accounts.entry(edit.address).or_default();
+            for (slot, _) in &edit.storage {
+                account.storage.entry(*slot).or_default();
+            }
+        }
+    }
+
+    /// Below cluster version 8, records blocks as lacking their states. The record precedes them,
+    /// so that no concurrent read sees a false state.
+    async fn mark_in_advance(&self, first: u64, last: u64) -> RpcResult<()> {
+        let marked = self.api.store.development_state().loaded_blocks.containing(first);
+        if !self.is_version_8 && marked.is_none_or(|range| range.last < last) {
+            let range = LoadedBlockRange::with_edits(first, last);
+            self.api.execute_dev_command(Command::MarkLoaded(range)).await?;
+        }
+        Ok(())
+    }
+
+    /// Below cluster version 8, extends the range that ends at `height` over the blocks that other
+    /// clients have added before all accounts were written, because their states lack some.
+    async fn extend_range_to_accounts(&self, height: u64) -> RpcResult<()> {
+        let development = self.api.store.development_state();
+        let last_edited = (height..=self.api.store.head_number())
+            .rfind(|block| development.account_edits_at_block(*block).is_some());
+        match last_edited {
+            Some(last) if development.loaded_blocks.ends_at(height) => {
+                self.mark_in_advance(height, last).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn warn_of_dropped_history(&mut self, reason: &str) {
+        self.warnings.push(format!(
+            "all accounts of the saved state were loaded, but history was dropped: {reason}"
+        ));
+    }
+
+    /// Drops the blocks that have not been appended. Empty blocks replace them.
+    fn skip_remaining_blocks(&mut self, reason: &str) {
+        self.warn_of_dropped_history(reason);
+        self.state.index.block_ranges.clear();
+        self.saved_ranges = None;
+        self.state.index.has_unloadable_history = true;
+    }
+}
+
+/// Mines empty blocks with one timestamp up to a height. Returns whether it mined any, in which
+/// case it has also set the chain's clock.
+async fn mine_up_to(api: &RpcApi, height: u64, timestamp: u64) -> RpcResult<bool> {
+    let head = api.store.head();
+    if height > head.number {
+        let timestamp = timestamp.max(head.timestamp);
+        api.set_dev_control(DevelopmentControlChange::Time(timestamp)).await?;
+        api.set_dev_control(DevelopmentControlChange::NextTimestamp(timestamp)).await?;
+        api.mine_blocks(height - head.number, Some(0)).await?;
+    }
+    Ok(height > head.number)
+}
+
+/// Runs work on a blocking thread without a timeout, because its duration grows with the size of
+/// the state.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> RpcResult<T> + Send + 'static,
+) -> RpcResult<T> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(RpcError::internal)?
+}
