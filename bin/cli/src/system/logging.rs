@@ -28,6 +28,11 @@ pub(crate) fn set_json_format(log_json: Option<bool>) {
     WRITES_JSON.store(log_json.unwrap_or(false), Relaxed);
 }
 
+/// Returns whether `--log-json` or its variable has selected JSON.
+pub(crate) fn is_json_format() -> bool {
+    WRITES_JSON.load(Relaxed)
+}
+
 /// Starts logging to standard error, filtered by `RUST_LOG`.
 pub(crate) fn start_logging() {
     init_tracing_subscriber(DEFAULT_LOG_FILTER);
@@ -55,7 +60,7 @@ fn init_tracing_subscriber(default: &str) {
         .unwrap_or_else(|| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| LabellingStderr);
     // A second call (a test, say) keeps the first subscriber.
-    let _ = if WRITES_JSON.load(Relaxed) {
+    let _ = if is_json_format() {
         lines.json().finish().with(filter_fn(is_safe_to_log)).try_init()
     } else {
         lines.with_ansi(false).finish().with(filter_fn(is_safe_to_log)).try_init()

@@ -136,6 +136,7 @@ fn members_get_a_flag_or_else_its_variable() {
         ("rpc.gascap", "1000000", "2000000"),
         ("admin-key", "the-key-of-the-variable", "the-key-of-the-flag"),
         ("follow-lag", "11", "12"),
+        ("log-json", "true", "false"),
     ];
     let variable =
         |option: &str| format!("BLOCKRAFT_{}", option.to_uppercase().replace(['-', '.'], "_"));

@@ -19,6 +19,7 @@ use crate::{
     },
     system::{
         datadir::devnet_node_dirs,
+        logging,
         ports::{self, locally_reachable_address},
         terminal_output,
     },
@@ -164,6 +165,8 @@ impl DevnetLaunchPlan {
         let has_signers = !args.follow.is_enabled() && !keys.is_empty();
         env_vars.extend(has_signers.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
         env_vars.extend(args.follow.to_env_vars());
+        // The option is global, so members would otherwise inherit its variable.
+        env_vars.push(("BLOCKRAFT_LOG_JSON", logging::is_json_format().to_string()));
         // Earlier releases would refuse these keys in `node.toml`.
         env_vars.extend(args.team.rpc_gascap.map(|gas| ("BLOCKRAFT_RPC_GASCAP", gas.to_string())));
         let audit = args.audit.and_then(|mode| mode.to_possible_value());
