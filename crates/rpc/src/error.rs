@@ -85,6 +85,11 @@ impl From<RpcError> for ErrorObject<'_> {
 }
 
 impl RpcError {
+    /// Returns whether a client would get the same error object for both errors.
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        self.object == other.object
+    }
+
     pub(crate) fn new(code: i32, message: impl Into<String>) -> Self {
         Self::from(ErrorObject::owned(code, message.into(), None::<()>))
     }

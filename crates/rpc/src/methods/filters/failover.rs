@@ -8,9 +8,11 @@
 //! must see, so it takes the filter over, or installs it again from the forwarder's record.
 
 use super::{
-    FilterCall, FilterKind, FilterMethod, LocalEthFilters, ServedFilterCall, decode_criteria,
+    FilterCall, FilterKind, FilterMethod, LocalEthFilters, ServedFilterCall,
+    changes::read_changes,
+    decode_criteria,
     failover_records::{EthFilterRecordTable, FilterRecord, MemberProcessId},
-    has_events, no_events,
+    filter_not_found_error, has_events, no_events,
     progress::{FilterProgress, PollSource},
 };
 use crate::{
@@ -26,13 +28,13 @@ use crate::{
         workers::ReadCostClass,
     },
     error::{RpcError, RpcResult},
-    methods::registry::to_raw_json,
+    methods::{eth::logs::LogFilter, registry::to_raw_json},
 };
 use alloy_primitives::{B64, U128};
 use blockraft_primitives::limits::RPC_FORWARDER_CURSOR_COUNT_MAX;
 use blockraft_rpc_transport::{
     error_objects::UNAVAILABLE_CODE,
-    protocol::{FilterCriteria, FilterCursor, ForwardedFilter},
+    protocol::{FilterCriteria, FilterCursor, ForwardedFilter, PollStart},
 };
 use futures::future::{join, join_all};
 use jsonrpsee::types::ErrorObjectOwned;
@@ -49,6 +51,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// The timeout for a short filter message to another member, after which a member is treated as
 /// failed. A false positive repeats one poll's events.
 const PEER_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long another member may take to pass a read barrier and read the events of one poll.
+const PEER_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a call waits for the other members to store a filter's record.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The interval between pings of a filter's owning member while it executes a relayed call.
@@ -86,6 +90,11 @@ enum FilterPeerMessage {
     Remove(U128),
     /// Relays a client's call to the filter's owner, which returns a [`FilterCallOutcome`].
     Call(FilterCall),
+    /// Requests the events after a cursor, and the cursor after them. Releases before 0.7.0 refuse.
+    Read {
+        criteria: Option<Arc<LogFilter>>,
+        cursor: FilterCursor,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -171,6 +180,9 @@ impl ReplicatedEthFilters {
             FilterPeerMessage::Remove(id) => {
                 self.remove(id);
                 to_string(&None::<FilterRecord>)
+            }
+            FilterPeerMessage::Read { criteria, cursor } => {
+                to_string(&self.read_for_peer(criteria, cursor).await)
             }
             FilterPeerMessage::Call(call) => to_string(&match self.serve_if_owner(call).await {
                 Some(result) => {
@@ -327,6 +339,14 @@ impl ReplicatedEthFilters {
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
             if self.local.contains(id) {
                 let result = self.serve(call, PollSource::Forwarder(cursor)).await;
+                let cannot_continue =
+                    result.as_ref().is_err_and(|error| error.is_same_as(&filter_not_found_error()));
+                if cannot_continue
+                    && let Some(cursor) = cursor
+                    && let Some(events) = self.poll_at_peers(id, cursor).await
+                {
+                    return Ok(events);
+                }
                 if result.is_ok() || self.local.contains(id) {
                     return result;
                 }
@@ -342,6 +362,39 @@ impl ReplicatedEthFilters {
             }
         }
         method.unknown_filter_response()
+    }
+
+    /// Returns the events after a forwarder's cursor from another member. That one may retain an
+    /// unwind which this member has forgotten in a restart.
+    async fn poll_at_peers(&self, id: U128, cursor: FilterCursor) -> Option<Box<RawValue>> {
+        let message = FilterPeerMessage::Read { criteria: self.record(id)?.criteria, cursor };
+        for peer in self.peers() {
+            let read = self.query_member::<(Box<RawValue>, FilterCursor)>(peer, &message);
+            let Ok(Some((events, end))) = timeout(PEER_READ_TIMEOUT, read).await else { continue };
+
+            // The response carries this member's position, which must cover the events.
+            if self.api.backend.read_barrier().await.is_err() {
+                return no_events().ok();
+            }
+            return_cursor(id, end);
+            return Some(events);
+        }
+        None
+    }
+
+    async fn read_for_peer(
+        &self,
+        criteria: Option<Arc<LogFilter>>,
+        cursor: FilterCursor,
+    ) -> Option<(Box<RawValue>, FilterCursor)> {
+        self.api.backend.read_barrier().await.ok()?;
+        let api = self.api.clone();
+        let start = PollStart { cursor, is_in_doubt: false };
+        let read = self.api.workers.run_read_in_class(ReadCostClass::General, move |cancel| {
+            read_changes(&api, criteria.as_deref(), start, true, cancel)
+        });
+        let changes = read.await.ok()??;
+        Some((changes.events, changes.cursor))
     }
 
     /// Returns another member's response, once this member has applied its events. The client's

@@ -230,3 +230,24 @@ async fn poll_on_a_closed_connection_consumes_no_event() {
     let events = outcome(&url, false, "eth_getFilterChanges", filter).await;
     assert_eq!(events.as_array().map(Vec::len), Some(1), "{events}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_primary_reports_an_unwind_that_only_other_members_retain() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let primary = net.node(net.leader % 3 + 1);
+    let url = start_forwarder(&[&primary.url]).await;
+    let cluster = http_client_with_timeout(&url, OPERATION_TIMEOUT);
+    let filter = json!([expect_result(&cluster, "eth_newFilter", json!([{}])).await]);
+    let poll = async || expect_result(&cluster, "eth_getFilterChanges", filter.clone()).await;
+    let snapshot = expect_result(&cluster, "evm_snapshot", json!([])).await;
+    emit_log(&cluster).await;
+    let mut logs = poll().await;
+
+    expect_result(&cluster, "evm_revert", json!([snapshot])).await;
+    primary.restart_gracefully().await;
+    wait_until_ready(&url).await;
+    logs[0]["removed"] = true.into();
+    assert_eq!(poll().await, logs);
+    assert_eq!(poll().await, json!([]));
+}
