@@ -43,6 +43,13 @@ const SIGNING_COUNT_MAX: u32 = 64;
 /// The step by which the delay before a call is signed again grows.
 const SIGNING_DELAY_STEP: Duration = Duration::from_millis(2);
 
+/// The response of a method that sends a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SendResponseKind {
+    Hash,
+    Receipt,
+}
+
 /// Adds `eth_fillTransaction`. It needs no signing key, so every node serves it.
 pub(crate) fn register_fill_transaction(module: &mut MethodRegistry) {
     module.add_cancellable(
@@ -83,7 +90,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
         "eth_sendTransactionSync",
         NODE_SIGNED_SUBMISSION,
         |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
-            let submission = api.sign_and_submit(request, false).await?;
+            let submission = api.sign_and_submit(request, false, SendResponseKind::Receipt).await?;
             wait_for_receipt_with_timeout(&api, submission, receipt_timeout_ms(timeout)).await
         },
     );
@@ -147,15 +154,18 @@ impl RpcApi {
         request: TransactionArgs,
         unsigned: bool,
     ) -> RpcResult<B256> {
-        Ok(self.sign_and_submit(request, unsigned).await??)
+        let hash = self.sign_and_submit(request, unsigned, SendResponseKind::Hash).await??;
+        self.wait_for_inclusion(vec![Ok(hash)]).await;
+        Ok(hash)
     }
 
-    /// Sends a transaction like [`Self::sign_and_send`], and returns the result of its submission.
+    /// Sends a transaction like [`Self::sign_and_send`], but does not wait for its block.
     /// The outer error is for a transaction that was not sent, or whose outcome is unknown.
     pub(super) async fn sign_and_submit(
         self: &Arc<Self>,
         request: TransactionArgs,
         unsigned: bool,
+        response: SendResponseKind,
     ) -> RpcResult<TxSubmitResult> {
         let arrived_at = Instant::now();
         let mut timed_out_at = self.wallet.send_lock.lock().await;
@@ -172,7 +182,7 @@ impl RpcApi {
         }
 
         let started_at = Instant::now();
-        let result = self.sign_and_admit(request, unsigned).await?;
+        let result = self.sign_and_admit(request, unsigned, response).await?;
         let lacks_leader = matches!(
             result,
             Err(TxSubmitError::NoLeader { .. }
@@ -186,15 +196,15 @@ impl RpcApi {
         // one.
         drop(timed_out_at);
 
-        match self.wait_for_inclusion(vec![result]).await.pop() {
+        match result {
             // The usual advice is to send the transaction again, but a second call would sign
             // another one.
-            Some(Err(TxSubmitError::OutcomeUnknown { hash })) => {
+            Err(TxSubmitError::OutcomeUnknown { hash }) => {
                 let advice = current_unknown_outcome_advice();
                 let text = format!("outcome unknown: the leader did not answer in time; {advice}");
                 Err(RpcError::new(UNAVAILABLE_CODE, text).with_data(&json!({ "hash": hash })))
             }
-            result => Ok(result.unwrap_or(Err(TxSubmitError::ShuttingDown))),
+            result => Ok(result),
         }
     }
 
@@ -204,13 +214,14 @@ impl RpcApi {
         self: &Arc<Self>,
         request: TransactionArgs,
         unsigned: bool,
+        response: SendResponseKind,
     ) -> RpcResult<TxSubmitResult> {
         let needs_unused_nonce = request.fields().nonce.is_none();
         let started_at = Instant::now();
         for attempt in 0..SIGNING_COUNT_MAX {
             let tx = sign_transaction(self, request.clone(), unsigned).await?;
             if self.rules.refuses_known_transactions && !needs_unused_nonce {
-                refuse_known_transaction(self, tx.tx_hash())?;
+                refuse_known_transaction(self, tx.tx_hash(), response)?;
             }
             let raw = vec![tx.encoded_2718().into()];
             match self.admit_transactions(raw, needs_unused_nonce).await.pop() {
@@ -231,13 +242,20 @@ impl RpcApi {
 }
 
 /// Refuses a transaction that was already sent. A cluster would return its hash, but tests of
-/// replay protection expect an error.
-pub(super) fn refuse_known_transaction(api: &RpcApi, hash: &B256) -> RpcResult<()> {
+/// replay protection expect an error. A client may still wait for the receipt of a pooled one.
+pub(super) fn refuse_known_transaction(
+    api: &RpcApi,
+    hash: &B256,
+    response: SendResponseKind,
+) -> RpcResult<()> {
     // The client has sent it once, and the proxy's earlier attempt has made it known.
     if is_retried_request() {
         return Ok(());
     }
     if api.pool.read().get_by_hash(hash).is_some() {
+        if response == SendResponseKind::Receipt {
+            return Ok(());
+        }
         return Err(RpcError::server("already known").with_kind(RpcErrorKind::AlreadyKnown));
     }
     let Some((_, included)) = api.find_transaction(hash)? else { return Ok(()) };

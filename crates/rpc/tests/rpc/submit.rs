@@ -75,6 +75,7 @@ async fn a_synchronous_send_waits_for_the_receipt() {
             tokio::task::yield_now().await;
         }
         node.append_block(&[]);
+        *node.pool.write() = blockraft_txpool::TransactionPool::new();
         node.append_block(std::slice::from_ref(&tx));
     };
     let (receipt, ()) = tokio::join!(wait, include);

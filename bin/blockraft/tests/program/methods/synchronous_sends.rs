@@ -4,7 +4,7 @@ use super::harness::{ALICE, BOB, RunningNode, hex_quantity};
 use crate::cluster::harness::parse_quantity;
 use blockraft_test_support::wait_until;
 use serde_json::{Value, json};
-use std::thread;
+use std::{thread, time::Instant};
 
 const GWEI: u64 = 1_000_000_000;
 
@@ -32,8 +32,13 @@ fn transaction_behind_a_nonce_gap_gets_its_receipt_or_the_timeout() {
         for method in ["eth_sendRawTransactionSync", "eth_sendTransactionSync"] {
             let next =
                 parse_quantity(&node.call("eth_getTransactionCount", json!([ALICE, "latest"])));
-            let timeout = send(&node, method, next + 1, 1);
-            assert_eq!(timeout["error"]["code"], 4, "{command}, {method}: {timeout}");
+            for attempt in ["first", "repeated"] {
+                let timeout = send(&node, method, next + 1, 1);
+                assert_eq!(
+                    timeout["error"]["code"], 4,
+                    "{command}, {method}, {attempt}: {timeout}"
+                );
+            }
 
             let response = thread::scope(|scope| {
                 let early = scope.spawn(|| send(&node, method, next + 2, 30_000));
@@ -45,6 +50,24 @@ fn transaction_behind_a_nonce_gap_gets_its_receipt_or_the_timeout() {
             });
             assert_eq!(response["result"]["status"], "0x1", "{command}, {method}: {response}");
         }
+    }
+}
+
+#[test]
+fn timeout_also_bounds_the_wait_for_an_instant_block() {
+    for method in ["eth_sendRawTransactionSync", "eth_sendTransactionSync"] {
+        let home = tempfile::tempdir().unwrap();
+        let node = RunningNode::start(home.path(), "dev --block-time 0");
+        // No block can be built while the system contract of EIP-7002 reverts.
+        node.call(
+            "anvil_setCode",
+            json!(["0x00000961Ef480Eb55e80D19ad83579A64c007002", "0x5f5ffd"]),
+        );
+
+        let started_at = Instant::now();
+        let response = send(&node, method, 0, 1);
+        assert_eq!(response["error"]["code"], 4, "{method}: {response}");
+        assert!(started_at.elapsed().as_secs() < 25, "{method}");
     }
 }
 

@@ -18,7 +18,7 @@ use crate::{
             MethodRegistry, RpcMethodDeclarationSource::Replacement, RpcMethodThreadPolicy,
         },
         transaction_args::TransactionArgs,
-        wallet::{refuse_known_transaction, sign_transaction},
+        wallet::{SendResponseKind, refuse_known_transaction, sign_transaction},
     },
 };
 use alloy_consensus::{Transaction as _, TxEnvelope, TxType, transaction::Recovered};
@@ -26,7 +26,7 @@ use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_api::{Quantity, TxSubmitResult};
+use blockraft_api::Quantity;
 use blockraft_primitives::limits::RPC_SEND_SYNC_TIMEOUT_MS_MAX;
 use blockraft_txpool::raw_transaction_hash;
 use serde_json::{Value, json};
@@ -49,12 +49,9 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
         SEND_RAW_TRANSACTION_SYNC_METHOD,
         Replacement,
         |api, (raw, timeout): (Bytes, Option<Quantity>)| async move {
-            wait_for_receipt_with_timeout(
-                &api,
-                submit_raw_transaction(&api, raw).await?,
-                receipt_timeout_ms(timeout),
-            )
-            .await
+            check_raw_transaction(&api, &raw, SendResponseKind::Receipt)?;
+            let submission = api.submit_for_receipt(raw).await;
+            wait_for_receipt_with_timeout(&api, submission, receipt_timeout_ms(timeout)).await
         },
     );
     // anvil does not check the conditions either.
@@ -74,7 +71,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         |api, (request, timeout): (TransactionArgs, Option<Quantity>)| async move {
             wait_for_receipt_with_timeout(
                 &api,
-                api.sign_and_submit(request, false).await?,
+                api.sign_and_submit(request, false, SendResponseKind::Receipt).await?,
                 receipt_timeout_ms(timeout),
             )
             .await
@@ -125,16 +122,16 @@ fn receipt_timeout_ms(requested: Option<Quantity>) -> u64 {
 }
 
 async fn send_raw_transaction(api: &Arc<RpcApi>, raw: Bytes) -> RpcResult<B256> {
-    Ok(submit_raw_transaction(api, raw).await??)
+    check_raw_transaction(api, &raw, SendResponseKind::Hash)?;
+    Ok(api.submit_transaction(raw).await?)
 }
 
-/// Submits a transaction, unless anvil would refuse it as empty or known.
-async fn submit_raw_transaction(api: &Arc<RpcApi>, raw: Bytes) -> RpcResult<TxSubmitResult> {
+/// Refuses an empty or a known transaction.
+fn check_raw_transaction(api: &RpcApi, raw: &Bytes, response: SendResponseKind) -> RpcResult<()> {
     if raw.is_empty() {
         return Err(RpcError::invalid_params("Empty transaction data"));
     }
-    refuse_known_transaction(api, &raw_transaction_hash(&raw))?;
-    Ok(api.submit_transaction(raw).await)
+    refuse_known_transaction(api, &raw_transaction_hash(raw), response)
 }
 
 fn fill_transaction(

@@ -54,6 +54,22 @@ impl RpcApi {
         self: &Arc<Self>,
         raw_transactions: Vec<Bytes>,
     ) -> Vec<TxSubmitResult> {
+        let verdicts = self.admit_client_transactions(raw_transactions).await;
+        self.wait_for_inclusion(verdicts).await
+    }
+
+    /// Submits a transaction like [`Self::submit_transaction`], but never waits for its block. The
+    /// caller does that, within the client's timeout.
+    pub(crate) async fn submit_for_receipt(self: &Arc<Self>, raw: Bytes) -> TxSubmitResult {
+        let mut verdicts = self.admit_client_transactions(vec![raw]).await;
+        verdicts.pop().unwrap_or(Err(TxSubmitError::ShuttingDown))
+    }
+
+    /// Returns the admission results of transactions that a client has signed.
+    async fn admit_client_transactions(
+        self: &Arc<Self>,
+        raw_transactions: Vec<Bytes>,
+    ) -> Vec<TxSubmitResult> {
         let retried = if is_retried_request() { raw_transactions.clone() } else { Vec::new() };
         let mut verdicts = self.admit_transactions(raw_transactions, false).await;
 
@@ -63,8 +79,7 @@ impl RpcApi {
                 *verdict = Err(TxSubmitError::OutcomeUnknown { hash: raw_transaction_hash(raw) });
             }
         }
-
-        self.wait_for_inclusion(verdicts).await
+        verdicts
     }
 
     /// On a development chain that mines a block for each submission, waits until this node has the
@@ -246,7 +261,7 @@ async fn send_raw_transaction_sync(
     let raw_hash = raw_transaction_hash(&raw);
     let mut head_changes = api.head_history.updates.subscribe();
 
-    let submission = api.submit_transaction(raw).await;
+    let submission = api.submit_for_receipt(raw).await;
     if let Err(error @ (TxSubmitError::NoLeader { .. } | TxSubmitError::WritesStopped(_))) =
         &submission
     {
@@ -289,7 +304,9 @@ pub(crate) async fn wait_for_receipt_with_timeout(
 
     // Subscribe before the first read, so that the block cannot be missed.
     let head_events = api.head_relay.subscribe(|_| true);
-    if let Some(receipt) = read_receipt(api, hash).await? {
+    // After `anvil_setNonce`, a pooled transaction may also have an earlier receipt.
+    let is_pooled = api.pool.read().get_by_hash(&hash).is_some();
+    if !is_pooled && let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
     }
 
