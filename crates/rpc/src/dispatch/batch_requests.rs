@@ -23,7 +23,7 @@ use jsonrpsee::{
     types::{ErrorObjectOwned, Id, Request},
 };
 use std::{iter, sync::Arc, time::Duration};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 /// The maximum number of reads of one batch that run concurrently. More would only hold more
 /// responses in memory.
@@ -75,9 +75,9 @@ impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
         let routes = self.routes.clone();
         let batch_timeout = self.timeout;
         async move {
-            let outcome =
-                timeout(batch_timeout, run_batch(&inner, &routes, entries, &mut responses)).await;
-            if let Err(error) = outcome.unwrap_or_else(|_| Err(read_timeout_error())) {
+            let deadline = Instant::now() + batch_timeout;
+            if let Err(error) = run_batch(&inner, &routes, entries, &mut responses, deadline).await
+            {
                 responses.fail_remaining(&error.into());
             }
             responses.finish()
@@ -126,35 +126,58 @@ impl BatchEntryKind {
 }
 
 /// Runs a JSON-RPC batch's entries until the response is full. A call sees the effects of the calls
-/// before it.
+/// before it. The deadline does not cancel submissions: each has its own timeout, and its response
+/// says whether the transaction is pooled.
 async fn run_batch(
     inner: &impl InnerRpcService,
     routes: &MethodRoutes,
     entries: Vec<JsonRpcRequestEntry<'_>>,
     responses: &mut BatchResponseWriter<'_>,
+    deadline: Instant,
 ) -> RpcResult<()> {
     let mut entries = entries.into_iter().peekable();
     while let Some(kind) = entries.peek().map(|entry| BatchEntryKind::classify(entry, routes)) {
+        if Instant::now() >= deadline {
+            return Err(read_timeout_error());
+        }
+
         let group: Vec<_> = iter::from_fn(|| {
             entries.next_if(|entry| BatchEntryKind::classify(entry, routes) == kind)
         })
         .collect();
-        if group.iter().all(|entry| entry_method_name(entry) == SEND_RAW_TRANSACTION_METHOD) {
-            for response in inner.batch(Batch::from(group)).await {
-                responses.push(response)?;
-            }
-            continue;
+        let run = run_group(inner, kind, group, responses);
+        if kind == BatchEntryKind::Submission {
+            run.await?;
+        } else {
+            timeout_at(deadline, run).await.map_err(|_| read_timeout_error())??;
         }
-        let concurrency = match kind {
-            BatchEntryKind::Read => BATCH_CONCURRENT_READS_MAX,
-            BatchEntryKind::Submission => group.len(),
-            BatchEntryKind::Exclusive => 1,
-        };
-        let calls: Vec<_> = group.into_iter().map(|entry| run_batch_entry(inner, entry)).collect();
-        let mut calls = stream::iter(calls).buffered(concurrency);
-        while let Some(response) = calls.next().await {
+    }
+    Ok(())
+}
+
+/// Runs neighbouring entries of one kind.
+async fn run_group(
+    inner: &impl InnerRpcService,
+    kind: BatchEntryKind,
+    group: Vec<JsonRpcRequestEntry<'_>>,
+    responses: &mut BatchResponseWriter<'_>,
+) -> RpcResult<()> {
+    if group.iter().all(|entry| entry_method_name(entry) == SEND_RAW_TRANSACTION_METHOD) {
+        for response in inner.batch(Batch::from(group)).await {
             responses.push(response)?;
         }
+        return Ok(());
+    }
+
+    let concurrency = match kind {
+        BatchEntryKind::Read => BATCH_CONCURRENT_READS_MAX,
+        BatchEntryKind::Submission => group.len(),
+        BatchEntryKind::Exclusive => 1,
+    };
+    let calls: Vec<_> = group.into_iter().map(|entry| run_batch_entry(inner, entry)).collect();
+    let mut calls = stream::iter(calls).buffered(concurrency);
+    while let Some(response) = calls.next().await {
+        responses.push(response)?;
     }
     Ok(())
 }

@@ -2,7 +2,10 @@
 //! the size limits of responses about one block.
 
 use crate::{
-    fixture::{SLOW_TX_HASH, TestNode, high_gas_call, start_node, start_node_with_config},
+    fixture::{
+        SLOW_TX_HASH, TestNode, encode_raw, high_gas_call, start_node, start_node_with_config,
+        transfer,
+    },
     port_protection::{connect_tcp, open_websocket, request_chain_id},
 };
 use blockraft_primitives::limits::{
@@ -119,6 +122,23 @@ async fn timed_out_batch_returns_its_completed_results() {
         timeout(TEST_TIMEOUT, node.client.post(&batch)).await.expect("ended").json(),
         expected
     );
+}
+
+#[tokio::test]
+async fn submission_that_outlasts_its_batch_gets_its_own_response() {
+    let node =
+        start_node_with_config(|config| config.timeouts.batch = Duration::from_secs(1)).await;
+    let pooled = transfer(0, 1);
+    let batch = json!([
+        rpc_request(1, "eth_sendRawTransactionSync", &json!([encode_raw(&transfer(7, 1)), 1200])),
+        rpc_request(2, "eth_sendRawTransaction", &json!([encode_raw(&pooled)])),
+        rpc_request(3, "eth_chainId", &json!([])),
+    ]);
+
+    let responses = node.client.post(&batch.to_string()).await.json();
+    assert_eq!(responses[0]["error"]["code"], 4);
+    assert_eq!(responses[1]["result"], json!(pooled.tx_hash()));
+    assert_eq!(responses[2]["error"]["message"], "request timed out");
 }
 
 #[tokio::test]
