@@ -236,6 +236,8 @@ impl ReplicatedEthFilters {
         let is_retry = is_retried_request();
         let call = FilterCall { id, method, gateway: local_process, is_retry };
 
+        // The claim precedes every wait, so that the first poll of a batch gets the events.
+        let claim = if method == FilterMethod::Changes { claim_poll(id) } else { Some(None) };
         let is_missing = || !self.local.contains(id) && !self.uninstalled.lock().contains(&id);
         match forwarded_filter(id) {
             Some(ForwardedFilter::Ended) => return method.unknown_filter_response(),
@@ -249,7 +251,8 @@ impl ReplicatedEthFilters {
             _ => {}
         }
         if forwarder_holds_cursors() && method != FilterMethod::Uninstall {
-            return self.serve_forwarded(call).await;
+            let Some(cursor) = claim else { return no_events() };
+            return self.serve_forwarded(call, cursor).await;
         }
 
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
@@ -325,15 +328,12 @@ impl ReplicatedEthFilters {
     }
 
     /// Executes a poll or a request for all logs that has come through the cluster address.
-    async fn serve_forwarded(&self, call: FilterCall) -> RpcResult<Box<RawValue>> {
+    async fn serve_forwarded(
+        &self,
+        call: FilterCall,
+        cursor: Option<FilterCursor>,
+    ) -> RpcResult<Box<RawValue>> {
         let FilterCall { id, method, .. } = call;
-        let cursor = match method {
-            FilterMethod::Changes => match claim_poll(id) {
-                Some(cursor) => cursor,
-                None => return no_events(),
-            },
-            FilterMethod::Logs | FilterMethod::Uninstall => None,
-        };
 
         // A late poll at the former primary may take the filter back in between.
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
