@@ -214,7 +214,7 @@ mod tests {
         let refusal = |chain: &[u8], key: &[u8]| {
             let certificate = TlsCertificate { chain: chain.to_owned(), key: key.to_owned() };
             let source = CertificateSource::new(move || Ok(certificate.clone()));
-            ReloadingTlsAcceptor::new(source).err().expect("refused").to_string()
+            ReloadingTlsAcceptor::new(source).expect_err("refused").to_string()
         };
         assert_eq!(
             refusal(b"", &good.key),
