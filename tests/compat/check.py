@@ -12,10 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-from support import Process, RpcClient, free_ports, until
+from support import Process, RpcClient, free_ports, release_port, until
 
 HERE = Path(__file__).resolve().parent
 METHOD_NOT_FOUND = {"error": -32601}
+# A devnet's Raft ports begin 100 above its RPC ports.
+PORT_COUNT = 104
 
 
 def call(client, method, params):
@@ -27,8 +29,7 @@ def call(client, method, params):
 @contextlib.contextmanager
 def serving(program, directory, command, before=()):
     """Runs the commands in `before`, then serves `command` and yields its client."""
-    # A devnet's Raft ports begin 100 above its RPC ports.
-    port, log_path = free_ports(104), Path(directory, "output.log")
+    port, log_path = free_ports(PORT_COUNT), Path(directory, "output.log")
     client = RpcClient(port)
 
     def line(words):
@@ -44,6 +45,9 @@ def serving(program, directory, command, before=()):
             except (RuntimeError, TimeoutError):
                 sys.exit(f"{command[0]} did not start:\n{log_path.read_text(errors='replace')[-2000:]}")
             yield client
+
+    for reserved in range(port, port + PORT_COUNT):
+        release_port(reserved)
 
 
 def extends(old, new):
