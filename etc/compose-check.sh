@@ -124,7 +124,7 @@ check_upgrade() { # commit, program, command that checks the rules of one node
     if [ ! -x "$2" ]; then
         skipped "the upgrade from $1 needs its program: run tests/compat/build-release.sh $1"
         return
-    elif ! git archive "$1" Dockerfile docker-compose.yml etc/image.sh genesis 2>/dev/null | tar -x -C "$sources"; then
+    elif ! git archive "$1" 2>/dev/null | tar -x -C "$sources"; then
         skipped "the upgrade from $1: this checkout lacks that commit"
         return
     fi
