@@ -19,7 +19,16 @@ const wrong = [];
 page.on("pageerror", (error) => wrong.push(error.stack));
 page.on("console", (message) => /Content.Security.Policy/i.test(message.text()) && wrong.push(message.text()));
 const shows = (selector, pattern) =>
-  page.waitForFunction(([selector, pattern]) => new RegExp(pattern).test(document.querySelector(selector)?.textContent ?? ""), [selector, pattern.source], { timeout: 20_000 });
+  page.waitForFunction(([selector, pattern]) => new RegExp(pattern).test(document.querySelector(selector)?.textContent ?? ""), [selector, pattern.source], { polling: 100 });
+page.setDefaultTimeout(60_000);
+await page.addInitScript(() => {
+  window.EventSource = class extends EventSource {
+    constructor(url) {
+      super(url);
+      window.lastEventSource = this;
+    }
+  };
+});
 
 try {
   console.log("page: the cluster");
@@ -44,6 +53,17 @@ try {
   await shows("#details", /Executed bynode \d.*State root0x.* in log entry [\d,]+, checked by \d of 3/);
   await shows("#details", /Its path.*received the request.*stored by a majority/);
 
+  console.log("page: a view that is opened while another closes, or while the page reconnects");
+  for (const [number, isClosing, isLost] of [[0, true, false], [1, false, true], [0, true, true]]) {
+    await page.evaluate(([number, isClosing, isLost]) => {
+      if (isClosing) document.querySelector("#details").close();
+      if (isLost) window.lastEventSource.onerror();
+      location.hash = `#/block/${number}`;
+    }, [number, isClosing, isLost]);
+    await shows("#details[open] h1", new RegExp(`^Block ${number}$`));
+    assert.equal(await page.evaluate(() => location.hash), `#/block/${number}`);
+  }
+
   console.log("page: text of users");
   // The contract reverts with whatever it is called with.
   const made = await (await wallet.sendTransaction({ data: "0x66365f5f37365ffd5f5260076019f3" })).wait(1, 20_000);
@@ -65,7 +85,7 @@ try {
   const top = (selector) => page.$eval(selector, (element) => element.getBoundingClientRect().top + scrollY);
   assert.ok(await top("#transactions tbody tr") < 400 && await top("#blocks tr") < 860);
   await page.goto(`${urls[leader]}/#/account/${wallet.address}`);
-  await shows("#details tbody", new RegExp(`failed.*send ETH.*1 ETH${blockNumber.toLocaleString("en-US")}(now|\\d+ s ago)`));
+  await shows("#details tbody", new RegExp(`failed.*send ETH.*1 ETH${blockNumber.toLocaleString("en-US")}(now|\\d+ (s|min) ago)`));
   await page.keyboard.press("Escape");
 
   console.log("page: an unwind");

@@ -5,6 +5,9 @@ const FRAME_COUNT_MAX = 2400;
 const BLOCK_COUNT_MAX = 8000;
 /** A node that says nothing for so long is given up, ms. */
 const SILENCE_MAX = 1800;
+const WATCH_INTERVAL = 300;
+/** How long after the loss of a member calls wait for another, ms. */
+const RECONNECT_WAIT = 10_000;
 
 /** The cluster at the moments that were seen, and all blocks. */
 export class History {
@@ -106,7 +109,10 @@ export class Feed {
   connected = false;
   #home = this.base;
   #source = null;
-  #heard = 0;
+  /** The time since the last report, ms. It is counted in ticks, so that a busy browser does not blame the node. */
+  #silence = 0;
+  #reconnection = null;
+  #endReconnection = null;
   #others = [];
   #turn = 0;
   /** The Raft ids of the members in the last report, which no other cluster has; null before the first. */
@@ -118,12 +124,12 @@ export class Feed {
     this.onreport = onreport;
     this.onchange = onchange;
     this.#open(this.#home);
-    setInterval(() => this.#watch(), 300);
+    setInterval(() => this.#watch(), WATCH_INTERVAL);
   }
 
   #open(base) {
     this.#source?.close();
-    this.#heard = performance.now();
+    this.#silence = 0;
     const source = new EventSource(new URL("ui/events", base));
     this.#source = source;
     source.onmessage = (event) => {
@@ -132,7 +138,7 @@ export class Feed {
         if (base === this.#home) this.onreplaced?.();
         return this.#next();
       }
-      this.#heard = performance.now();
+      this.#silence = 0;
       this.#raftIds = report.raftIds ?? this.#raftIds ?? [];
       this.#others = report.members.map(memberUrl);
       this.base = base;
@@ -153,11 +159,19 @@ export class Feed {
 
   #change(connected) {
     this.connected = connected;
+    if (connected) this.#endReconnection?.();
+    else {
+      this.#reconnection = new Promise((resolve) => {
+        this.#endReconnection = resolve;
+        setTimeout(resolve, RECONNECT_WAIT);
+      });
+    }
     this.onchange(connected);
   }
 
   #watch() {
-    if (performance.now() - this.#heard > SILENCE_MAX) this.#next();
+    this.#silence += WATCH_INTERVAL;
+    if (this.#silence > SILENCE_MAX) this.#next();
   }
 
   /** Tries the members in turn, after this page's own address, which may be a cluster address that has failed over. */
@@ -165,7 +179,7 @@ export class Feed {
     if (this.connected) this.#change(false);
     this.#source?.close();
     this.#source = null;
-    this.#heard = performance.now();
+    this.#silence = 0;
     const all = [...new Set([this.#home, ...this.#others])];
     const base = all[this.#turn++ % all.length];
     setTimeout(() => this.#source ?? this.#open(base), 150);
@@ -180,6 +194,7 @@ export class Feed {
 
   /** Makes a JSON-RPC call. One with the test key goes only to the address that served the page. */
   async send(method, params, key) {
+    await this.#reconnection;
     // Another chain may listen where the lost member did.
     if (this.#raftIds && !this.connected) throw new Error("No member of this cluster responds. Try again when one is back.");
     const url = key ? this.#home : this.base;

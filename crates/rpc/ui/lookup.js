@@ -33,6 +33,7 @@ export function meaning(query) {
 
 export class Lookup {
   #turn = 0;
+  #shownHash = "";
   #call = (...call) => this.feed.call(...call);
 
   constructor(dialog, feed, history, frame, keyField) {
@@ -42,6 +43,8 @@ export class Lookup {
     this.history = history;
     this.frame = frame;
     dialog.addEventListener("close", () => {
+      // The event is queued, so the address may already name the next view.
+      if (dialog.open || location.hash !== this.#shownHash) return;
       if (location.hash.length > 1) globalThis.history.replaceState(null, "", "#");
     });
     // A click beside the sheet closes it.
@@ -58,6 +61,7 @@ export class Lookup {
     const error = (data) => revertDataView(this.#call, data);
     const views = { block: this.#block, tx: this.#transaction, hash: this.#hash, account: this.#account, node: this.#node, error, ...lists };
     const turn = ++this.#turn;
+    this.#shownHash = hash;
     if (!Object.hasOwn(views, kind ?? "") || !(id || lists[kind])) return this.dialog.open && this.dialog.close();
     if (!this.dialog.open) {
       this.#fill("Looking…", []);

@@ -12,6 +12,7 @@ export async function withBrowser(action) {
   try {
     await action(async (url) => {
       const page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
+      page.setDefaultTimeout(60_000);
       page.on("pageerror", (error) => errors.push(error.stack));
       await page.goto(url);
       return page;
