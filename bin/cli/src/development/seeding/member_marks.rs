@@ -84,13 +84,16 @@ pub(super) fn install_marked(staging: StagingDataDir, datadir: &Path) -> anyhow:
     crash_point("installed")
 }
 
-/// Deletes the chain of each member that is an unfinished seed.
+/// Deletes the chain of each member that is an unfinished seed. The first keeps its mark, so that
+/// a devnet does not look empty while its backup is being copied.
 pub(super) fn discard_unfinished(root: &Path) -> anyhow::Result<()> {
     for datadir in marked_dirs(root) {
         if is_unfinished(&datadir)? {
             StagingDataDir::uninstall(&datadir)?;
+            if datadir != root.join("node-1") {
+                remove_mark(&datadir)?;
+            }
             crash_point("discarded")?;
-            remove_mark(&datadir)?;
         }
     }
     Ok(())
