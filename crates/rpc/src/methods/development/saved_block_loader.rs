@@ -91,7 +91,7 @@ impl SavedBlockLoader {
     pub(super) async fn run(mut self) -> RpcResult<Self> {
         self = run_blocking(move || self.prepare()).await?;
         let height = self.state.index.height();
-        let adds_blocks = self.next <= height;
+        let first = self.next;
         self = self.advance_chain().await?;
         if self.state.index.has_unloadable_history && self.warnings.is_empty() {
             self.warn_of_dropped_history(
@@ -105,8 +105,8 @@ impl SavedBlockLoader {
         for batch in run_blocking(move || batched_account_edits(&api, accounts)).await? {
             self.api.edit_accounts(batch).await?;
         }
-        if adds_blocks {
-            self.extend_range_to_accounts(height).await?;
+        if first <= height {
+            self.extend_range_to_accounts(first, height).await?;
         }
         Ok(self)
     }
@@ -453,18 +453,30 @@ impl SavedBlockLoader {
         Ok(())
     }
 
-    /// Below cluster version 8, extends the range that ends at `height` over the blocks that other
-    /// clients have added before all accounts were written, because their states lack some.
-    async fn extend_range_to_accounts(&self, height: u64) -> RpcResult<()> {
+    /// Extends the load's range over the blocks that other clients have added before all accounts
+    /// were written. Their states lack some, so a rollback to them would erase those accounts.
+    async fn extend_range_to_accounts(&self, first: u64, height: u64) -> RpcResult<()> {
         let development = self.api.store.development_state();
-        let last_edited = (height..=self.api.store.head_number())
-            .rfind(|block| development.account_edits_at_block(*block).is_some());
-        match last_edited {
-            Some(last) if development.loaded_blocks.ends_at(height) => {
-                self.mark_in_advance(height, last).await
-            }
-            _ => Ok(()),
+        let ranges = &development.loaded_blocks;
+        let is_in_state = ranges.ends_at(height) && ranges.has_complete_root(height);
+        let last = (height..=self.api.store.head_number())
+            .rfind(|block| !is_in_state && development.account_edits_at_block(*block).is_some())
+            .unwrap_or(height);
+        if !self.is_version_8 && ranges.ends_at(height) {
+            return self.mark_in_advance(height, last).await;
         }
+
+        let interrupted =
+            ranges.as_slice().iter().copied().find(|range| {
+                range.last >= first && range.accounts == LoadedAccountsLocation::Missing
+            });
+        if let Some(interrupted) = interrupted
+            && self.saved_ranges.is_none()
+        {
+            let range = LoadedBlockRange::with_edits(interrupted.first, last);
+            self.api.execute_dev_command(Command::MarkLoaded(range)).await?;
+        }
+        Ok(())
     }
 
     fn warn_of_dropped_history(&mut self, reason: &str) {

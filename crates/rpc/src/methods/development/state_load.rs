@@ -103,13 +103,13 @@ pub(super) async fn apply_saved_state(
         base.restore_saved_values(take(&mut state.index.base_values)).map_err(malformed)?;
     }
 
-    let adds_blocks = state.index.height() > api.store.head_number();
-    if adds_blocks {
+    let has_head = state.index.head.is_some();
+    if state.index.height() > api.store.head_number() {
         wait_for_loaded_block_support(api).await?;
     }
     let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
     let load = Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8).run());
-    let loaded = if !adds_blocks {
+    let loaded = if !has_head {
         load.await?
     } else if is_version_8 {
         let mut guard = EndLoadGuard(Some(api.clone()));

@@ -62,6 +62,11 @@ fn seeding_that_stops_at_any_step_can_be_repeated_and_replaces_no_other_chain() 
         let line = |datadir: &str| format!("{command} -b 0 {seed} --datadir {datadir}");
         for step in 1..=step_count {
             assert!(interrupt_seeding(folder, &line("target"), step), "{seed}: {step}");
+            // The last two steps only remove the marks of complete members.
+            if command.starts_with("devnet") && step <= step_count - 2 {
+                let output = fail_devnet(folder, "--datadir target");
+                assert!(output.contains("repeat that command"), "{step}: {output}");
+            }
             move_visible_entries(&target, &moved);
 
             move_visible_entries(&original, &target);
@@ -142,4 +147,30 @@ fn node_that_is_killed_during_a_load_mines_ordinary_blocks_again() {
     assert_eq!(chain.rpc.call("evm_revert", json!([snapshot])), true);
     let reverted = head(&chain);
     wait_until("an empty block", || (head(&chain) > reverted).then_some(()));
+}
+
+#[test]
+fn block_of_a_client_during_a_load_lets_no_rollback_erase_the_accounts() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "dev --datadir chain -b 0");
+    let holder = format!("0x{}", "5e".repeat(20));
+    let account = json!({ "nonce": 0, "balance": "0x7", "code": "0x", "storage": {} });
+    let block = json!({ "number": 10_000, "timestamp": 1 });
+    let state = json!({ "block": block, "accounts": { holder.clone(): account } });
+    let dump = json!([hex::encode_prefixed(state.to_string())]);
+    let head = || parse_quantity(&chain.block("latest")["number"]);
+    let loader = RpcClient::localhost(chain.port);
+    let hash = std::thread::scope(|scope| {
+        scope.spawn(|| loader.call("anvil_loadState", dump));
+        wait_until("loaded blocks", || (head() > 0).then_some(()));
+        chain.pay()
+    });
+
+    let receipt = chain.rpc.call("eth_getTransactionReceipt", json!([hash]));
+    let paid_in = parse_quantity(&receipt["blockNumber"]);
+    for target in [paid_in, paid_in - 1] {
+        let outcome = chain.rpc.call_raw("anvil_rollback", json!([head() - target]));
+        let balance = chain.rpc.call("eth_getBalance", json!([holder, "latest"]));
+        assert_eq!(balance, "0x7", "rollback to block {target}: {outcome:?}");
+    }
 }
