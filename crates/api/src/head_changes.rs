@@ -18,6 +18,7 @@ use blockraft_storage::Store;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -141,15 +142,47 @@ impl HeadHistory {
         );
     }
 
-    /// Records that the entry at `log_index` has removed blocks or replaced the genesis, which made
-    /// `head` the head.
+    /// Records that the entry at `log_index` has removed blocks, which made `head` the head.
     pub fn record_unwind(&self, log_index: u64, head: BlockNumHash, removed: &[Arc<SealedBlock>]) {
-        self.unwinds.lock().record(log_index, head, removed);
+        self.record_partial_unwind(log_index, head, 0..0, removed);
+    }
+
+    /// Records an unwind that has also removed the `unread` blocks, which precede `removed`.
+    pub fn record_partial_unwind(
+        &self,
+        log_index: u64,
+        head: BlockNumHash,
+        unread: Range<u64>,
+        removed: &[Arc<SealedBlock>],
+    ) {
+        self.unwinds.lock().record(log_index, head, unread, removed);
         let cursor =
             HeadHistoryCursor { position: Some(HeadChangePosition { log_index, order: 0 }), head };
         let removed: Arc<[_]> = removed.into();
         let record = HeadChangeRecord { unwound_blocks: Some(removed.clone()), cursor };
         self.append_and_broadcast(record, HeadChange::BlocksUnwound(removed));
+    }
+
+    /// Returns whether the unwind that led to `cursor` has removed more blocks than it reports.
+    pub fn is_partial_unwind(&self, cursor: HeadHistoryCursor) -> bool {
+        cursor.position.is_some_and(|position| self.unwinds.lock().is_partial(position.log_index))
+    }
+
+    /// Reads as many of the last blocks as the history can retain, oldest first. It stops at the
+    /// genesis, and at a block that is pruned or damaged. Blocking.
+    pub fn read_last_blocks(store: &Store) -> Vec<Arc<SealedBlock>> {
+        let mut blocks = Vec::new();
+        let mut bytes = 0;
+        for number in (store.genesis().header.number + 1..=store.head_number()).rev() {
+            let Ok(Some(block)) = store.block(number) else { break };
+            bytes += block_memory_bytes(&block);
+            if bytes > HEAD_HISTORY_BYTES_MAX {
+                break;
+            }
+            blocks.push(block);
+        }
+        blocks.reverse();
+        blocks
     }
 
     /// Restarts the head history after a state transfer, which skips log entries.

@@ -23,6 +23,8 @@ pub struct UnwindRecord {
     pub evicted_blocks: Range<u64>,
     /// The bloom of the evicted logs.
     pub evicted_bloom: Bloom,
+    /// Whether the oldest blocks were never read. They count as evicted, and may have any log.
+    is_partial: bool,
 }
 
 /// The parts of an unwound block that filters need.
@@ -64,17 +66,20 @@ impl UnwindHistory {
         &mut self,
         log_index: u64,
         target: BlockNumHash,
+        unread: Range<u64>,
         removed: &[Arc<SealedBlock>],
     ) {
         let blocks: VecDeque<_> =
             removed.iter().map(|block| Arc::new(UnwoundBlockLogs::new(block))).collect();
         self.block_bytes += blocks.iter().map(|block| block.memory_bytes()).sum::<usize>();
+        let is_partial = !unread.is_empty();
         self.records.push_back(UnwindRecord {
             log_index,
             target,
             blocks,
-            evicted_blocks: 0..0,
-            evicted_bloom: Bloom::ZERO,
+            evicted_blocks: unread,
+            evicted_bloom: if is_partial { Bloom::repeat_byte(0xff) } else { Bloom::ZERO },
+            is_partial,
         });
 
         if self.records.len() > HEAD_HISTORY_LEN_MAX
@@ -93,6 +98,11 @@ impl UnwindHistory {
                 None => oldest += 1,
             }
         }
+    }
+
+    pub(super) fn is_partial(&self, log_index: u64) -> bool {
+        let found = self.records.binary_search_by_key(&log_index, |record| record.log_index);
+        found.is_ok_and(|position| self.records[position].is_partial)
     }
 
     pub(super) fn after(&self, log_index: Option<u64>) -> RecentUnwinds {
@@ -150,5 +160,28 @@ impl UnwoundBlockLogs {
             bytes += size_of::<IncludedLog>() + size_of_val(log.topics()) + log.data.data.len();
         }
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unread_blocks_count_as_evicted_with_any_log() {
+        for (unread, is_partial, bloom_byte) in
+            [(0..0, false, 0), (5..5, false, 0), (5..7, true, 0xff)]
+        {
+            let mut history = UnwindHistory::starting_at(0);
+            history.record(2, BlockNumHash::default(), unread.clone(), &[]);
+
+            let record = history.after(Some(0)).records.remove(0);
+            assert_eq!(record.evicted_blocks, unread);
+            assert_eq!(record.evicted_bloom, Bloom::repeat_byte(bloom_byte));
+            assert_eq!(
+                [1, 2, 3].map(|index| history.is_partial(index)),
+                [false, is_partial, false]
+            );
+        }
     }
 }

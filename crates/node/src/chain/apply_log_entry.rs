@@ -102,6 +102,7 @@ impl ReplicatedChain {
         let _replacement = steps.removes_blocks().then(|| self.head_history.begin_replacement());
         let mut events = Vec::new();
         let mut unwound_to = None;
+        let mut replaced_numbers = None;
         let result = loop {
             let step = steps.next_step(self)?;
             let appends = matches!(
@@ -110,6 +111,11 @@ impl ReplicatedChain {
             );
             let unwinds =
                 matches!(step, LogEntryApplyStep::Unwind(_) | LogEntryApplyStep::ReplaceChain(_));
+            if matches!(step, LogEntryApplyStep::ReplaceChain(_)) {
+                replaced_numbers =
+                    Some(self.store.genesis().header.number + 1..self.store.head_number() + 1);
+            }
+
             // A block advances the position later, so that reads do not wait for its state root.
             if is_tx_admission_entry(bytes) {
                 self.visible_position.lock().pool = position.index;
@@ -158,7 +164,12 @@ impl ReplicatedChain {
                 ChainEvent::BlocksRemoved(blocks) => Some(blocks.as_slice()),
                 _ => None,
             });
-            self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
+            if let Some((numbers, removed)) = replaced_numbers.zip(removed) {
+                let unread = numbers.start..numbers.end - removed.len() as u64;
+                self.head_history.record_partial_unwind(position.index, head, unread, removed);
+            } else {
+                self.head_history.record_unwind(position.index, head, removed.unwrap_or_default());
+            }
         }
         for event in events {
             self.publish_event(event, position.index, is_local_proposal);

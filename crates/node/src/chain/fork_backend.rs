@@ -4,12 +4,13 @@
 use super::{BlockBuilder, ReplicatedChain, apply_log_entry::AppliedEntryStepOutput};
 use crate::error::NodeError;
 use alloy_primitives::Address;
+use blockraft_api::HeadHistory;
 use blockraft_execution::{
     BlockBuildInput, ExecutionError, SystemSlotSkippingReader, build_block_parallel,
 };
 use blockraft_primitives::limits::FORK_BUILD_FETCH_TIMEOUT_MS;
 use blockraft_replica::{
-    BlockBuildPlan, LogEntryStepEffects, ReplaceChainStep, state_after_unapplied_blocks,
+    BlockBuildPlan, ChainEvent, LogEntryStepEffects, ReplaceChainStep, state_after_unapplied_blocks,
 };
 use blockraft_storage::{StateView, state_transfer::StagedGeneration};
 use blockraft_upstream::{
@@ -88,9 +89,11 @@ impl ReplicatedChain {
                 return refuse("another reset of the fork ran at the same time: try again");
             }
         };
+
+        let removed = HeadHistory::read_last_blocks(&self.store);
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
-        let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
+        let LogEntryStepEffects { storage_changes, entry_result, .. } =
             restart.initial_update.apply(self, &mut pool);
         self.store.reset_to_new_genesis(
             restart.genesis,
@@ -103,7 +106,7 @@ impl ReplicatedChain {
         }
         self.trie.reopen(&mut trie)?;
         *pool = self.load_stored_pool()?;
-        Ok((chain_event, entry_result))
+        Ok((Some(ChainEvent::BlocksRemoved(removed)), entry_result))
     }
 }
 

@@ -207,6 +207,30 @@ fn reset_changes_the_fork_target_or_disables_forking() {
 }
 
 #[test]
+fn reset_to_any_fork_block_reports_the_received_logs_as_removed() {
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    upstream.node.call("anvil_mine", json!([9]));
+    let fork = upstream.start_fork("--fork-block-number 2");
+    let filter = json!([fork.call("eth_newFilter", json!([{ "address": store }]))]);
+    let poll = || fork.call("eth_getFilterChanges", filter.clone());
+
+    // The new origin is the old one, below it, among the local blocks, and above them.
+    for origin in [2, 1, 2, 9, 1] {
+        let mut logs = [1, 2].map(|value| fork.write_slot(&store, 1, value)["logs"][0].clone());
+        assert_eq!(poll(), json!(logs), "{origin}");
+        let _never_received = fork.write_slot(&store, 1, 3);
+
+        fork.call("anvil_reset", json!([{ "forking": { "blockNumber": origin } }]));
+        logs.reverse();
+        for log in &mut logs {
+            log["removed"] = json!(true);
+        }
+        assert_eq!(poll(), json!(logs), "{origin}");
+    }
+}
+
+#[test]
 fn persistent_fork_keeps_working_while_its_upstream_is_down() {
     let upstream = ProxiedUpstream::start("anvil");
     let store = upstream.node.deploy(STORE_CODE);

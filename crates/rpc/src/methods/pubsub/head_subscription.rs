@@ -88,6 +88,13 @@ impl HeadSubscription<'_> {
     }
 
     async fn notify(&mut self, event: &HeadEvent) -> Result<(), SubscriptionEndReason> {
+        if matches!(*self.content, BlockSubscription::Logs { .. })
+            && matches!(event.change, HeadChange::BlocksUnwound(_))
+            && self.api.head_history.is_partial_unwind(event.cursor)
+        {
+            return Err(SubscriptionEndReason::MissedEvents);
+        }
+
         notify_head_change(self.api, self.subscriber, &self.content, event).await?;
         self.cursor = event.cursor;
         self.subscriber.send_checkpoint(event.cursor).await
