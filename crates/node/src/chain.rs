@@ -40,6 +40,7 @@ use state_prefetch::StateReadAhead;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 use txpool_threads::TxPoolUpdateThreads;
+use visible_position::{applied_visible_position, startup_visible_position};
 
 pub(crate) use block_builder::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
 pub(crate) use block_replay::BlockReplayError;
@@ -107,7 +108,7 @@ pub(crate) fn open_chain(
         pool_threads: TxPoolUpdateThreads::new(thread_count),
         local_options: options.local,
         head_history: Arc::new(HeadHistory::new(&store)),
-        visible_position: Mutex::new(applied_visible_position(&store)),
+        visible_position: Mutex::new(startup_visible_position(&store)),
         pending_transactions: broadcast::channel(16 * 1024).0,
         shared_work: WorkForPeersTotals::default(),
         finality: watch::Sender::new(store.finality()),
@@ -254,12 +255,6 @@ impl ReplicatedChain {
     }
 }
 
-/// Returns the position that covers all entries that a store has applied.
-fn applied_visible_position(store: &Store) -> VisibleLogPosition {
-    let index = store.applied_index().unwrap_or(0);
-    VisibleLogPosition::at(index, store.settings().stored_form().leaderships.id_at_index(index))
-}
-
 impl std::fmt::Debug for ReplicatedChain {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ReplicatedChain")
@@ -293,4 +288,5 @@ mod system_contracts;
 pub(crate) mod tests;
 mod txpool_threads;
 mod uploaded_replay_block;
+mod visible_position;
 mod witness;
