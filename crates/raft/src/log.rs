@@ -5,6 +5,7 @@
 //! machine read through [`reader::LogReader`].
 
 mod cache;
+mod commit_hint;
 mod discarded_entries;
 mod disk_storage;
 mod reader;
@@ -13,6 +14,7 @@ mod store;
 mod writer;
 
 pub(crate) use cache::RaftLogCache;
+pub(crate) use commit_hint::CommitHintWriter;
 pub use discarded_entries::read_application_entries;
 pub(crate) use reader::{LogReader, is_placeholder};
 pub use storage_trait::RaftLogDevice;

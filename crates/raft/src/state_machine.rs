@@ -9,7 +9,7 @@ use crate::{
     RaftLogDevice, StateMachineError, StateMachineResponse, TaskSpawner,
     codec::{decode_postcard, encode_postcard},
     config::APPLY_ENTRY_COUNT_MAX,
-    log::{LogReader, is_placeholder},
+    log::{CommitHintWriter, LogReader, is_placeholder},
     node::FatalErrorSlot,
     runtime_abstraction::{self, Instant},
     state_transfer::log_retention::LogRetentionHolds,
@@ -87,9 +87,10 @@ impl StateMachineAdapter {
             application: Arc::clone(&application),
             fatal_error: fatal_error.clone(),
         };
+        let commit_hint = Arc::clone(&log_reader.commit_hint);
         let worker_activity =
             runtime_abstraction::spawn_worker(&spawner.tasks, queue, move |worker_queue, _| {
-                worker.step(worker_queue)
+                worker.step(worker_queue, &commit_hint)
             });
         Self {
             application,
@@ -160,10 +161,11 @@ struct StateMachineWorker {
 
 impl StateMachineWorker {
     /// Performs one job of the state machine's worker thread. Returns `Break` after a failure.
-    fn step(&self, work: StateMachineJob) -> ControlFlow<()> {
+    fn step(&self, work: StateMachineJob, commit_hint: &CommitHintWriter) -> ControlFlow<()> {
         // The job is performed even if the caller has dropped its receiver.
         let failed = match work {
             StateMachineJob::Apply { entries, done } => {
+                commit_hint.save_before_apply(&entries);
                 let applied = self.apply(entries);
                 let failed = applied.is_err();
                 let _ = done.send(applied);

@@ -7,6 +7,7 @@
 
 use super::{
     cache::{RaftLogCache, next_log_index},
+    commit_hint::CommitHintWriter,
     storage_trait::RaftLogDevice,
 };
 use crate::{
@@ -33,6 +34,8 @@ use std::{
 pub(crate) struct LogReader {
     device: Arc<dyn RaftLogDevice>,
     cache: Arc<Mutex<RaftLogCache>>,
+    /// The commit hint, which the state machine saves for the entries that it has read.
+    pub(crate) commit_hint: Arc<CommitHintWriter>,
     spawner: TaskSpawner,
 }
 
@@ -48,7 +51,8 @@ impl LogReader {
         cache: Arc<Mutex<RaftLogCache>>,
         spawner: TaskSpawner,
     ) -> Self {
-        Self { device, cache, spawner }
+        let commit_hint = Arc::new(CommitHintWriter::new(Arc::clone(&device), Arc::clone(&cache)));
+        Self { device, cache, commit_hint, spawner }
     }
 
     /// Reads the next batch of committed entries for the state machine, which begins at

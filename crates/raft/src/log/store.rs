@@ -70,9 +70,11 @@ impl LogStore {
         let cache = Arc::new(Mutex::new(cache));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
         let shutdown = spawner.shutdown.clone();
+        let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
         let writer = LogWriterThread {
             device: Arc::clone(&device),
             cache: Arc::clone(&cache),
+            commit_hint: Arc::clone(&reader.commit_hint),
             fatal_error: fatal_error.clone(),
             shutdown,
         };
@@ -80,7 +82,6 @@ impl LogStore {
             runtime_abstraction::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
                 writer.step(first, jobs)
             });
-        let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
         Ok(Self {
             reader,
             cache,
@@ -155,7 +156,7 @@ impl LogStore {
     /// Saves the commit hint, or leaves that to the writer if a hanging disk could block the core.
     fn save_commit_hint(&self, index: u64) {
         if self.may_write_inline() && index < self.cache.lock().next_durable_index() {
-            self.device.save_commit_hint(index);
+            self.reader.commit_hint.save(index);
         } else if self.writer_queue.capacity() > LOG_WRITE_QUEUE_LEN_MAX / 2 {
             let _stopped = self.writer_queue.try_send(LogWriterAction::SaveCommitHint { index });
         }

@@ -1,7 +1,7 @@
 //! The log writer thread. It performs writes in order, and merges queued appends into one flush
 //! (group commit).
 
-use super::{cache::RaftLogCache, storage_trait::RaftLogDevice};
+use super::{cache::RaftLogCache, commit_hint::CommitHintWriter, storage_trait::RaftLogDevice};
 use crate::{
     codec::encode_postcard,
     config::LOG_WRITE_BYTES_MAX,
@@ -44,6 +44,7 @@ pub(super) enum LogWriterAction {
 pub(super) struct LogWriterThread {
     pub(super) device: Arc<dyn RaftLogDevice>,
     pub(super) cache: Arc<Mutex<RaftLogCache>>,
+    pub(super) commit_hint: Arc<CommitHintWriter>,
     pub(super) fatal_error: FatalErrorSlot,
     /// Cancelled when the node stops.
     pub(super) shutdown: CancellationToken,
@@ -108,7 +109,7 @@ impl LogWriterThread {
                 if batch.records.first().is_some_and(|first| first.index <= index) {
                     batch.committed_index = Some(index);
                 } else {
-                    self.device.save_commit_hint(index);
+                    self.commit_hint.save(index);
                 }
                 Ok(())
             }
@@ -122,6 +123,7 @@ impl LogWriterThread {
                 let truncated = self.flush(batch);
                 let truncated = truncated
                     .and_then(|()| self.write_retrying_while_full(|log| log.truncate_from(from)));
+                self.commit_hint.record_truncation(from);
                 send_write_result(done, truncated)
             }
             LogWriterAction::Purge { index, mark, done } => {
@@ -143,7 +145,7 @@ impl LogWriterThread {
             self.cache.lock().mark_durable_below(next);
         }
         if let Some(index) = batch.committed_index.take() {
-            self.device.save_commit_hint(index);
+            self.commit_hint.save(index);
         }
 
         batch.records.clear();

@@ -66,3 +66,33 @@ async fn payloads_are_read_in_bounded_batches_when_they_are_applied() {
         assert!(application.items() == payloads);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_hint_covers_the_applied_entries_and_never_falls() {
+    for (applied, committed) in [(1, 0), (1, 1), (1, 2), (2, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Arc::new(open_log(dir.path()));
+        let spawner = TaskSpawner::default();
+        let mut store =
+            LogStore::open(log.clone(), spawner.clone(), FatalErrorSlot::default(), true).unwrap();
+        let ids = [0, 1, 2].map(|index| LogId::new(CommittedLeaderId::new(1), index));
+        let entries = ids.map(|log_id| RaftEntry { log_id, payload: EntryPayload::Blank });
+        let (sender, flushed) = TypeConfig::oneshot();
+        store.append(entries, IOFlushed::signal(sender)).await.unwrap();
+        flushed.await.unwrap().unwrap();
+
+        let mut machine = StateMachineAdapter::start(
+            Arc::new(MemoryApplication::new()),
+            log.clone(),
+            store.reader.clone(),
+            Arc::new(LogRetentionHolds::new(Duration::ZERO)),
+            &spawner,
+            FatalErrorSlot::default(),
+        );
+        machine.reapply(0..applied + 1).await.unwrap();
+        assert_eq!(log.read_commit_hint(), Some(applied));
+
+        store.save_committed(Some(ids[committed])).await.unwrap();
+        assert_eq!(log.read_commit_hint(), Some(applied.max(ids[committed].index)));
+    }
+}
