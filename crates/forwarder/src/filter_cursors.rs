@@ -54,13 +54,21 @@ struct HeldFilter {
     criteria_sent_at: Option<Instant>,
 }
 
-/// A request's use of filters, with the exclusive right to poll some until it is dropped.
+/// The exclusive right to poll some filters, until it is dropped.
+pub(super) struct PollPermit {
+    table: FilterCursors,
+    ids: BTreeSet<U128>,
+}
+
+/// A request's use of filters.
 pub(super) struct FilterLease {
     table: FilterCursors,
     calls: FilterCalls,
     /// The generation of the running attempt.
     generation: Option<u64>,
     leased_at: Instant,
+    /// The permit for the request's polls. It may be dropped early once the client has left.
+    pub(super) permit: Option<PollPermit>,
 }
 
 impl FilterCursors {
@@ -74,7 +82,8 @@ impl FilterCursors {
             }
         }
         calls.polled.retain(|id| table.leased.insert(*id));
-        FilterLease { table: self.clone(), calls, generation: None, leased_at: now }
+        let permit = Some(PollPermit { table: self.clone(), ids: calls.polled.clone() });
+        FilterLease { table: self.clone(), calls, generation: None, leased_at: now, permit }
     }
 
     /// Drops the cursors of filters, so that their next polls repeat the last response.
@@ -190,10 +199,10 @@ impl FilterLease {
     }
 }
 
-impl Drop for FilterLease {
+impl Drop for PollPermit {
     fn drop(&mut self) {
         let mut table = self.table.0.lock();
-        for id in &self.calls.polled {
+        for id in &self.ids {
             table.leased.remove(id);
         }
     }
@@ -275,6 +284,31 @@ mod tests {
             let returned = returned.map(|block| (U128::ZERO, cursor(block)));
             running.deliver(b"", b"", returned.into_iter().collect(), is_connected);
             assert_eq!(granted()[&U128::ZERO], expected.map(cursor));
+        }
+    }
+
+    #[test]
+    fn abandoned_poll_neither_blocks_nor_affects_the_next_one() {
+        for is_delivered in [false, true] {
+            let cursors = FilterCursors::default();
+            let now = Instant::now();
+            let granted = || cursors.lease(polls(&[0]), now).start_attempt(Some(0)).0;
+            install(&cursors, 0, 0, now);
+            let mut abandoned = cursors.lease(polls(&[0]), now);
+            abandoned.start_attempt(Some(0));
+            drop(abandoned.permit.take());
+
+            let mut next = cursors.lease(polls(&[0]), now);
+            assert_eq!(next.start_attempt(Some(0)).0[&U128::ZERO], Some(cursor(1)));
+            if is_delivered {
+                abandoned.deliver(b"", b"", [(U128::ZERO, cursor(2))].into(), false);
+            } else {
+                drop(abandoned);
+            }
+            assert_eq!(granted(), GrantedPolls::new());
+
+            drop(next);
+            assert_eq!(granted()[&U128::ZERO], Some(cursor(1)));
         }
     }
 

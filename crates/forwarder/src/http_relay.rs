@@ -2,6 +2,7 @@
 
 use super::{
     FAILOVER_BACKOFF, NO_MEMBER_MESSAGE,
+    filter_cursors::PollPermit,
     health_probes::PROBE_TIMEOUT,
     member_connections::{
         MemberHttpConnection, RpcForwarderBackends, has_connection_close, position_miss,
@@ -43,6 +44,7 @@ use hyper::{
 use parking_lot::Mutex;
 use soketto::handshake::http::is_upgrade_request;
 use std::{
+    convert::Infallible,
     mem::take,
     pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -156,6 +158,8 @@ impl HttpRelay {
             .any(|it| request.headers().contains_key(it));
         let is_poll = !class.filters.polled.is_empty();
         let mut attempts = RequestAttempts::new(&self.members, class, !has_freshness_header);
+        let permit = attempts.filters.as_mut().and_then(|filters| filters.permit.take());
+        let mut release = pin!(self.release_on_disconnect(permit));
 
         while Instant::now() < attempts.gives_up_at() {
             if attempts.is_held(issuer) {
@@ -166,7 +170,12 @@ impl HttpRelay {
             let route =
                 routing.borrow().route(attempts.placement, |member| telemetry.in_flight(member));
             let member = route.member;
-            let failure = match self.forward_once(route, &request, &mut attempts).await {
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.forward_once(route, &request, &mut attempts) => outcome,
+                never = &mut release, if is_poll => match never {},
+            };
+            let failure = match outcome {
                 Ok(response) => {
                     attempts.finish(issuer, member);
                     // The refusal of a retry says nothing about the earlier attempt.
@@ -196,7 +205,7 @@ impl HttpRelay {
                 request.headers_mut().insert(RETRY_HEADER, HeaderValue::from_static("1"));
             }
 
-            // The poll of a client that has left would keep the filter from its next poll.
+            // The poll of a client that has left cannot advance its filter.
             if is_poll && !self.is_client_connected() {
                 break;
             }
@@ -216,6 +225,14 @@ impl HttpRelay {
         let message = if is_call { attempts.give_up(&self.members) } else { NO_MEMBER_MESSAGE };
         let error = error_object(UNAVAILABLE_CODE, message);
         allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
+    }
+
+    /// Holds a poll's permit until its client leaves. The client's next poll would otherwise be
+    /// empty while this one still runs.
+    async fn release_on_disconnect(&self, permit: Option<PollPermit>) -> Infallible {
+        self.client.wait_for_input_closed().await;
+        drop(permit);
+        std::future::pending().await
     }
 
     async fn forward_once(
