@@ -1,6 +1,7 @@
 //! Test methods of a development chain, such as `evm_mine`. The leader logs their commands. The
 //! member that was called responds after it has applied them, so that its next read sees them.
 
+mod abandoned_load;
 pub(crate) mod block_replay;
 mod faucet_limit;
 pub(crate) mod fork_base;

@@ -160,6 +160,7 @@ impl NodeTaskHandles {
             cluster: cluster.clone(),
             faucet_limit: Arc::default(),
         };
+        spawner.spawn_critical("load watchdog", development.clone().end_abandoned_loads());
 
         let forwarded_call_handler = Arc::<OnceLock<ForwardedCallHandler>>::default();
         consensus.serve(
