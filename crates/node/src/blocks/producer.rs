@@ -430,6 +430,11 @@ impl BlockProducerTask {
                 // reports any persistent error.
                 Err(_) if request.instant_mining_batch.is_some() => {}
                 Err(_) if request.is_superseded(&DevChainTip::read(&*builder.chain)) => {}
+                // A loaded block may have taken the place of the proposed parent.
+                Err(_)
+                    if !request.unapplied_blocks.is_empty()
+                        && builder.chain.store.development_state().controls.load_term.is_some() => {
+                }
                 Err(error) => {
                     if fitness.record_build_failure(request.last_dev_command_index) {
                         tracing::error!(
