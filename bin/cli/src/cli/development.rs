@@ -178,6 +178,7 @@ pub(crate) struct DevnetArgs {
     #[arg(long, env = "BLOCKRAFT_RESTART_MEMBERS", value_parser = BoolishValueParser::new())]
     pub(crate) restart_members: bool,
     /// Minimum Raft election timeout of the nodes, in milliseconds. Raise it on a busy machine.
+    /// Defaults to 300.
     #[arg(long, env = "BLOCKRAFT_RAFT_ELECTION_MS")]
     pub(crate) raft_election_ms: Option<u64>,
     /// Do not print `console.log` output and revert reasons to the terminal.

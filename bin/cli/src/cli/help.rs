@@ -46,11 +46,21 @@ const HELP_EXAMPLES: &[&str] = &[
 /// The headings under which `--help` lists the commands. A command that is missing here is shown in
 /// the last group.
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
-    ("Develop", &["dev", "devnet", "anvil", "artifacts", "forward", "load"]),
+    ("Develop", &["dev", "devnet", "anvil", "artifacts", "load"]),
     ("Inspect", &["status", "top", "tx", "health"]),
     (
         "Run a cluster",
-        &["node", "genesis", "init", "member", "cluster", "settings", "take-over", "check-upgrade"],
+        &[
+            "node",
+            "forward",
+            "genesis",
+            "init",
+            "member",
+            "cluster",
+            "settings",
+            "take-over",
+            "check-upgrade",
+        ],
     ),
     ("Back up and repair", &["snapshot", "recover", "db", "import", "export"]),
     ("Check execution", &["replay", "blocktest", "statetest"]),
@@ -66,7 +76,7 @@ const FLAG_HEADINGS: [(&str, &[&str]); 4] = [
 ];
 
 /// The flags of `dev` and `devnet` that `-h` shows. `--help` shows all.
-const SHORT_HELP_FLAGS: [&str; 17] = [
+const DEV_SHORT_HELP_FLAGS: &[&str] = &[
     "nodes",
     "host",
     "port",
@@ -86,6 +96,31 @@ const SHORT_HELP_FLAGS: [&str; 17] = [
     "fork-block-number",
 ];
 
+/// The flags of `node` that `-h` shows.
+const NODE_SHORT_HELP_FLAGS: &[&str] = &[
+    "config",
+    "datadir",
+    "genesis",
+    "node-id",
+    "cluster-name",
+    "raft-addr",
+    "rpc-addr",
+    "development",
+    "members",
+    "bootstrap",
+    "ui",
+    "history",
+    "log-json",
+    "raft-tls-ca",
+    "raft-tls-cert",
+    "raft-tls-key",
+    "raft-heartbeat-ms",
+    "raft-election-ms",
+    "http-corsdomain",
+    "http-vhosts",
+    "follow",
+];
+
 /// Adds examples and headings to the program's `--help`. Help is wrapped only on a terminal, so
 /// that a search of piped help finds whole descriptions.
 pub(super) fn with_help_layout(program: Command) -> Command {
@@ -93,8 +128,8 @@ pub(super) fn with_help_layout(program: Command) -> Command {
         let name = command.get_name().to_owned();
         let command = with_examples(command, |example| example.split(' ').next() == Some(&name));
         match name.as_str() {
-            "dev" | "devnet" => with_short_help(command.mut_args(with_heading)),
-            "node" => command.mut_args(with_heading),
+            "dev" | "devnet" => with_flag_layout(command, DEV_SHORT_HELP_FLAGS),
+            "node" => with_flag_layout(command, NODE_SHORT_HELP_FLAGS),
             _ => command,
         }
     });
@@ -154,15 +189,15 @@ fn wrap_text(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Limits `-h` to the common flags.
-fn with_short_help(command: Command) -> Command {
+/// Puts the flags under headings, and limits `-h` to the common ones.
+fn with_flag_layout(command: Command, common_flags: &[&str]) -> Command {
     let examples = command.get_after_help().cloned().unwrap_or_default();
     command
         .after_help(format!("{examples}\n\n--help lists all options."))
         .after_long_help(examples)
         .mut_args(|arg| {
-            let is_common = arg.get_long().is_some_and(|flag| SHORT_HELP_FLAGS.contains(&flag));
-            arg.hide_short_help(!is_common)
+            let is_common = arg.get_long().is_some_and(|flag| common_flags.contains(&flag));
+            with_heading(arg).hide_short_help(!is_common)
         })
 }
 
@@ -212,17 +247,41 @@ mod tests {
     #[test]
     fn short_help_has_the_common_flags_and_long_help_has_all() {
         let mut program = with_help_layout(Cli::command());
-        let devnet = program.find_subcommand_mut("devnet").unwrap();
-        let short = devnet.render_help().to_string();
-        let long = devnet.render_long_help().to_string();
-        assert!(
-            SHORT_HELP_FLAGS.iter().all(|flag| short.contains(&format!("--{flag} "))),
-            "{short}"
-        );
-        assert!(!short.contains("--authrpc.port"), "{short}");
-        for flag in devnet.get_arguments().filter(|it| !it.is_hide_set()).filter_map(Arg::get_long)
+        for (name, common_flags) in
+            [("devnet", DEV_SHORT_HELP_FLAGS), ("node", NODE_SHORT_HELP_FLAGS)]
         {
-            assert!(long.contains(&format!("--{flag}")), "{flag}");
+            let command = program.find_subcommand_mut(name).unwrap();
+            let short = command.render_help().to_string();
+            for flag in common_flags {
+                assert!(short.contains(&format!("--{flag} ")), "{flag}: {short}");
+            }
+            for flag in ["--authrpc.port", "--trie-checkpoint", "--root-sharing"] {
+                assert!(!short.contains(flag), "{short}");
+            }
+
+            let long = command.render_long_help().to_string();
+            let shown = command.get_arguments().filter(|arg| !arg.is_hide_set());
+            for flag in shown.filter_map(Arg::get_long) {
+                assert!(long.contains(&format!("--{flag}")), "{flag}");
+            }
+        }
+    }
+
+    #[test]
+    fn help_states_the_defaults_of_raft() {
+        let defaults = blockraft_node::RaftOptions::new(([127, 0, 0, 1], 0).into(), Vec::new());
+        let program = Cli::command();
+        for (name, flag, default) in [
+            ("node", "raft-heartbeat-ms", defaults.heartbeat_ms),
+            ("node", "raft-election-ms", defaults.election_timeout_ms),
+            ("node", "raft-snapshot-entries", defaults.snapshot_entry_interval),
+            ("node", "raft-log-entries-kept", defaults.retained_log_entries),
+            ("devnet", "raft-election-ms", defaults.election_timeout_ms),
+        ] {
+            let mut args = program.find_subcommand(name).unwrap().get_arguments();
+            let arg = args.find(|arg| arg.get_long() == Some(flag)).unwrap();
+            let help = arg.get_help().unwrap().to_string();
+            assert!(help.ends_with(&format!("Defaults to {default}")), "{help}");
         }
     }
 

@@ -140,17 +140,17 @@ pub(crate) struct NodeArgs {
     /// 0 if nothing polls it.
     #[arg(long, env = "BLOCKRAFT_DRAIN", value_name = "SECONDS", value_parser = parse_drain_time)]
     pub(crate) drain: Option<Duration>,
-    /// Milliseconds between Raft heartbeats.
+    /// Milliseconds between Raft heartbeats. Defaults to 50.
     #[arg(long, env = "BLOCKRAFT_RAFT_HEARTBEAT_MS")]
     pub(crate) raft_heartbeat_ms: Option<u64>,
-    /// Minimum Raft election timeout, in milliseconds. The maximum is twice this value.
+    /// Minimum Raft election timeout, in milliseconds; the maximum is twice that. Defaults to 300.
     #[arg(long, env = "BLOCKRAFT_RAFT_ELECTION_MS")]
     pub(crate) raft_election_ms: Option<u64>,
-    /// Compact the Raft log each time this many entries have been applied.
+    /// Compact the Raft log each time this many entries have been applied. Defaults to 20000.
     #[arg(long, env = "BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES")]
     pub(crate) raft_snapshot_entries: Option<NonZeroU64>,
     /// Number of Raft log entries to keep after a compaction, so that a lagging member can catch up
-    /// without downloading the whole state.
+    /// without downloading the whole state. Defaults to 10000.
     #[arg(long, env = "BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT")]
     pub(crate) raft_log_entries_kept: Option<u64>,
     /// Number of recent blocks whose state can be queried, or `full` for all. Defaults to 100000.
