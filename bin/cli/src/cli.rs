@@ -21,7 +21,7 @@ mod import_export_args;
 mod interactive_command_args;
 mod node;
 mod resources;
-mod team;
+mod shared_node_args;
 pub(crate) mod transactions;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
@@ -49,9 +49,9 @@ pub(crate) use import_export_args::{
     BlockReplayArgs, ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayPreStateSource,
 };
 pub(crate) use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
-pub(crate) use node::{ExecutionAuditModeArg, NodeArgs};
+pub(crate) use node::{DistributedExecutionModeArg, ExecutionAuditModeArg, NodeArgs};
 pub(crate) use resources::ResourceArgs;
-pub(crate) use team::{ArtifactUploadArgs, TeamArgs};
+pub(crate) use shared_node_args::{ArtifactUploadArgs, SharedNodeArgs};
 
 use crate::system::terminal_output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};

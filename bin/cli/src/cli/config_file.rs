@@ -113,10 +113,7 @@ fn format_flag_value(key: &str, value: &Value) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        super::{node::DistributedExecutionModeArg, *},
-        *,
-    };
+    use super::{super::*, *};
 
     fn parse_error(text: &str) -> String {
         format!("{:#}", parse_config(text).unwrap_err())
@@ -185,7 +182,7 @@ mod tests {
             assert_eq!(parse_config(text).unwrap().rpc_txfeecap.as_deref(), Some("5"), "{text}");
         }
         for text in ["http-vhosts = \"a,b\"", "http.vhosts = [\"a\", \"b\"]"] {
-            let vhosts = parse_config(text).unwrap().http_vhosts;
+            let vhosts = parse_config(text).unwrap().shared.http_vhosts;
             assert_eq!(vhosts, Some(vec!["a".to_owned(), "b".to_owned()]), "{text}");
         }
         let file = parse_config("node-id = \"3\"\nexit-with-parent = true\ntrie-checkpoint = true")
@@ -230,8 +227,9 @@ mod tests {
 
     #[test]
     fn engine_api_is_disabled_by_default() {
-        assert!(!parse_config("node-id = 2\n").unwrap().authrpc.is_enabled());
-        let file = parse_config("authrpc.port = 8552\nauthrpc.vhosts = [\"*\"]\n").unwrap().authrpc;
+        assert!(!parse_config("node-id = 2\n").unwrap().shared.authrpc.is_enabled());
+        let file =
+            parse_config("authrpc.port = 8552\nauthrpc.vhosts = [\"*\"]\n").unwrap().shared.authrpc;
         assert!(file.is_enabled());
         assert_eq!((file.port, file.vhosts), (Some(8552), Some(vec!["*".to_owned()])));
     }

@@ -1,8 +1,7 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockRetention, BlockTimeMs, ExecutionAuditModeArg, FollowArgs, ForkArgs,
-    TeamArgs, TestKeyArg, hardfork_parser,
+    BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, SharedNodeArgs, hardfork_parser,
     node::{DistributedExecutionModeArg, parse_drain_time},
     parse_block_time, parse_ether_as_wei, parse_retention,
     transactions::tps_parser,
@@ -99,30 +98,13 @@ pub(crate) struct DevNodeArgs {
     /// RPC port (HTTP and WebSocket).
     #[arg(short, long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
     pub(crate) port: u16,
-    /// Additional host names to accept in the HTTP Host header, comma separated, as for `blockraft
-    /// node`. By default, all names are accepted unless `--host` is a loopback address.
-    #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
-    pub(crate) http_vhosts: Option<Vec<String>>,
     /// Do not print transactions and blocks as they are mined.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
-    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
-    /// Hardhat's network helpers.
-    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
-    pub(crate) client_name: Option<String>,
-    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
-    /// differences are reported. Defaults to `sample`.
-    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
-    pub(crate) audit: Option<ExecutionAuditModeArg>,
-    /// The Engine API.
-    #[command(flatten)]
-    pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
     pub(crate) chain: DevChainArgs,
     #[command(flatten)]
-    pub(crate) team: TeamArgs,
-    #[command(flatten)]
-    pub(crate) key: TestKeyArg,
+    pub(crate) shared: SharedNodeArgs,
     #[command(flatten)]
     pub(crate) fork: ForkArgs,
 }
@@ -184,30 +166,13 @@ pub(crate) struct DevnetArgs {
     /// Do not print `console.log` output and revert reasons to the terminal.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
-    /// Additional host names to accept in the HTTP Host header, comma separated, as for `blockraft
-    /// node`. By default, all names are accepted unless `--host` is a loopback address.
-    #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
-    pub(crate) http_vhosts: Option<Vec<String>>,
-    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
-    /// Hardhat's network helpers.
-    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
-    pub(crate) client_name: Option<String>,
-    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
-    /// differences are reported. Defaults to `sample`.
-    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
-    pub(crate) audit: Option<ExecutionAuditModeArg>,
-    /// The Engine API.
-    #[command(flatten)]
-    pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
     pub(crate) chain: DevChainArgs,
     #[command(flatten)]
-    pub(crate) team: TeamArgs,
+    pub(crate) shared: SharedNodeArgs,
     /// Exit when standard input is closed, so that this process does not outlive its parent.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
-    #[command(flatten)]
-    pub(crate) key: TestKeyArg,
     #[command(flatten)]
     pub(crate) follow: FollowArgs,
     #[command(flatten)]

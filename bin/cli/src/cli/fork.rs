@@ -112,10 +112,9 @@ pub(crate) struct TestKeyArg {
 }
 
 impl TestKeyArg {
-    /// Parses the test key, the secret that protects the development RPC methods. clap does not
-    /// parse it, because clap's error message would reveal it. An empty environment variable means
-    /// no key, because Docker Compose passes unset variables as empty ones.
-    pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestMethodApiKey>> {
+    /// Fails if a key is malformed, and warns of an empty `BLOCKRAFT_TEST_KEY`. That means no key,
+    /// because Docker Compose passes unset variables as empty ones.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
             let warning = "BLOCKRAFT_TEST_KEY is empty, so every client can call the test methods \
                            (such as anvil_*) of a development chain: set it to restrict them";
@@ -125,6 +124,13 @@ impl TestKeyArg {
                 crate::system::terminal_output::print_progress(&format!("warning: {warning}"))
             }
         }
+        self.parse_test_key()?;
+        self.parse_admin_key().map(drop)
+    }
+
+    /// Parses the test key, the secret that protects the development RPC methods. clap does not
+    /// parse it, because clap's error message would reveal it.
+    pub(crate) fn parse_test_key(&self) -> anyhow::Result<Option<TestMethodApiKey>> {
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
 

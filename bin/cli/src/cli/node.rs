@@ -1,8 +1,8 @@
 //! Arguments of `blockraft node`.
 
 use super::{
-    AuthRpcArgs, BlockRetention, BlockTimeMs, ClusterMemberArg, FollowArgs, RaftTlsArgs, TeamArgs,
-    TestKeyArg, UpstreamArgs, parse_block_time, parse_member, parse_retention,
+    BlockRetention, BlockTimeMs, ClusterMemberArg, DevChainArgs, FollowArgs, RaftTlsArgs,
+    SharedNodeArgs, UpstreamArgs, parse_block_time, parse_member, parse_retention,
 };
 use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
@@ -84,10 +84,6 @@ pub(crate) struct NodeArgs {
     /// genesis file's value; a value set with `blockraft settings` overrides both.
     #[arg(long, env = "BLOCKRAFT_FEE_RECIPIENT")]
     pub(crate) fee_recipient: Option<Address>,
-    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
-    /// Hardhat's network helpers.
-    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
-    pub(crate) client_name: Option<String>,
     /// Browser origins that may send cross-origin requests (CORS), comma separated. One `*` in an
     /// origin matches any text, as in `https://*.example.org`. Pages on localhost are always
     /// allowed.
@@ -98,11 +94,6 @@ pub(crate) struct NodeArgs {
         value_delimiter = ','
     )]
     pub(crate) http_corsdomain: Option<Vec<String>>,
-    /// Host names to accept in the HTTP Host header, comma separated; `*.DOMAIN` accepts all
-    /// subdomains, and `*` any name. IP addresses, names without a dot and names under
-    /// `.localhost`, `.internal` or `.local` are always accepted.
-    #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
-    pub(crate) http_vhosts: Option<Vec<String>>,
     /// RPC namespaces to enable, comma separated, such as `eth,net,web3`. Defaults to all.
     #[arg(long = "http.api", env = "BLOCKRAFT_HTTP_API", value_delimiter = ',')]
     pub(crate) http_api: Option<Vec<String>>,
@@ -132,9 +123,6 @@ pub(crate) struct NodeArgs {
         value_parser = BoolishValueParser::new()
     )]
     pub(crate) rpc_allow_unprotected_txs: Option<bool>,
-    /// The Engine API.
-    #[command(flatten)]
-    pub(crate) authrpc: AuthRpcArgs,
     /// Seconds to keep serving at shutdown while `/readyz` returns 503, so that load balancers can
     /// move clients away. Defaults to twice the interval at which `/readyz` is being polled, or to
     /// 0 if nothing polls it.
@@ -183,10 +171,6 @@ pub(crate) struct NodeArgs {
     /// node.
     #[arg(long, env = "BLOCKRAFT_RECOVER_AT", ignore_case = true)]
     pub(crate) recover_at: Option<SenderRecoveryPolicyArg>,
-    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
-    /// differences are reported. Defaults to `sample`.
-    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
-    pub(crate) audit: Option<ExecutionAuditModeArg>,
     /// Exit when standard input is closed, so that this process does not outlive its parent.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
@@ -197,9 +181,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "BLOCKRAFT_LOG_JSON", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
     #[command(flatten)]
-    pub(crate) team: TeamArgs,
-    #[command(flatten)]
-    pub(crate) key: TestKeyArg,
+    pub(crate) shared: SharedNodeArgs,
     #[command(flatten)]
     pub(crate) upstream: UpstreamArgs,
     #[command(flatten)]
@@ -275,6 +257,34 @@ impl From<ExecutionAuditModeArg> for ExecutionAuditMode {
 }
 
 impl NodeArgs {
+    /// Returns the options of a node of `dev` or `devnet` that listens on `host`.
+    pub(crate) fn for_development(
+        shared: &SharedNodeArgs,
+        chain: &DevChainArgs,
+        host: IpAddr,
+    ) -> anyhow::Result<Self> {
+        let mut shared = shared.clone();
+        if !host.is_loopback() {
+            // Containers address each other by names that the node cannot know.
+            shared.http_vhosts.get_or_insert_with(|| vec!["*".to_owned()]);
+        }
+        Self { shared, history: chain.history, blocks: chain.blocks, ..Self::default() }
+            .with_development_defaults()
+    }
+
+    /// Sets the options that were not given to the defaults of every development node.
+    pub(crate) fn with_development_defaults(mut self) -> anyhow::Result<Self> {
+        let history =
+            BlockRetention::resolve_state_history(self.history, self.blocks, BlockRetention::Full)?;
+        self.history = Some(history);
+        self.http_corsdomain.get_or_insert_with(|| vec!["*".to_owned()]);
+        self.ui.get_or_insert(true);
+        // Test suites expect that fees have no cap and that presigned deployments are accepted.
+        self.rpc_txfeecap.get_or_insert_with(|| "0".to_owned());
+        self.rpc_allow_unprotected_txs.get_or_insert(true);
+        Ok(self)
+    }
+
     /// Returns the address that the RPC port listens on.
     pub(crate) fn rpc_addr(&self) -> SocketAddr {
         let host = self.host.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
@@ -313,9 +323,7 @@ impl NodeArgs {
             bootstrap: self.bootstrap.or(file.bootstrap),
             block_time: self.block_time.or(file.block_time),
             fee_recipient: self.fee_recipient.or(file.fee_recipient),
-            client_name: self.client_name.or(file.client_name),
             http_corsdomain: self.http_corsdomain.or(file.http_corsdomain),
-            http_vhosts: self.http_vhosts.or(file.http_vhosts),
             http_api: self.http_api.or(file.http_api),
             http_tls_cert: self.http_tls_cert.or(file.http_tls_cert),
             http_tls_key: self.http_tls_key.or(file.http_tls_key),
@@ -325,7 +333,6 @@ impl NodeArgs {
             rpc_allow_unprotected_txs: self
                 .rpc_allow_unprotected_txs
                 .or(file.rpc_allow_unprotected_txs),
-            authrpc: self.authrpc.merge_with_file(file.authrpc),
             drain: self.drain.or(file.drain),
             raft_heartbeat_ms: self.raft_heartbeat_ms.or(file.raft_heartbeat_ms),
             raft_election_ms: self.raft_election_ms.or(file.raft_election_ms),
@@ -340,15 +347,10 @@ impl NodeArgs {
             distribution: self.distribution.or(file.distribution),
             root_sharing: self.root_sharing.or(file.root_sharing),
             recover_at: self.recover_at.or(file.recover_at),
-            audit: self.audit.or(file.audit),
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             devnet_keys: self.devnet_keys.or(file.devnet_keys),
             log_json: self.log_json.or(file.log_json),
-            team: self.team.merge_with_file(file.team),
-            key: TestKeyArg {
-                test_key: self.key.test_key.or(file.key.test_key),
-                admin_key: self.key.admin_key.or(file.key.admin_key),
-            },
+            shared: self.shared.merge_with_file(file.shared),
             upstream: self.upstream.merge_with_file(file.upstream),
             follow: self.follow.merge_with_file(file.follow),
         }

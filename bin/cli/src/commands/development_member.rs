@@ -3,7 +3,7 @@
 
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT, DEV_DERIVATION_PATH, DEV_MNEMONIC, DevAccount},
-    cli::{BlockRetention, NodeArgs},
+    cli::NodeArgs,
 };
 use blockraft_primitives::{ClusterGenesis, ClusterOptions};
 use std::path::Path;
@@ -16,33 +16,21 @@ pub(super) fn into_development_genesis(given: ClusterGenesis) -> anyhow::Result<
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// Sets the node options that were not given to a devnet's defaults, if the data directory holds a
-/// development chain.
-pub(super) fn apply_development_defaults(
-    args: &mut NodeArgs,
-    datadir: &Path,
-) -> anyhow::Result<()> {
-    let Some(genesis) = blockraft_storage::read_stored_genesis(datadir)? else { return Ok(()) };
+/// Adds the well-known accounts and the development defaults to `args`, if the data directory holds
+/// a development chain.
+pub(super) fn development_args(mut args: NodeArgs, datadir: &Path) -> anyhow::Result<NodeArgs> {
+    let Some(genesis) = blockraft_storage::read_stored_genesis(datadir)? else { return Ok(args) };
     if !genesis.options.development {
         tracing::warn!(
             "--development has no effect: this chain was created without test methods and keeps its rules. To replace it with a \
              development chain, save a backup and start all members with empty data directories (`docker compose down --volumes`)"
         );
-        return Ok(());
+        return Ok(args);
     }
     if args.devnet_keys.is_none() {
         let accounts =
             accounts::derive_accounts(DEV_MNEMONIC, DEV_DERIVATION_PATH, DEV_ACCOUNT_COUNT)?;
         args.devnet_keys = Some(accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?);
     }
-    args.history = Some(BlockRetention::resolve_state_history(
-        args.history,
-        args.blocks,
-        BlockRetention::Full,
-    )?);
-    args.http_corsdomain.get_or_insert_with(|| vec!["*".to_owned()]);
-    args.rpc_txfeecap.get_or_insert_with(|| "0".to_owned());
-    args.rpc_allow_unprotected_txs.get_or_insert(true);
-    args.ui.get_or_insert(true);
-    Ok(())
+    args.with_development_defaults()
 }

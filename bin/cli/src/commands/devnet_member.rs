@@ -62,14 +62,14 @@ pub(super) fn attach_to_devnet(args: &mut NodeArgs) -> anyhow::Result<DevnetConn
         Some(attachment) => attachment.has_test_key,
         None => LastRunSettings::may_have_had_test_key(&root),
     };
-    if is_guarded && args.key.test_key.is_none() && has_test_methods(args)? {
+    if is_guarded && args.shared.key.test_key.is_none() && has_test_methods(args)? {
         terminal_output::print_warning(&format!(
             "this node was started without its devnet's --test-key, so it refuses test methods and \
              signing to every client; give --test-key, or start it with: {}",
             member_restart_command(&root, id)
         ));
         // No client can know this key.
-        args.key.test_key = Some(format!("{:x}", B256::random()));
+        args.shared.key.test_key = Some(format!("{:x}", B256::random()));
     }
     let writer = stream.as_ref().map(|stream| spawn_activity_writer(stream.try_clone()?));
     let warning_sender = writer.transpose()?;
@@ -115,7 +115,7 @@ pub(super) fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId
 /// Returns whether the node will serve development RPC methods, such as `anvil_*`. Other nodes
 /// refuse to start with a test key, the secret that protects those methods.
 fn has_test_methods(args: &NodeArgs) -> anyhow::Result<bool> {
-    if args.authrpc.is_enabled() || args.follow.is_enabled() {
+    if args.shared.authrpc.is_enabled() || args.follow.is_enabled() {
         return Ok(false);
     }
     let genesis =
@@ -134,7 +134,7 @@ fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
         && let Some(root) = config.ancestors().nth(2).filter(|root| LastRunSettings::exists(root))
     {
         let run = LastRunSettings::read(root);
-        let accounts = run.accessible_accounts(args.key.test_key.is_some());
+        let accounts = run.accessible_accounts(args.shared.key.test_key.is_some());
         let signers = accounts.iter().take(run.unlocked_count).map(|account| account.signer());
         args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);
     }

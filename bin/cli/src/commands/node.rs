@@ -23,7 +23,12 @@ use blockraft_rpc::{DevChainRpcOptions, ShutdownDrainPolicy};
 use blockraft_storage::StoreOptions;
 use blockraft_upstream::UpstreamClient;
 use std::{
-    net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc, time::Duration,
+    net::SocketAddr,
+    num::NonZeroU64,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -49,7 +54,7 @@ pub(crate) fn run(
     huge_pages::disable_transparent_huge_pages();
     runtimes::install_budget(args.resources.budget())?;
     let exit_with_parent = args.exit_with_parent;
-    let artifact_roots = args.team.artifacts.take();
+    let artifact_roots = args.shared.artifacts.take();
     let mut config = build_node_config(args)?;
     if artifact_roots.is_some() || devnet.root_dir.is_some() {
         let roots = artifact_roots.unwrap_or_default();
@@ -228,10 +233,8 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         }
     }
     if is_development {
-        development_member::apply_development_defaults(&mut args, &datadir)?;
+        args = development_member::development_args(args, &datadir)?;
     }
-    let history = resolve_history_retention(&args)?;
-    let submission_rules = args.submission_rules()?;
     let upstream =
         args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
     if let Some((_, requested_block)) = &upstream
@@ -249,7 +252,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     }
     let standalone_id =
         if is_standalone { standalone_node_id(&datadir, args.follow.is_enabled())? } else { None };
-    let engine_api = engine_api::load_engine_api_config(&args.authrpc, &datadir)?;
+    let engine_api = engine_api::load_engine_api_config(&args.shared.authrpc, &datadir)?;
     let (raft_addr, members) = match standalone_id {
         Some(id) => {
             let engine_addr = engine_api.as_ref().map_or(rpc_addr, |engine| engine.listen);
@@ -259,7 +262,9 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             let rpc = rpc_addr.to_string();
             (Some(raft_addr), vec![ClusterMemberArg { id, raft_addr: raft, rpc_addr: rpc }])
         }
-        None => (args.raft_addr.map(ports::with_ipv4_fallback), args.members.unwrap_or_default()),
+        None => {
+            (args.raft_addr.map(ports::with_ipv4_fallback), args.members.take().unwrap_or_default())
+        }
     };
     let raft_addr = raft_addr
         .context("no listen address for peer connections is configured: specify --raft-addr")?;
@@ -286,54 +291,67 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         election_timeout_ms > heartbeat_ms,
         "--raft-election-ms must exceed the heartbeat interval of {heartbeat_ms} ms: raise it"
     );
+    let raft = RaftOptions {
+        security: args.raft_tls.load_tls_config()?,
+        peers: args.peers.take().into_iter().flatten().map(to_member_entry).collect(),
+        bootstrap: args.bootstrap.unwrap_or(true),
+        // A devnet's nodes are known only to each other.
+        is_standalone: args.exit_with_parent || standalone_id.is_some(),
+        heartbeat_ms,
+        election_timeout_ms,
+        snapshot_entry_interval: args
+            .raft_snapshot_entries
+            .map_or(defaults.snapshot_entry_interval, NonZeroU64::get),
+        retained_log_entries: args.raft_log_entries_kept.unwrap_or(defaults.retained_log_entries),
+        ..defaults
+    };
+
+    args.shared.key.check()?;
+    let mut config = common_node_config(&args, datadir, rpc_addr, raft)?;
+    config.fork.upstream = upstream.map(|(upstream, _)| upstream);
+    Ok(NodeConfig { engine_api, follow_chain, ..config })
+}
+
+/// Converts the options of any node to its configuration, without the Engine API and upstreams.
+pub(crate) fn common_node_config(
+    args: &NodeArgs,
+    datadir: PathBuf,
+    rpc_addr: SocketAddr,
+    raft: RaftOptions,
+) -> anyhow::Result<NodeConfig> {
     Ok(NodeConfig {
         node_id: args.node_id,
-        raft: RaftOptions {
-            security: args.raft_tls.load_tls_config()?,
-            peers: args.peers.into_iter().flatten().map(to_member_entry).collect(),
-            bootstrap: args.bootstrap.unwrap_or(true),
-            // A devnet's nodes are known only to each other.
-            is_standalone: args.exit_with_parent || standalone_id.is_some(),
-            heartbeat_ms,
-            election_timeout_ms,
-            snapshot_entry_interval: args
-                .raft_snapshot_entries
-                .map_or(defaults.snapshot_entry_interval, NonZeroU64::get),
-            retained_log_entries: args
-                .raft_log_entries_kept
-                .unwrap_or(defaults.retained_log_entries),
-            ..defaults
-        },
+        raft,
         rpc: RpcOptions {
             listen: rpc_addr,
-            client_version: version::client_version(args.client_name.as_deref()),
+            client_version: version::client_version(args.shared.client_name.as_deref()),
             git_commit: version::git_commit().to_owned(),
             serves_ui: args.ui.unwrap_or(false),
-            cors_domains: args.http_corsdomain.unwrap_or_default(),
-            virtual_hosts: args.http_vhosts.unwrap_or_default(),
-            namespaces: args.http_api.unwrap_or_default(),
-            signers: args.devnet_keys.unwrap_or_default(),
-            test_method_key: args.key.parse_test_key()?,
-            admin_key: args.key.parse_admin_key()?,
+            cors_domains: args.http_corsdomain.clone().unwrap_or_default(),
+            virtual_hosts: args.shared.http_vhosts.clone().unwrap_or_default(),
+            namespaces: args.http_api.clone().unwrap_or_default(),
+            signers: args.devnet_keys.clone().unwrap_or_default(),
+            test_method_key: args.shared.key.parse_test_key()?,
+            admin_key: args.shared.key.parse_admin_key()?,
             certificate: tls_certificate::certificate_source_from_files(
-                args.http_tls_cert,
-                args.http_tls_key,
+                args.http_tls_cert.clone(),
+                args.http_tls_key.clone(),
             )?,
             js_tracer_program: running_program::running_image_path().ok(),
-            gas_cap: args.team.rpc_gascap,
+            gas_cap: args.shared.rpc_gascap,
             trace_timeout: args.rpc_trace_timeout.map(|seconds| Duration::from_secs(seconds.get())),
             shutdown_drain: args
                 .drain
                 .map_or(ShutdownDrainPolicy::Adaptive, ShutdownDrainPolicy::Fixed),
             activity_log: None,
             dev_chain: DevChainRpcOptions {
-                faucet_balance: args.team.faucet_balance(),
+                faucet_balance: args.shared.faucet_balance(),
                 ..DevChainRpcOptions::default()
             },
             runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {
-            state_history_blocks: Some(history.block_count()),
+            state_history_blocks: Some(resolve_history_retention(args)?.block_count()),
             retained_blocks: args.blocks.map(BlockRetention::block_count),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
             trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
@@ -341,7 +359,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         },
         block_production: BlockProductionOptions {
             block_time_ms: args.block_time.map(|block_time| block_time.0),
-            empty_block_time_ms: args.team.empty_block_time.map(|time| time.0),
+            empty_block_time_ms: args.shared.empty_block_time.map(|time| time.0),
             fee_recipient: args.fee_recipient,
             threads: args
                 .threads
@@ -349,16 +367,13 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             execution_distribution: args.distribution.unwrap_or_default().into(),
             root_sharing_flag_given: args.root_sharing.is_some(),
             sender_recovery_policy: args.recover_at.unwrap_or_default().into(),
-            submission_rules,
-            audit: args.audit.unwrap_or_default().into(),
+            submission_rules: args.submission_rules()?,
+            audit: args.shared.audit.unwrap_or_default().into(),
         },
-        engine_api,
+        engine_api: None,
         development: None,
-        fork: PersistentForkOptions {
-            upstream: upstream.map(|(upstream, _)| upstream),
-            ..PersistentForkOptions::default()
-        },
-        follow_chain,
+        fork: PersistentForkOptions::default(),
+        follow_chain: Default::default(),
         datadir,
     })
 }

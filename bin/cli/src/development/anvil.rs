@@ -6,12 +6,12 @@ mod genesis;
 
 use crate::{
     accounts::{self, DevAccount},
-    cli::{AnvilArgs, BlockRetention, TransactionOrder},
+    cli::{AnvilArgs, BlockTimeMs, NodeArgs, SharedNodeArgs, TransactionOrder},
     commands::artifact_store::ArtifactDirectories,
     development::{
         datadir::create_temp_datadir,
         fork::{self, ForkedChain},
-        node_config::DevNodeConfig,
+        standalone_node::StandaloneNode,
         startup_banner,
         state_file::{self, AnvilStateFile},
         tx_block_printer,
@@ -95,13 +95,12 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     } else {
         tx_block_printer::spawn_unthrottled_printer(!args.disable_console_log)
     };
-    let node = DevNodeConfig {
+    let node = StandaloneNode {
+        args: node_args(&args, BlockTimeMs(genesis.options.block_time_ms))?,
         datadir: datadir.path.clone(),
         rpc_addr: local_addr,
-        block_time_ms: genesis.options.block_time_ms,
         genesis,
         accounts,
-        empty_block_time_ms: None,
         rpc_options: DevChainRpcOptions {
             artifacts: Some(Arc::new(ArtifactDirectories::open(
                 args.artifacts.clone(),
@@ -112,20 +111,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             has_load_state_flag: true,
             warning_sender: None,
         },
-        history_blocks: BlockRetention::Full.block_count(),
-        retained_blocks: None,
-        rpc_gas_cap: None,
-        audit: args.audit.unwrap_or_default().into(),
         is_temporary: true,
-        cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },
-        // Containers address each other by arbitrary host names.
-        virtual_hosts: vec!["*".to_owned()],
-        engine_api: None,
-        // Hardhat's helpers recognise the node by this prefix.
-        client_version: version::client_version(Some("anvil")),
         activity_sender: activity_lines,
-        test_key: None,
-        admin_key: None,
         fork_options: Default::default(),
         fork_backend: backend,
         fork_opener: Some(Arc::new(opener)),
@@ -181,6 +168,22 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     result.map(|()| ExitCode::SUCCESS)
 }
 
+/// Returns the node options that correspond to anvil's flags.
+fn node_args(args: &AnvilArgs, block_time: BlockTimeMs) -> anyhow::Result<NodeArgs> {
+    let shared = SharedNodeArgs {
+        audit: args.audit,
+        // Containers address each other by arbitrary host names.
+        http_vhosts: Some(vec!["*".to_owned()]),
+        // Hardhat's helpers recognise the node by this prefix.
+        client_name: Some("anvil".to_owned()),
+        ..SharedNodeArgs::default()
+    };
+    let http_corsdomain =
+        Some(if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] });
+    NodeArgs { shared, http_corsdomain, block_time: Some(block_time), ..NodeArgs::default() }
+        .with_development_defaults()
+}
+
 /// Returns the mnemonic that the accounts are derived from, generating one if the flags request it.
 fn resolve_mnemonic(args: &AnvilArgs) -> anyhow::Result<String> {
     let mnemonic = match (args.mnemonic_random, args.mnemonic_seed) {
@@ -194,7 +197,7 @@ fn resolve_mnemonic(args: &AnvilArgs) -> anyhow::Result<String> {
 
 /// Returns the development commands that apply anvil's flags at startup, and mark the resulting
 /// state as the one that a chain reset restores.
-fn initial_commands(args: &AnvilArgs, node: &DevNodeConfig) -> Vec<DevelopmentCommand> {
+fn initial_commands(args: &AnvilArgs, node: &StandaloneNode) -> Vec<DevelopmentCommand> {
     let has_custom_time =
         args.timestamp.is_some() || args.init.is_some() || node.fork_backend.is_some();
     let controls = [
@@ -322,7 +325,7 @@ fn is_process_running(pid: i32) -> bool {
 }
 
 /// Returns the node's configuration as JSON, for `--config-out` and `-o json`.
-fn config_json(args: &AnvilArgs, node: &DevNodeConfig) -> Value {
+fn config_json(args: &AnvilArgs, node: &StandaloneNode) -> Value {
     let header = &node.genesis.header;
     let keys = |show: fn(&DevAccount) -> String| -> Vec<String> {
         node.accounts.iter().map(show).collect()
@@ -344,7 +347,7 @@ fn config_json(args: &AnvilArgs, node: &DevNodeConfig) -> Value {
 }
 
 /// Returns the node's configuration as human-readable text, in anvil's layout.
-fn banner_text(args: &AnvilArgs, node: &DevNodeConfig, address: SocketAddr) -> String {
+fn banner_text(args: &AnvilArgs, node: &StandaloneNode, address: SocketAddr) -> String {
     let list = |show: fn(&DevAccount) -> String| {
         let accounts = node.accounts.iter().enumerate();
         accounts

@@ -4,6 +4,7 @@ mod cluster_config;
 mod health_watch;
 mod listen_addresses;
 mod member_failure;
+mod member_options;
 mod member_restarts;
 mod readiness;
 mod reference_member;
@@ -68,13 +69,13 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
     let runtime = create_runtime()?;
     runtime.block_on(ensure_devnet_stopped(&directory.path))?;
     // A follower needs the block 0 of its upstream.
-    let defaults_to_now = args.client_name.is_some() && !args.follow.is_enabled();
+    let defaults_to_now = args.shared.client_name.is_some() && !args.follow.is_enabled();
     open_chain::resolve_genesis_time(
         &mut args.chain,
         args.fork.upstream.has_url(),
         defaults_to_now,
     );
-    if let Some(roots) = &args.team.artifacts {
+    if let Some(roots) = &args.shared.artifacts {
         // This prints the warning that members write only to their logs.
         ArtifactDirectories::open(roots.clone(), None);
     }
@@ -155,8 +156,8 @@ async fn supervise(
     let rpc = format!("http://{}", locally_reachable_address(listener.local_addr()?));
     let access = BannerAccess::new(
         listener.local_addr()?,
-        plan.test_key.is_some(),
-        plan.team.faucet_balance(),
+        plan.test_key().is_some(),
+        plan.member.shared.faucet_balance(),
     );
     let members =
         plan.nodes.iter().map(|node| locally_reachable_address(node.rpc_addr).to_string());
@@ -178,8 +179,8 @@ async fn supervise(
         hardfork: startup_banner::genesis_hardfork_name(&plan.genesis),
         accounts: plan.accounts.clone(),
         mnemonic: plan.mnemonic.clone(),
-        block_time_ms: plan.block_time_ms.unwrap_or(plan.genesis.options.block_time_ms),
-        empty_block_time_ms: plan.team.empty_block_time.map(|time| time.0),
+        block_time_ms: plan.block_time_ms().unwrap_or(plan.genesis.options.block_time_ms),
+        empty_block_time_ms: plan.member.shared.empty_block_time.map(|time| time.0),
         nodes: plan.nodes.iter().map(|node| banner_node_entry(node, supervisor)).collect(),
         leader: Some(leader),
         read_only: false,
@@ -189,7 +190,7 @@ async fn supervise(
     let banner = DevnetStartupBanner {
         rpc,
         banner,
-        distribution: plan.distribution,
+        distribution: plan.distribution(),
         shards: plan.genesis.options.shards,
         follows: plan.followed_hosts.clone(),
     };
@@ -250,7 +251,7 @@ fn reconcile_node_count(
 /// Sends the transactions of `--load`, if it is given.
 async fn send_load(plan: &DevnetLaunchPlan) -> anyhow::Result<()> {
     let Some(tps) = plan.load_tps else { return Ok(()) };
-    let key = plan.test_key.as_deref().unwrap_or_default();
+    let key = plan.test_key().unwrap_or_default();
     let urls: Vec<_> = plan.nodes.iter().map(|node| format!("{}/{key}", node.rpc_url())).collect();
     LoadGenerator::new(RoundRobinClient::new(&urls, None)?, tps).run().await
 }

@@ -60,7 +60,10 @@ impl ChainSeed {
             return work_directory::ensure_not_interrupted(root).map(|()| None);
         };
         let Some(work) = SeedWorkDirectory::begin(root, "--load-state")? else { return Ok(None) };
-        ensure!(!args.authrpc.is_enabled(), "--load-state needs test methods: remove --authrpc.*");
+        ensure!(
+            !args.shared.authrpc.is_enabled(),
+            "--load-state needs test methods: remove --authrpc.*"
+        );
         let state = state_source::open(&file, &mut args.chain, &mut args.fork)?;
         member_marks::discard_unfinished(root)?;
         Ok(Some(Self { work, source: SeedSource::StateFile(Box::new(state)) }))
@@ -82,7 +85,10 @@ impl ChainSeed {
                 .with_context(|| format!("cannot restore {}", path.display()))?;
             SeedSource::Backup { path, attachments }
         } else {
-            ensure!(!args.authrpc.is_enabled(), "{flag} needs test methods: remove --authrpc.*");
+            ensure!(
+                !args.shared.authrpc.is_enabled(),
+                "{flag} needs test methods: remove --authrpc.*"
+            );
             let state = state_source::open(&path, &mut args.chain, &mut args.fork)?;
             member_marks::discard_unfinished(root)?;
             SeedSource::StateFile(Box::new(state))

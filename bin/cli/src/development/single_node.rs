@@ -2,14 +2,14 @@
 
 use crate::{
     accounts,
-    cli::{BlockRetention, DevNodeArgs},
-    commands::{artifact_store::ArtifactDirectories, engine_api, init, node::serve_until_stopped},
+    cli::{BlockTimeMs, DevNodeArgs, NodeArgs},
+    commands::{artifact_store::ArtifactDirectories, init, node::serve_until_stopped},
     development::{
         datadir::DevDatadirGuard,
         fork::PersistentForkSetup,
-        node_config::DevNodeConfig,
         open_chain::{self, OpenedDevChain},
         seeding::{ChainSeed, SeededMember},
+        standalone_node::StandaloneNode,
         startup_banner::{self, BannerAccess, BannerNodeEntry, EngineApiEndpoint, StartupBanner},
         tx_block_printer,
     },
@@ -21,12 +21,11 @@ use crate::{
         signals,
         terminal_output::{self, OutputFormat},
     },
-    version,
 };
 use blockraft_rpc::DevChainRpcOptions;
 use std::{
     io::{self, IsTerminal},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     process::ExitCode,
     sync::Arc,
 };
@@ -39,11 +38,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
     } else {
         start_logging();
     }
-    let history = BlockRetention::resolve_state_history(
-        args.chain.history,
-        args.chain.blocks,
-        BlockRetention::Full,
-    )?;
+    let node_args = NodeArgs::for_development(&args.shared, &args.chain, args.host)?;
     huge_pages::disable_transparent_huge_pages();
     install_budget(args.chain.resources.budget())?;
     let rpc_addr = SocketAddr::new(args.host, args.port);
@@ -59,13 +54,17 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
     open_chain::resolve_genesis_time(
         &mut args.chain,
         args.fork.upstream.has_url(),
-        args.client_name.is_some(),
+        args.shared.client_name.is_some(),
     );
     let seed = ChainSeed::for_single_node(&mut args, &datadir)?;
     let OpenedDevChain { genesis, mut accounts, mnemonic, mut last_run } =
-        open_chain::open_or_create_chain(&datadir, &datadir, &args.chain, &args.key, |accounts| {
-            init::development_genesis(&args.chain, accounts, Some(block_time_ms))
-        })?;
+        open_chain::open_or_create_chain(
+            &datadir,
+            &datadir,
+            &args.chain,
+            &args.shared.key,
+            |accounts| init::development_genesis(&args.chain, accounts, Some(block_time_ms)),
+        )?;
     let chain = PersistentForkSetup::for_development_chain(
         &args.fork,
         &args.chain,
@@ -78,7 +77,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
     let fork_summary = chain.summary();
     let PersistentForkSetup { genesis, options: fork_options } = chain;
     accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
-    last_run.set_artifact_dirs(args.team.artifacts.as_deref());
+    last_run.set_artifact_dirs(args.shared.artifacts.as_deref());
     if let Some(seed) = seed {
         // A standalone node has another Raft port in every run.
         let raft_addr = ports::find_free_loopback_address(&[rpc_addr.port()])?;
@@ -88,33 +87,25 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
 
     let is_silent = args.silent || format == OutputFormat::Json;
     // A chain without test methods takes no uploads, and warns only of artifacts that were named.
-    let has_test_methods = !args.authrpc.is_enabled() && !genesis.options.engine;
+    let has_test_methods = !args.shared.authrpc.is_enabled() && !genesis.options.engine;
     let mut rpc_options = DevChainRpcOptions {
-        faucet_balance: args.team.faucet_balance(),
+        faucet_balance: args.shared.faucet_balance(),
         has_load_state_flag: true,
         ..Default::default()
     };
-    if has_test_methods || args.team.artifacts.is_some() {
-        let roots = args.team.artifacts.take().unwrap_or_default();
+    if has_test_methods || args.shared.artifacts.is_some() {
+        let roots = args.shared.artifacts.take().unwrap_or_default();
         rpc_options.artifacts = Some(Arc::new(ArtifactDirectories::open(roots, Some(&datadir))));
     }
-    let node = DevNodeConfig {
-        engine_api: engine_api::load_engine_api_config(&args.authrpc, &datadir)?,
+    args.shared.key.check()?;
+    let node = StandaloneNode {
+        args: NodeArgs { block_time: Some(BlockTimeMs(block_time_ms)), ..node_args },
         datadir,
         rpc_addr,
         genesis,
         accounts,
-        block_time_ms,
-        empty_block_time_ms: args.team.empty_block_time.map(|time| time.0),
         rpc_options,
-        history_blocks: history.block_count(),
-        retained_blocks: args.chain.blocks.map(BlockRetention::block_count),
-        rpc_gas_cap: args.team.rpc_gascap,
-        audit: args.audit.unwrap_or_default().into(),
         is_temporary: false,
-        cors_domains: vec!["*".to_owned()],
-        virtual_hosts: allowed_virtual_hosts(args.host, args.http_vhosts.as_deref()),
-        client_version: version::client_version(args.client_name.as_deref()),
         activity_sender: if is_silent {
             None
         } else if is_terminal {
@@ -122,8 +113,6 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         } else {
             tx_block_printer::spawn_unthrottled_printer(true)
         },
-        test_key: args.key.parse_test_key()?,
-        admin_key: args.key.parse_admin_key()?,
         fork_options,
         fork_backend: None,
         fork_opener: None,
@@ -145,12 +134,12 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
             accounts: node.accounts,
             mnemonic,
             block_time_ms,
-            empty_block_time_ms: node.empty_block_time_ms,
+            empty_block_time_ms: args.shared.empty_block_time.map(|time| time.0),
             nodes: vec![BannerNodeEntry {
                 id: 1,
                 rpc: format!("http://{}", locally_reachable_address(running.rpc_addr())),
                 raft: raft_addr.to_string(),
-                engine_api: EngineApiEndpoint::from_args(&args.authrpc, &node.datadir),
+                engine_api: EngineApiEndpoint::from_args(&args.shared.authrpc, &node.datadir),
                 datadir: node.datadir,
                 pid: Some(std::process::id()),
             }],
@@ -159,7 +148,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
             fork: fork_summary,
             access: BannerAccess::new(
                 running.rpc_addr(),
-                node.test_key.is_some(),
+                args.shared.key.test_key.is_some(),
                 node.rpc_options.faucet_balance.filter(|_| has_test_methods),
             ),
         };
@@ -174,14 +163,4 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         }
         serve_until_stopped(running, stop).await
     })
-}
-
-/// Returns the allowed values of the `Host` header: those of `--http-vhosts`, or else all unless
-/// the node listens on loopback. Containers address each other by names that the node cannot know.
-pub(super) fn allowed_virtual_hosts(host: IpAddr, configured: Option<&[String]>) -> Vec<String> {
-    match configured {
-        Some(hosts) => hosts.to_vec(),
-        None if host.is_loopback() => Vec::new(),
-        None => vec!["*".to_owned()],
-    }
 }

@@ -1,9 +1,9 @@
 //! Derives a devnet's configuration from its flags and its directory, and writes its nodes' files.
 
-use super::{listen_addresses, reference_member::reference_datadir};
+use super::{listen_addresses, member_options, reference_member::reference_datadir};
 use crate::{
     accounts,
-    cli::{AuthRpcArgs, BlockRetention, ClusterMemberArg, DevChainArgs, DevnetArgs, TeamArgs},
+    cli::{AuthRpcArgs, ClusterMemberArg, DevChainArgs, DevnetArgs, NodeArgs},
     commands::{
         certificates::{self, MemberTlsFiles},
         engine_api, init,
@@ -15,7 +15,6 @@ use crate::{
         fork::PersistentForkSetup,
         open_chain::{self, OpenedDevChain},
         seeding::SeededMember,
-        single_node::allowed_virtual_hosts,
     },
     system::{
         datadir::devnet_node_dirs,
@@ -24,12 +23,10 @@ use crate::{
         terminal_output,
     },
 };
-use alloy_primitives::utils::format_ether;
 use anyhow::Context;
 use blockraft_node::{ExecutionDistributionPolicy, PersistentForkOptions};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
 use blockraft_storage::datadir_has_chain;
-use clap::ValueEnum;
 use serde::Serialize;
 use std::{
     collections::BTreeMap,
@@ -50,29 +47,21 @@ pub(super) struct DevnetLaunchPlan {
     pub(super) accounts: Vec<accounts::DevAccount>,
     pub(super) mnemonic: String,
     pub(super) nodes: Vec<DevnetNodePlan>,
-    /// The nodes' `--block-time`. If it is `None`, the followed chain's block time applies once the
-    /// cluster takes over block production.
-    pub(super) block_time_ms: Option<u64>,
+    /// The options that all nodes have in common.
+    pub(super) member: NodeArgs,
     /// Whether `--block-time` is given for an existing chain, whose settings may override it.
     pub(super) warns_if_block_time_ignored: bool,
     pub(super) last_run: LastRunSettings,
     /// The hosts of the upstreams given with `--follow`.
     pub(super) followed_hosts: Vec<String>,
-    pub(super) state_retention: BlockRetention,
-    pub(super) block_retention: Option<BlockRetention>,
-    pub(super) distribution: ExecutionDistributionPolicy,
-    pub(super) client_name: Option<String>,
-    virtual_hosts: Vec<String>,
     /// The banner's line about the forked chain.
     pub(super) fork_summary: Option<String>,
     pub(super) fork_options: PersistentForkOptions,
     /// The nodes' environment variables. They carry the settings that contain secrets, which must
     /// stay out of the configuration files.
     pub(super) env_vars: Vec<(&'static str, String)>,
-    pub(super) test_key: Option<String>,
     /// The rate of `--load`, in transactions per second.
     pub(super) load_tps: Option<u32>,
-    pub(super) team: TeamArgs,
     pub(super) restarts_members: bool,
     /// Whether the directory had no chain before this run. Founding one takes every node.
     pub(super) is_new: bool,
@@ -108,14 +97,14 @@ impl DevnetLaunchPlan {
             !args.follow.is_enabled()
                 || (args.load.is_none()
                     && !args.fork.upstream.has_url()
-                    && !args.authrpc.is_enabled()),
+                    && !args.shared.authrpc.is_enabled()),
             "with --follow, the devnet imports all blocks from the upstream and builds none: remove --load, \
              --fork-url and --authrpc.*"
         );
-        let has_test_methods = !args.follow.is_enabled() && !args.authrpc.is_enabled();
+        let builds_blocks = !args.follow.is_enabled() && !args.shared.authrpc.is_enabled();
         anyhow::ensure!(
-            has_test_methods
-                || (args.team.faucet_balance().is_none() && args.team.artifacts.is_none()),
+            builds_blocks
+                || (args.shared.faucet_balance().is_none() && args.shared.artifacts.is_none()),
             "--faucet and --artifacts need test methods, which a devnet with --follow or --authrpc.* \
              does not have: remove them"
         );
@@ -130,7 +119,7 @@ impl DevnetLaunchPlan {
                 &root_dir,
                 &first_datadir,
                 &args.chain,
-                &args.key,
+                &args.shared.key,
                 |accounts| new_genesis(args, accounts),
             )?;
         let configured = existing.iter().rfind(|(_, datadir)| node_config_path(datadir).exists());
@@ -141,7 +130,7 @@ impl DevnetLaunchPlan {
             .or(initial)
             .unwrap_or(DevnetArgs::NODE_COUNT_DEFAULT);
         last_run.node_count = Some(recorded_count);
-        last_run.set_artifact_dirs(args.team.artifacts.as_deref());
+        last_run.set_artifact_dirs(args.shared.artifacts.as_deref());
         let local_addr = SocketAddr::new(args.host, args.first_rpc_port());
         let chain = PersistentForkSetup::for_development_chain(
             &args.fork,
@@ -155,28 +144,21 @@ impl DevnetLaunchPlan {
         let fork_summary = chain.summary();
         let genesis = chain.genesis;
         warn_of_shared_chain_id(&genesis, local_addr);
-        let test_key = args.key.parse_test_key()?.and_then(|_| args.key.test_key.clone());
-        let mut env_vars = args.fork.upstream.to_env_vars();
-        env_vars.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
-        args.key.parse_admin_key()?;
-        env_vars.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
+
+        args.shared.key.check()?;
+        let member = member_options::from_devnet_args(args, &genesis)?;
+        let mut env_vars = member_options::env_vars(&member);
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
         // A following node has no pool to take the nonces of its own transactions from.
         let has_signers = !args.follow.is_enabled() && !keys.is_empty();
         env_vars.extend(has_signers.then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
-        env_vars.extend(args.follow.to_env_vars());
         // The option is global, so members would otherwise inherit its variable.
         env_vars.push(("BLOCKRAFT_LOG_JSON", logging::is_json_format().to_string()));
-        // Earlier releases would refuse these keys in `node.toml`.
-        env_vars.extend(args.team.rpc_gascap.map(|gas| ("BLOCKRAFT_RPC_GASCAP", gas.to_string())));
-        let audit = args.audit.and_then(|mode| mode.to_possible_value());
-        env_vars.extend(audit.map(|mode| ("BLOCKRAFT_AUDIT", mode.get_name().to_owned())));
-        env_vars
-            .extend(args.raft_election_ms.map(|ms| ("BLOCKRAFT_RAFT_ELECTION_MS", ms.to_string())));
+
         let followed_hosts =
             args.follow.to_options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
         accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
-        let authrpc = engine_api::shared_devnet_authrpc_args(&args.authrpc, &root_dir)?;
+        let authrpc = engine_api::shared_devnet_authrpc_args(&args.shared.authrpc, &root_dir)?;
         let nodes: Vec<_> = (0..)
             .zip(listen_addresses::choose_node_ports(args, args.nodes.unwrap_or(recorded_count))?)
             .map(|(offset, (rpc_port, raft_port)): (u16, _)| {
@@ -190,21 +172,11 @@ impl DevnetLaunchPlan {
                 })
             })
             .collect::<anyhow::Result<_>>()?;
-        let block_time_ms = args.chain.block_time.map(|time| time.0);
-        let block_time_ms = block_time_ms
-            .or_else(|| (!args.follow.is_enabled()).then_some(genesis.options.block_time_ms));
-        let builds_blocks = !args.authrpc.is_enabled() && !args.follow.is_enabled();
-        // The block interval hides the round trip to the partition owners.
-        let has_block_time = builds_blocks && block_time_ms > Some(0);
-        let default = if has_block_time {
-            ExecutionDistributionPolicy::Always
-        } else {
-            ExecutionDistributionPolicy::Auto
-        };
         let budget = blockraft_storage::ResourceBudget::current().divided_among(nodes.len());
         env_vars.extend(crate::cli::ResourceArgs::env_vars_for(budget));
+
         Ok(Self {
-            block_time_ms,
+            member,
             warns_if_block_time_ignored: builds_blocks
                 && args.chain.block_time.is_some()
                 && !existing.is_empty(),
@@ -216,27 +188,28 @@ impl DevnetLaunchPlan {
             accounts,
             mnemonic,
             nodes,
-            state_retention: BlockRetention::resolve_state_history(
-                args.chain.history,
-                args.chain.blocks,
-                BlockRetention::Full,
-            )?,
-            block_retention: args.chain.blocks,
-            distribution: args.distribution.map_or(default, ExecutionDistributionPolicy::from),
-            client_name: args.client_name.clone(),
-            virtual_hosts: allowed_virtual_hosts(args.host, args.http_vhosts.as_deref()),
             fork_summary,
             fork_options: chain.options,
             env_vars,
-            test_key,
             load_tps: args.load,
-            team: args.team.clone(),
             restarts_members: args.restart_members,
             is_new: existing.is_empty(),
             exit_with_parent: args.exit_with_parent,
             balances: !args.no_balance,
             allows_stale_reads: args.allow_stale_reads,
         })
+    }
+
+    pub(super) fn block_time_ms(&self) -> Option<u64> {
+        self.member.block_time.map(|time| time.0)
+    }
+
+    pub(super) fn distribution(&self) -> ExecutionDistributionPolicy {
+        self.member.distribution.unwrap_or_default().into()
+    }
+
+    pub(super) fn test_key(&self) -> Option<&str> {
+        self.member.shared.key.test_key.as_deref()
     }
 
     pub(super) fn node(&self, id: NodeId) -> Option<&DevnetNodePlan> {
@@ -394,31 +367,9 @@ struct NodeConfigFile<'a> {
     /// Always set, so that a node that is added by hand needs no certificate.
     raft_tls_optional: bool,
     rpc_addr: SocketAddr,
-    /// The block time in seconds. The data directory may have been created with a different one.
-    block_time: Option<f64>,
-    empty_block_time: Option<f64>,
-    artifacts: Option<&'a [PathBuf]>,
-    /// The faucet's amount in ether.
-    faucet: Option<String>,
-    history: BlockRetention,
-    blocks: Option<BlockRetention>,
-    distribution: &'a str,
+    #[serde(flatten)]
+    options: toml::Table,
     members: Vec<ClusterMemberArg>,
-    client_name: Option<&'a str>,
-    /// The allowed CORS origins. A development chain allows all.
-    http_corsdomain: [&'a str; 1],
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    http_vhosts: Vec<String>,
-    /// Whether the node serves the cluster's live web dashboard.
-    ui: bool,
-    /// Always set, so that presigned deployments without replay protection are accepted.
-    rpc_allow_unprotected_txs: bool,
-    /// The transaction fee cap. It is 0 for no cap, because a transaction may use the gas of a
-    /// whole block.
-    rpc_txfeecap: u8,
-    /// The drain time before shutdown, in seconds. It is 0, because no load balancer has to notice
-    /// that a devnet's node stops.
-    drain: u8,
     authrpc: &'a AuthRpcArgs,
 }
 
@@ -441,21 +392,8 @@ fn write_node_config(
         raft_tls_key: &files.key,
         raft_tls_optional: true,
         rpc_addr: node.rpc_addr,
-        block_time: plan.block_time_ms.map(|ms| ms as f64 / 1000.0),
-        empty_block_time: plan.team.empty_block_time.map(|time| time.0 as f64 / 1000.0),
-        artifacts: plan.team.artifacts.as_deref(),
-        faucet: plan.team.faucet_balance().map(format_ether),
-        history: plan.state_retention,
-        blocks: plan.block_retention,
-        distribution: plan.distribution.name(),
-        client_name: plan.client_name.as_deref(),
+        options: member_options::file_options(&plan.member)?,
         members: plan.nodes.iter().map(member).collect(),
-        http_corsdomain: ["*"],
-        http_vhosts: plan.virtual_hosts.clone(),
-        ui: true,
-        rpc_allow_unprotected_txs: true,
-        rpc_txfeecap: 0,
-        drain: 0,
         authrpc: &node.authrpc,
     };
     let path = node_config_path(&node.datadir);

@@ -221,13 +221,13 @@ async fn check_block_time_and_await_partitions(
     };
     let client =
         RpcEndpoint::new(&node.rpc_url(), None)?.rpc_client(PARTITION_ASSIGNMENT_TIMEOUT)?;
-    if let Some(given_ms) = plan.block_time_ms.filter(|_| plan.warns_if_block_time_ignored) {
+    if let Some(given_ms) = plan.block_time_ms().filter(|_| plan.warns_if_block_time_ignored) {
         open_chain::warn_if_block_time_ignored(
             given_ms,
             client.cluster_report(None).await?.block_time_ms,
         );
     }
-    while plan.distribution == ExecutionDistributionPolicy::Always
+    while plan.distribution() == ExecutionDistributionPolicy::Always
         && let Some(map) = client.cluster_report(None).await?.partition_map
         && !members.iter().all(|id| map.owners.contains(id))
     {

@@ -101,7 +101,7 @@ fn warn_of_flags(args: &DevnetArgs, access: &DevnetAccess, genesis: &ClusterGene
              to unlock them",
         ),
         (
-            access.has_test_key && args.key.test_key.is_none(),
+            access.has_test_key && args.shared.key.test_key.is_none(),
             "the original had a test key, which no backup holds: without --test-key, every client \
              can call test methods (such as anvil_*)",
         ),

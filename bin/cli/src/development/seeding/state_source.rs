@@ -3,13 +3,12 @@
 
 use super::work_directory::SeedWorkDirectory;
 use crate::{
-    cli::{BlockRetention, DevChainArgs, ForkArgs, GenesisTime},
-    development::{node_config::DevNodeConfig, state_file::AnvilStateFile},
+    cli::{BlockTimeMs, DevChainArgs, ExecutionAuditModeArg, ForkArgs, GenesisTime, NodeArgs},
+    development::{standalone_node::StandaloneNode, state_file::AnvilStateFile},
     system::{progress_bar::copy_progress_printer, runtimes::create_runtime, terminal_output},
-    version,
 };
 use blockraft_launch::LaunchedNode;
-use blockraft_node::{ExecutionAuditMode, PersistentForkOptions, backup::LiveBackupSource};
+use blockraft_node::{PersistentForkOptions, backup::LiveBackupSource};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::DevChainRpcOptions;
 use blockraft_storage::state_transfer::backup::save_backup_to_file;
@@ -58,27 +57,22 @@ pub(super) fn convert_to_backup(
     fork_options: &PersistentForkOptions,
     work: &SeedWorkDirectory,
 ) -> anyhow::Result<PathBuf> {
+    let mut args = NodeArgs::default().with_development_defaults()?;
+    args.block_time = Some(BlockTimeMs(0));
+    args.http_corsdomain = None;
+    args.shared.empty_block_time = Some(BlockTimeMs(0));
+    args.shared.audit = Some(ExecutionAuditModeArg::Off);
+
     let runtime = create_runtime()?;
-    let config = DevNodeConfig {
+    let config = StandaloneNode {
+        args,
         datadir: work.scratch().join("node"),
         rpc_addr: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
         genesis: genesis.clone(),
         accounts: Vec::new(),
-        block_time_ms: 0,
-        empty_block_time_ms: Some(0),
         rpc_options: DevChainRpcOptions::default(),
-        history_blocks: BlockRetention::Full.block_count(),
-        retained_blocks: None,
-        rpc_gas_cap: None,
-        audit: ExecutionAuditMode::Off,
         is_temporary: false,
-        cors_domains: Vec::new(),
-        virtual_hosts: Vec::new(),
-        engine_api: None,
-        client_version: version::client_version(None),
         activity_sender: None,
-        test_key: None,
-        admin_key: None,
         fork_options: fork_options.clone(),
         fork_backend: None,
         fork_opener: None,

@@ -1,7 +1,9 @@
-//! Arguments for a development chain that a team shares: contract artifacts, the faucet, empty
-//! blocks and the gas of calls.
+//! The arguments that `dev`, `devnet` and `node` share, and those of `blockraft artifacts`.
 
-use super::{BlockTimeMs, parse_block_time, parse_ether_as_wei};
+use super::{
+    AuthRpcArgs, BlockTimeMs, ExecutionAuditModeArg, TestKeyArg, parse_block_time,
+    parse_ether_as_wei,
+};
 use alloy_primitives::U256;
 use clap::Args;
 use std::path::PathBuf;
@@ -11,7 +13,7 @@ const FAUCET_ETHER_DEFAULT: &str = "100";
 
 /// The flags that `dev`, `devnet` and `node` share.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct TeamArgs {
+pub(crate) struct SharedNodeArgs {
     /// Project roots, or directories of compiled contracts and deployment records, comma separated.
     /// A development chain uses them to name contracts, calls, events and errors for every client,
     /// and reloads them after each build or deployment.
@@ -37,9 +39,27 @@ pub(crate) struct TeamArgs {
     /// Defaults to 50000000, or to 100000000 on a development chain.
     #[arg(long = "rpc.gascap", env = "BLOCKRAFT_RPC_GASCAP", value_name = "GAS")]
     pub(crate) rpc_gascap: Option<u64>,
+    /// Name to put at the start of the `web3_clientVersion` response. Set it to `anvil` to use
+    /// Hardhat's network helpers.
+    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
+    pub(crate) client_name: Option<String>,
+    /// Host names to accept in the HTTP Host header, comma separated; `*.DOMAIN` accepts all
+    /// subdomains, and `*` any name. IP addresses, names without a dot and names under
+    /// `.localhost`, `.internal` or `.local` are always accepted. By default, `dev` and `devnet`
+    /// accept all names unless `--host` is a loopback address.
+    #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
+    pub(crate) http_vhosts: Option<Vec<String>>,
+    /// Which blocks to re-execute serially in the background, as a check of parallel execution;
+    /// differences are reported. Defaults to `sample`.
+    #[arg(long, env = "BLOCKRAFT_AUDIT", ignore_case = true)]
+    pub(crate) audit: Option<ExecutionAuditModeArg>,
+    #[command(flatten)]
+    pub(crate) authrpc: AuthRpcArgs,
+    #[command(flatten)]
+    pub(crate) key: TestKeyArg,
 }
 
-impl TeamArgs {
+impl SharedNodeArgs {
     /// Returns the balance in wei to which the faucet raises an account; `None` if it is off.
     pub(crate) fn faucet_balance(&self) -> Option<U256> {
         self.faucet.filter(|balance| !balance.is_zero())
@@ -51,6 +71,14 @@ impl TeamArgs {
             faucet: self.faucet.or(file.faucet),
             empty_block_time: self.empty_block_time.or(file.empty_block_time),
             rpc_gascap: self.rpc_gascap.or(file.rpc_gascap),
+            client_name: self.client_name.or(file.client_name),
+            http_vhosts: self.http_vhosts.or(file.http_vhosts),
+            audit: self.audit.or(file.audit),
+            authrpc: self.authrpc.merge_with_file(file.authrpc),
+            key: TestKeyArg {
+                test_key: self.key.test_key.or(file.key.test_key),
+                admin_key: self.key.admin_key.or(file.key.admin_key),
+            },
         }
     }
 }
