@@ -60,7 +60,12 @@ fn append_table_flags(
     Ok(())
 }
 
-fn key_to_flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<String>> {
+/// Converts a key and its value to a flag of `command`; `None` if the value sets nothing.
+pub(crate) fn key_to_flag(
+    command: &Command,
+    key: &str,
+    value: &Value,
+) -> anyhow::Result<Option<String>> {
     let dashed = |name: &str| name.replace('.', "-");
     let mut long_flags = command.get_arguments().filter_map(|arg| Some((arg, arg.get_long()?)));
     let found = long_flags.find(|(_, long)| dashed(long) == dashed(key));

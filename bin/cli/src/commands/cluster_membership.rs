@@ -3,18 +3,21 @@
 use crate::{
     cli::{MemberCommand, RunningNodeArgs, SYSTEM_SERVICE_DATADIR},
     commands::{
+        devnet_member::parse_devnet_member_dir,
         init::{cluster_name_flag, listen_address_for},
+        last_run_settings::{AddedMemberOptions, LastRunSettings},
         status::write_member_table,
     },
     system::{
         datadir::resolve_running_member_dir,
         runtimes::create_runtime,
-        terminal_output::{self, OutputFormat},
+        terminal_output::{self, OutputFormat, shell_quote},
     },
 };
 use anyhow::Context;
 use blockraft_api::ClusterStatus;
 use blockraft_node::{membership::MembershipCommand, operator_api::change_members};
+use blockraft_primitives::NodeId;
 use std::{collections::BTreeSet, path::Path, process::ExitCode};
 
 pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -90,22 +93,22 @@ fn format_member_command_result(
             if cluster.members.iter().any(|it| it.id == *id && it.voter) => {}
         MembershipCommand::Remove { .. } if cluster.warning.is_some() => {}
         MembershipCommand::Add { id, raft_addr, rpc_addr } => {
-            let [raft, rpc] = [raft_addr, rpc_addr]
-                .map(|address| terminal_output::shell_quote(listen_address_for(address)));
+            let [raft, rpc] =
+                [raft_addr, rpc_addr].map(|address| shell_quote(listen_address_for(address)));
             let name = cluster_name_flag(datadir)?;
+            let joining_flags =
+                format!("--raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}");
             let genesis = datadir.join("genesis.json");
-            let genesis = genesis.display();
-            let datadir = terminal_output::shell_quote(datadir);
+
+            let devnet = parse_devnet_member_dir(datadir);
+            out += &match devnet.and_then(|(root, _)| LastRunSettings::read(&root).added_member) {
+                Some(options) => devnet_start_instructions(*id, &genesis, &joining_flags, &options),
+                None => start_instructions(*id, &genesis, &joining_flags),
+            };
             out += &format!(
-                "\n\nnext, copy {genesis} to the new member's machine, and run there:\n  \
-                 blockraft node --node-id {id} --genesis genesis.json --datadir node-{id} \\\n    \
-                 --raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}\n\
-                 if the members have certificates, first make one for it, where ca.key is:\n  \
-                 blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\
-                 copy its two files and ca.pem to the new machine, and add to the command above:\n  \
-                 --raft-tls-ca ca.pem --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key\n\
-                 then, when `blockraft member list` shows no lag:\n  \
-                 blockraft member promote {id} --datadir {datadir}"
+                "\nthen, when `blockraft member list` shows no lag:\n  \
+                 blockraft member promote {id} --datadir {}",
+                shell_quote(datadir)
             );
         }
         MembershipCommand::Remove { id } => {
@@ -113,4 +116,45 @@ fn format_member_command_result(
         }
     }
     Ok(out)
+}
+
+/// Explains how to start an added member on its own machine.
+fn start_instructions(id: NodeId, genesis: &Path, joining_flags: &str) -> String {
+    format!(
+        "\n\nnext, copy {} to the new member's machine, and run there:\n  \
+         blockraft node --node-id {id} --genesis genesis.json --datadir node-{id} \\\n    \
+         {joining_flags}\n\
+         if the members have certificates, first make one for it, where ca.key is:\n  \
+         blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\
+         copy its two files and ca.pem to the new machine, and add to the command above:\n  \
+         --raft-tls-ca ca.pem --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key",
+        genesis.display()
+    )
+}
+
+/// Explains how to start a member that is added to a devnet, whose members talk only on loopback
+/// and require no certificate.
+fn devnet_start_instructions(
+    id: NodeId,
+    genesis: &Path,
+    joining_flags: &str,
+    options: &AddedMemberOptions,
+) -> String {
+    let mut text = "\n\nnext, ".to_owned();
+    if !options.secret_variables.is_empty() {
+        text += "set the variables below to the devnet's values, and ";
+    }
+    text += "run on this machine:\n";
+    for name in options.secret_variables.iter().map(shell_quote) {
+        // The shell fails if the variable is unset, so the member cannot start without its keys.
+        text += &format!("  {name}=\"${{{name}:?}}\" \\\n");
+    }
+
+    let flags: Vec<_> = options.flags.iter().map(shell_quote).collect();
+    format!(
+        "{text}  blockraft node --node-id {id} --genesis {} --datadir node-{id} \\\n    \
+         {joining_flags} \\\n    {}",
+        shell_quote(genesis),
+        flags.join(" ")
+    )
 }

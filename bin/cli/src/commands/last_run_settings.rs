@@ -33,6 +33,19 @@ pub(crate) struct LastRunSettings {
     /// The absolute paths of `--artifacts`, from which a backup takes names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) artifact_dirs: Vec<PathBuf>,
+    /// The options that `member add` prints for a devnet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) added_member: Option<AddedMemberOptions>,
+}
+
+/// The options with which an added member serves clients as a devnet's own members do.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct AddedMemberOptions {
+    /// The flags of `blockraft node`, none of which contains a secret.
+    pub(crate) flags: Vec<String>,
+    /// The names of the environment variables that must have the devnet's secret values.
+    pub(crate) secret_variables: Vec<String>,
 }
 
 impl LastRunSettings {

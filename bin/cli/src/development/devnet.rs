@@ -1,5 +1,6 @@
 //! `blockraft devnet`: a cluster of real processes on loopback, stopped together.
 
+mod added_member;
 mod cluster_config;
 mod health_watch;
 mod listen_addresses;

@@ -1,6 +1,6 @@
 //! Derives a devnet's configuration from its flags and its directory, and writes its nodes' files.
 
-use super::{listen_addresses, member_options, reference_member::reference_datadir};
+use super::{added_member, listen_addresses, member_options, reference_member::reference_datadir};
 use crate::{
     accounts,
     cli::{AuthRpcArgs, ClusterMemberArg, DevChainArgs, DevnetArgs, NodeArgs},
@@ -147,6 +147,8 @@ impl DevnetLaunchPlan {
 
         args.shared.key.check()?;
         let member = member_options::from_devnet_args(args, &genesis)?;
+        last_run.added_member =
+            Some(added_member::options(&member, &genesis, &last_run.artifact_dirs)?);
         let mut env_vars = member_options::env_vars(&member);
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
         // A following node has no pool to take the nonces of its own transactions from.

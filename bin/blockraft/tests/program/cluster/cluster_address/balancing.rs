@@ -6,8 +6,8 @@ use super::{
 };
 use crate::cluster::{
     harness::{
-        Devnet, blockraft_command, compile_preload_library, eventually, http_client_with_timeout,
-        parse_quantity, reserve_ports, run_on_datadir,
+        BINARY_PATH, Devnet, blockraft_command, compile_preload_library, eventually,
+        http_client_with_timeout, parse_quantity, reserve_ports, run_on_datadir,
     },
     lagging_members::{HANGING_DISK_SOURCE, hang_state_disk, start_devnet},
 };
@@ -164,6 +164,55 @@ async fn added_member_takes_load_only_with_the_same_key_and_never_from_a_copy() 
     let url = copied.cluster_url.as_ref().unwrap();
     wait_for_shares(url, &[1, 2, 3]).await;
     assert_eq!([4, 5, 6].map(|id| member_status(url, id).is_null()), [true; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_of_member_add_starts_a_member_that_shares_the_load() {
+    let upstream_dir = tempfile::tempdir().unwrap();
+    let upstream = Devnet::start_nodes(1, upstream_dir.path(), &[], &[]);
+    let keys = [("BLOCKRAFT_TEST_KEY", "the-test-key"), ("BLOCKRAFT_ADMIN_KEY", "the-admin-key")];
+    let follow = [("BLOCKRAFT_FOLLOW", upstream.nodes[0].url.as_str())];
+    let limits =
+        ["--blocks=500", "--rpc.gascap=9000000", "--http-vhosts=*.a.test,b.test", "--faucet"];
+    let inherited = [("BLOCKRAFT_RPC_TXFEECAP", "7"), ("BLOCKRAFT_RPC_TRACE_TIMEOUT", "9")];
+
+    for (flags, variables, secrets) in [
+        (&[][..], &[][..], &[][..]),
+        (&limits[..], &inherited[..], &keys[..]),
+        (&[][..], &inherited[..], &follow[..]),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("the net");
+        let net = Devnet::start_nodes(1, &root, flags, &[variables, secrets].concat());
+        let port = reserve_ports(2);
+        let member = format!("2=127.0.0.1:{}/127.0.0.1:{port}", port + 1);
+        let output = blockraft_command(&["member", "add", &member, "--datadir"])
+            .arg(&root)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+
+        let text = String::from_utf8(output.stdout).unwrap();
+        let recorded = std::fs::read_to_string(root.join("last-run.json")).unwrap();
+        for (name, secret) in secrets {
+            assert!(text.contains(name), "{text}");
+            assert!(!text.contains(secret), "{text}");
+            assert!(!recorded.contains(secret), "{name}");
+        }
+
+        let (_, rest) = text.split_once("run on this machine:\n").unwrap();
+        let (command, _) = rest.split_once("\nthen").unwrap();
+        let script = command.replace("blockraft node", "exec \"$0\" node");
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &script, BINARY_PATH]).env_clear().current_dir(dir.path());
+        shell.stderr(Stdio::null());
+        if !secrets.is_empty() {
+            assert!(!ChildProcessGuard::spawn(&mut shell).wait_for_exit().success());
+        }
+        let _added = ChildProcessGuard::spawn(shell.envs(secrets.iter().copied()));
+        wait_until_ready(&format!("http://127.0.0.1:{port}")).await;
+        wait_for_shares(net.cluster_url.as_ref().unwrap(), &[1, 2]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
