@@ -1,9 +1,10 @@
 //! Configuration of the RPC server.
 
-use crate::{AdminKey, ContractArtifactStore, JwtSecret};
+use crate::{AdminKey, JwtSecret};
 use alloy_primitives::U256;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{AllowlistBackend, DevConsoleLine, EngineApiCall};
+use blockraft_contract_abi::ContractArtifactStore;
 use blockraft_primitives::{FinalityHashes, limits::RPC_CONNECTION_COUNT_MAX};
 use blockraft_rpc_transport::{timeouts::RpcTimeouts, tls::CertificateSource};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};

@@ -1,11 +1,11 @@
 //! The context of RPC methods: shared state, worker threads, and client connections.
 
+mod address_book;
 pub(crate) mod admin_api_key;
 pub(crate) mod block_id;
 pub(crate) mod caches;
 pub(crate) mod call_database;
 pub(crate) mod cancel_on_disconnect;
-pub(crate) mod contract_abi;
 pub(crate) mod dev_account_keys;
 pub(crate) mod dev_method_auth;
 pub(crate) mod failed_estimates;
@@ -21,5 +21,6 @@ pub(crate) mod sender_recovery;
 pub(crate) mod shared_state;
 pub(crate) mod subscription_events;
 pub(crate) mod transaction_search;
+mod upstream_creations;
 pub(crate) mod websocket_session;
 pub(crate) mod workers;

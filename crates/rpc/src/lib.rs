@@ -3,7 +3,6 @@
 //! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an
 //! [`RpcContext`](blockraft_api::RpcContext). [`declared_rpc_methods`] lists the methods with their
 //! properties, and [`classify_rpc_method`] returns those that a forwarder needs.
-//! [`ContractArtifact`] and [`CallTrace`] read a project's artifacts and show calls by name.
 //!
 //! **Invariants**: this crate makes no decision about the chain. Reads come from committed blocks
 //! and the replicated pool; writes go to the node's gateway as a
@@ -34,14 +33,7 @@ pub use config::{
     ComparedFlags, DevChainRpcOptions, EngineApiServerConfig, MetricsSource,
     PermissioningApiConfig, RpcConfig, UnixClock,
 };
-pub use context::{
-    admin_api_key::AdminKey,
-    contract_abi::{
-        ArtifactError, CallTrace, ContractArtifact, ContractArtifactStore, ContractCatalog,
-        ContractNameQuery, ContractNames, ContractProjectFile,
-    },
-    dev_method_auth::TestMethodApiKey,
-};
+pub use context::{admin_api_key::AdminKey, dev_method_auth::TestMethodApiKey};
 pub use dispatch::ForwardedRpcHandler;
 pub use methods::{
     DeclaredRpcMethod, declared_rpc_methods,

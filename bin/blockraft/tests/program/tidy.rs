@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Crates that decide and do not act.
-const PURE: [&str; 11] = [
+const PURE: [&str; 12] = [
     "keccak",
     "ecrecover",
     "primitives",
@@ -24,6 +24,7 @@ const PURE: [&str; 11] = [
     "scheduler",
     "replica",
     "membership",
+    "contract-abi",
     "sim",
 ];
 

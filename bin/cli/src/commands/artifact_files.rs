@@ -1,8 +1,8 @@
 //! Finds and reads the artifacts and deployment records below a directory or a project's root.
 
 use crate::system::text_file;
+use blockraft_contract_abi::{ArtifactError, ContractArtifact, ContractProjectFile};
 use blockraft_primitives::limits::ARTIFACT_FILE_BYTES_MAX;
-use blockraft_rpc::{ArtifactError, ContractArtifact, ContractProjectFile};
 use std::{
     collections::BTreeMap,
     fs, io,

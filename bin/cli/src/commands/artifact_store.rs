@@ -8,8 +8,10 @@ use crate::system::terminal_output::{self, escape_for_terminal};
 use alloy_primitives::keccak256;
 use anyhow::{Context, ensure};
 use blockraft_api::RpcBackendError;
+use blockraft_contract_abi::{
+    ArtifactError, ContractArtifact, ContractArtifactStore, ContractCatalog,
+};
 use blockraft_primitives::limits::{ARTIFACT_UPLOAD_BYTES_MAX, ARTIFACT_UPLOADS_TOTAL_BYTES_MAX};
-use blockraft_rpc::{ArtifactError, ContractArtifact, ContractArtifactStore, ContractCatalog};
 use blockraft_storage::{AtomicFileWriter, create_dirs_durably};
 use parking_lot::Mutex;
 use std::{

@@ -12,7 +12,7 @@ use crate::{
 };
 use alloy_primitives::U64;
 use anyhow::{anyhow, ensure};
-use blockraft_rpc::ContractArtifact;
+use blockraft_contract_abi::ContractArtifact;
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
     rpc_params,

@@ -1,7 +1,7 @@
 //! The result and the calls of a transaction, as `blockraft tx` shows them.
 
 use alloy_primitives::{B256, U64};
-use blockraft_rpc::{CallTrace, ContractNames};
+use blockraft_contract_abi::{CallTrace, ContractNames};
 use jsonrpsee::{core::client::ClientT, http_client::HttpClient};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

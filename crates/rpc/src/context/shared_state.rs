@@ -11,6 +11,7 @@ use crate::{
         pending_block::PendingBlock,
         rpc_rules::RpcRules,
         subscription_events::{SubscriptionEventRelay, WatchChannelNotifier},
+        upstream_creations::UpstreamCreationCache,
         workers::RpcWorkers,
     },
     error::{RpcError, RpcResult},
@@ -76,6 +77,7 @@ pub(crate) struct RpcApi {
     /// Cache of the last pending block that was built.
     pub(crate) pending_cache: Mutex<Option<PendingBlock>>,
     pub(crate) caches: RpcCaches,
+    pub(super) upstream_creations: Mutex<Arc<UpstreamCreationCache>>,
     pub(crate) failed_estimates: Mutex<FailedEstimateLog>,
     /// The source of subscriptions to blocks and logs.
     pub(crate) head_relay: SubscriptionEventRelay<HeadChangeNotification, Arc<HeadEvent>>,
@@ -109,6 +111,7 @@ impl RpcApi {
         workers.has_extended_call_timeout = rules.calls.has_extended_timeout;
         Self {
             caches: RpcCaches::new(),
+            upstream_creations: Mutex::default(),
             failed_estimates: Mutex::default(),
             head_relay: SubscriptionEventRelay::new(
                 node.head_history.updates.clone(),

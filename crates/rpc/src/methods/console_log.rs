@@ -5,11 +5,9 @@ mod call_decoder;
 
 pub(super) use call_decoder::{CONSOLE_LOG_ADDRESS, ConsoleLogInspector};
 
-use crate::context::{
-    contract_abi::{ContractNameQuery, ContractNames, well_known_function_signature},
-    shared_state::RpcApi,
-};
+use crate::context::shared_state::RpcApi;
 use alloy_primitives::{Selector, TxKind};
+use blockraft_contract_abi::{ContractNameQuery, ContractNames, well_known_function_signature};
 use revm::context::TxEnv;
 
 /// Formats a call as `eth_call deposit() to 0x… execution reverted: reason`.

@@ -3,11 +3,7 @@
 //! events.
 
 use crate::{
-    context::{
-        contract_abi::{CallTrace, ContractNameQuery, ContractNames},
-        shared_state::RpcApi,
-        workers::CancelToken,
-    },
+    context::{shared_state::RpcApi, workers::CancelToken},
     error::RpcResult,
     methods::{
         console_log::{ConsoleLogInspector, format_function_selector},
@@ -19,6 +15,7 @@ use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, Log, Selector};
 use alloy_rpc_types_trace::geth::CallConfig;
 use blockraft_api::{DevConsoleLine, DevConsoleLineKind, HeadChange, NodeRole};
+use blockraft_contract_abi::{CallTrace, ContractNameQuery, ContractNames};
 use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_TRACE_BYTES_MAX};
 use revm::context::result::ExecutionResult;
 use revm_inspectors::tracing::{

@@ -4,7 +4,7 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 26] = [
+const ORDER: [&str; 27] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -12,6 +12,7 @@ const ORDER: [&str; 26] = [
     "blockraft-dialler",
     "blockraft-rpc-transport",
     "blockraft-forwarder",
+    "blockraft-contract-abi",
     "blockraft-fixtures",
     "blockraft-trie",
     "blockraft-validation",

@@ -1,9 +1,9 @@
 //! Decodes the `console.log` calls of Hardhat's and Foundry's contracts, which go to an address
 //! without code.
 
-use crate::context::contract_abi::{format_abi_value, sanitize_for_terminal};
 use alloy_dyn_abi::{DynSolType, DynSolValue};
 use alloy_primitives::{Address, Selector, address, keccak256};
+use blockraft_contract_abi::{format_abi_value, sanitize_for_terminal};
 use revm::{
     Inspector,
     context_interface::ContextTr,

@@ -2,10 +2,7 @@
 //! estimates that those names explain.
 
 use crate::{
-    context::{
-        contract_abi::{ContractArtifact, ContractNameQuery, ContractNames},
-        shared_state::RpcApi,
-    },
+    context::shared_state::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::{LOCAL_READ, RpcMethodProperties, TEST_READ},
@@ -15,6 +12,7 @@ use crate::{
     },
 };
 use alloy_primitives::{Address, Selector};
+use blockraft_contract_abi::{ContractArtifact, ContractNameQuery, ContractNames};
 use blockraft_primitives::limits::CONTRACT_NAME_QUERY_LEN_MAX;
 
 /// The limit on each of the two lists of `blockraft_contractNames`.

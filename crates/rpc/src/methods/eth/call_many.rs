@@ -3,7 +3,7 @@
 
 use crate::{
     context::{shared_state::RpcApi, workers::CancelToken},
-    error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult, revert_message},
+    error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
         eth::{
             call_simulation::CallSimulation, reexecution::state_inside_block,
@@ -21,6 +21,7 @@ use crate::{
 use alloy_rpc_types_eth::{
     BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex,
 };
+use blockraft_contract_abi::revert_message;
 use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
 use revm::context::{TxEnv, result::ExecutionResult};
 

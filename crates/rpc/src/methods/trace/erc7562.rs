@@ -9,12 +9,13 @@ use super::{
     run_with_tracer,
 };
 use crate::{
-    error::{RpcError, RpcResult, revert_reason},
+    error::{RpcError, RpcResult},
     methods::{eth::call_simulation::CallSimulation, registry::to_raw_json},
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, B256, Bytes, Log, U8, U64, U256};
 use alloy_rpc_types_trace::geth::{CallLogFrame, GethDebugTracerConfig, erc7562::ContractSize};
+use blockraft_contract_abi::revert_reason;
 use blockraft_primitives::limits::RPC_TRACE_BYTES_MAX;
 use revm::{
     Database,

@@ -15,7 +15,7 @@ use crate::{
         BASE_FEE_TOO_LOW_CODE, BLOCK_GAS_LIMIT_EXCEEDED_CODE, CLIENT_LIMIT_EXCEEDED_CODE,
         EXECUTION_REVERTED_CODE, INIT_CODE_TOO_LARGE_CODE, INSUFFICIENT_FUNDS_CODE,
         INTERNAL_ERROR_CODE, INTRINSIC_GAS_TOO_LOW_CODE, INVALID_PARAMS_CODE, NONCE_TOO_HIGH_CODE,
-        NONCE_TOO_LOW_CODE, RpcError, RpcResult, VM_ERROR_CODE, revert_message,
+        NONCE_TOO_LOW_CODE, RpcError, RpcResult, VM_ERROR_CODE,
     },
     methods::{
         eth::call_simulation::{CachedCallState, CallSimulation, DynInspector},
@@ -38,6 +38,7 @@ use alloy_rpc_types_eth::{
     TransactionRequest,
     simulate::{SimCallResult, SimulateError, SimulatedBlock},
 };
+use blockraft_contract_abi::revert_message;
 use blockraft_execution::{
     BlockAccessListBuilder, GasUsed, PostExecutionRules, apply_post_execution_changes,
     apply_pre_execution_changes,

@@ -1,12 +1,13 @@
 //! Reads contracts from the chain, to name them and to list those that have a deployment record.
 
-use super::{
-    ContractCatalog, ContractNameQuery, ContractNames, deployed_contract::DeployedContract,
+use crate::{
+    context::{shared_state::RpcApi, upstream_creations::UpstreamCreationCache},
+    error::RpcResult,
 };
-use crate::{context::shared_state::RpcApi, error::RpcResult};
 use alloy_consensus::Transaction as _;
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, b256};
+use blockraft_contract_abi::{ContractCatalog, ContractNameQuery, ContractNames, DeployedContract};
 use blockraft_primitives::{
     StateReader,
     limits::{ADDRESS_BOOK_PAGE_LEN_MAX, ADDRESS_BOOK_SCAN_LEN_MAX},
@@ -90,6 +91,7 @@ impl RpcApi {
 struct ContractReader<'a> {
     api: &'a RpcApi,
     catalog: Arc<ContractCatalog>,
+    upstream_creations: Arc<UpstreamCreationCache>,
     view: StateView,
     chain_id: u64,
     /// Whether a call to the upstream has failed, so that this reader makes no more.
@@ -104,6 +106,10 @@ impl<'a> ContractReader<'a> {
         let view = api.state_at(BlockId::latest())?.view;
         Ok(Some(Self {
             api,
+            upstream_creations: UpstreamCreationCache::for_catalog(
+                &api.upstream_creations,
+                &catalog,
+            ),
             catalog,
             view,
             chain_id: api.chain_spec().chain_id,
@@ -145,7 +151,7 @@ impl<'a> ContractReader<'a> {
     fn has_created(&self, hash: &B256, address: Address) -> bool {
         let Ok(Some((header, included))) = self.api.find_transaction(hash) else {
             let Some(fork) = self.api.fork_backend() else { return false };
-            let cache = &self.catalog.upstream_creations;
+            let cache = &self.upstream_creations;
             return cache.has_created(&fork, *hash, address, &self.has_upstream_failed);
         };
         let tx = &included.transaction;

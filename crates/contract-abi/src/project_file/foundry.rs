@@ -3,7 +3,7 @@
 use super::{
     ArtifactError, ContractProjectFile, DeploymentRecord, ParsedContracts, deployment_artifact,
 };
-use crate::context::contract_abi::artifact::parse_project_json;
+use crate::artifact::parse_project_json;
 use alloy_primitives::{Address, B256, U64};
 use serde::Deserialize;
 use std::collections::BTreeMap;

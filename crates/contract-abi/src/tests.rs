@@ -62,7 +62,7 @@ fn topics(signature: &str, values: &[u64]) -> Vec<B256> {
 
 #[test]
 fn well_known_signatures_have_the_selectors_that_the_page_lists() {
-    let list = include_str!("../../../ui/names.js");
+    let list = include_str!("../../rpc/ui/names.js");
     let listed = list.lines().filter_map(|line| hex::decode(line.split_once(' ')?.0).ok());
     let listed: Vec<_> = listed.filter(|selector| selector.len() == 4).collect();
     let computed: Vec<_> = WELL_KNOWN_ENTRIES.iter().map(|it| it.selector[..4].to_vec()).collect();

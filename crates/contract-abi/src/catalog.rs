@@ -7,12 +7,11 @@ use super::{
     deployment_record::DeploymentRecord,
     identity::ContractIdentity,
     names::{NamedAbiEntry, ProxyImplementation},
-    upstream_creations::UpstreamCreationCache,
 };
 use alloy_primitives::{Address, B256, Selector};
-use blockraft_api::RpcBackendError;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    error::Error,
     fmt,
     sync::Arc,
 };
@@ -24,7 +23,10 @@ pub trait ContractArtifactStore: fmt::Debug + Send + Sync {
     fn catalog(&self) -> Arc<ContractCatalog>;
 
     /// Stores uploaded artifacts durably, and returns the number of those that are new.
-    fn save_upload(&self, artifacts: Vec<ContractArtifact>) -> Result<usize, RpcBackendError>;
+    fn save_upload(
+        &self,
+        artifacts: Vec<ContractArtifact>,
+    ) -> Result<usize, Box<dyn Error + Send + Sync>>;
 }
 
 /// An index of artifacts. Its maps hold positions in the list of artifacts.
@@ -36,7 +38,6 @@ pub struct ContractCatalog {
     by_code_len: BTreeMap<usize, Vec<usize>>,
     /// The positions of an artifact and of an entry in its ABI. Topics count by their first bytes.
     by_selector: BTreeMap<Selector, Vec<(usize, usize)>>,
-    pub(super) upstream_creations: UpstreamCreationCache,
 }
 
 impl ContractCatalog {
@@ -66,7 +67,7 @@ impl ContractCatalog {
     }
 
     /// Returns the names of contracts, and the ABI entries of selectors.
-    pub(super) fn names(
+    pub fn names(
         &self,
         contracts: &[DeployedContract],
         selectors: &BTreeSet<Selector>,
@@ -94,7 +95,7 @@ impl ContractCatalog {
     }
 
     /// Returns the records and the compiled artifacts that describe a contract.
-    pub(super) fn identify(&self, contract: &DeployedContract) -> ContractIdentity<'_> {
+    pub fn identify(&self, contract: &DeployedContract) -> ContractIdentity<'_> {
         let recorded: Vec<_> = self
             .records(contract.chain_id, contract.address)
             .filter(|(position, record)| record.describes(contract, &self.artifacts[*position].abi))
@@ -111,7 +112,7 @@ impl ContractCatalog {
     }
 
     /// Returns the distinct names and addresses of a chain's records, in alphabetical order.
-    pub(super) fn recorded_addresses(&self, chain_id: u64) -> Vec<(&str, Address)> {
+    pub fn recorded_addresses(&self, chain_id: u64) -> Vec<(&str, Address)> {
         let records = self.by_address.keys().flat_map(|address| self.records(chain_id, *address));
         let mut named: Vec<_> = records
             .map(|(position, record)| (self.artifacts[position].name.as_str(), record.address))
@@ -122,7 +123,7 @@ impl ContractCatalog {
     }
 
     /// Returns the creating transactions that the records of an address name.
-    pub(super) fn recorded_transactions(&self, chain_id: u64, address: Address) -> BTreeSet<B256> {
+    pub fn recorded_transactions(&self, chain_id: u64, address: Address) -> BTreeSet<B256> {
         self.records(chain_id, address).filter_map(|(_, record)| record.transaction_hash).collect()
     }
 

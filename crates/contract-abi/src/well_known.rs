@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 /// The well-known functions, errors and events.
 pub(super) static WELL_KNOWN_ENTRIES: LazyLock<Vec<NamedAbiEntry>> = LazyLock::new(|| {
-    let tables = include_str!("../../../ui/names.js").split('`').skip(1).step_by(2);
+    let tables = include_str!("../../rpc/ui/names.js").split('`').skip(1).step_by(2);
     let kinds = [AbiEntryKind::Function, AbiEntryKind::Error, AbiEntryKind::Event];
     let entries = kinds.into_iter().zip(tables).flat_map(|(kind, table)| {
         table
@@ -24,7 +24,7 @@ pub(super) static WELL_KNOWN_ENTRIES: LazyLock<Vec<NamedAbiEntry>> = LazyLock::n
 });
 
 /// Returns the signature of the function with this selector, if it is a well-known one.
-pub(crate) fn well_known_function_signature(selector: Selector) -> Option<String> {
+pub fn well_known_function_signature(selector: Selector) -> Option<String> {
     let mut functions =
         WELL_KNOWN_ENTRIES.iter().filter(|it| it.abi.kind == AbiEntryKind::Function);
     functions.find(|entry| entry.selector[..] == selector[..]).map(|entry| entry.abi.signature())

@@ -1,11 +1,17 @@
 //! Asks the upstream of a fork whether the transaction of a record has created its contract.
 
 use alloy_primitives::{Address, B256, Bytes, U64};
+use blockraft_contract_abi::ContractCatalog;
 use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamError};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
-use std::{cell::Cell, collections::BTreeMap, time::Duration};
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// How long a record stays unconfirmed after the upstream has failed to respond.
@@ -13,7 +19,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The result of the last check of each record, by its transaction and address.
 #[derive(Debug, Default)]
-pub(super) struct UpstreamCreationCache(Mutex<BTreeMap<(B256, Address), CreationCheck>>);
+pub(super) struct UpstreamCreationCache {
+    /// The catalog that has the records.
+    catalog: Weak<ContractCatalog>,
+    checks: Mutex<BTreeMap<(B256, Address), CreationCheck>>,
+}
 
 #[derive(Clone, Copy, Debug)]
 enum CreationCheck {
@@ -31,6 +41,19 @@ struct UpstreamReceipt {
 }
 
 impl UpstreamCreationCache {
+    /// Returns the `current` cache, after replacing it if it belongs to another catalog.
+    pub(super) fn for_catalog(
+        current: &Mutex<Arc<Self>>,
+        catalog: &Arc<ContractCatalog>,
+    ) -> Arc<Self> {
+        let catalog = Arc::downgrade(catalog);
+        let mut current = current.lock();
+        if !current.catalog.ptr_eq(&catalog) {
+            *current = Arc::new(Self { catalog, checks: Mutex::default() });
+        }
+        Arc::clone(&current)
+    }
+
     /// Returns whether a transaction up to the forked block has created a contract. A failed call
     /// sets `has_failed`, which prevents further calls. Blocking.
     pub(super) fn has_created(
@@ -41,7 +64,7 @@ impl UpstreamCreationCache {
         has_failed: &Cell<bool>,
     ) -> bool {
         let origin = fork.origin().hash;
-        match self.0.lock().get(&(hash, address)).copied() {
+        match self.checks.lock().get(&(hash, address)).copied() {
             Some(CreationCheck::Done { forked_block, has_created }) if forked_block == origin => {
                 return has_created;
             }
@@ -58,7 +81,7 @@ impl UpstreamCreationCache {
                 CreationCheck::Failed { at: Instant::now() }
             }
         };
-        self.0.lock().insert((hash, address), check);
+        self.checks.lock().insert((hash, address), check);
         matches!(check, CreationCheck::Done { has_created: true, .. })
     }
 }

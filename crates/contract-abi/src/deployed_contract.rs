@@ -10,14 +10,17 @@ const CLONE_SUFFIX: [u8; 15] = hex!("5af43d82803e903d91602b57fd5bf3");
 
 /// An account with code in the latest state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DeployedContract {
-    pub(super) chain_id: u64,
-    pub(super) address: Address,
-    pub(super) code: Bytes,
+pub struct DeployedContract {
+    /// The id of the chain that has the contract.
+    pub chain_id: u64,
+    /// The contract's address.
+    pub address: Address,
+    /// The deployed code.
+    pub code: Bytes,
     /// The creating transactions of this address's records that the chain confirms.
-    pub(super) creation_hashes: BTreeSet<B256>,
+    pub creation_hashes: BTreeSet<B256>,
     /// The target of an ERC-1967 proxy or an ERC-1167 clone.
-    pub(super) implementation: Option<Box<Self>>,
+    pub implementation: Option<Box<Self>>,
 }
 
 impl DeployedContract {
@@ -27,7 +30,7 @@ impl DeployedContract {
     }
 
     /// Returns the address of the implementation, if this is an ERC-1167 clone.
-    pub(super) fn clone_target(&self) -> Option<Address> {
+    pub fn clone_target(&self) -> Option<Address> {
         let (target, rest) = self.code.strip_prefix(&CLONE_PREFIX)?.split_first_chunk::<20>()?;
         rest.starts_with(&CLONE_SUFFIX).then(|| Address::from(target))
     }

@@ -8,7 +8,7 @@ use alloy_primitives::hex;
 const PRINTED_TEXT_CHARS_MAX: usize = 1_000;
 
 /// Sanitizes on-chain text for a terminal by escaping control and text-direction characters.
-pub(crate) fn sanitize_for_terminal(text: &str) -> String {
+pub fn sanitize_for_terminal(text: &str) -> String {
     let is_harmful = |c: char| {
         c.is_control()
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
@@ -25,7 +25,7 @@ pub(crate) fn sanitize_for_terminal(text: &str) -> String {
 }
 
 /// Formats an ABI value in Solidity's notation, with strings as they are.
-pub(crate) fn format_abi_value(value: &DynSolValue) -> String {
+pub fn format_abi_value(value: &DynSolValue) -> String {
     match value {
         DynSolValue::String(text) => text.clone(),
         value => format_value(&[], value),

@@ -3,10 +3,10 @@
 
 use super::{
     entry::{AbiEntry, AbiEntryKind},
+    revert_data::{revert_message, revert_reason},
     value_format::sanitize_for_terminal,
     well_known::WELL_KNOWN_ENTRIES,
 };
-use crate::error::{revert_message, revert_reason};
 use alloy_primitives::{Address, B256, Bytes, Selector, hex};
 use blockraft_primitives::limits::CONTRACT_NAME_QUERY_LEN_MAX;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ pub struct ContractNameQuery {
 impl ContractNameQuery {
     /// Adds a contract, and the selector of its input, revert data or first topic. A full query
     /// stays unchanged.
-    pub(crate) fn add(&mut self, address: Option<Address>, data: &[u8]) {
+    pub fn add(&mut self, address: Option<Address>, data: &[u8]) {
         if self.addresses.len().max(self.selectors.len()) < CONTRACT_NAME_QUERY_LEN_MAX {
             self.addresses.extend(address);
             self.selectors.extend(data.first_chunk::<4>().map(Selector::from));
@@ -66,12 +66,12 @@ pub(super) struct NamedAbiEntry {
 
 impl ContractNames {
     /// Returns whether the artifacts know nothing of the query.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.contracts.is_empty() && self.entries.is_empty()
     }
 
     /// Formats a contract as `Name(0x…)`, or as its address alone.
-    pub(crate) fn format_contract(&self, address: Address) -> String {
+    pub fn format_contract(&self, address: Address) -> String {
         match self.contracts.get(&address) {
             Some(name) => format!("{}({address})", sanitize_for_terminal(name)),
             None => address.to_string(),
@@ -79,7 +79,7 @@ impl ContractNames {
     }
 
     /// Formats a call as `Name(0x…).function(a: 1)`.
-    pub(crate) fn format_call(&self, address: Address, input: &[u8]) -> String {
+    pub fn format_call(&self, address: Address, input: &[u8]) -> String {
         let contract = self.format_contract(address);
         match self.decode_call(address, input) {
             Some((_, call)) => format!("{contract}.{call}"),
@@ -96,7 +96,7 @@ impl ContractNames {
     }
 
     /// Formats revert data as a reason string, a panic, or a custom error with its arguments.
-    pub(crate) fn format_revert(&self, address: Option<Address>, output: &[u8]) -> String {
+    pub fn format_revert(&self, address: Option<Address>, output: &[u8]) -> String {
         let text = revert_message(output);
         if output.is_empty() || revert_reason(output).is_some() {
             return sanitize_for_terminal(&text);
@@ -109,7 +109,7 @@ impl ContractNames {
     }
 
     /// Formats an event that the code at `address` has emitted.
-    pub(crate) fn format_event(&self, address: Address, topics: &[B256], data: &[u8]) -> String {
+    pub fn format_event(&self, address: Address, topics: &[B256], data: &[u8]) -> String {
         let decoded = topics.split_first().and_then(|(first, indexed)| {
             self.decode(AbiEntryKind::Event, first.as_slice(), Some(address), |entry| {
                 entry.abi.format_event(indexed, data)

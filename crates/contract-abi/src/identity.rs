@@ -8,10 +8,10 @@ const PROXY_RECORD_SUFFIXES: [&str; 2] = ["_Proxy", "_DiamondProxy"];
 
 /// The records and compiled artifacts that describe one contract.
 #[derive(Debug)]
-pub(super) struct ContractIdentity<'a> {
+pub struct ContractIdentity<'a> {
     pub(super) address: Address,
     /// The names of the records. It has the empty name only if no record has another.
-    pub(super) recorded_names: BTreeSet<&'a str>,
+    pub recorded_names: BTreeSet<&'a str>,
     /// The names of the artifacts that have the contract's code.
     pub(super) compiled_names: BTreeSet<&'a str>,
     /// The positions of those records and artifacts in the catalog.
@@ -32,7 +32,7 @@ impl<'a> ContractIdentity<'a> {
 
     /// Returns the name of the contract's records, or else of its implementation, or else of its
     /// code. Names that disagree give none.
-    pub(super) fn name(&self) -> Option<String> {
+    pub fn name(&self) -> Option<String> {
         if self.recorded_names.iter().any(|name| !name.is_empty()) {
             return single_name(&self.recorded_names);
         }
@@ -45,7 +45,7 @@ impl<'a> ContractIdentity<'a> {
     }
 
     /// Returns whether a name of the contract or of its implementation contains a lower-case text.
-    pub(super) fn has_name_containing(&self, text: &str) -> bool {
+    pub fn has_name_containing(&self, text: &str) -> bool {
         let mut names = self.name().into_iter().chain(single_name(&self.compiled_names));
         names.any(|name| name.to_ascii_lowercase().contains(text))
             || self.implementation.as_ref().is_some_and(|target| target.has_name_containing(text))

@@ -10,7 +10,7 @@ const TREE_LINE_COUNT_MAX: usize = 400;
 /// The result of `callTracer` with logs.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(transparent)]
-pub struct CallTrace(pub(crate) CallFrame);
+pub struct CallTrace(pub CallFrame);
 
 /// A line below a call.
 enum TreeItem<'a> {

@@ -1,9 +1,12 @@
 //! Recognises deployed code as that of an artifact.
 
 use alloy_primitives::{B256, Selector, keccak256};
-use revm::bytecode::opcode::{PUSH0, PUSH1, PUSH32};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+const PUSH0: u8 = 0x5f;
+const PUSH1: u8 = 0x60;
+const PUSH32: u8 = 0x7f;
 
 /// The start of the metadata that Vyper 0.3.4 to 0.3.9 put between code and immutables.
 const VYPER_METADATA_PREFIX: &[u8] = b"\xa1\x65vyper";
