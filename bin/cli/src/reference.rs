@@ -181,7 +181,7 @@ fn rpc_methods_page(documents: [String; 3]) -> String {
         [engine.json](../../rpc-spec/engine.json). Subscriptions (`eth_subscribe`) need a WebSocket.";
     let mut text = page_header(
         "JSON-RPC",
-        "`rpc-spec/` and the declarations in `crates/rpc/src/methods/`",
+        "`rpc-spec/` and the declarations in `crates/rpc/` and `crates/rpc-dev/`",
         introduction,
     );
     let mut namespace = String::new();

@@ -3,7 +3,8 @@
 use crate::{NodeConfig, rpc_servers};
 use blockraft_node::{DevelopmentCommandError, NodeError, NodeServices};
 use blockraft_primitives::{DevelopmentCommand, node_number_from_raft_id};
-use blockraft_rpc::{RpcServerHandle, ShutdownDrainPolicy, StateDumpHandle};
+use blockraft_rpc::{RpcServerHandle, ShutdownDrainPolicy};
+use blockraft_rpc_dev::StateDumpHandle;
 use futures::future::BoxFuture;
 use std::{net::SocketAddr, time::Duration};
 use tokio::time::Instant;
@@ -67,7 +68,7 @@ impl LaunchedNode {
 
     /// Returns a handle that saves and loads the state of a development chain.
     pub fn state_dump_handle(&self) -> StateDumpHandle {
-        self.rpc.state_dump_handle()
+        StateDumpHandle::new(self.rpc.api())
     }
 
     /// Executes a command of a development chain.

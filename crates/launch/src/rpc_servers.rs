@@ -7,6 +7,7 @@ use blockraft_rpc::{
     ComparedFlags, EngineApiServerConfig, PermissioningApiConfig, RpcConfig, RpcServer,
     RpcServerHandle,
 };
+use blockraft_rpc_dev::{TEST_METHODS, print_block_activity};
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::runtime::Handle;
 
@@ -36,6 +37,7 @@ pub(crate) async fn start_rpc_servers(
         git_commit: config.rpc.git_commit.clone(),
         serves_ui: config.rpc.serves_ui,
         signers: config.rpc.signers.clone(),
+        test_methods: TEST_METHODS,
         test_method_key: config.rpc.test_method_key,
         admin: config
             .rpc
@@ -71,7 +73,7 @@ pub(crate) async fn start_rpc_servers(
     if config.rpc.activity_log.is_some() {
         let spawner = services.spawner();
         let stop = spawner.shutdown.clone();
-        let reporting = rpc.report_activity();
+        let reporting = print_block_activity(rpc.api());
         spawner.tasks.spawn_on(async move { stop.run_until_cancelled(reporting).await }, &runtime);
     }
     if let Some(address) = rpc.engine_addr() {

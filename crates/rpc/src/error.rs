@@ -3,8 +3,9 @@
 pub(crate) use crate::error_kind::RpcErrorKind;
 pub(crate) use blockraft_rpc_transport::error_objects::UNAVAILABLE_CODE;
 
+use crate::context::proxy_retry::idempotency_key::current_unknown_outcome_advice;
 use alloy_primitives::{B256, Bytes, hex};
-use blockraft_api::{ProofError, TxSubmitError, WriteStop};
+use blockraft_api::{DevelopmentError, ProofError, TxSubmitError, WriteStop};
 use blockraft_contract_abi::revert_message;
 use blockraft_primitives::StateReadError;
 use blockraft_storage::StorageError;
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The result of an RPC method.
-pub(crate) type RpcResult<T> = Result<T, RpcError>;
+pub type RpcResult<T> = Result<T, RpcError>;
 
 /// geth's default error code, for errors that have no specific one.
 pub(crate) const SERVER_ERROR_CODE: i32 = -32000;
@@ -73,7 +74,7 @@ pub(crate) const SEND_SYNC_NOT_READY_CODE: i32 = 5;
 /// `methods/anvil/errors.rs` renders the cause as anvil does.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct RpcError {
+pub struct RpcError {
     object: ErrorObjectOwned,
     #[serde(skip)]
     kind: RpcErrorKind,
@@ -91,25 +92,28 @@ impl RpcError {
         self.object == other.object
     }
 
-    pub(crate) fn new(code: i32, message: impl Into<String>) -> Self {
+    /// Returns an error with a code and a message.
+    pub fn new(code: i32, message: impl Into<String>) -> Self {
         Self::from(ErrorObject::owned(code, message.into(), None::<()>))
     }
 
     /// Returns an error with geth's default code.
-    pub(crate) fn server(message: impl fmt::Display) -> Self {
+    pub fn server(message: impl fmt::Display) -> Self {
         Self::new(SERVER_ERROR_CODE, message.to_string())
     }
 
     /// Returns the error for a failure of the node, which the request did not cause.
-    pub(crate) fn internal(message: impl fmt::Display) -> Self {
+    pub fn internal(message: impl fmt::Display) -> Self {
         Self::new(INTERNAL_ERROR_CODE, message.to_string())
     }
 
-    pub(crate) fn invalid_params(message: impl fmt::Display) -> Self {
+    /// Returns the error for invalid parameters.
+    pub fn invalid_params(message: impl fmt::Display) -> Self {
         Self::new(INVALID_PARAMS_CODE, message.to_string())
     }
 
-    pub(crate) fn invalid_argument(index: usize, problem: impl std::fmt::Display) -> Self {
+    /// Returns the error for the invalid parameter at `index`.
+    pub fn invalid_argument(index: usize, problem: impl std::fmt::Display) -> Self {
         Self::new(INVALID_PARAMS_CODE, format!("invalid argument {index}: {problem}"))
     }
 
@@ -159,6 +163,16 @@ impl RpcError {
     /// geth's error for a known block whose state is pruned.
     pub(crate) fn pruned_state(root: &B256) -> Self {
         Self::server(format!("historical state {} is not available", hex::encode(root)))
+    }
+
+    /// Returns the error for a timestamp of the next block that is below its parent's.
+    pub fn timestamp_too_low(timestamp: u64, reason: String) -> Self {
+        Self::invalid_params(reason).with_kind(RpcErrorKind::TimestampTooLow(timestamp))
+    }
+
+    /// Returns whether a command is committed in Raft, but this node has not applied it in time.
+    pub fn is_command_not_applied(&self) -> bool {
+        self.kind == RpcErrorKind::CommandNotApplied
     }
 
     /// Returns the error for a reverted call, with code 3, the decoded reason, and the returned
@@ -253,6 +267,26 @@ impl From<ProofError> for RpcError {
         match error {
             ProofError::BlockTooOld { .. } => Self::server(error),
             ProofError::State(error) => error.into(),
+        }
+    }
+}
+
+impl From<DevelopmentError> for RpcError {
+    fn from(error: DevelopmentError) -> Self {
+        let text = error.to_string();
+        match error {
+            DevelopmentError::NoLeader => Self::new(UNAVAILABLE_CODE, text),
+            DevelopmentError::WritesStopped(stop) => {
+                Self::new(UNAVAILABLE_CODE, text).with_data(&stop)
+            }
+            DevelopmentError::OutcomeUnknown => {
+                let advice = current_unknown_outcome_advice();
+                Self::new(UNAVAILABLE_CODE, format!("{text}; {advice}"))
+            }
+            DevelopmentError::NotAppliedInTime => {
+                Self::new(UNAVAILABLE_CODE, text).with_kind(RpcErrorKind::CommandNotApplied)
+            }
+            DevelopmentError::ForkPreparationFailed(_) => Self::invalid_params(text),
         }
     }
 }

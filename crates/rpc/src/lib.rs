@@ -1,8 +1,8 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
 //! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an
-//! [`RpcContext`](blockraft_api::RpcContext). [`declared_rpc_methods`] lists the methods with their
-//! properties, and [`classify_rpc_method`] returns those that a forwarder needs.
+//! [`RpcContext`](blockraft_api::RpcContext). A [`TestMethodProvider`] adds the methods of a
+//! development chain, which are written with the items of [`extension`].
 //!
 //! **Invariants**: this crate makes no decision about the chain. Reads come from committed blocks
 //! and the replicated pool; writes go to the node's gateway as a
@@ -20,6 +20,7 @@ mod context;
 mod dispatch;
 mod error;
 mod error_kind;
+pub mod extension;
 mod methods;
 mod pages;
 mod transport;
@@ -31,17 +32,12 @@ pub use blockraft_rpc_transport::{
 };
 pub use config::{
     ComparedFlags, DevChainRpcOptions, EngineApiServerConfig, MetricsSource,
-    PermissioningApiConfig, RpcConfig, UnixClock,
+    PermissioningApiConfig, RpcConfig, TestMethodProvider, UnixClock,
 };
 pub use context::{admin_api_key::AdminKey, dev_method_auth::TestMethodApiKey};
 pub use dispatch::ForwardedRpcHandler;
 pub use methods::{
-    DeclaredRpcMethod, declared_rpc_methods,
-    development::{
-        state_dump_index::IndexedStateDump, state_files::StateDumpHandle,
-        state_load::StateLoadReport,
-    },
-    method_classes::classify_rpc_method,
+    DeclaredRpcMethod,
     method_metadata::{
         BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MemberAffinity, OtterscanBlockQuery,
         OtterscanSearchDirection, OtterscanTraceQuery, PoolReadCondition, ResponseSizeLimit,

@@ -5,9 +5,7 @@ pub(crate) mod anvil;
 pub(crate) mod bad_blocks;
 pub(crate) mod block_building;
 pub(crate) mod blockraft_namespace;
-mod console_log;
-pub(crate) mod dev_console_log;
-pub(crate) mod development;
+pub(crate) mod console_log;
 pub(crate) mod engine;
 pub(crate) mod eth;
 pub(crate) mod filters;
@@ -26,25 +24,15 @@ pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
 
-use crate::{RpcConfig, context::shared_state::RpcApi};
+use crate::{RpcConfig, TestMethodProvider, context::shared_state::RpcApi};
 use filters::ReplicatedEthFilters;
 use method_metadata::RpcMethodProperties;
 use registry::{MethodRegistry, RpcMethodTable};
 use std::sync::{Arc, LazyLock};
 
-/// Every method that any kind of node serves.
-pub(crate) static ALL_METHODS: LazyLock<RpcMethodTable> = LazyLock::new(|| {
-    let mut module = MethodRegistry::default();
-    register_standard_methods(&mut module);
-    wallet::register(&mut module);
-    block_building::register(&mut module);
-    development::register(&mut module);
-    anvil::register_public_methods(&mut module);
-    anvil::register_test_methods(&mut module);
-    permissioning::register_methods(&mut module);
-    engine::register_methods(&mut module);
-    module.methods
-});
+/// Every method that this crate implements.
+pub(crate) static BUILT_IN_METHODS: LazyLock<RpcMethodTable> =
+    LazyLock::new(|| RpcMethodTable::with_all_methods(TestMethodProvider::NONE));
 
 /// The name and properties of an RPC method that at least one kind of node serves.
 #[derive(Clone, Copy, Debug)]
@@ -57,13 +45,29 @@ pub struct DeclaredRpcMethod {
     pub params_type: &'static str,
 }
 
-/// Returns every method, sorted by name.
-pub fn declared_rpc_methods() -> impl Iterator<Item = DeclaredRpcMethod> {
-    ALL_METHODS.iter().map(|(name, method)| DeclaredRpcMethod {
-        name,
-        declaration: method.declaration,
-        params_type: method.params_type,
-    })
+impl RpcMethodTable {
+    /// Returns the table of every method that any kind of node serves with these test methods.
+    pub fn with_all_methods(test_methods: TestMethodProvider) -> Self {
+        let mut module = MethodRegistry::default();
+        register_standard_methods(&mut module);
+        wallet::register(&mut module);
+        block_building::register(&mut module);
+        (test_methods.register)(&mut module);
+        anvil::register_public_methods(&mut module);
+        anvil::register_test_methods(&mut module, test_methods);
+        permissioning::register_methods(&mut module);
+        engine::register_methods(&mut module);
+        module.methods
+    }
+
+    /// Returns the declaration of each method, sorted by name.
+    pub fn declarations(&self) -> impl Iterator<Item = DeclaredRpcMethod> {
+        self.iter().map(|(name, method)| DeclaredRpcMethod {
+            name,
+            declaration: method.declaration,
+            params_type: method.params_type,
+        })
+    }
 }
 
 /// Returns a registry of this node's methods, except those of the Engine API and of `perm_`, which
@@ -91,7 +95,7 @@ pub(crate) fn register(
         block_building::register(&mut module);
     }
     if has_test_methods {
-        development::register(&mut module);
+        (config.test_methods.register)(&mut module);
     } else if config.dev_chain.faucet_balance.is_some() || config.dev_chain.artifacts.is_some() {
         tracing::warn!(
             "--faucet and --artifacts have no effect, because this chain has no test methods: remove them"
@@ -133,92 +137,7 @@ fn register_standard_methods(module: &mut MethodRegistry) {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        method_metadata::{
-            BlockParamLocation, ForkRpcRouting, RpcMethodCredential, RpcMethodSideEffect,
-        },
-        *,
-    };
-
-    /// Returns the types of a method's parameters.
-    fn param_types(method: &DeclaredRpcMethod) -> Vec<&'static str> {
-        let mut depth = 0;
-        let is_separator = |c| {
-            depth += i32::from("(<".contains(c)) - i32::from(")>".contains(c));
-            c == ',' && depth == 1
-        };
-        method.params_type.split(is_separator).collect()
-    }
-
-    #[test]
-    fn every_block_parameter_is_declared_and_has_a_route_on_forks() {
-        let mut count = 0;
-        for method in declared_rpc_methods() {
-            let DeclaredRpcMethod { name, declaration, .. } = method;
-            let declared = match declaration.block_param {
-                BlockParamLocation::None => None,
-                BlockParamLocation::Index(index)
-                | BlockParamLocation::Field(index, _)
-                | BlockParamLocation::Range(index) => Some(index),
-            };
-            let block_types = ["::BlockId", "NumberOr", "::StateContext", "Filter"];
-            let names_block = |param: &&str| block_types.iter().any(|part| param.contains(part));
-            if let Some(index) = param_types(&method).iter().position(names_block) {
-                assert_eq!(declared, Some(index), "{name}");
-                count += 1;
-            }
-            assert!(
-                declared.is_none() || declaration.fork_route != ForkRpcRouting::Local,
-                "{name}"
-            );
-        }
-        assert!(count > 40, "types are recognised");
-    }
-
-    #[test]
-    fn only_the_faucet_changes_the_chain_without_a_key_and_no_change_reaches_an_upstream() {
-        for DeclaredRpcMethod { name, declaration, .. } in declared_rpc_methods() {
-            let RpcMethodProperties { access, effect, fork_route, .. } = declaration;
-            let is_open_change =
-                effect == RpcMethodSideEffect::ChangeChain && access == RpcMethodCredential::Public;
-            assert_eq!(is_open_change, name == "blockraft_requestFunds", "{name}");
-            assert!(
-                effect == RpcMethodSideEffect::Read || fork_route == ForkRpcRouting::Local,
-                "{name}"
-            );
-            if let ForkRpcRouting::BlockAlias(standard) = fork_route {
-                assert!(ALL_METHODS.get(standard).is_some(), "{name}");
-            }
-        }
-    }
-
-    #[test]
-    fn only_reads_of_the_chain_and_signed_transactions_are_balanced() {
-        for name in [
-            "eth_blockNumber",
-            "eth_call",
-            "eth_chainId",
-            "eth_estimateGas",
-            "eth_feeHistory",
-            "eth_fillTransaction",
-            "eth_gasPrice",
-            "eth_getBlockByNumber",
-            "eth_getLogs",
-            "eth_getTransactionCount",
-            "eth_getTransactionReceipt",
-            "eth_maxPriorityFeePerGas",
-            "eth_sendRawTransaction",
-        ] {
-            assert!(ALL_METHODS.get(name).unwrap().declaration.is_balanced(), "{name}");
-        }
-
-        let local = "admin_ anvil_ blockraft_ engine_ evm_ hardhat_ perm_ testing_ eth_accounts \
-                     eth_sendTransaction eth_sign eth_syncing subscribe Filter BadBlock";
-        let balanced = declared_rpc_methods().filter(|method| method.declaration.is_balanced());
-        let mut names: Vec<_> = balanced.map(|method| method.name).collect();
-        names.retain(|name| local.split(' ').any(|part| name.contains(part)));
-        assert_eq!(names, [""; 0]);
-    }
+    use super::{method_metadata::RpcMethodCredential, *};
 
     #[test]
     fn standard_methods_are_public_and_repeatable() {

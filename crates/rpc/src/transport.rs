@@ -22,7 +22,6 @@ use crate::{
     methods::{
         self,
         anvil::{self, RecentBlobCache},
-        development::state_files::StateDumpHandle,
         engine,
         filters::ReplicatedEthFilters,
         registry::MethodRegistry,
@@ -35,11 +34,12 @@ use blockraft_primitives::limits;
 use blockraft_rpc_transport::{
     connection_draining::{DrainState, ShutdownDrainPolicy, ShutdownTokens},
     connections::RpcPortConnections,
+    idempotent_requests::MethodClassifier,
     timeouts::RpcTimeouts,
     tls::{CertificateError, ReloadingTlsAcceptor},
 };
 use engine_auth::EngineJwtAuth;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::OptionFuture;
 use http::{HeaderValue, Method};
 use http_middleware::{
     HEAD_BLOCK_HEADER, HttpAccessMiddleware, RAFT_ROLE_HEADER, RAFT_TERM_HEADER,
@@ -103,7 +103,8 @@ impl RpcServer {
         let filters = Arc::new(ReplicatedEthFilters::new(api.clone()));
         let drain_state = Arc::new(DrainState::default());
         let mut module = methods::register(api.clone(), &filters, &config);
-        let recorders = anvil::install(&mut module);
+        let recorders = anvil::install(&mut module, config.test_methods);
+        let classify_method = config.test_methods.classify;
         if let Some(admin) = &config.admin {
             methods::permissioning::register(&mut module, &admin.allowlists);
         }
@@ -125,6 +126,7 @@ impl RpcServer {
             blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
             module: module.with_enabled_namespaces(),
+            classify_method,
             filters: filters.clone(),
             request_bytes_max: api.rules.request_bytes_max,
             response_bytes_max: api.rules.response_bytes_max,
@@ -165,6 +167,7 @@ impl RpcServer {
             blobs: None,
             tls: None,
             module,
+            classify_method,
             filters,
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
             response_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
@@ -189,6 +192,7 @@ struct RpcPortConfig {
     blobs: Option<Arc<RecentBlobCache>>,
     tls: Option<Arc<ReloadingTlsAcceptor>>,
     module: MethodRegistry,
+    classify_method: MethodClassifier,
     filters: Arc<ReplicatedEthFilters>,
     request_bytes_max: u32,
     response_bytes_max: u32,
@@ -239,6 +243,7 @@ impl RpcPortHandle {
             blobs: config.blobs,
             tls: config.tls,
             dispatcher,
+            classify_method: config.classify_method,
             request_bytes_max,
             timeouts: config.timeouts,
             compresses_responses: config.compresses_responses,
@@ -296,20 +301,14 @@ impl RpcServerHandle {
         self.public.start_signal.notify_one();
     }
 
-    /// Sends a line for every block to the configured terminal, for as long as it is polled.
-    pub fn report_activity(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.api.clone().print_block_activity())
+    /// Returns the state that the methods share.
+    pub fn api(&self) -> Arc<RpcApi> {
+        self.api.clone()
     }
 
     /// Returns a handle for calls that other members forward, and for calls within this process.
     pub fn forwarded_rpc_handler(&self) -> ForwardedRpcHandler {
         self.public.member_call_handler.clone()
-    }
-
-    /// Returns a handle that saves and loads a development chain's state, without the size and time
-    /// limits of an RPC request.
-    pub fn state_dump_handle(&self) -> StateDumpHandle {
-        StateDumpHandle::new(self.api.clone())
     }
 
     /// Returns the names of the methods served on the public port.

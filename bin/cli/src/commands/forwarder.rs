@@ -28,7 +28,7 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
     );
     let config = RpcForwarderConfig {
         members: args.members.clone(),
-        classify_method: blockraft_rpc::classify_rpc_method,
+        classify_method: blockraft_rpc_dev::classify_rpc_method,
         balances: !args.no_balance,
         discovers: args.discover,
         allows_stale_reads: args.allow_stale_reads,

@@ -166,7 +166,7 @@ async fn supervise(
     let mut forwarder = JoinSet::new();
     let config = blockraft_forwarder::RpcForwarderConfig {
         members: members.collect(),
-        classify_method: blockraft_rpc::classify_rpc_method,
+        classify_method: blockraft_rpc_dev::classify_rpc_method,
         balances: plan.balances,
         discovers: true,
         allows_stale_reads: plan.allows_stale_reads,

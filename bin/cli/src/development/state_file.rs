@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_primitives::decode_text;
-use blockraft_rpc::{IndexedStateDump, StateDumpHandle, StateLoadReport};
+use blockraft_rpc_dev::{IndexedStateDump, StateDumpHandle, StateLoadReport};
 use flate2::read::GzDecoder;
 use std::{
     fs::{self, File, OpenOptions},

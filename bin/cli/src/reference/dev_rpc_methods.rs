@@ -58,7 +58,7 @@ fn documented_dev_rpc_methods_match_the_implementation() {
     let groups = toml::from_str::<DevRpcMethodsSpec>(&source).unwrap().group;
     let names = groups.into_iter().flat_map(|group| group.method).flat_map(|method| method.names);
     let documented: BTreeSet<String> = names.filter(|name| is_test_method(name)).collect();
-    let declared = blockraft_rpc::declared_rpc_methods().map(|method| method.name.to_owned());
+    let declared = blockraft_rpc_dev::declared_rpc_methods().map(|method| method.name.to_owned());
     let registered: BTreeSet<String> = declared.filter(|name| is_test_method(name)).collect();
     let mismatched: Vec<_> = documented.symmetric_difference(&registered).collect();
     assert!(mismatched.is_empty(), "documented or registered, and not both: {mismatched:?}");

@@ -3,8 +3,9 @@
 use super::group_digits;
 use blockraft_rpc::{
     BlockParamLocation, ForkRpcRouting, ResponseSizeLimit, RpcMethodCredential,
-    RpcMethodProperties, UpstreamRpcRouting, declared_rpc_methods,
+    RpcMethodProperties, UpstreamRpcRouting,
 };
+use blockraft_rpc_dev::declared_rpc_methods;
 use std::{collections::BTreeMap, fmt::Write};
 
 /// Returns a table with one row for each set of methods that have the same properties.

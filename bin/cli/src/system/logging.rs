@@ -12,10 +12,12 @@ const DEFAULT_LOG_FILTER: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-cor
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
 /// logged those lines under them.
-const LOG_TARGET_ALIASES: [(&str, &str); 6] = [
+const LOG_TARGET_ALIASES: [(&str, &str); 8] = [
     ("blockraft_fork", "blockraft_upstream"),
     ("blockraft_node", "blockraft_launch"),
     ("blockraft_rpc", "blockraft_forwarder"),
+    ("blockraft_rpc::methods", "blockraft_rpc_dev"),
+    ("blockraft_rpc::methods::development", "blockraft_rpc_dev"),
     ("blockraft_rpc::transport", "blockraft_rpc_transport"),
     ("blockraft_rpc::transport", "blockraft_forwarder"),
     ("blockraft_rpc::transport::forwarder", "blockraft_forwarder"),

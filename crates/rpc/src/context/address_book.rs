@@ -26,7 +26,7 @@ const IMPLEMENTATION_SLOT: B256 =
 
 /// The result of `blockraft_addressBook`.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct AddressBookPage {
+pub struct AddressBookPage {
     contracts: Vec<AddressBookEntry>,
     /// The cursor of the next page; `None` on the last one.
     next: Option<usize>,
@@ -43,7 +43,7 @@ struct AddressBookEntry {
 impl RpcApi {
     /// Returns the names that this node's artifacts have for a query. Contracts are recognised in
     /// the latest state. Blocking.
-    pub(crate) fn contract_names(&self, query: &ContractNameQuery) -> RpcResult<ContractNames> {
+    pub fn contract_names(&self, query: &ContractNameQuery) -> RpcResult<ContractNames> {
         let Some(reader) = ContractReader::new(self)? else { return Ok(ContractNames::default()) };
         let mut contracts = Vec::new();
         for address in &query.addresses {
@@ -54,7 +54,7 @@ impl RpcApi {
 
     /// Returns a page of the recorded contracts that are on this chain, and that have `search` in
     /// their name or in that of their code or implementation. Blocking.
-    pub(crate) fn address_book(&self, search: &str, cursor: usize) -> RpcResult<AddressBookPage> {
+    pub fn address_book(&self, search: &str, cursor: usize) -> RpcResult<AddressBookPage> {
         let mut page = AddressBookPage::default();
         let Some(reader) = ContractReader::new(self)? else { return Ok(page) };
         let search = search.to_ascii_lowercase();

@@ -72,7 +72,7 @@ impl RpcApi {
 
     /// Returns whether a block is the genesis block, whose state no transaction produced. A
     /// development chain may start at any number.
-    pub(crate) fn is_genesis(&self, number: u64) -> bool {
+    pub fn is_genesis(&self, number: u64) -> bool {
         let genesis = self.store.genesis();
         let continues_another_chain =
             genesis.options.fork.is_some() || genesis.options.first_header.is_some();

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// The read-only revm database of calls and traces.
 #[derive(Clone, Debug)]
-pub(crate) struct CallDatabase {
+pub struct CallDatabase {
     state: StateDatabase<StateView>,
     code_cache: Option<CodeCache>,
     /// The writes of the block that is being re-executed on this state, and the number of its

@@ -9,7 +9,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 /// The private keys with which a development node signs for its clients.
 #[derive(Debug, Default)]
-pub(crate) struct DevelopmentWallet {
+pub struct DevelopmentWallet {
     signers: Vec<PrivateKeySigner>,
     /// Serialises the sending of transactions, so that each gets the next nonce. It holds the time
     /// at which a call last gave up waiting for a leader.
@@ -25,7 +25,8 @@ impl DevelopmentWallet {
         self.signers.iter().map(PrivateKeySigner::address).collect()
     }
 
-    pub(crate) fn signer(&self, address: Address) -> RpcResult<&PrivateKeySigner> {
+    /// Returns an account's key, or an error if the node lacks it.
+    pub fn signer(&self, address: Address) -> RpcResult<&PrivateKeySigner> {
         let signer = self.signers.iter().find(|signer| signer.address() == address);
         signer.ok_or_else(RpcError::unknown_account)
     }

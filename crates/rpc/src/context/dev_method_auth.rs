@@ -86,6 +86,6 @@ impl TestMethodAuthenticator {
 }
 
 /// Returns whether the running call comes from a client that lacks the node's test key.
-pub(crate) fn is_unauthenticated() -> bool {
+pub fn is_unauthenticated() -> bool {
     UNAUTHENTICATED.try_with(|()| ()).is_ok()
 }

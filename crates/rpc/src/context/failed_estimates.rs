@@ -112,7 +112,7 @@ impl FailedEstimateLog {
 /// The result of `blockraft_failedEstimates`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ClusterFailedEstimates {
+pub struct ClusterFailedEstimates {
     estimates: VecDeque<FailedEstimate>,
     /// The members that did not respond.
     missing_members: Vec<u64>,
@@ -138,7 +138,7 @@ impl RpcApi {
     }
 
     /// Collects the latest failed estimates of all members.
-    pub(crate) async fn collect_failed_estimates(&self) -> ClusterFailedEstimates {
+    pub async fn collect_failed_estimates(&self) -> ClusterFailedEstimates {
         let status = self.cluster_status();
         let mut others: Vec<u64> = status.members.iter().map(|member| member.id).collect();
         others.retain(|id| *id != status.node_id);

@@ -19,10 +19,12 @@ thread_local! {
 
 /// A guard that makes this thread's state views guess a fork's unfetched upstream state, until it
 /// is dropped.
-pub(crate) struct ForkPrefetchScope(());
+#[derive(Debug)]
+pub struct ForkPrefetchScope(());
 
 impl ForkPrefetchScope {
-    pub(crate) fn enter(trial: Arc<SpeculativeForkStateReader>) -> Self {
+    /// Makes this thread read a fork's state through `trial`, until the scope is dropped.
+    pub fn enter(trial: Arc<SpeculativeForkStateReader>) -> Self {
         TRIAL.set(Some(trial));
         Self(())
     }
@@ -57,7 +59,7 @@ pub(crate) fn has_guessed_base_value() -> bool {
 
 /// Repeats `run`, fetching the values of a fork's upstream state that it guessed, until it needs no
 /// guess. `run` must enter the trial on the thread that reads.
-pub(crate) async fn retry_until_fetched<T, F: Future<Output = RpcResult<T>>>(
+pub async fn retry_until_fetched<T, F: Future<Output = RpcResult<T>>>(
     base: &ForkBackend,
     trial: Arc<SpeculativeForkStateReader>,
     run: impl Fn(Arc<SpeculativeForkStateReader>) -> F,
@@ -73,13 +75,13 @@ pub(crate) async fn retry_until_fetched<T, F: Future<Output = RpcResult<T>>>(
 
 impl RpcApi {
     /// Returns the source of the upstream chain's state, if this chain is a fork.
-    pub(crate) fn fork_backend(&self) -> Option<ForkBackend> {
+    pub fn fork_backend(&self) -> Option<ForkBackend> {
         self.dev_chain_backend.as_ref()?.fork_backend()
     }
 
     /// Runs `mine`, which mines blocks on a client's request. On a fork it fails rather than leave
     /// out a pooled transaction that waits for the upstream.
-    pub(crate) async fn mine_with_base_values<T>(
+    pub async fn mine_with_base_values<T>(
         &self,
         mine: impl Future<Output = RpcResult<T>>,
     ) -> RpcResult<T> {

@@ -16,7 +16,7 @@ use blockraft_primitives::{ChainSpec, SealedBlock, Transaction, without_blob_sid
 use blockraft_storage::IncludedTransaction;
 
 /// Converts a block to its RPC form, with full transactions or only their hashes.
-pub(crate) fn to_rpc_block(block: &SealedBlock, full: bool) -> Block {
+pub fn to_rpc_block(block: &SealedBlock, full: bool) -> Block {
     let transactions = if full {
         let indices = 0..block.transactions.len();
         BlockTransactions::Full(indices.map(|index| to_rpc_transaction(block, index)).collect())
@@ -214,7 +214,7 @@ pub(crate) fn to_rpc_log_with_header(
 }
 
 /// Returns a receipt in its consensus form, as stored in the receipt trie.
-pub(crate) fn to_consensus_receipt(block: &SealedBlock, index: usize) -> ReceiptEnvelope {
+pub fn to_consensus_receipt(block: &SealedBlock, index: usize) -> ReceiptEnvelope {
     ReceiptEnvelope::from_typed(
         block.transactions[index].tx_type(),
         block.receipts[index].clone().with_bloom(),

@@ -54,7 +54,7 @@ type LogAndPoolWatermark = (u64, PoolAdmissionId);
 impl RpcApi {
     /// Returns the pending block. It includes every transaction that was acknowledged before the
     /// call and fits. Blocking.
-    pub(crate) fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
+    pub fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
         Ok(self.get_or_build_pending(|pending, watermark| pending.block_watermark >= watermark)?.1)
     }
 

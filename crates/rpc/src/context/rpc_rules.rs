@@ -17,7 +17,8 @@ pub(crate) type NormalizeParamsFn = fn(&str, &RawValue) -> Option<Box<RawValue>>
 
 /// The switches that select how RPC methods respond, as geth or as anvil. None of them affects the
 /// chain.
-pub(crate) struct RpcRules {
+#[derive(Debug)]
+pub struct RpcRules {
     pub(crate) calls: EthCallRules,
     /// The largest request on the public port, in bytes.
     pub(crate) request_bytes_max: u32,
@@ -48,15 +49,15 @@ pub(crate) struct RpcRules {
     /// The first poll of a filter includes the past logs from its `fromBlock` on.
     pub(crate) first_poll_has_past_logs: bool,
     /// A state dump includes the blocks since the genesis, instead of only the head.
-    pub(crate) saves_all_blocks: bool,
+    pub saves_all_blocks: bool,
     /// Loading a state dump never lowers a nonce, so the chain's transactions stay valid.
-    pub(crate) load_state_preserves_nonces: bool,
+    pub load_state_preserves_nonces: bool,
     /// A fixed timestamp interval takes precedence over the interval of `anvil_mine`.
-    pub(crate) prefers_fixed_timestamp_interval: bool,
+    pub prefers_fixed_timestamp_interval: bool,
 }
 
 /// The rules of `eth_call` and of the other methods that run the EVM.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct EthCallRules {
     /// The maximum gas that one request may execute.
     pub(crate) gas_max: u64,

@@ -26,7 +26,7 @@ use blockraft_primitives::{
 };
 use parking_lot::Mutex;
 use serde_json::{Value, value::RawValue};
-use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::Deref, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, mpsc, watch},
@@ -44,29 +44,34 @@ type BlockJson = (B256, Box<RawValue>);
 
 /// The first argument of every RPC method: the node's [`RpcContext`], and the server's own threads,
 /// keys and caches.
-pub(crate) struct RpcApi {
+pub struct RpcApi {
     node: RpcContext,
-    pub(crate) rules: RpcRules,
+    /// The switches that select how methods respond.
+    pub rules: RpcRules,
     /// One permit for each transaction that waits for the leader to admit it to the pool or refuse
     /// it.
     pub(crate) submission_permits: Semaphore,
     /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
     finality: Option<watch::Receiver<FinalityHashes>>,
-    pub(crate) workers: RpcWorkers,
-    pub(crate) wallet: DevelopmentWallet,
+    /// The threads for blocking work.
+    pub workers: RpcWorkers,
+    /// The keys with which the node signs for its clients.
+    pub wallet: DevelopmentWallet,
     /// Namespaces that are served; all when empty.
     pub(crate) namespaces: Vec<String>,
     pub(crate) compared_flags: ComparedFlags,
     /// Compares this member's keys with those of the others; `None` if it has no key.
     pub(crate) key_exchange: Option<KeyLabelExchange>,
-    pub(crate) client_version: String,
+    /// The result of `web3_clientVersion`.
+    pub client_version: String,
     /// The program that runs JavaScript tracers.
     pub(crate) script_host: Option<PathBuf>,
     /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
     pub(crate) trace_timeout: Option<Duration>,
     /// Sends lines about blocks and transactions to the terminal of a development node.
     pub(crate) activity_sender: Option<mpsc::Sender<DevConsoleLine>>,
-    pub(crate) dev_chain: DevChainRpcOptions,
+    /// The options that apply only to a development chain.
+    pub dev_chain: DevChainRpcOptions,
     /// Cache of the suggested tip, by the hash of the head.
     pub(crate) suggested_tip_cache: Mutex<Option<(B256, u128)>>,
     /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
@@ -85,6 +90,12 @@ pub(crate) struct RpcApi {
     pub(crate) pending_tx_relay: SubscriptionEventRelay<Arc<[Transaction]>, Arc<[Transaction]>>,
     /// The source of subscriptions to the sync status.
     pub(crate) status_relay: WatchChannelNotifier<ClusterStatus>,
+}
+
+impl fmt::Debug for RpcApi {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RpcApi").finish_non_exhaustive()
+    }
 }
 
 impl Deref for RpcApi {
@@ -158,7 +169,8 @@ impl RpcApi {
         }
     }
 
-    pub(crate) fn chain_spec(&self) -> Arc<ChainSpec> {
+    /// Returns the chain's current specification.
+    pub fn chain_spec(&self) -> Arc<ChainSpec> {
         self.store.settings().spec().clone()
     }
 
@@ -176,7 +188,7 @@ impl RpcApi {
     }
 
     /// Returns the gas limit that the next block targets, which defaults to the head's.
-    pub(crate) fn block_gas_limit(&self) -> u64 {
+    pub fn block_gas_limit(&self) -> u64 {
         self.next_block_options().gas_limit.unwrap_or_else(|| self.store.head().gas_limit)
     }
 
@@ -205,7 +217,7 @@ impl RpcApi {
     }
 
     /// Returns the backend of the test methods, or an error on a chain that has none.
-    pub(crate) fn development_backend(&self) -> RpcResult<&dyn DevelopmentBackend> {
+    pub fn development_backend(&self) -> RpcResult<&dyn DevelopmentBackend> {
         let missing = || {
             RpcError::internal(
                 "this is not a development chain, so test methods (such as anvil_* and evm_*) are \
@@ -217,7 +229,7 @@ impl RpcApi {
 
     /// Whether this is a development chain that mines a block as soon as a transaction is
     /// submitted.
-    pub(crate) fn makes_instant_blocks(&self) -> bool {
+    pub fn makes_instant_blocks(&self) -> bool {
         let timing = self.dev_chain_backend.as_ref().map(|development| development.block_timing());
         timing.is_some_and(|timing| timing.block_time_ms == 0 && !timing.mines_on_demand)
     }
@@ -247,7 +259,7 @@ impl RpcApi {
     }
 
     /// Sends activity log lines to the terminal, and drops those that do not fit into its queue.
-    pub(crate) fn print_activity(&self, lines: impl IntoIterator<Item = DevConsoleLine>) {
+    pub fn print_activity(&self, lines: impl IntoIterator<Item = DevConsoleLine>) {
         if let Some(terminal) = &self.activity_sender {
             lines.into_iter().for_each(|line| drop(terminal.try_send(line)));
         }

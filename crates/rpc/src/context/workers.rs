@@ -5,7 +5,8 @@ mod job_queue;
 mod semaphore;
 mod thread_pool;
 
-pub(crate) use thread_pool::{CancelToken, read_timeout_error};
+pub use thread_pool::CancelToken;
+pub(crate) use thread_pool::read_timeout_error;
 
 use crate::error::{RpcError, RpcResult};
 use blockraft_primitives::limits::{
@@ -48,7 +49,7 @@ pub(crate) enum ReadCostClass {
 /// Bounded thread pools, so that no kind of work can starve a cheaper one. Jobs within a pool are
 /// time-sliced.
 #[derive(Clone, Debug)]
-pub(crate) struct RpcWorkers {
+pub struct RpcWorkers {
     pub(crate) runtime: Handle,
     /// Limits the reads that run on async threads. It has one permit fewer than the runtime has
     /// threads, so that reads that wait for the disk cannot occupy all of them.
@@ -116,7 +117,7 @@ impl RpcWorkers {
     }
 
     /// Runs a read that is short whatever its arguments, on a worker thread.
-    pub(crate) async fn run_read<T: Send + 'static>(
+    pub async fn run_read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
@@ -138,7 +139,7 @@ impl RpcWorkers {
 
     /// Runs EVM or trie work, which must check its [`CancelToken`]. Returns geth's error when the
     /// time limit of a call is over.
-    pub(crate) async fn run_call<T: Send + 'static>(
+    pub async fn run_call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {

@@ -18,27 +18,21 @@ pub(crate) use blobs::RecentBlobCache;
 pub(crate) use dialect_selection::rpc_rules_for_chain;
 
 use crate::{
+    TestMethodProvider,
     context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
+    error::RpcResult,
     methods::{
-        development::{
-            AnvilMiningInterval, mine_at_intervals, node_info, reset_chain, set_rpc_url,
-        },
         eth::logs::{LogFilter, is_log_search_within},
-        method_metadata::{LOCAL_READ, TEST_COMMAND},
-        params::{FreeFormParam, IgnoredParam},
+        method_metadata::LOCAL_READ,
         registry::{
             MethodRegistry, RpcMethodDeclarationSource::Replacement, RpcMethodThreadPolicy,
         },
     },
 };
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{B256, U256};
+use alloy_primitives::U256;
 use block_wall_time::HeadWallTimeRecorder;
-use blockraft_api::Quantity;
-use blockraft_primitives::{DevelopmentCommand as Command, DevelopmentControlChange};
 use dialect_selection::anvil_options;
-use serde_json::Value;
 use std::sync::Arc;
 
 /// The lowest suggested tip, and the default for a request without one: 1 gwei.
@@ -49,7 +43,10 @@ const DEFAULT_TIP_WEI: u128 = 1_000_000_000;
 pub(crate) type AnvilBackgroundRecorders = (Arc<RecentBlobCache>, Arc<HeadWallTimeRecorder>);
 
 /// Makes the registered RPC methods behave like anvil's, if the chain is configured for that.
-pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilBackgroundRecorders> {
+pub(crate) fn install(
+    module: &mut MethodRegistry,
+    provider: TestMethodProvider,
+) -> Option<AnvilBackgroundRecorders> {
     let api = module.api().clone();
     anvil_options(&api.store)?;
     let blobs = Arc::new(RecentBlobCache::new(&api));
@@ -58,7 +55,7 @@ pub(crate) fn install(module: &mut MethodRegistry) -> Option<AnvilBackgroundReco
     module.provide_service(wall_time.clone());
     register_public_methods(module);
     if api.has_test_methods() {
-        register_test_methods(module);
+        register_test_methods(module, provider);
     }
     module.wrap_callbacks(response_rewrites::with_anvil_responses);
     Some((blobs, wall_time))
@@ -72,7 +69,7 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     block_wall_time::register(module);
     wallet::register_public_methods(module);
     module.add(RpcMethodThreadPolicy::ShortRead, "eth_gasPrice", Replacement, |api, ()| {
-        suggested_gas_price(api).map(U256::from)
+        anvil_gas_price(api).map(U256::from)
     });
     module.add(
         RpcMethodThreadPolicy::ShortRead,
@@ -102,60 +99,14 @@ pub(super) fn register_public_methods(module: &mut MethodRegistry) {
     module.add(RpcMethodThreadPolicy::Inline, "eth_protocolVersion", Replacement, |_, ()| Ok(1));
 }
 
-/// Registers the test methods that anvil interprets differently from Hardhat, and those that only
-/// anvil-compatible nodes serve.
-pub(super) fn register_test_methods(module: &mut MethodRegistry) {
+/// Adds and replaces the methods that an anvil-compatible node serves if it has test methods.
+pub(super) fn register_test_methods(module: &mut MethodRegistry, provider: TestMethodProvider) {
     wallet::register(module);
-    module.add(RpcMethodThreadPolicy::Read, "anvil_nodeInfo", Replacement, |api, ()| {
-        node_info(api, suggested_gas_price(api)?)
-    });
-    module.add_async("hardhat_mine", Replacement, mine_at_intervals);
-    module.add_async(
-        "evm_setIntervalMining",
-        Replacement,
-        |api, (AnvilMiningInterval(ms),)| async move { api.set_interval_mining(ms).await },
-    );
-    module.add_async(
-        "hardhat_reset",
-        Replacement,
-        |api, (FreeFormParam(options),): (FreeFormParam<Value>,)| {
-            reset_chain(api, options, Command::ResetChain)
-        },
-    );
-    module.add_async("hardhat_dropTransaction", Replacement, |api, (hash,): (B256,)| async move {
-        Ok(api.drop_pooled_transactions(Command::DropTransaction(hash)).await?.pop())
-    });
-    let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
-    module.add_async(names, Replacement, |api, url: (String,)| async move {
-        // Without a fork the URL is ignored.
-        if api.fork_backend().is_none() { Ok(()) } else { set_rpc_url(api, url).await }
-    });
-    let names = ["anvil_setChainId", "hardhat_setChainId"];
-    module.add_async(names, Replacement, |api, (Quantity(id),): (Quantity,)| async move {
-        api.execute_dev_command(Command::SetChainId(id)).await.map(drop)
-    });
-    let names = ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"];
-    module.add_async(names, Replacement, |api, (Quantity(price),): (Quantity,)| async move {
-        if api.next_base_fee().is_some() {
-            let text = "anvil_setMinGasPrice is not supported when EIP-1559 is active";
-            return Err(RpcError::invalid_params(text));
-        }
-        api.set_dev_control(DevelopmentControlChange::GasPrice(price)).await
-    });
-    module.add(
-        RpcMethodThreadPolicy::Inline,
-        "anvil_impersonateSignature",
-        TEST_COMMAND,
-        |_, _: (IgnoredParam, IgnoredParam)| -> RpcResult<()> {
-            Err(RpcError::invalid_params(
-                "signature impersonation is not supported: use anvil_impersonateAccount",
-            ))
-        },
-    );
+    (provider.register_anvil_overrides)(module);
 }
 
-/// Returns the suggested gas price.
-fn suggested_gas_price(api: &RpcApi) -> RpcResult<u128> {
+/// Returns the gas price that anvil would suggest.
+pub fn anvil_gas_price(api: &RpcApi) -> RpcResult<u128> {
     let options = anvil_options(&api.store).unwrap_or_default();
     Ok(match api.next_base_fee() {
         Some(base_fee) if options.price_has_tip => {

@@ -3,7 +3,8 @@
 
 mod call_decoder;
 
-pub(super) use call_decoder::{CONSOLE_LOG_ADDRESS, ConsoleLogInspector};
+pub(super) use call_decoder::CONSOLE_LOG_ADDRESS;
+pub use call_decoder::ConsoleLogInspector;
 
 use crate::context::shared_state::RpcApi;
 use alloy_primitives::{Selector, TxKind};
@@ -27,7 +28,7 @@ pub(super) fn format_reverted_call(
 }
 
 /// Returns the signature of a well-known function, and the selector of any other.
-pub(super) fn format_function_selector(selector: Selector) -> String {
+pub fn format_function_selector(selector: Selector) -> String {
     well_known_function_signature(selector).unwrap_or_else(|| selector.to_string())
 }
 

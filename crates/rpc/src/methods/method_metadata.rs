@@ -216,7 +216,7 @@ pub enum ResponseSizeLimit {
 }
 
 /// Declares a public read that names no block, and whose result may depend on the member.
-pub(crate) const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
+pub const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
     access: RpcMethodCredential::Public,
     effect: RpcMethodSideEffect::Read,
     affinity: MemberAffinity::Primary,
@@ -230,7 +230,7 @@ pub(crate) const LOCAL_READ: RpcMethodProperties = RpcMethodProperties {
 };
 
 /// Declares a public method that describes the member, and works while it is behind.
-pub(crate) const MEMBER_INFO: RpcMethodProperties =
+pub const MEMBER_INFO: RpcMethodProperties =
     RpcMethodProperties { reads_chain: false, ..LOCAL_READ };
 
 /// Declares a public method that returns the chain's id, and works at a member that is behind.
@@ -258,7 +258,7 @@ pub(crate) const TX_SUBMISSION: RpcMethodProperties = RpcMethodProperties {
 
 /// Declares the submission of a transaction that the node fills in and signs, each time with the
 /// next nonce.
-pub(crate) const NODE_SIGNED_SUBMISSION: RpcMethodProperties = RpcMethodProperties {
+pub const NODE_SIGNED_SUBMISSION: RpcMethodProperties = RpcMethodProperties {
     access: RpcMethodCredential::TestKey,
     effect: RpcMethodSideEffect::ChangeChain,
     pool_read_condition: PoolReadCondition::Always,
@@ -266,11 +266,11 @@ pub(crate) const NODE_SIGNED_SUBMISSION: RpcMethodProperties = RpcMethodProperti
 };
 
 /// Declares a test method or a signing method that changes nothing.
-pub(crate) const TEST_READ: RpcMethodProperties =
+pub const TEST_READ: RpcMethodProperties =
     RpcMethodProperties { access: RpcMethodCredential::TestKey, ..LOCAL_READ };
 
 /// Declares a test method that changes a development chain or its controls, such as the clock.
-pub(crate) const TEST_COMMAND: RpcMethodProperties =
+pub const TEST_COMMAND: RpcMethodProperties =
     RpcMethodProperties { effect: RpcMethodSideEffect::ChangeChain, ..TEST_READ };
 
 /// Declares an Engine API method that only reads.
@@ -295,7 +295,7 @@ pub(crate) const fn read_with_block_param(
 }
 
 /// Declares a public read of the state after the block that the parameter at `index` names.
-pub(crate) const fn state_read_at_param(index: usize) -> RpcMethodProperties {
+pub const fn state_read_at_param(index: usize) -> RpcMethodProperties {
     read_with_block_param(BlockParamLocation::Index(index), ForkRpcRouting::State)
 }
 

@@ -292,7 +292,8 @@ fn trace_transaction(
     Ok(Some(entries))
 }
 
-pub(crate) fn to_trace_entry(call: TransactionTrace) -> Option<TraceEntry> {
+/// Converts a call trace to Otterscan's form, if it has one.
+pub fn to_trace_entry(call: TransactionTrace) -> Option<TraceEntry> {
     let depth = call.trace_address.len() as u32;
     let created = call.result.as_ref().and_then(|result| result.created_contract());
     let output = call.result.map(|result| result.into_output()).unwrap_or_default();

@@ -20,15 +20,16 @@ pub struct ParamListLimit {
     /// The maximum number of list items.
     pub count_max: usize,
     /// The JSON path from the array of parameters to the limited lists.
-    pub(crate) path: &'static [JsonPathStep],
-    pub(crate) scope: JsonArrayLimitScope,
+    pub path: &'static [JsonPathStep],
+    /// Whether the limit applies to each list or to their total.
+    pub scope: JsonArrayLimitScope,
     /// Returns the error for a number of items above the limit.
-    pub(crate) error: fn(usize) -> RpcError,
+    pub error: fn(usize) -> RpcError,
 }
 
 /// One step from a JSON value to some of its children.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum JsonPathStep {
+pub enum JsonPathStep {
     /// The element of an array at this index.
     Index(usize),
     /// A field of an object. serde also reads a struct from an array, so this selects any element.
@@ -39,7 +40,7 @@ pub(crate) enum JsonPathStep {
 
 /// Whether a length limit applies to each list in the parameters or to their total.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum JsonArrayLimitScope {
+pub enum JsonArrayLimitScope {
     /// The limit applies to each list separately.
     EachList,
     /// The limit applies to the total of all lists at the path.

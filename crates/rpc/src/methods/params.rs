@@ -74,12 +74,13 @@ pub(crate) fn without_repeated_keys(json: Box<RawValue>) -> Box<RawValue> {
 }
 
 /// The parameters of a method: a tuple of [`RpcParam`]s.
-pub(crate) trait FromParams: Sized {
+pub trait FromParams: Sized {
+    /// Decodes the parameters of a call.
     fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self>;
 }
 
 /// A type that can be decoded from one positional JSON-RPC parameter.
-pub(crate) trait RpcParam: Sized {
+pub trait RpcParam: Sized {
     /// Whether the parameter's strings may look like hex without `0x`, even where the RPC rules
     /// require that prefix.
     const IS_FREE_TEXT: bool = false;
@@ -90,17 +91,21 @@ pub(crate) trait RpcParam: Sized {
 
 /// A parameter that is exempt from the rule that hex strings start with `0x`. As in geth, storage
 /// slots are an example.
-pub(crate) struct FreeTextParam<T>(pub(crate) T);
+#[derive(Debug)]
+pub struct FreeTextParam<T>(pub T);
 
 /// A parameter that is decoded into a [`serde_json::Value`], or through one. Its limit on items is
 /// lower than that of other parameters.
-pub(crate) struct FreeFormParam<T>(pub(crate) T);
+#[derive(Debug)]
+pub struct FreeFormParam<T>(pub T);
 
 /// An optional RPC parameter that is accepted and ignored.
-pub(crate) struct IgnoredParam;
+#[derive(Debug)]
+pub struct IgnoredParam;
 
 /// Parameters that an asynchronous method decodes on a worker thread, because they are large.
-pub(crate) struct DeferredParams<P> {
+#[derive(Debug)]
+pub struct DeferredParams<P> {
     params: Params<'static>,
     requires_hex_prefix: bool,
     decoded: PhantomData<fn() -> P>,
@@ -194,7 +199,8 @@ impl<P> FromParams for DeferredParams<P> {
 }
 
 impl<P: FromParams> DeferredParams<P> {
-    pub(crate) fn parse(&self) -> RpcResult<P> {
+    /// Decodes the parameters.
+    pub fn parse(&self) -> RpcResult<P> {
         P::from_params(&self.params, self.requires_hex_prefix)
     }
 }

@@ -32,13 +32,14 @@ use serde_json::value::{RawValue, to_raw_value};
 use std::{
     any::type_name,
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::Arc,
 };
 
 /// The thread or worker pool on which a synchronous RPC method runs. Its result is encoded on the
 /// same thread.
-#[derive(Clone, Copy)]
-pub(crate) enum RpcMethodThreadPolicy {
+#[derive(Clone, Copy, Debug)]
+pub enum RpcMethodThreadPolicy {
     /// Runs on the connection's task. For results that are in memory.
     Inline,
     /// Runs on the connection's task if a thread is spare, otherwise on a worker for short reads.
@@ -58,13 +59,13 @@ pub(crate) enum RpcMethodThreadPolicy {
     /// Runs once on a read worker. For reads of many blocks, which check their [`CancelToken`].
     Scan,
     /// Runs like [`Self::Scan`]. While the read workers are busy, a call runs in the first of
-    /// [`SEARCH_TIERS`] whose limits the predicate confirms. The predicate runs there too, so it
+    /// `SEARCH_TIERS` whose limits the predicate confirms. The predicate runs there too, so it
     /// must cost no more than a search within those limits.
     Search(fn(&RpcApi, &Params<'_>, SearchLimits) -> bool),
     /// Runs on a call worker, within the time limit of `eth_call`. For the EVM and the trie.
     EvmCall,
     /// Runs like [`Self::EvmCall`], after an attempt as a [`Self::ShortRead`] if the predicate
-    /// holds. Only a success counts there, and [`CancelToken::ensure_on_worker`] guards long work.
+    /// holds. Only a success counts there, and `CancelToken::ensure_on_worker` guards long work.
     EvmCallUnless(fn(&Params<'_>) -> bool),
     /// Runs like [`Self::EvmCall`], for methods that obey `timeout`. Fewer of them are started at
     /// once.
@@ -76,9 +77,9 @@ impl RpcMethodThreadPolicy {
     pub(crate) const LONG_BULK_READ: Self = Self::BulkRead(|_, _| false);
 }
 
-/// The size up to which a search may run on the workers of one of [`SEARCH_TIERS`].
+/// The size up to which a search may run on the workers of one of `SEARCH_TIERS`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SearchLimits {
+pub struct SearchLimits {
     pub(crate) param_bytes_max: usize,
     /// The maximum number of blocks that the index selects.
     pub(crate) block_count_max: usize,
@@ -99,7 +100,8 @@ const SEARCH_TIERS: [(ReadCostClass, SearchLimits); 2] = [
 ];
 
 /// The name of a method, or an array of its name and aliases.
-pub(crate) trait RpcMethodNames {
+pub trait RpcMethodNames {
+    /// Returns the name and the aliases.
     fn names(&self) -> &[&'static str];
 }
 
@@ -117,8 +119,9 @@ impl<const N: usize> RpcMethodNames for [&'static str; N] {
 
 /// Whether an added method has its own declaration (access and routing properties), or inherits
 /// that of the method that it replaces.
-#[derive(Clone, Copy)]
-pub(crate) enum RpcMethodDeclarationSource {
+#[derive(Clone, Copy, Debug)]
+pub enum RpcMethodDeclarationSource {
+    /// The method is new, and has this declaration.
     New(RpcMethodProperties),
     /// The method replaces a registered one, and inherits its declaration.
     Replacement,
@@ -159,7 +162,13 @@ pub(crate) struct RegisteredMethod {
 
 /// The registered methods by name.
 #[derive(Clone, Default)]
-pub(crate) struct RpcMethodTable(BTreeMap<&'static str, RegisteredMethod>);
+pub struct RpcMethodTable(BTreeMap<&'static str, RegisteredMethod>);
+
+impl fmt::Debug for RpcMethodTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RpcMethodTable").finish_non_exhaustive()
+    }
+}
 
 impl RpcMethodTable {
     pub(crate) fn get(&self, name: &str) -> Option<&RegisteredMethod> {
@@ -177,9 +186,15 @@ impl RpcMethodTable {
 
 /// The RPC methods that a port serves, and the node services that they use.
 #[derive(Clone, Default)]
-pub(crate) struct MethodRegistry {
+pub struct MethodRegistry {
     pub(crate) methods: RpcMethodTable,
     services: RpcMethodDependencies,
+}
+
+impl fmt::Debug for MethodRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MethodRegistry").finish_non_exhaustive()
+    }
 }
 
 /// A type-erased synchronous RPC method, which decodes its parameters and encodes its result.
@@ -208,7 +223,7 @@ impl MethodRegistry {
     }
 
     /// Registers a synchronous RPC method.
-    pub(crate) fn add<P: FromParams, T: Serialize>(
+    pub fn add<P: FromParams, T: Serialize>(
         &mut self,
         run_mode: RpcMethodThreadPolicy,
         names: impl RpcMethodNames,
@@ -234,7 +249,7 @@ impl MethodRegistry {
     }
 
     /// Adds a synchronous method that may run long, and checks its [`CancelToken`].
-    pub(crate) fn add_cancellable<P: FromParams, T: Serialize>(
+    pub fn add_cancellable<P: FromParams, T: Serialize>(
         &mut self,
         run_mode: RpcMethodThreadPolicy,
         names: impl RpcMethodNames,
@@ -247,7 +262,7 @@ impl MethodRegistry {
     }
 
     /// Adds an asynchronous method. It runs on the connection's task, so it must not block.
-    pub(crate) fn add_async<P: FromParams, T: Serialize, F>(
+    pub fn add_async<P: FromParams, T: Serialize, F>(
         &mut self,
         names: impl RpcMethodNames,
         declared: impl Into<RpcMethodDeclarationSource>,

@@ -20,18 +20,17 @@ mod synthetic_inspector_events;
 mod timeout;
 
 pub use js_tracer::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host};
+pub use parity::trace_call;
 
 pub(crate) use contract_creations::call_traces_with_created_addresses;
-pub(crate) use parity::{
-    block_call_traces, block_reward_amounts, trace_call, transaction_call_traces,
-};
+pub(crate) use parity::{block_call_traces, block_reward_amounts, transaction_call_traces};
 
 use crate::{
     context::{shared_state::RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{
-            call_simulation::{CachedCallState, CallSimulation, DynInspector},
+            call_simulation::{CachedCallState, CallSimulation},
             reexecution::{
                 state_before_block, state_before_transaction, state_inside_block, tx_env_of,
             },
@@ -63,7 +62,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
 }
 
 /// Re-executes a block's transactions, each with its own tracer, and passes on their results.
-pub(crate) fn inspect_block<I>(
+pub fn inspect_block<I>(
     api: &RpcApi,
     block: &SealedBlock,
     cancel: &CancelToken,
@@ -132,7 +131,7 @@ where
     let limit = StepLimitInspector { steps_left: steps.as_deref().copied().unwrap_or(u64::MAX) };
     let mut inspectors =
         (GethEventParityInspector::new(tracer), (limit, simulation.cancel_inspector()));
-    let executed = simulation.run_with_inspector::<DynInspector<'_>>(tx.clone(), &mut inspectors);
+    let executed = simulation.run_with_dyn_inspector(tx.clone(), &mut inspectors);
     let (tracer, (limit, _)) = inspectors;
     if limit.steps_left == 0 {
         let text = format!(

@@ -18,10 +18,10 @@ use serde::Deserialize;
 /// that come without commitments and proofs.
 ///
 /// Such blobs are kept in a sidecar without commitments, which [`Self::into_call_request`] or
-/// [`Self::into_request_with_sidecar`] completes.
+/// `into_request_with_sidecar` completes.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "TransactionArgsJson")]
-pub(crate) struct TransactionArgs(TransactionRequest);
+pub struct TransactionArgs(TransactionRequest);
 
 impl From<TransactionRequest> for TransactionArgs {
     fn from(request: TransactionRequest) -> Self {
@@ -31,7 +31,7 @@ impl From<TransactionRequest> for TransactionArgs {
 
 impl TransactionArgs {
     /// Returns the fields as the client has sent them.
-    pub(crate) fn fields(&self) -> &TransactionRequest {
+    pub fn fields(&self) -> &TransactionRequest {
         &self.0
     }
 
@@ -43,7 +43,7 @@ impl TransactionArgs {
     ///
     /// A call reads only the hashes. If the request has one for each blob, as viem's estimates do,
     /// no commitment is computed: the first one takes seconds, which count against the call.
-    pub(crate) fn into_call_request(mut self) -> RpcResult<TransactionRequest> {
+    pub fn into_call_request(mut self) -> RpcResult<TransactionRequest> {
         let hash_count = self.0.blob_versioned_hashes.as_ref().map(Vec::len);
         if let Some(BlobTransactionSidecarVariant::Eip4844(bare)) = &self.0.sidecar
             && bare.commitments.is_empty()

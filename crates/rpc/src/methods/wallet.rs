@@ -149,7 +149,7 @@ impl RpcParam for TypedDataParam {
 impl RpcApi {
     /// Signs a transaction and sends it. With `unsigned`, it gets a placeholder signature and needs
     /// no key.
-    pub(crate) async fn sign_and_send(
+    pub async fn sign_and_send(
         self: &Arc<Self>,
         request: TransactionArgs,
         unsigned: bool,

@@ -17,7 +17,7 @@ use crate::{
         workers::ReadCostClass,
     },
     dispatch::RpcDispatcher,
-    methods::{anvil::RecentBlobCache, method_classes::classify_rpc_method},
+    methods::anvil::RecentBlobCache,
     pages::beacon_api::{self, BeaconApiError},
 };
 use blockraft_rpc_transport::{
@@ -36,6 +36,7 @@ use blockraft_rpc_transport::{
         HttpResponse, HttpResponseBody, JSON_CONTENT_TYPE, accepts_gzip, gzip, new_http_response,
         with_connection_close,
     },
+    idempotent_requests::MethodClassifier,
     protocol::{
         BEHIND_HEADER, CURSORS_HEADER, MIN_POSITION_HEADER, MinPosition, RETRY_HEADER,
         ReturnedCursors, STAMP_HEADER, from_json_header, to_json_header,
@@ -84,6 +85,7 @@ pub(crate) struct RpcPort {
     pub(super) blobs: Option<Arc<RecentBlobCache>>,
     pub(super) tls: Option<Arc<ReloadingTlsAcceptor>>,
     pub(super) dispatcher: Arc<RpcDispatcher>,
+    pub(super) classify_method: MethodClassifier,
     pub(super) request_bytes_max: usize,
     pub(super) timeouts: RpcTimeouts,
     /// Whether clients that accept gzip get large responses compressed.
@@ -337,7 +339,7 @@ async fn handle_rpc_request(
         Box::pin(large_response(port, response.into(), compresses, connection)).await
     };
     let Some(mut response) = response else {
-        return response_dropped_error(&request, classify_rpc_method);
+        return response_dropped_error(&request, port.classify_method);
     };
     if !cursors.is_empty() {
         response.headers_mut().insert(CURSORS_HEADER, to_json_header(&cursors));
@@ -414,26 +416,4 @@ fn has_json_content_type(request: &HttpRequest) -> bool {
     ["application/json", "application/json-rpc", "application/jsonrequest"]
         .iter()
         .any(|known| known.eq_ignore_ascii_case(name))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn dropped_response_has_a_status_that_clients_repeat_only_if_the_request_may_be_repeated() {
-        for (method, status) in [
-            ("eth_getLogs", 503),
-            ("eth_sendRawTransactionSync", 503),
-            ("eth_sendTransactionSync", 200),
-            ("evm_mine", 200),
-        ] {
-            let request = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
-            assert_eq!(
-                response_dropped_error(request.as_bytes(), classify_rpc_method).status(),
-                status,
-                "{method}"
-            );
-        }
-    }
 }

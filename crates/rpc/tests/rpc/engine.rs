@@ -15,7 +15,9 @@ use alloy_rpc_types_engine::{
     ExecutionPayloadV1, ForkchoiceUpdated, PayloadStatus, PayloadStatusEnum,
 };
 use blockraft_api::{EngineApiCall, EngineApiError};
-use blockraft_rpc::{EngineApiServerConfig, JwtSecret};
+use blockraft_rpc::{
+    EngineApiServerConfig, JwtSecret, TestMethodProvider, extension::RpcMethodTable,
+};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::{sync::mpsc, task::JoinSet};
@@ -152,7 +154,8 @@ async fn registered_engine_methods_match_the_documentation() {
     let document: Value = serde_json::from_str(text).expect("JSON");
     let methods = document["methods"].as_array().expect("methods").iter();
     let documented: Vec<&str> = methods.map(|m| m["name"].as_str().expect("a name")).collect();
-    let registered: Vec<&str> = blockraft_rpc::declared_rpc_methods()
+    let registered: Vec<&str> = RpcMethodTable::with_all_methods(TestMethodProvider::NONE)
+        .declarations()
         .map(|method| method.name)
         .filter(|name| name.starts_with("engine_") || name.starts_with("reth_"))
         .collect();

@@ -405,7 +405,7 @@ async fn direct_and_forwarded_addresses(node: &TestNode) -> [SocketAddr; 2] {
     let addresses = [node.server.local_addr(), listener.local_addr().expect("an address")];
     let config = blockraft_forwarder::RpcForwarderConfig::new(
         vec![addresses[0].to_string()],
-        blockraft_rpc::classify_rpc_method,
+        blockraft_rpc::TestMethodProvider::NONE.classify,
     );
     let never = Box::pin(std::future::pending());
     tokio::spawn(

@@ -115,8 +115,10 @@ async fn start_forwarder(members: &[&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let addresses = members.iter().map(|url| url.replace("http://", "")).collect();
-    let config =
-        blockraft_forwarder::RpcForwarderConfig::new(addresses, blockraft_rpc::classify_rpc_method);
+    let config = blockraft_forwarder::RpcForwarderConfig::new(
+        addresses,
+        blockraft_rpc_dev::classify_rpc_method,
+    );
     let never = Box::pin(std::future::pending());
     tokio::spawn(blockraft_forwarder::run_rpc_forwarder(listener, config, never).unwrap());
     url

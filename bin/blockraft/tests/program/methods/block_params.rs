@@ -4,7 +4,8 @@
 use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity};
 use crate::cluster::harness::{parse_quantity, run_on_datadir};
 use alloy_primitives::B256;
-use blockraft_rpc::{BlockParamLocation, DeclaredRpcMethod, ForkRpcRouting, declared_rpc_methods};
+use blockraft_rpc::{BlockParamLocation, DeclaredRpcMethod, ForkRpcRouting};
+use blockraft_rpc_dev::declared_rpc_methods;
 use blockraft_test_support::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -9,7 +9,8 @@ use alloy_eips::eip7702::Authorization;
 use alloy_primitives::{B256, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_rpc::{BlockParamLocation, declared_rpc_methods};
+use blockraft_rpc::BlockParamLocation;
+use blockraft_rpc_dev::declared_rpc_methods;
 use serde_json::{Value, json};
 use std::fs;
 

@@ -2,7 +2,8 @@
 
 use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures};
 use alloy_primitives::B256;
-use blockraft_rpc::{DeclaredRpcMethod, RpcMethodCredential, declared_rpc_methods};
+use blockraft_rpc::{DeclaredRpcMethod, RpcMethodCredential};
+use blockraft_rpc_dev::declared_rpc_methods;
 use serde_json::json;
 
 /// The number of items in an oversized list. Each takes two to four bytes of JSON.

@@ -10,7 +10,8 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::limits::{
     RPC_PARAM_BYTES_PER_VALUE_MIN, RPC_PARAM_VALUE_COUNT_BASE, RPC_SIMULATED_CALL_COUNT_MAX,
 };
-use blockraft_rpc::{RpcMethodCredential, declared_rpc_methods};
+use blockraft_rpc::RpcMethodCredential;
+use blockraft_rpc_dev::declared_rpc_methods;
 use std::{collections::BTreeSet, fs, path::Path};
 
 /// The weights of a JSON item, array and object towards a parameter's size limit, as in

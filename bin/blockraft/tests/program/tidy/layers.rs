@@ -4,7 +4,7 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 27] = [
+const ORDER: [&str; 28] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -27,6 +27,7 @@ const ORDER: [&str; 27] = [
     "blockraft-api",
     "blockraft-node",
     "blockraft-rpc",
+    "blockraft-rpc-dev",
     "blockraft-launch",
     "blockraft-sim",
     "blockraft-cli",
@@ -42,8 +43,8 @@ const HOMES: [(&str, &[&str]); 6] = [
     ("openraft", &["blockraft-raft"]),
     ("secp256k1", &["blockraft-ecrecover"]),
     // The bench's is the bare loop that the engine is measured against.
-    ("revm", &["blockraft-execution", "blockraft-rpc", "blockraft-bench"]),
-    ("revm-inspectors", &["blockraft-execution", "blockraft-rpc"]),
+    ("revm", &["blockraft-execution", "blockraft-rpc", "blockraft-rpc-dev", "blockraft-bench"]),
+    ("revm-inspectors", &["blockraft-execution", "blockraft-rpc", "blockraft-rpc-dev"]),
     (
         "tokio",
         &[
@@ -54,6 +55,7 @@ const HOMES: [(&str, &[&str]); 6] = [
             "blockraft-forwarder",
             "blockraft-api",
             "blockraft-rpc",
+            "blockraft-rpc-dev",
             "blockraft-node",
             "blockraft-launch",
             "blockraft-cli",

@@ -15,7 +15,7 @@ use blockraft_primitives::{
     AnvilOptions, ClusterGenesis, ClusterOptions, Hardfork, RpcDialect, decode_text,
     schedulable_hardfork_keys,
 };
-use blockraft_rpc::IndexedStateDump;
+use blockraft_rpc_dev::IndexedStateDump;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};

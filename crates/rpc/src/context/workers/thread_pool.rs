@@ -43,7 +43,7 @@ pub(super) struct WorkerPool {
 
 /// Signals running work to stop, or to yield its thread.
 #[derive(Clone, Debug)]
-pub(crate) struct CancelToken(Option<Arc<RpcCancellationState>>);
+pub struct CancelToken(Option<Arc<RpcCancellationState>>);
 
 #[derive(Debug)]
 struct RpcCancellationState {

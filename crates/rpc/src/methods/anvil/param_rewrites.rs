@@ -55,12 +55,12 @@ fn trim_trailing_wildcard_topics(filter: &mut Value) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::methods::ALL_METHODS;
+    use crate::methods::BUILT_IN_METHODS;
 
     #[test]
     fn parameter_rewrites_name_registered_methods() {
         for (name, ..) in PARAM_REWRITES {
-            assert!(ALL_METHODS.get(name).is_some(), "{name}");
+            assert!(BUILT_IN_METHODS.get(name).is_some(), "{name}");
         }
     }
 

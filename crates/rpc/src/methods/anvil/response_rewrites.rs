@@ -184,12 +184,12 @@ fn lowercase_txpool_addresses(_: &RpcApi, result: &str) -> Option<Box<RawValue>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::methods::ALL_METHODS;
+    use crate::methods::BUILT_IN_METHODS;
 
     #[test]
     fn result_amendments_name_registered_methods() {
         for (name, _) in RESULT_REWRITES {
-            assert!(ALL_METHODS.get(name).is_some(), "{name}");
+            assert!(BUILT_IN_METHODS.get(name).is_some(), "{name}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! anvil's variants of the methods that fill, sign and submit transactions.
 
-use super::{DEFAULT_TIP_WEI, gas_estimation::estimate_gas, suggested_gas_price};
+use super::{DEFAULT_TIP_WEI, anvil_gas_price, gas_estimation::estimate_gas};
 use crate::{
     context::{json_conversion, shared_state::RpcApi, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcErrorKind, RpcResult},
@@ -192,7 +192,7 @@ pub(super) fn fill_anvil_defaults(
     if request.nonce.is_none() {
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
     }
-    let price = suggested_gas_price(api)?;
+    let price = anvil_gas_price(api)?;
     let has_dynamic_fees = request.max_fee_per_gas.or(request.max_priority_fee_per_gas).is_some();
     if !has_dynamic_fees
         && (next.base_fee_per_gas.is_none() || matches!(request.transaction_type, Some(0 | 1)))

@@ -19,10 +19,11 @@ const CONSOLE_LOG_LINES_MAX: usize = 1_000;
 
 /// Collects the console log lines of a transaction.
 #[derive(Debug, Default)]
-pub(crate) struct ConsoleLogInspector(Vec<String>);
+pub struct ConsoleLogInspector(Vec<String>);
 
 impl ConsoleLogInspector {
-    pub(crate) fn into_lines(self) -> Vec<String> {
+    /// Returns the collected lines, in the order of their calls.
+    pub fn into_lines(self) -> Vec<String> {
         self.0
     }
 }

@@ -84,7 +84,7 @@ fn eth_call(
 }
 
 /// Returns geth's error for a call that fails validation before it executes.
-pub(crate) fn invalid_call_error(
+pub fn invalid_call_error(
     simulation: &CallSimulation<'_>,
     invalid: &InvalidTransaction,
     tx: &TxEnv,

@@ -38,24 +38,25 @@ use revm::{
     primitives::hardfork::SpecId,
     state::AccountInfo,
 };
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 /// The highest gas limit of a transaction from Amsterdam on.
 pub(crate) const AMSTERDAM_TX_GAS_LIMIT_MAX: u64 = u32::MAX as u64;
 
 /// The state that calls run on, with a cache of their reads.
-pub(crate) type CachedCallState = CacheDB<CallDatabase>;
+pub type CachedCallState = CacheDB<CallDatabase>;
 
 /// The parameters of `eth_call` and similar methods: the call, its block, and overrides of the
 /// state and of the block.
-pub(crate) type EthCallParams =
+pub type EthCallParams =
     (TransactionArgs, Option<BlockId>, Option<StateOverrides>, Option<BlockOverrides>);
 
 /// Executes the calls of one request on a state and a block environment, with the request's
 /// overrides. Changes stay in its cache.
-pub(crate) struct CallSimulation<'a> {
+pub struct CallSimulation<'a> {
     pub(crate) state: CachedCallState,
-    pub(crate) env: EvmEnv,
+    /// The block and the rules under which calls run.
+    pub env: EvmEnv,
     /// The accounts with state overrides, each with the address to which its precompile is moved,
     /// if any.
     pub(crate) overridden_accounts: Vec<(Address, Option<Address>)>,
@@ -71,9 +72,15 @@ pub(crate) struct CallSimulation<'a> {
     cancel: &'a CancelToken,
 }
 
+impl fmt::Debug for CallSimulation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallSimulation").finish_non_exhaustive()
+    }
+}
+
 /// The outcome of running a transaction. The inner error is for a transaction that no block could
 /// include, which each method reports in its own way. The outer error ends the request.
-pub(crate) type CallSimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
+pub type CallSimulationResult<T> = RpcResult<Result<T, InvalidTransaction>>;
 
 /// The reason why a transaction has no gas estimate.
 pub(crate) enum CallFailure {
@@ -85,12 +92,11 @@ pub(crate) enum CallFailure {
 }
 
 /// A type-erased inspector for a [`CallSimulation`].
-pub(crate) type DynInspector<'a> =
-    dyn for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + 'a;
+pub type DynInspector<'a> = dyn for<'s> Inspector<EthEvmContext<&'s mut CachedCallState>> + 'a;
 
 impl<'a> CallSimulation<'a> {
     /// Creates a simulation on the state at a block, with state and block overrides.
-    pub(crate) fn at_block(
+    pub fn at_block(
         api: &RpcApi,
         id: BlockId,
         overrides: (Option<StateOverrides>, Option<BlockOverrides>),
@@ -275,7 +281,7 @@ impl<'a> CallSimulation<'a> {
     /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
     /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
     /// blobs.
-    pub(crate) fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
+    pub fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
         if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
             let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
@@ -329,7 +335,7 @@ impl<'a> CallSimulation<'a> {
     }
 
     /// Runs a transaction without committing its state changes.
-    pub(crate) fn run(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
+    pub fn run(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
         Ok(self.run_uninspected(tx)?.map(|executed| executed.result))
     }
 
@@ -344,8 +350,8 @@ impl<'a> CallSimulation<'a> {
     /// Runs a transaction with an inspector, without committing its state changes. The inspector
     /// must stop on cancellation.
     ///
-    /// The EVM's loop is compiled again for each `I`. Use [`DynInspector`] unless a dynamic call
-    /// per instruction matters.
+    /// The EVM's loop is compiled again for each `I`. Use [`Self::run_with_dyn_inspector`] unless a
+    /// dynamic call per instruction matters.
     pub(crate) fn run_with_inspector<I>(
         &mut self,
         tx: TxEnv,
@@ -356,6 +362,16 @@ impl<'a> CallSimulation<'a> {
     {
         let outcome = self.transact(tx.clone(), inspector)?;
         self.record_unknown_opcode(tx, outcome)
+    }
+
+    /// Runs a transaction with an inspector, which must stop on cancellation. It is not generic, so
+    /// that other crates do not compile the EVM's loop again.
+    pub fn run_with_dyn_inspector(
+        &mut self,
+        tx: TxEnv,
+        inspector: &mut DynInspector<'_>,
+    ) -> CallSimulationResult<ResultAndState> {
+        self.run_with_inspector(tx, inspector)
     }
 
     /// Runs a transaction like [`Self::run`], but returns `None` as soon as it uses `account`.
@@ -530,7 +546,7 @@ impl<'a> CallSimulation<'a> {
     }
 
     /// Returns an inspector that aborts execution when the request is cancelled.
-    pub(crate) fn cancel_inspector(&self) -> CancelInspector {
+    pub fn cancel_inspector(&self) -> CancelInspector {
         CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
     }
 }
@@ -596,7 +612,7 @@ pub(crate) fn apply_precompile_overrides(
 
 /// An inspector that aborts execution when the client disconnects or the request times out.
 #[derive(Clone, Debug)]
-pub(crate) struct CancelInspector {
+pub struct CancelInspector {
     cancel: CancelToken,
     step_count: u8,
 }
@@ -625,8 +641,8 @@ impl<CTX> Inspector<CTX> for LastOpcodeInspector {
 }
 
 /// Returns geth's error text for an exceptional halt (`core/vm/errors.go`).
-/// [`CallSimulation::halt_text`] adds the opcode.
-pub(crate) fn halt_reason_text(reason: &HaltReason) -> String {
+/// `CallSimulation::halt_text` adds the opcode.
+pub fn halt_reason_text(reason: &HaltReason) -> String {
     match reason {
         HaltReason::OutOfGas(_) => "out of gas",
         HaltReason::OpcodeNotFound | HaltReason::NotActivated => "invalid opcode",

@@ -99,7 +99,7 @@ impl RpcApi {
     /// Returns the suggested priority fee in wei per gas. A cluster orders transactions by age, so
     /// a small tip is enough. Recent tips matter only where a consensus client drives the
     /// chain, because other nodes build blocks there.
-    pub(crate) fn suggested_tip(&self) -> RpcResult<u128> {
+    pub fn suggested_tip(&self) -> RpcResult<u128> {
         // Where gas is free, senders may have no ether at all.
         let tip_min = self.next_block_options().min_priority_fee;
         if tip_min == 0 && self.admits_zero_gas_price() {
@@ -157,7 +157,7 @@ impl RpcApi {
     }
 
     /// Returns the next block's base fee, or `None` before London.
-    pub(crate) fn next_base_fee(&self) -> Option<u64> {
+    pub fn next_base_fee(&self) -> Option<u64> {
         let head = self.store.head();
         let base_fee_override = self.store.development_state().controls.next.base_fee;
         if base_fee_override.is_some() {

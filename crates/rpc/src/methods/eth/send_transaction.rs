@@ -43,7 +43,7 @@ impl RpcApi {
     /// Submits a raw transaction to the leader, and waits until it is admitted to the pool or
     /// refused. Resubmitting a transaction also succeeds, whether it is still in the pool or
     /// already in a block.
-    pub(crate) async fn submit_transaction(self: &Arc<Self>, raw: Bytes) -> TxSubmitResult {
+    pub async fn submit_transaction(self: &Arc<Self>, raw: Bytes) -> TxSubmitResult {
         let mut verdicts = self.submit_transactions(vec![raw]).await;
         verdicts.pop().unwrap_or(Err(TxSubmitError::ShuttingDown))
     }

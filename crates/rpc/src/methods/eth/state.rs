@@ -125,7 +125,7 @@ impl RpcApi {
     }
 
     /// Returns the state at a block; at `pending`, with the pool applied.
-    pub(crate) fn state_view_at(&self, block: Option<BlockId>) -> RpcResult<StateView> {
+    pub fn state_view_at(&self, block: Option<BlockId>) -> RpcResult<StateView> {
         match block.unwrap_or_default() {
             id if id.is_pending() && self.pool.read().executable_and_queued_counts().0 > 0 => {
                 Ok(attach_current_trial(self.pending_state()?.0))
@@ -199,7 +199,7 @@ fn get_storage_values(
 }
 
 /// Parses a storage slot as geth does: hex of up to 32 bytes, with or without `0x`.
-pub(crate) fn parse_storage_slot(text: &str) -> RpcResult<U256> {
+pub fn parse_storage_slot(text: &str) -> RpcResult<U256> {
     let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
     if digits.len() > 64 {
         let message = format!("storage key too long (want at most 32 bytes): {text:?}");

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// empty one takes hundreds of bytes when it is decoded.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct StateOverrides(BTreeMap<Address, EncodedAccountOverride>);
+pub struct StateOverrides(BTreeMap<Address, EncodedAccountOverride>);
 
 /// The JSON of a valid [`AccountOverride`].
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ struct EncodedAccountOverride {
 
 impl StateOverrides {
     /// Creates state overrides that affect only one account.
-    pub(crate) fn for_account(address: Address, account: &AccountOverride) -> Self {
+    pub fn for_account(address: Address, account: &AccountOverride) -> Self {
         let json = to_raw_value(account).expect("plain fields serialise");
         let encoded =
             EncodedAccountOverride { json, move_precompile_to: account.move_precompile_to };

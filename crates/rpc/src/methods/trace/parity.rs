@@ -249,7 +249,7 @@ fn trace_replay_block_transactions(
 }
 
 /// Serves `trace_call`: executes a call and returns the requested trace types.
-pub(crate) fn trace_call(
+pub fn trace_call(
     api: &RpcApi,
     (request, types, block, state_overrides, block_overrides): (
         TransactionArgs,

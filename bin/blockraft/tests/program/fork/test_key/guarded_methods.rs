@@ -64,10 +64,9 @@ fn collect_method_names(path: &Path, names: &mut BTreeSet<String>) {
 /// require the test key.
 async fn assert_only_public_methods_are_open(unauthenticated: &NodeClient) {
     let mut names = BTreeSet::new();
-    collect_method_names(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/rpc/src"),
-        &mut names,
-    );
+    for sources in ["../../crates/rpc/src", "../../crates/rpc-dev/src"] {
+        collect_method_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join(sources), &mut names);
+    }
     let document = unauthenticated.call("rpc.discover", json!([]));
     let documented = document["methods"].as_array().unwrap().iter();
     let public: BTreeSet<&str> = documented

@@ -18,7 +18,7 @@ use crate::{
         NONCE_TOO_LOW_CODE, RpcError, RpcResult, VM_ERROR_CODE,
     },
     methods::{
-        eth::call_simulation::{CachedCallState, CallSimulation, DynInspector},
+        eth::call_simulation::{CachedCallState, CallSimulation},
         transaction_args::check_compatible_fields,
     },
 };
@@ -269,8 +269,7 @@ impl<'a> BlockSimulator<'a> {
         if !validation {
             self.simulation.waive_blob_fee_if_unpriced(&env);
         }
-        let executed =
-            self.simulation.run_with_inspector::<DynInspector<'_>>(env.clone(), &mut inspector)?;
+        let executed = self.simulation.run_with_dyn_inspector(env.clone(), &mut inspector)?;
         self.simulation.env.block_env.blob_excess_gas_and_price = blob_price;
         let mut executed = executed.map_err(|invalid| self.invalid_tx_error(&invalid, &env))?;
         if is_max_nonce && let Some(sender) = executed.state.get_mut(&env.caller) {

@@ -1,17 +1,12 @@
 //! Test methods that describe the node, and those that are no-ops here.
 
-use crate::{
-    context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
-    methods::{
-        method_metadata::{LOCAL_READ, TEST_COMMAND},
-        params::IgnoredParam,
-        registry::{MethodRegistry, RpcMethodThreadPolicy},
-    },
-};
 use alloy_primitives::{U256, keccak256};
 use alloy_rpc_types_anvil::{ForkedNetwork, Metadata, NodeEnvironment, NodeForkConfig, NodeInfo};
 use blockraft_api::Quantity;
+use blockraft_rpc::extension::{
+    IgnoredParam, LOCAL_READ, MethodRegistry, RpcApi, RpcError, RpcMethodThreadPolicy, RpcResult,
+    TEST_COMMAND,
+};
 
 pub(super) fn register(module: &mut MethodRegistry) {
     module.add(RpcMethodThreadPolicy::Read, "anvil_nodeInfo", LOCAL_READ, |api, ()| {

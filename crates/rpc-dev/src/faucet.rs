@@ -1,21 +1,17 @@
 //! The faucet, which gives ether to clients without the test key, and the method that tells a
 //! client how it can get ether.
 
-use crate::{
-    context::{
-        dev_method_auth::is_unauthenticated,
-        forked_state_reads::{ForkPrefetchScope, retry_until_fetched},
-        shared_state::RpcApi,
-    },
-    error::{RpcError, RpcResult},
-    methods::{
-        method_metadata::{MEMBER_INFO, RpcMethodCredential, RpcMethodProperties, TEST_COMMAND},
-        registry::{MethodRegistry, RpcMethodThreadPolicy},
-    },
-};
+use super::chain_commands::execute_dev_command;
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{ClusterVersion, DevelopmentCommand, StateReader};
+use blockraft_rpc::{
+    RpcMethodCredential, RpcMethodProperties,
+    extension::{
+        ForkPrefetchScope, MEMBER_INFO, MethodRegistry, RpcApi, RpcError, RpcMethodThreadPolicy,
+        RpcResult, TEST_COMMAND, is_unauthenticated, retry_until_fetched,
+    },
+};
 use blockraft_upstream::SpeculativeForkStateReader;
 use serde_json::json;
 use std::sync::Arc;
@@ -46,10 +42,10 @@ async fn request_funds(api: Arc<RpcApi>, (address,): (Address,)) -> RpcResult<U2
     if lacking.is_zero() {
         return Ok(lacking);
     }
-    api.execute_dev_command(DevelopmentCommand::TopUp { address, balance }).await?;
+    execute_dev_command(&api, DevelopmentCommand::TopUp { address, balance }).await?;
     // Wallets keep a balance until they see the next block.
     if !api.development_backend()?.block_timing().mines_on_demand {
-        api.execute_dev_command(DevelopmentCommand::Mine { blocks: 1, interval: None }).await?;
+        execute_dev_command(&api, DevelopmentCommand::Mine { blocks: 1, interval: None }).await?;
     }
     Ok(lacking)
 }

@@ -1,19 +1,16 @@
 //! Methods that upload a project's artifacts, name and list its contracts, and list the failed
 //! estimates that those names explain.
 
-use crate::{
-    context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
-    methods::{
-        method_metadata::{LOCAL_READ, RpcMethodProperties, TEST_READ},
-        param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
-        params::FreeTextParam,
-        registry::{MethodRegistry, RpcMethodThreadPolicy},
-    },
-};
 use alloy_primitives::{Address, Selector};
 use blockraft_contract_abi::{ContractArtifact, ContractNameQuery, ContractNames};
 use blockraft_primitives::limits::CONTRACT_NAME_QUERY_LEN_MAX;
+use blockraft_rpc::{
+    ParamListLimit, RpcMethodProperties,
+    extension::{
+        FreeTextParam, JsonArrayLimitScope, JsonPathStep, LOCAL_READ, MethodRegistry, RpcApi,
+        RpcError, RpcMethodThreadPolicy, RpcResult, TEST_READ,
+    },
+};
 
 /// The limit on each of the two lists of `blockraft_contractNames`.
 const QUERY_LIMIT: ParamListLimit = ParamListLimit {

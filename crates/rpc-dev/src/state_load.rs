@@ -2,20 +2,17 @@
 //! state files.
 
 use super::{
+    chain_commands::{execute_dev_command, with_interval_mining_paused},
     saved_block_loader::{SavedBlockLoader, StateLoadOrigin},
     state_dump_format::SavedForkOrigin,
     state_dump_index::IndexedStateDump,
-};
-use crate::{
-    context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
-    methods::params::DeferredParams,
 };
 use alloy_primitives::Bytes;
 use blockraft_api::DevConsoleLineKind;
 use blockraft_primitives::{
     ClusterVersion, DevelopmentCommand as Command, limits::DEVELOPMENT_STATE_DUMP_BYTES_MAX,
 };
+use blockraft_rpc::extension::{DeferredParams, RpcApi, RpcError, RpcResult};
 use flate2::read::GzDecoder;
 use std::{
     io::{Cursor, Read},
@@ -113,13 +110,13 @@ pub(super) async fn apply_saved_state(
         load.await?
     } else if is_version_8 {
         let mut guard = EndLoadGuard(Some(api.clone()));
-        api.execute_dev_command(Command::BeginLoad).await?;
+        execute_dev_command(api, Command::BeginLoad).await?;
         let loaded = load.await?;
-        api.execute_dev_command(Command::EndLoad).await?;
+        execute_dev_command(api, Command::EndLoad).await?;
         guard.0 = None;
         loaded
     } else {
-        api.with_interval_mining_paused(load).await?
+        with_interval_mining_paused(api, load).await?
     };
     Ok(StateLoadReport { is_complete: loaded.is_complete(), warnings: loaded.warnings })
 }
@@ -132,7 +129,7 @@ impl Drop for EndLoadGuard {
         let Some(api) = self.0.take() else { return };
         let Ok(runtime) = Handle::try_current() else { return };
         runtime.spawn(async move {
-            if let Err(error) = api.execute_dev_command(Command::EndLoad).await {
+            if let Err(error) = execute_dev_command(&api, Command::EndLoad).await {
                 tracing::warn!(%error, "a failed load may have left interval mining paused: repeat the load");
             }
         });

@@ -1,28 +1,23 @@
 //! Tenderly's admin methods, with the results that its clients expect.
 
-use super::OneOrMoreAddresses;
-use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
-    error::{RpcError, RpcResult},
-    methods::{
-        eth::{
-            call::invalid_call_error,
-            call_simulation::{CallSimulation, EthCallParams},
-        },
-        method_metadata::{
-            LOCAL_READ, RpcMethodCredential, RpcMethodProperties, TEST_COMMAND, state_read_at_param,
-        },
-        otterscan,
-        params::FreeTextParam,
-        registry::{MethodRegistry, RpcMethodThreadPolicy},
-        trace::trace_call,
-    },
+use super::{
+    chain_commands::{edit_accounts, mine_blocks, set_dev_control},
+    erc20_tokens::{set_first_fitting_token_balance, set_token_balance, token_balance},
+    test_methods::OneOrMoreAddresses,
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256, address, logs_bloom};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_rpc_types_trace::parity::{Action, TraceType, TransactionTrace};
 use blockraft_api::Quantity;
 use blockraft_primitives::{AccountEdit, DevelopmentControlChange};
+use blockraft_rpc::{
+    RpcMethodCredential, RpcMethodProperties,
+    extension::{
+        CallSimulation, CancelToken, EthCallParams, FreeTextParam, LOCAL_READ, MethodRegistry,
+        RpcApi, RpcError, RpcMethodThreadPolicy, RpcResult, TEST_COMMAND, invalid_call_error,
+        state_read_at_param, to_trace_entry, trace_call,
+    },
+};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -46,7 +41,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         "evm_increaseBlocks",
         TEST_COMMAND,
         |api, (Quantity(blocks),): (Quantity,)| async move {
-            api.mine_blocks(blocks, None).await?;
+            mine_blocks(&api, blocks, None).await?;
             Ok(api.store.head().hash())
         },
     );
@@ -54,7 +49,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         "tenderly_setNextBlockTimestamp",
         TEST_COMMAND,
         |api, (Quantity(time),): (Quantity,)| async move {
-            api.set_dev_control(DevelopmentControlChange::NextTimestamp(time)).await?;
+            set_dev_control(&api, DevelopmentControlChange::NextTimestamp(time)).await?;
             Ok(time)
         },
     );
@@ -124,7 +119,7 @@ fn register_token_methods(module: &mut MethodRegistry) {
         TEST_COMMAND,
         |api, (token, holders, amount): (Address, OneOrMoreAddresses, U256)| async move {
             for holder in holders.0 {
-                api.set_token_balance(token, holder, amount).await?;
+                set_token_balance(&api, token, holder, amount).await?;
             }
             send_marker_transaction(&api).await
         },
@@ -135,10 +130,10 @@ fn register_token_methods(module: &mut MethodRegistry) {
         |api, (token, holders, amount): (Address, OneOrMoreAddresses, U256)| async move {
             let _guard = TOKEN_ADDITION_LOCK.lock().await;
             for holder in holders.0 {
-                let sum = api.token_balance(token, holder).await?.checked_add(amount);
+                let sum = token_balance(&api, token, holder).await?.checked_add(amount);
                 let sum =
                     sum.ok_or_else(|| RpcError::invalid_argument(2, "the balance would overflow"))?;
-                api.set_token_balance(token, holder, sum).await?;
+                set_token_balance(&api, token, holder, sum).await?;
             }
             send_marker_transaction(&api).await
         },
@@ -149,7 +144,7 @@ fn register_token_methods(module: &mut MethodRegistry) {
         |api, (token, holders): (Address, OneOrMoreAddresses)| async move {
             for holder in holders.0 {
                 let amounts = BALANCE_BIT_WIDTHS.map(|bits| U256::MAX >> (256 - bits));
-                api.set_first_fitting_token_balance(token, holder, amounts.to_vec()).await?;
+                set_first_fitting_token_balance(&api, token, holder, amounts.to_vec()).await?;
             }
             send_marker_transaction(&api).await
         },
@@ -162,7 +157,7 @@ async fn edit_each_account(
     edit: AccountEdit,
 ) -> RpcResult<B256> {
     let edits = addresses.0.into_iter().map(|address| AccountEdit { address, ..edit.clone() });
-    api.edit_accounts(edits.collect()).await?;
+    edit_accounts(&api, edits.collect()).await?;
     send_marker_transaction(&api).await
 }
 
@@ -170,11 +165,10 @@ async fn edit_each_account(
 /// Clients wait for its receipt.
 async fn send_marker_transaction(api: &Arc<RpcApi>) -> RpcResult<B256> {
     let funds = Some(U256::from(u128::MAX));
-    api.edit_accounts(vec![AccountEdit {
-        address: MARKER_TX_ADDRESS,
-        balance: funds,
-        ..AccountEdit::default()
-    }])
+    edit_accounts(
+        api,
+        vec![AccountEdit { address: MARKER_TX_ADDRESS, balance: funds, ..AccountEdit::default() }],
+    )
     .await?;
     api.sign_and_send(
         TransactionRequest::default().from(MARKER_TX_ADDRESS).to(MARKER_TX_ADDRESS).into(),
@@ -226,7 +220,7 @@ fn call_frame_json(call: TransactionTrace) -> Option<Value> {
         Action::Selfdestruct(_) | Action::Reward(_) => return None,
     };
     let gas_used = call.result.as_ref().map_or(gas, |result| result.gas_used());
-    let entry = otterscan::to_trace_entry(call.clone())?;
+    let entry = to_trace_entry(call.clone())?;
     let mut frame = json!({
         "type": entry.r#type,
         "from": entry.from,

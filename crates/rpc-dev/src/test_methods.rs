@@ -1,43 +1,27 @@
 //! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains
 //! have them. Parameters and results follow anvil. Where Hardhat's differ, both forms are accepted.
 
-mod account_batches;
-mod contract_names;
-mod erc20_tokens;
-mod faucet;
-mod fork_reset;
-mod node_metadata;
-mod saved_block_loader;
-mod state_dump;
-mod state_dump_format;
-pub(crate) mod state_dump_index;
-pub(crate) mod state_files;
-pub(crate) mod state_load;
-mod tenderly;
-
-pub(super) use fork_reset::{reset_chain, set_rpc_url};
-pub(super) use node_metadata::node_info;
-
-use crate::{
-    context::{
-        json_conversion, proxy_retry::idempotency_key::current_unknown_outcome_advice,
-        shared_state::RpcApi,
+use super::{
+    chain_commands::{
+        chain_time_seconds, drop_pooled_transactions, edit_accounts, execute_dev_command,
+        mine_blocks, set_dev_control, set_interval_mining, unexpected_outcome_error,
+        with_interval_mining_paused,
     },
-    error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
-    methods::{
-        eth::state::parse_storage_slot,
-        method_metadata::{LOCAL_READ, NODE_SIGNED_SUBMISSION, TEST_COMMAND, TEST_READ},
-        params::{FreeFormParam, FreeTextParam, FromParams, IgnoredParam, RpcParam},
-        registry::{MethodRegistry, RpcMethodNames, RpcMethodThreadPolicy},
-        transaction_args::TransactionArgs,
-    },
+    contract_names, erc20_tokens, faucet, fork_reset, node_metadata, state_dump, state_load,
+    tenderly,
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
-use blockraft_api::{DevelopmentError, Quantity};
+use blockraft_api::Quantity;
 use blockraft_primitives::{
     AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
     DevelopmentControlChange,
 };
+use blockraft_rpc::extension::{
+    FreeFormParam, FreeTextParam, FromParams, IgnoredParam, LOCAL_READ, MethodRegistry,
+    NODE_SIGNED_SUBMISSION, RpcApi, RpcError, RpcMethodNames, RpcMethodThreadPolicy, RpcParam,
+    RpcResult, TEST_COMMAND, TEST_READ, TransactionArgs, parse_storage_slot, to_rpc_block,
+};
+use blockraft_rpc_transport::error_objects::UNAVAILABLE_CODE;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::{Value, value::RawValue};
 use std::sync::Arc;
@@ -66,15 +50,13 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     register_replay_methods(module);
 }
 
-impl MethodRegistry {
-    /// Registers a test method that changes one setting of a development chain, and returns `null`.
-    fn add_control_setter<P: FromParams + 'static>(
-        &mut self,
-        names: impl RpcMethodNames,
-        control: fn(P) -> DevelopmentControlChange,
-    ) {
-        self.add_async(names, TEST_COMMAND, move |api, params| set_control(api, control(params)));
-    }
+/// Registers a test method that changes one setting of a development chain, and returns `null`.
+fn add_control_setter<P: FromParams + 'static>(
+    module: &mut MethodRegistry,
+    names: impl RpcMethodNames,
+    control: fn(P) -> DevelopmentControlChange,
+) {
+    module.add_async(names, TEST_COMMAND, move |api, params| set_control(api, control(params)));
 }
 
 fn register_replay_methods(module: &mut MethodRegistry) {
@@ -104,7 +86,7 @@ fn register_account_methods(module: &mut MethodRegistry) {
                 balance: Some(balance.0),
                 ..AccountEdit::default()
             };
-            api.edit_accounts(addresses.0.into_iter().map(edit).collect()).await
+            edit_accounts(&api, addresses.0.into_iter().map(edit).collect()).await
         },
     );
     let names = ["anvil_addBalance", "hardhat_addBalance"];
@@ -114,7 +96,7 @@ fn register_account_methods(module: &mut MethodRegistry) {
         |api, (addresses, amount): (OneOrMoreAddresses, FreeTextParam<U256>)| async move {
             let edit =
                 |address| AccountEdit { address, earned: amount.0, ..AccountEdit::default() };
-            api.edit_accounts(addresses.0.into_iter().map(edit).collect()).await
+            edit_accounts(&api, addresses.0.into_iter().map(edit).collect()).await
         },
     );
     let names = ["anvil_setNonce", "hardhat_setNonce", "evm_setAccountNonce"];
@@ -122,19 +104,21 @@ fn register_account_methods(module: &mut MethodRegistry) {
         names,
         TEST_COMMAND,
         |api, (address, Quantity(nonce)): (Address, Quantity)| async move {
-            api.edit_accounts(vec![AccountEdit {
-                address,
-                nonce: Some(nonce),
-                ..AccountEdit::default()
-            }])
+            edit_accounts(
+                &api,
+                vec![AccountEdit { address, nonce: Some(nonce), ..AccountEdit::default() }],
+            )
             .await
         },
     );
     let names = ["anvil_setCode", "hardhat_setCode", "evm_setAccountCode"];
     module.add_async(names, TEST_COMMAND, |api, (address, code): (Address, String)| async move {
         let code = code.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
-        api.edit_accounts(vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }])
-            .await
+        edit_accounts(
+            &api,
+            vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }],
+        )
+        .await
     });
     let names = ["anvil_setStorageAt", "hardhat_setStorageAt", "evm_setAccountStorageAt"];
     module.add_async(
@@ -142,17 +126,17 @@ fn register_account_methods(module: &mut MethodRegistry) {
         TEST_COMMAND,
         |api, (address, slot, value): (Address, U256, U256)| async move {
             let storage = vec![(slot, value)];
-            api.edit_accounts(vec![AccountEdit { address, storage, ..AccountEdit::default() }])
+            edit_accounts(&api, vec![AccountEdit { address, storage, ..AccountEdit::default() }])
                 .await?;
             Ok(true)
         },
     );
     let names = ["anvil_impersonateAccount", "hardhat_impersonateAccount"];
-    module.add_control_setter(names, |(address,): (Address,)| {
+    add_control_setter(module, names, |(address,): (Address,)| {
         DevelopmentControlChange::Impersonation(address, true)
     });
     let names = ["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
-    module.add_control_setter(names, |(address,): (Address,)| {
+    add_control_setter(module, names, |(address,): (Address,)| {
         DevelopmentControlChange::Impersonation(address, false)
     });
     module.add_async(
@@ -161,24 +145,24 @@ fn register_account_methods(module: &mut MethodRegistry) {
         |api, (request,): (TransactionArgs,)| async move { api.sign_and_send(request, true).await },
     );
     let names = ["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
-    module.add_control_setter(names, |(enabled,): (bool,)| {
+    add_control_setter(module, names, |(enabled,): (bool,)| {
         DevelopmentControlChange::ImpersonateAll(enabled)
     });
 }
 
 fn register_block_methods(module: &mut MethodRegistry) {
     module.add_async("evm_mine", TEST_COMMAND, |api, (options,): (MineOptions,)| async move {
-        match api.mine_with_options(options).await {
+        match mine_with_options(&api, options).await {
             Ok(_) => Ok("0x0"),
             Err(error) => Err(explain_mining_timeout(api, error).await),
         }
     });
     let names = ["anvil_mine_detailed", "evm_mine_detailed"];
     module.add_async(names, TEST_COMMAND, |api, (options,): (MineOptions,)| async move {
-        let numbers = api.mine_with_options(options).await?;
+        let numbers = mine_with_options(&api, options).await?;
         let reader = api.clone();
         let block = move |number: u64| {
-            Ok(reader.store.block(number)?.map(|block| json_conversion::to_rpc_block(&block, true)))
+            Ok(reader.store.block(number)?.map(|block| to_rpc_block(&block, true)))
         };
         api.workers.run_read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
@@ -195,15 +179,15 @@ fn register_block_methods(module: &mut MethodRegistry) {
                 .head()
                 .timestamp
                 .saturating_add(1)
-                .saturating_sub(api.chain_time_seconds()?);
+                .saturating_sub(chain_time_seconds(&api)?);
             if lag_seconds > 0 && blocks > 0 && interval > 0 {
-                api.set_dev_control(DevelopmentControlChange::IncreaseTime(lag_seconds)).await?;
+                set_dev_control(&api, DevelopmentControlChange::IncreaseTime(lag_seconds)).await?;
             }
-            api.mine_blocks(blocks, (interval > 0).then_some(interval)).await.map(drop)
+            mine_blocks(&api, blocks, (interval > 0).then_some(interval)).await.map(drop)
         },
     );
     module.add_async(["evm_snapshot", "anvil_snapshot"], TEST_COMMAND, |api, ()| async move {
-        match api.execute_dev_command(Command::Snapshot).await? {
+        match execute_dev_command(&api, Command::Snapshot).await? {
             Outcome::Snapshot(id) => Ok(U64::from(id)),
             other => Err(unexpected_outcome_error(&other)),
         }
@@ -212,12 +196,12 @@ fn register_block_methods(module: &mut MethodRegistry) {
         ["evm_revert", "anvil_revert"],
         TEST_COMMAND,
         |api, (Quantity(id),): (Quantity,)| async move {
-            Ok(api.execute_dev_command(Command::Revert(id)).await? != Outcome::NoSnapshot)
+            Ok(execute_dev_command(&api, Command::Revert(id)).await? != Outcome::NoSnapshot)
         },
     );
     let names = ["anvil_rollback", "hardhat_rollback"];
     module.add_async(names, TEST_COMMAND, |api, (depth,): (Option<Quantity>,)| async move {
-        api.execute_dev_command(Command::Rollback { depth: depth.map_or(1, u64::from) })
+        execute_dev_command(&api, Command::Rollback { depth: depth.map_or(1, u64::from) })
             .await
             .map(drop)
     });
@@ -234,33 +218,33 @@ fn register_block_methods(module: &mut MethodRegistry) {
                 let depth = api.store.head_number().checked_sub(number);
                 let depth = depth
                     .ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
-                api.execute_dev_command(Command::Rollback { depth }).await.map(drop)
+                execute_dev_command(&api, Command::Rollback { depth }).await.map(drop)
             };
-            api.with_interval_mining_paused(unwind).await
+            with_interval_mining_paused(&api, unwind).await
         },
     );
     module.add_async(["anvil_reorg", "hardhat_reorg"], TEST_COMMAND, reorg);
     fork_reset::register(module);
-    module.add_control_setter("blockraft_orderByTip", |(enabled,): (bool,)| {
+    add_control_setter(module, "blockraft_orderByTip", |(enabled,): (bool,)| {
         DevelopmentControlChange::OrderByTip(enabled)
     });
     module.add_async("blockraft_markStart", TEST_COMMAND, |api, ()| async move {
-        api.execute_dev_command(Command::MarkStart).await.map(drop)
+        execute_dev_command(&api, Command::MarkStart).await.map(drop)
     });
     let names = ["evm_setAutomine", "anvil_setAutomine"];
-    module.add_control_setter(names, |(enabled,): (bool,)| {
+    add_control_setter(module, names, |(enabled,): (bool,)| {
         DevelopmentControlChange::Automine(enabled)
     });
     module.add_async(
         "anvil_setIntervalMining",
         TEST_COMMAND,
-        |api, (AnvilMiningInterval(ms),)| async move { api.set_interval_mining(ms).await },
+        |api, (AnvilMiningInterval(ms),)| async move { set_interval_mining(&api, ms).await },
     );
     module.add_async(
         "evm_setIntervalMining",
         TEST_COMMAND,
         |api, (HardhatMiningInterval(ms),): (HardhatMiningInterval,)| async move {
-            api.set_interval_mining(ms).await
+            set_interval_mining(&api, ms).await
         },
     );
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
@@ -277,26 +261,27 @@ fn register_block_methods(module: &mut MethodRegistry) {
         },
     );
     let names = ["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
-    module.add_control_setter(names, |(Quantity(base_fee),): (Quantity,)| {
+    add_control_setter(module, names, |(Quantity(base_fee),): (Quantity,)| {
         DevelopmentControlChange::NextBaseFee(base_fee)
     });
     let names = ["anvil_setPrevRandao", "hardhat_setPrevRandao", "anvil_setNextBlockPrevRandao"];
     module.add_async(names, TEST_COMMAND, |api, (value,): (String,)| async move {
-        api.set_dev_control(DevelopmentControlChange::NextPrevRandao(
-            parse_storage_slot(&value)?.into(),
-        ))
+        set_dev_control(
+            &api,
+            DevelopmentControlChange::NextPrevRandao(parse_storage_slot(&value)?.into()),
+        )
         .await
     });
-    module.add_control_setter("anvil_setNextBlockParentBeaconBlockRoot", |(root,): (B256,)| {
+    add_control_setter(module, "anvil_setNextBlockParentBeaconBlockRoot", |(root,): (B256,)| {
         DevelopmentControlChange::NextBeaconRoot(root)
     });
     let names = ["anvil_setCoinbase", "hardhat_setCoinbase"];
-    module.add_control_setter(names, |(address,): (Address,)| {
+    add_control_setter(module, names, |(address,): (Address,)| {
         DevelopmentControlChange::FeeRecipient(address)
     });
     let names = ["evm_setBlockGasLimit", "anvil_setBlockGasLimit"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(gas),): (Quantity,)| async move {
-        api.set_dev_control(DevelopmentControlChange::GasLimit(gas)).await?;
+        set_dev_control(&api, DevelopmentControlChange::GasLimit(gas)).await?;
         Ok(true)
     });
 }
@@ -304,11 +289,11 @@ fn register_block_methods(module: &mut MethodRegistry) {
 fn register_time_methods(module: &mut MethodRegistry) {
     let names = ["evm_increaseTime", "anvil_increaseTime"];
     module.add_async(names, TEST_COMMAND, |api, (Quantity(seconds),): (Quantity,)| async move {
-        api.set_dev_control(DevelopmentControlChange::IncreaseTime(seconds)).await?;
+        set_dev_control(&api, DevelopmentControlChange::IncreaseTime(seconds)).await?;
         Ok((api.store.development_state().controls.time_offset_ms + 500).div_euclid(1000))
     });
     let names = ["evm_setNextBlockTimestamp", "anvil_setNextBlockTimestamp"];
-    module.add_control_setter(names, |(Quantity(timestamp),): (Quantity,)| {
+    add_control_setter(module, names, |(Quantity(timestamp),): (Quantity,)| {
         DevelopmentControlChange::NextTimestamp(timestamp)
     });
     let names = ["evm_setTime", "anvil_setTime"];
@@ -317,7 +302,7 @@ fn register_time_methods(module: &mut MethodRegistry) {
         /// milliseconds, as in Ganache.
         const UNIX_SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > UNIX_SECONDS_MAX { time / 1000 } else { time };
-        let before = api.chain_time_seconds()?;
+        let before = chain_time_seconds(&api)?;
         let last = api.store.head().timestamp;
         if time < last && !api.chain_spec().rules().allows_past_timestamps {
             let text = format!(
@@ -326,15 +311,15 @@ fn register_time_methods(module: &mut MethodRegistry) {
             );
             return Err(RpcError::invalid_params(text));
         }
-        api.set_dev_control(DevelopmentControlChange::Time(time)).await?;
+        set_dev_control(&api, DevelopmentControlChange::Time(time)).await?;
         Ok(time.saturating_sub(before))
     });
-    module.add_control_setter("anvil_setBlockTimestampInterval", |(seconds,): (Quantity,)| {
+    add_control_setter(module, "anvil_setBlockTimestampInterval", |(seconds,): (Quantity,)| {
         DevelopmentControlChange::TimestampInterval(Some(seconds.0))
     });
     module.add_async("anvil_removeBlockTimestampInterval", TEST_COMMAND, |api, ()| async move {
         let had_interval = api.store.development_state().controls.timestamp_interval.is_some();
-        api.set_dev_control(DevelopmentControlChange::TimestampInterval(None)).await?;
+        set_dev_control(&api, DevelopmentControlChange::TimestampInterval(None)).await?;
         Ok(had_interval)
     });
     module.add(RpcMethodThreadPolicy::Read, "anvil_getGenesisTime", LOCAL_READ, |api, ()| {
@@ -344,145 +329,62 @@ fn register_time_methods(module: &mut MethodRegistry) {
 
 fn register_pool_methods(module: &mut MethodRegistry) {
     module.add_async("anvil_dropTransaction", TEST_COMMAND, |api, (hash,): (B256,)| async move {
-        Ok(api.drop_pooled_transactions(Command::DropTransaction(hash)).await?.pop())
+        Ok(drop_pooled_transactions(&api, Command::DropTransaction(hash)).await?.pop())
     });
     module.add_async("hardhat_dropTransaction", TEST_COMMAND, |api, (hash,): (B256,)| async move {
-        Ok(!api.drop_pooled_transactions(Command::DropTransaction(hash)).await?.is_empty())
+        Ok(!drop_pooled_transactions(&api, Command::DropTransaction(hash)).await?.is_empty())
     });
     let names = ["anvil_dropAllTransactions", "hardhat_dropAllTransactions", "debug_clearTxpool"];
     module.add_async(names, TEST_COMMAND, |api, ()| async move {
-        api.drop_pooled_transactions(Command::DropTransactions(None)).await.map(drop)
+        drop_pooled_transactions(&api, Command::DropTransactions(None)).await.map(drop)
     });
     let names = ["anvil_removePoolTransactions", "hardhat_removePoolTransactions"];
     module.add_async(names, TEST_COMMAND, |api, (sender,): (Address,)| async move {
-        api.drop_pooled_transactions(Command::DropTransactions(Some(sender))).await.map(drop)
+        drop_pooled_transactions(&api, Command::DropTransactions(Some(sender))).await.map(drop)
     });
 }
 
-impl RpcApi {
-    /// Executes a test method's command on the cluster, and returns once this node has applied it.
-    pub(super) async fn execute_dev_command(&self, command: Command) -> RpcResult<Outcome> {
-        // Members exchange refusals as text, so the kind follows from the command: a timestamp is
-        // refused for one reason only.
-        let kind = match command {
-            Command::Set(DevelopmentControlChange::NextTimestamp(time)) => {
-                RpcErrorKind::TimestampTooLow(time)
-            }
-            _ => RpcErrorKind::Other,
-        };
-        match self.development_backend()?.execute_command(command).await {
-            Ok(Outcome::Refused(reason)) => Err(RpcError::invalid_params(reason).with_kind(kind)),
-            Ok(outcome) => Ok(outcome),
-            Err(error) => Err(error.into()),
-        }
+/// `anvil_mine`: mines blocks at a fixed time interval, which also applies before the first
+/// block.
+async fn mine_spaced_blocks(api: &RpcApi, (blocks, interval): MineParams) -> RpcResult<()> {
+    let blocks = blocks.map_or(1, u64::from);
+    let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
+    else {
+        return mine_blocks(api, blocks, None).await.map(drop);
+    };
+    let has_fixed_interval = api.store.development_state().controls.timestamp_interval.is_some();
+    if has_fixed_interval && api.rules.prefers_fixed_timestamp_interval {
+        // The fixed timestamp interval takes precedence, so only the clock is advanced.
+        set_dev_control(
+            api,
+            DevelopmentControlChange::IncreaseTime(interval.saturating_mul(blocks)),
+        )
+        .await?;
+        return mine_blocks(api, blocks, None).await.map(drop);
     }
-
-    pub(super) async fn set_dev_control(&self, control: DevelopmentControlChange) -> RpcResult<()> {
-        self.execute_dev_command(Command::Set(control)).await.map(drop)
-    }
-
-    async fn edit_accounts(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
-        self.keep_forked_storage(&mut edits);
-        self.execute_dev_command(Command::Edit(edits)).await.map(drop)
-    }
-
-    /// Mines blocks immediately, and returns their numbers.
-    async fn mine_blocks(
-        &self,
-        blocks: u64,
-        interval: Option<u64>,
-    ) -> RpcResult<std::ops::Range<u64>> {
-        if blocks == 0 {
-            return Ok(0..0);
-        }
-        match self
-            .mine_with_base_values(self.execute_dev_command(Command::Mine { blocks, interval }))
-            .await?
-        {
-            Outcome::Mining { until } => Ok((until + 1).saturating_sub(blocks)..until + 1),
-            other => Err(unexpected_outcome_error(&other)),
-        }
-    }
-
-    /// `anvil_mine`: mines blocks at a fixed time interval, which also applies before the first
-    /// block.
-    async fn mine_at_intervals(&self, (blocks, interval): MineParams) -> RpcResult<()> {
-        let blocks = blocks.map_or(1, u64::from);
-        let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
-        else {
-            return self.mine_blocks(blocks, None).await.map(drop);
-        };
-        let has_fixed_interval =
-            self.store.development_state().controls.timestamp_interval.is_some();
-        if has_fixed_interval && self.rules.prefers_fixed_timestamp_interval {
-            // The fixed timestamp interval takes precedence, so only the clock is advanced.
-            self.set_dev_control(DevelopmentControlChange::IncreaseTime(
-                interval.saturating_mul(blocks),
-            ))
-            .await?;
-            return self.mine_blocks(blocks, None).await.map(drop);
-        }
-        self.set_dev_control(DevelopmentControlChange::IncreaseTime(interval)).await?;
-        self.mine_blocks(blocks, Some(interval)).await.map(drop)
-    }
-
-    /// Sets the block time of interval mining. With 0 all mining stops, as on anvil: block time 0
-    /// alone would mean instant blocks.
-    pub(super) async fn set_interval_mining(&self, block_time_ms: u64) -> RpcResult<()> {
-        if block_time_ms == 0 {
-            self.set_dev_control(DevelopmentControlChange::Automine(false)).await?;
-        }
-        self.set_dev_control(DevelopmentControlChange::BlockTimeMs(block_time_ms)).await
-    }
-
-    /// Pauses interval mining during `work`, which depends on the head's number.
-    async fn with_interval_mining_paused<T>(
-        &self,
-        work: impl Future<Output = RpcResult<T>>,
-    ) -> RpcResult<T> {
-        let block_time_ms = self.development_backend()?.block_timing().block_time_ms;
-        if block_time_ms == 0 {
-            return work.await;
-        }
-        self.set_dev_control(DevelopmentControlChange::BlockTimeMs(0)).await?;
-        let result = work.await;
-        self.set_dev_control(DevelopmentControlChange::BlockTimeMs(block_time_ms)).await?;
-        result
-    }
-
-    async fn mine_with_options(
-        &self,
-        MineOptions { timestamp, blocks }: MineOptions,
-    ) -> RpcResult<std::ops::Range<u64>> {
-        if let Some(timestamp) = timestamp.filter(|timestamp| *timestamp > 0) {
-            self.set_dev_control(DevelopmentControlChange::NextTimestamp(timestamp)).await?;
-        }
-        self.mine_blocks(blocks.unwrap_or(1), None).await
-    }
-
-    pub(super) async fn drop_pooled_transactions(&self, command: Command) -> RpcResult<Vec<B256>> {
-        match self.execute_dev_command(command).await? {
-            Outcome::Dropped(hashes) => Ok(hashes),
-            other => Err(unexpected_outcome_error(&other)),
-        }
-    }
-
-    /// Returns the chain's clock, in seconds since 1970.
-    fn chain_time_seconds(&self) -> RpcResult<u64> {
-        let now_ms = self.development_backend()?.now_ms();
-        Ok((self.store.development_state().controls.chain_time_ms(now_ms) / 1000).max(0) as u64)
-    }
+    set_dev_control(api, DevelopmentControlChange::IncreaseTime(interval)).await?;
+    mine_blocks(api, blocks, Some(interval)).await.map(drop)
 }
 
-/// Changes one setting of a development chain with [`RpcApi::set_dev_control`]. As a function, it
-/// gives one future type to all methods of [`MethodRegistry::add_control_setter`].
+async fn mine_with_options(
+    api: &RpcApi,
+    MineOptions { timestamp, blocks }: MineOptions,
+) -> RpcResult<std::ops::Range<u64>> {
+    if let Some(timestamp) = timestamp.filter(|timestamp| *timestamp > 0) {
+        set_dev_control(api, DevelopmentControlChange::NextTimestamp(timestamp)).await?;
+    }
+    mine_blocks(api, blocks.unwrap_or(1), None).await
+}
+
+/// Changes one setting of a development chain with [`set_dev_control`]. As a function, it
+/// gives one future type to all methods of [`add_control_setter`].
 async fn set_control(api: Arc<RpcApi>, control: DevelopmentControlChange) -> RpcResult<()> {
-    api.set_dev_control(control).await
+    set_dev_control(&api, control).await
 }
 
 /// Serves `anvil_mine`, which mines a number of blocks at a fixed time interval.
 pub(super) async fn mine_at_intervals(api: Arc<RpcApi>, params: MineParams) -> RpcResult<()> {
-    match api.mine_at_intervals(params).await {
+    match mine_spaced_blocks(&api, params).await {
         Ok(()) => Ok(()),
         Err(error) => Err(explain_mining_timeout(api, error).await),
     }
@@ -491,7 +393,7 @@ pub(super) async fn mine_at_intervals(api: Arc<RpcApi>, params: MineParams) -> R
 /// Replaces the timeout error of a mining request with its cause, if the next block cannot be
 /// built.
 async fn explain_mining_timeout(api: Arc<RpcApi>, error: RpcError) -> RpcError {
-    if *error.kind() != RpcErrorKind::CommandNotApplied {
+    if !error.is_command_not_applied() {
         return error;
     }
     match api.workers.clone().run_read(move || api.pending_block()).await {
@@ -528,7 +430,7 @@ impl RpcParam for MineOptions {
 }
 
 /// A parameter that is one address or an array of addresses.
-struct OneOrMoreAddresses(Vec<Address>);
+pub(super) struct OneOrMoreAddresses(pub(super) Vec<Address>);
 
 impl RpcParam for OneOrMoreAddresses {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
@@ -599,11 +501,11 @@ async fn reorg(
     }
     let head = api.store.head().hash();
     let was_instant = api.makes_instant_blocks();
-    api.set_dev_control(DevelopmentControlChange::Automine(false)).await?;
+    set_dev_control(&api, DevelopmentControlChange::Automine(false)).await?;
     let result = async {
-        api.execute_dev_command(Command::Rollback { depth }).await?;
+        execute_dev_command(&api, Command::Rollback { depth }).await?;
         // Ensure that the new blocks differ from the old ones, even with identical transactions.
-        api.set_dev_control(DevelopmentControlChange::NextPrevRandao(head)).await?;
+        set_dev_control(&api, DevelopmentControlChange::NextPrevRandao(head)).await?;
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, block_index)| *block_index == block) {
                 match transaction.clone() {
@@ -618,17 +520,17 @@ async fn reorg(
                 };
             }
             if !pairs.is_empty() {
-                api.mine_blocks(1, None).await?;
+                mine_blocks(&api, 1, None).await?;
             }
         }
         if pairs.is_empty() {
-            api.mine_blocks(depth, None).await?;
+            mine_blocks(&api, depth, None).await?;
         }
         RpcResult::Ok(())
     };
     let result = result.await;
     if was_instant {
-        api.set_dev_control(DevelopmentControlChange::Automine(true)).await?;
+        set_dev_control(&api, DevelopmentControlChange::Automine(true)).await?;
     }
     result
 }
@@ -667,30 +569,6 @@ impl RpcParam for HardhatMiningInterval {
         }
         let Quantity(interval) = RpcParam::decode(index, json)?;
         Ok(Self(if interval < INTERVAL_SECONDS_MAX { interval * 1000 } else { interval }))
-    }
-}
-
-fn unexpected_outcome_error(outcome: &Outcome) -> RpcError {
-    RpcError::internal(format!("the test method had an unexpected outcome: {outcome:?}"))
-}
-
-impl From<DevelopmentError> for RpcError {
-    fn from(error: DevelopmentError) -> Self {
-        let text = error.to_string();
-        match error {
-            DevelopmentError::NoLeader => Self::new(UNAVAILABLE_CODE, text),
-            DevelopmentError::WritesStopped(stop) => {
-                Self::new(UNAVAILABLE_CODE, text).with_data(&stop)
-            }
-            DevelopmentError::OutcomeUnknown => {
-                let advice = current_unknown_outcome_advice();
-                Self::new(UNAVAILABLE_CODE, format!("{text}; {advice}"))
-            }
-            DevelopmentError::NotAppliedInTime => {
-                Self::new(UNAVAILABLE_CODE, text).with_kind(RpcErrorKind::CommandNotApplied)
-            }
-            DevelopmentError::ForkPreparationFailed(_) => Self::invalid_params(text),
-        }
     }
 }
 

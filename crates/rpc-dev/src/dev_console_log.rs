@@ -2,21 +2,17 @@
 //! contracts' calls of `console.log` and why a transaction reverted. Artifacts add names and
 //! events.
 
-use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
-    error::RpcResult,
-    methods::{
-        console_log::{ConsoleLogInspector, format_function_selector},
-        eth::call_simulation::halt_reason_text,
-        trace::inspect_block,
-    },
-};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, Log, Selector};
 use alloy_rpc_types_trace::geth::CallConfig;
 use blockraft_api::{DevConsoleLine, DevConsoleLineKind, HeadChange, NodeRole};
 use blockraft_contract_abi::{CallTrace, ContractNameQuery, ContractNames};
 use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_TRACE_BYTES_MAX};
+use blockraft_rpc::extension::{
+    CancelToken, ConsoleLogInspector, RpcApi, RpcResult, format_function_selector,
+    halt_reason_text, inspect_block,
+};
+use futures::future::BoxFuture;
 use revm::context::result::ExecutionResult;
 use revm_inspectors::tracing::{
     TraceLimitBehavior, TraceLimits, TracingInspector, TracingInspectorConfig,
@@ -30,39 +26,40 @@ const TRANSACTION_LINES_MAX: usize = 100;
 /// The maximum number of events that are printed of one transaction.
 const EVENT_LINES_MAX: usize = 20;
 
-impl RpcApi {
-    /// Prints every block from now on, until the node stops. In a cluster only the leader prints,
-    /// so a block appears once, and a member that catches up repeats none.
-    pub(crate) async fn print_block_activity(self: Arc<Self>) {
-        let mut heads = self.head_history.updates.subscribe();
-        loop {
-            let block = match heads.recv().await.map(|update| update.change) {
-                Ok(HeadChange::BlockAdded(block)) => block,
-                Ok(HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred)
-                | Err(RecvError::Lagged(_)) => {
-                    continue;
-                }
-                Err(RecvError::Closed) => return,
-            };
-            if self.is_cluster_follower() {
+/// Prints every block from now on, until the node stops. In a cluster only the leader prints,
+/// so a block appears once, and a member that catches up repeats none.
+pub fn print_block_activity(api: Arc<RpcApi>) -> BoxFuture<'static, ()> {
+    // Boxed, so that it is compiled here and not in the caller's crate.
+    Box::pin(print_blocks(api))
+}
+
+async fn print_blocks(api: Arc<RpcApi>) {
+    let mut heads = api.head_history.updates.subscribe();
+    loop {
+        let block = match heads.recv().await.map(|update| update.change) {
+            Ok(HeadChange::BlockAdded(block)) => block,
+            Ok(HeadChange::BlocksUnwound(_) | HeadChange::StateTransferred)
+            | Err(RecvError::Lagged(_)) => {
                 continue;
             }
-            let reader = self.clone();
-            let outcome = self
-                .workers
-                .run_call(move |cancel| block_activity_lines(&reader, &block, cancel))
-                .await;
-            match outcome {
-                Ok(lines) => self.print_activity(lines),
-                Err(error) => tracing::debug!(?error, "failed to print the summary of a block"),
-            }
+            Err(RecvError::Closed) => return,
+        };
+        if is_cluster_follower(&api) {
+            continue;
+        }
+        let reader = api.clone();
+        let outcome =
+            api.workers.run_call(move |cancel| block_activity_lines(&reader, &block, cancel)).await;
+        match outcome {
+            Ok(lines) => api.print_activity(lines),
+            Err(error) => tracing::debug!(?error, "failed to print the summary of a block"),
         }
     }
+}
 
-    fn is_cluster_follower(&self) -> bool {
-        let cluster = self.cluster_status.borrow();
-        cluster.members.len() > 1 && cluster.role != NodeRole::Leader
-    }
+fn is_cluster_follower(api: &RpcApi) -> bool {
+    let cluster = api.cluster_status.borrow();
+    cluster.members.len() > 1 && cluster.role != NodeRole::Leader
 }
 
 /// Returns the activity log lines of a block and its transactions.

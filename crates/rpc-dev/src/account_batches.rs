@@ -1,25 +1,23 @@
 //! Converts the accounts of a saved state to edits, in batches that each fit a log entry.
 
 use super::state_dump_format::SavedAccount;
-use crate::{context::shared_state::RpcApi, error::RpcResult};
 use alloy_primitives::{Address, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountEdit, StateDumpBlock, StateReadError, StateReader,
     limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES,
 };
+use blockraft_rpc::extension::{RpcApi, RpcResult};
 use std::{collections::BTreeMap, iter::once, mem::take};
 
 /// The approximate size of an account, or of a slot and its value, in a log entry.
 const EDIT_RECORD_BYTES: usize = 128;
 
-impl RpcApi {
-    /// Makes edits keep empty accounts on a temporary fork. The log of a persistent fork may be
-    /// read by members of earlier releases, which lack that field.
-    pub(super) fn keep_forked_storage(&self, edits: &mut [AccountEdit]) {
-        if self.fork_backend().is_some_and(|base| !base.is_persistent()) {
-            for edit in edits {
-                edit.keeps_storage = true;
-            }
+/// Makes edits keep empty accounts on a temporary fork. The log of a persistent fork may be
+/// read by members of earlier releases, which lack that field.
+pub(super) fn keep_forked_storage(api: &RpcApi, edits: &mut [AccountEdit]) {
+    if api.fork_backend().is_some_and(|base| !base.is_persistent()) {
+        for edit in edits {
+            edit.keeps_storage = true;
         }
     }
 }
@@ -40,7 +38,7 @@ pub(super) fn whole_account_edits(
             ..AccountEdit::default()
         });
     }
-    api.keep_forked_storage(&mut edits);
+    keep_forked_storage(api, &mut edits);
     edits
 }
 

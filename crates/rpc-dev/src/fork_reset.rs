@@ -1,13 +1,12 @@
 //! Test methods that change the origin of a fork.
 
-use crate::{
-    context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
-    methods::{method_metadata::TEST_COMMAND, params::FreeFormParam, registry::MethodRegistry},
-};
+use super::chain_commands::execute_dev_command;
 use alloy_primitives::U64;
 use blockraft_api::{ForkOpener, ForkTarget};
 use blockraft_primitives::DevelopmentCommand as Command;
+use blockraft_rpc::extension::{
+    FreeFormParam, MethodRegistry, RpcApi, RpcError, RpcResult, TEST_COMMAND,
+};
 use blockraft_upstream::ForkBackend;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -68,14 +67,14 @@ pub(crate) async fn reset_chain(
         _ => false,
     };
     if keeps_origin {
-        return api.execute_dev_command(command).await.map(drop);
+        return execute_dev_command(&api, command).await.map(drop);
     }
     let (genesis, base) = fork_opener(&api)?
         .open(target, base)
         .await
         .map_err(|error| RpcError::server(format_with_causes(&*error)))?;
     api.development_backend()?.stage_fork_for_restart(base);
-    api.execute_dev_command(Command::Restart(genesis)).await.map(drop)
+    execute_dev_command(&api, Command::Restart(genesis)).await.map(drop)
 }
 
 /// Points a fork at another upstream of the same chain.

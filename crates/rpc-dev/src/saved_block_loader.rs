@@ -1,29 +1,29 @@
 //! Proposes the log entries that give a chain the blocks and the accounts of a saved state.
 
 use super::{
-    Outcome,
     account_batches::{
         batched_account_edits, block_size_bytes, split_into_batches, whole_account_edits,
     },
+    chain_commands::{
+        chain_time_seconds, edit_accounts, execute_dev_command, mine_blocks, set_dev_control,
+    },
     state_dump_index::IndexedStateDump,
-};
-use crate::{
-    context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
 use alloy_primitives::{B256, keccak256};
 use blockraft_api::DevelopmentError;
 use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{
-    AccountEdit, DevelopmentCommand as Command, DevelopmentControlChange, LoadedAccountsLocation,
-    LoadedBlock, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock, StateReader,
-    encode_stored_receipts, encode_stored_transactions,
+    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
+    DevelopmentControlChange, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
+    LoadedBlockRanges, StateDumpBlock, StateReader, encode_stored_receipts,
+    encode_stored_transactions,
     limits::{
         ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
         UNPERSISTED_BLOCK_COUNT_MAX,
     },
 };
+use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult};
 use std::{mem::take, sync::Arc};
 
 /// How the user has requested a load.
@@ -103,7 +103,7 @@ impl SavedBlockLoader {
         let accounts = take(&mut self.state.index.accounts);
         let api = self.api.clone();
         for batch in run_blocking(move || batched_account_edits(&api, accounts)).await? {
-            self.api.edit_accounts(batch).await?;
+            edit_accounts(&self.api, batch).await?;
         }
         if first <= height {
             self.extend_range_to_accounts(first, height).await?;
@@ -202,7 +202,7 @@ impl SavedBlockLoader {
         let api = self.api.clone();
         let height = self.state.index.height();
         let head_time = api.store.head().timestamp;
-        let now = api.chain_time_seconds()?.max(head_time);
+        let now = chain_time_seconds(&api)?.max(head_time);
         let mut is_clock_moved = false;
 
         let saved_count = self.state.index.block_ranges.len() as u64;
@@ -234,7 +234,7 @@ impl SavedBlockLoader {
 
         let timestamp = self.state.index.timestamp();
         if timestamp > now || is_clock_moved || api.store.head().timestamp < head_time {
-            api.set_dev_control(DevelopmentControlChange::Time(timestamp.max(now))).await?;
+            set_dev_control(&api, DevelopmentControlChange::Time(timestamp.max(now))).await?;
         }
         Ok(self)
     }
@@ -369,7 +369,7 @@ impl SavedBlockLoader {
         let roots: Vec<_> =
             blocks.iter().map(|loaded| loaded.block.header.transactions_root).collect();
         for command in staging {
-            self.api.execute_dev_command(command).await?;
+            execute_dev_command(&self.api, command).await?;
         }
 
         let command = if self.is_version_8 {
@@ -427,7 +427,7 @@ impl SavedBlockLoader {
         let edits = self.state.index.loaded_edits.remove(&(self.next - 1)).unwrap_or_default();
         self.clear_unless_saved(&edits);
         for batch in split_into_batches(edits) {
-            self.api.edit_accounts(batch).await?;
+            edit_accounts(&self.api, batch).await?;
         }
         Ok(())
     }
@@ -448,7 +448,7 @@ impl SavedBlockLoader {
         let marked = self.api.store.development_state().loaded_blocks.containing(first);
         if !self.is_version_8 && marked.is_none_or(|range| range.last < last) {
             let range = LoadedBlockRange::with_edits(first, last);
-            self.api.execute_dev_command(Command::MarkLoaded(range)).await?;
+            execute_dev_command(&self.api, Command::MarkLoaded(range)).await?;
         }
         Ok(())
     }
@@ -474,7 +474,7 @@ impl SavedBlockLoader {
             && self.saved_ranges.is_none()
         {
             let range = LoadedBlockRange::with_edits(interrupted.first, last);
-            self.api.execute_dev_command(Command::MarkLoaded(range)).await?;
+            execute_dev_command(&self.api, Command::MarkLoaded(range)).await?;
         }
         Ok(())
     }
@@ -500,9 +500,9 @@ async fn mine_up_to(api: &RpcApi, height: u64, timestamp: u64) -> RpcResult<bool
     let head = api.store.head();
     if height > head.number {
         let timestamp = timestamp.max(head.timestamp);
-        api.set_dev_control(DevelopmentControlChange::Time(timestamp)).await?;
-        api.set_dev_control(DevelopmentControlChange::NextTimestamp(timestamp)).await?;
-        api.mine_blocks(height - head.number, Some(0)).await?;
+        set_dev_control(api, DevelopmentControlChange::Time(timestamp)).await?;
+        set_dev_control(api, DevelopmentControlChange::NextTimestamp(timestamp)).await?;
+        mine_blocks(api, height - head.number, Some(0)).await?;
     }
     Ok(height > head.number)
 }

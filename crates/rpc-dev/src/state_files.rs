@@ -6,7 +6,7 @@ use super::{
     state_dump_index::IndexedStateDump,
     state_load::{self, StateLoadReport},
 };
-use crate::context::shared_state::RpcApi;
+use blockraft_rpc::extension::RpcApi;
 use futures::future::BoxFuture;
 use std::{
     fmt,
@@ -19,7 +19,8 @@ use std::{
 pub struct StateDumpHandle(Arc<RpcApi>);
 
 impl StateDumpHandle {
-    pub(crate) fn new(api: Arc<RpcApi>) -> Self {
+    /// Creates a handle for the chain that a server serves.
+    pub fn new(api: Arc<RpcApi>) -> Self {
         Self(api)
     }
 

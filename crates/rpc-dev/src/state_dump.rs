@@ -5,10 +5,6 @@ use super::state_dump_format::{
     SavedAccount, SavedBlock, SavedForkOrigin, SavedLoadedRange, SavedTransaction, SavedTxInfo,
     SavedTxOutcome,
 };
-use crate::{
-    context::{json_conversion, shared_state::RpcApi},
-    error::{RpcError, RpcResult},
-};
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
@@ -19,6 +15,7 @@ use blockraft_primitives::{
         DEVELOPMENT_STATE_DUMP_BYTES_MAX,
     },
 };
+use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult, to_consensus_receipt};
 use flate2::{Compression, write::GzEncoder};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -319,7 +316,7 @@ fn saved_outcome(block: &SealedBlock, index: usize) -> SavedTxOutcome {
             from: tx.signer(),
             derived,
         },
-        receipt: json_conversion::to_consensus_receipt(block, index),
+        receipt: to_consensus_receipt(block, index),
         block_hash: block.hash(),
         block_number: block.number(),
     }
