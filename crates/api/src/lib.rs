@@ -21,6 +21,7 @@ mod head_changes;
 mod hex_quantity;
 mod node_backend;
 mod node_status;
+mod request_context;
 mod request_deadline;
 mod tx_status;
 mod tx_submission;
@@ -63,6 +64,7 @@ pub use node_backend::{ExecutionWitness, ProofError, RpcBackend, RpcContext};
 pub use node_status::{
     ClusterStatus, MemberStatus, NodeRole, NodeStatus, StateTransferStatus, SyncBlockRange,
 };
+pub use request_context::{FilterCursorExchange, RequestContext};
 pub use request_deadline::RequestDeadline;
 pub use tx_status::{TxDropReason, TxQueuedReason, TxStatus};
 pub use tx_submission::{TxSubmission, TxSubmitError, TxSubmitResult};

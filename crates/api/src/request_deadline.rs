@@ -4,7 +4,7 @@
 //! monotonic clock of the process that checks it. A sender converts it with a
 //! [`RemoteClockReading`](crate::RemoteClockReading) of the receiver.
 
-use crate::ProcessClockTime;
+use crate::{ProcessClockTime, RequestContext};
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
 use std::sync::{
     Arc,
@@ -14,10 +14,6 @@ use std::sync::{
 /// The furthest that a valid request deadline may lie ahead, in milliseconds. A later one was
 /// computed for the clock of another process.
 const DEADLINE_HORIZON_MS: u64 = 2 * RPC_FORWARDER_DEADLINE_MS;
-
-tokio::task_local! {
-    static CURRENT_DEADLINE: RequestDeadline;
-}
 
 /// The deadline of a request, on this process's clock. Clones share it, so they all see an
 /// extension.
@@ -34,12 +30,12 @@ impl RequestDeadline {
 
     /// Returns the deadline of the request that the current task serves, if it has one.
     pub fn current() -> Option<Self> {
-        CURRENT_DEADLINE.try_with(Self::clone).ok()
+        RequestContext::with_current(|request| request.deadline.clone())
     }
 
-    /// Runs `request` with this deadline as the [current](Self::current) one.
+    /// Runs another member's request in a context that has this deadline, and no privilege.
     pub fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
-        CURRENT_DEADLINE.scope(self, request)
+        RequestContext { deadline: Some(self), ..RequestContext::default() }.scope(request)
     }
 
     /// Moves the deadline to `time`, if that is later.

@@ -1,11 +1,8 @@
 //! The key that the `perm_` methods require.
 
 use super::dev_method_auth::{ACCESS_KEY_LEN_MIN, TestMethodApiKey};
+use blockraft_api::RequestContext;
 use std::str::FromStr;
-
-tokio::task_local! {
-    static ADMIN: ();
-}
 
 /// The secret that the `perm_` methods require. It has the form of a [`TestMethodApiKey`], and
 /// clients send it in the same way.
@@ -32,12 +29,7 @@ impl AdminKey {
     }
 }
 
-/// Runs the calls of a client that has sent the admin key. They must not leave this task.
-pub(crate) fn run_as_admin<F: Future>(calls: F) -> impl Future<Output = F::Output> {
-    ADMIN.scope((), calls)
-}
-
 /// Returns whether the client of the running call has sent the admin key.
 pub(crate) fn is_admin() -> bool {
-    ADMIN.try_with(|()| ()).is_ok()
+    RequestContext::with_current(|request| request.has_admin_access)
 }

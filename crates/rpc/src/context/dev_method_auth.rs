@@ -2,16 +2,13 @@
 //! unauthenticated: they may only read and send signed transactions.
 
 use alloy_primitives::{B256, keccak256};
+use blockraft_api::RequestContext;
 use blockraft_upstream::UpstreamCallBudget;
 use http::header::AUTHORIZATION;
 use std::{fmt, str::FromStr};
 
 /// The minimum length of a test key or admin key, in characters.
 pub(super) const ACCESS_KEY_LEN_MIN: usize = 8;
-
-tokio::task_local! {
-    static UNAUTHENTICATED: ();
-}
 
 /// The secret that test methods require. Only its hash is stored, so comparison timing does not
 /// leak it.
@@ -76,16 +73,17 @@ impl TestMethodAuthenticator {
         self.key.is_in_request(request)
     }
 
-    /// Runs the calls of a client that lacks the test key. They must not leave this task.
-    pub(crate) fn run_unauthenticated<F: Future>(
+    /// Runs the calls of a client that lacks the test key, and charges their upstream requests.
+    pub(crate) fn run_within_budget<F: Future>(
         &self,
         calls: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        UNAUTHENTICATED.scope((), self.upstream_budget.run_charged(calls))
+        self.upstream_budget.run_charged(calls)
     }
 }
 
-/// Returns whether the running call comes from a client that lacks the node's test key.
+/// Returns whether the running call comes from a client that lacks the node's test key. Code
+/// outside a request is unauthenticated too.
 pub fn is_unauthenticated() -> bool {
-    UNAUTHENTICATED.try_with(|()| ()).is_ok()
+    !RequestContext::with_current(|request| request.has_test_access)
 }

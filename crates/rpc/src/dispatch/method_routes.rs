@@ -65,3 +65,50 @@ impl MethodRoute {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::methods::method_metadata::LOCAL_READ;
+    use blockraft_api::{ProcessClockTime, RequestContext, RequestDeadline};
+    use jsonrpsee::types::Id;
+    use std::sync::Arc;
+    use tokio::runtime::Handle;
+
+    const PUBLIC_ONLY: [bool; 3] = [true, false, false];
+
+    /// Returns whether the running code may call a public, a test and an admin method.
+    fn allowed_calls() -> [bool; 3] {
+        use RpcMethodCredential::{AdminKey, Public, TestKey};
+        [Public, TestKey, AdminKey].map(|access| {
+            let route = MethodRoute {
+                declaration: RpcMethodProperties { access, ..LOCAL_READ },
+                callback: MethodCallback::Sync(Arc::new(|_, _, _, _| unreachable!())),
+                needs_read_permit: false,
+                response_bytes_max: 0,
+            };
+            route.check_access_and_limits(&Request::borrowed("method", None, Id::Null)).is_ok()
+        })
+    }
+
+    #[tokio::test]
+    async fn call_has_the_privileges_of_its_context_and_none_outside_it() {
+        let runtime = Handle::current();
+        for (has_test_access, has_admin_access) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let context =
+                RequestContext { has_test_access, has_admin_access, ..RequestContext::default() };
+            let request = async {
+                assert_eq!(runtime.spawn(async { allowed_calls() }).await.unwrap(), PUBLIC_ONLY);
+                assert_eq!(runtime.spawn_blocking(allowed_calls).await.unwrap(), PUBLIC_ONLY);
+                let peer_deadline = RequestDeadline::expiring_at(ProcessClockTime(0));
+                assert_eq!(peer_deadline.scope(async { allowed_calls() }).await, PUBLIC_ONLY);
+                allowed_calls()
+            };
+
+            assert_eq!(context.scope(request).await, [true, has_test_access, has_admin_access]);
+            assert_eq!(allowed_calls(), PUBLIC_ONLY);
+        }
+    }
+}

@@ -9,17 +9,14 @@ use super::{
 };
 use crate::{
     context::{
-        admin_api_key::{AdminKey, run_as_admin},
-        cancel_on_disconnect,
-        dev_method_auth::TestMethodAuthenticator,
-        proxy_retry::run_as_retry,
-        websocket_session::WebSocketMessageContext,
-        workers::ReadCostClass,
+        admin_api_key::AdminKey, dev_method_auth::TestMethodAuthenticator,
+        websocket_session::WebSocketMessageContext, workers::ReadCostClass,
     },
     dispatch::RpcDispatcher,
     methods::anvil::RecentBlobCache,
     pages::beacon_api::{self, BeaconApiError},
 };
+use blockraft_api::RequestContext;
 use blockraft_rpc_transport::{
     connection_draining::ShutdownTokens,
     connections::{
@@ -114,25 +111,25 @@ impl RpcPort {
         }
     }
 
-    /// Returns the response to the calls of a request or a WebSocket message.
+    /// Returns the response to the calls of a request or a WebSocket message. They run in
+    /// `context`, with the privileges of the client's keys.
     pub(super) async fn respond(
         &self,
+        mut context: RequestContext,
         text: &[u8],
         connection: &Arc<ClientConnection>,
         message: Option<&Arc<WebSocketMessageContext>>,
     ) -> Option<String> {
-        let response = || self.dispatcher.respond(text, Some(connection), message);
-        let test_key_auth =
+        let unmet_auth =
             self.test_key_auth.as_ref().filter(|_| !connection.has_test_key.load(Relaxed));
-        match (test_key_auth, connection.has_admin_key.load(Relaxed)) {
-            (Some(test_key_auth), true) => {
-                Box::pin(run_as_admin(test_key_auth.run_unauthenticated(response()))).await
-            }
-            (Some(test_key_auth), false) => {
-                Box::pin(test_key_auth.run_unauthenticated(response())).await
-            }
-            (None, true) => Box::pin(run_as_admin(response())).await,
-            (None, false) => response().await,
+        context.has_test_access = unmet_auth.is_none();
+        context.has_admin_access = connection.has_admin_key.load(Relaxed);
+
+        // The large future is built where it is awaited, so that it is stored only once.
+        let calls = || context.scope(self.dispatcher.respond(text, Some(connection), message));
+        match unmet_auth {
+            Some(auth) => Box::pin(auth.run_within_budget(calls())).await,
+            None => calls().await,
         }
     }
 
@@ -317,18 +314,19 @@ async fn handle_rpc_request(
         return response;
     }
 
-    let respond = || match stamp {
-        Some(stamp) => {
-            port.respond_stamped(stamp, &text.bytes, connection, None).boxed().left_future()
-        }
-        None => port
-            .respond(&text.bytes, connection, None)
-            .map(|response| (response, ReturnedCursors::new()))
-            .right_future(),
+    let context = RequestContext {
+        is_retry,
+        http_connection: Some(connection.clone()),
+        ..RequestContext::default()
     };
-    let calls = || cancel_on_disconnect::run_with_abandonment_check(connection.clone(), respond());
-    let (response, cursors) =
-        if is_retry { Box::pin(run_as_retry(calls())).await } else { calls().await };
+    let (response, cursors) = match stamp {
+        Some(stamp) => {
+            port.respond_stamped(context, stamp, &text.bytes, connection, None).boxed().await
+        }
+        None => {
+            (port.respond(context, &text.bytes, connection, None).await, ReturnedCursors::new())
+        }
+    };
     let response = response.unwrap_or_default();
     let request = take(&mut text.bytes);
     drop(text);

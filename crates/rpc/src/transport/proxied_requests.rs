@@ -3,12 +3,10 @@
 
 use super::listener::RpcPort;
 use crate::{
-    context::{
-        proxy_retry::{cursor_exchange::run_with_cursors, run_as_retry},
-        websocket_session::{WebSocketMessageContext, WebSocketSession},
-    },
+    context::websocket_session::{WebSocketMessageContext, WebSocketSession},
     methods::pubsub,
 };
+use blockraft_api::{FilterCursorExchange, RequestContext};
 use blockraft_rpc_transport::{
     connections::ClientConnection,
     idempotent_requests::{fail_all_calls, filters_with_failed_polls},
@@ -19,6 +17,7 @@ use blockraft_rpc_transport::{
     request_body::RequestBuffer,
 };
 use futures::{FutureExt, future::BoxFuture};
+use parking_lot::Mutex;
 use std::{mem::take, sync::Arc};
 use tokio::time::Instant;
 
@@ -27,24 +26,36 @@ impl RpcPort {
     /// proxy attached. Also returns the cursors of the filters that it has installed or polled.
     pub(super) async fn respond_stamped(
         &self,
+        mut context: RequestContext,
         stamp: RequestStamp,
         text: &[u8],
         connection: &Arc<ClientConnection>,
         message: Option<&Arc<WebSocketMessageContext>>,
     ) -> (Option<String>, ReturnedCursors) {
-        let calls = self.respond(text, connection, message);
+        if let Some(granted) = &stamp.polls {
+            context.cursors = Some(Arc::new(Mutex::new(FilterCursorExchange {
+                unclaimed: granted.clone(),
+                filters: stamp.filters.clone(),
+                returned: ReturnedCursors::new(),
+            })));
+        }
+        let exchange = context.cursors.clone();
+
         let expired = if stamp.id.attempt == 0 {
             "the request reached the member after its deadline, and was not executed"
         } else {
             "outcome unknown: an earlier attempt had no response, and this one reached the member \
              after its deadline; send the same signed transaction again"
         };
-        let calls = self.filter.deadlines.run(&self.filter.api.store, &stamp, calls);
-        let calls = calls.map(|it| it.unwrap_or_else(|| Some(fail_all_calls(text, expired))));
-        let Some(granted) = &stamp.polls else { return (calls.await, ReturnedCursors::new()) };
+        let calls = |context| self.respond(context, text, connection, message);
+        let response =
+            self.filter.deadlines.run(&self.filter.api.store, &stamp, context, calls).await;
+        let response = response.unwrap_or_else(|| Some(fail_all_calls(text, expired)));
+        let (Some(granted), Some(exchange)) = (&stamp.polls, exchange) else {
+            return (response, ReturnedCursors::new());
+        };
 
-        let (response, mut cursors) =
-            Box::pin(run_with_cursors(granted.clone(), stamp.filters.clone(), calls)).await;
+        let mut cursors = take(&mut exchange.lock().returned);
         if !cursors.is_empty() {
             let failed = filters_with_failed_polls(text, response.as_deref().unwrap_or_default());
             cursors.retain(|filter, _| !failed.contains(filter));
@@ -132,10 +143,9 @@ async fn respond_to_forwarded_request(
     let _busy = session.sender.connection.start_call();
     let message = Arc::new(WebSocketMessageContext::new(session.clone()));
     let id = stamp.id;
-    let calls =
-        port.respond_stamped(stamp, &text.bytes, &session.sender.connection, Some(&message));
-    let calls =
-        if id.attempt > 0 { run_as_retry(calls).left_future() } else { calls.right_future() };
+    let context = RequestContext { is_retry: id.attempt > 0, ..RequestContext::default() };
+    let connection = &session.sender.connection;
+    let calls = port.respond_stamped(context, stamp, &text.bytes, connection, Some(&message));
     let (response, cursors) = tokio::select! {
         () = session.sender.queue.closed() => return,
         response = calls => response,

@@ -3,6 +3,7 @@
 
 use super::{listener::RpcPort, proxied_requests};
 use crate::context::websocket_session::{WebSocketMessageContext, WebSocketSession};
+use blockraft_api::RequestContext;
 use blockraft_primitives::limits::RPC_WEBSOCKET_MESSAGE_COUNT_MAX;
 use blockraft_rpc_transport::{
     connections::ClientConnection,
@@ -77,9 +78,11 @@ async fn respond_to_message(
 ) {
     let _busy = session.sender.connection.start_call();
     let message = Arc::new(WebSocketMessageContext::new(session.clone()));
+    let connection = &session.sender.connection;
+    let context = RequestContext::default();
     let response = tokio::select! {
         () = session.sender.queue.closed() => return,
-        response = port.respond(&text.bytes, &session.sender.connection, Some(&message)) => response,
+        response = port.respond(context, &text.bytes, connection, Some(&message)) => response,
     };
     drop(text);
     if let Some(response) = response {

@@ -1,6 +1,6 @@
 //! Runs forwarded requests under the deadlines that their forwarder sets and extends.
 
-use blockraft_api::RequestDeadline;
+use blockraft_api::{RequestContext, RequestDeadline};
 use blockraft_primitives::ClusterVersion;
 use blockraft_rpc_transport::protocol::{DeadlineExtension, RequestStamp, unknown_outcome_advice};
 use blockraft_storage::Store;
@@ -14,10 +14,6 @@ const DEADLINE_EXTENSION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between checks of whether an expired deadline has been extended.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-tokio::task_local! {
-    static HAS_ENFORCED_DEADLINE: bool;
-}
-
 /// The deadlines of a port's running requests, by forwarder, sequence number and attempt.
 #[derive(Debug, Default)]
 pub(crate) struct RequestDeadlines(Mutex<BTreeMap<(u64, u64, u32), RequestDeadline>>);
@@ -29,20 +25,21 @@ struct DeadlineRegistration<'a> {
 }
 
 impl RequestDeadlines {
-    /// Runs the calls of a forwarded request under its deadline. They must not leave this task.
+    /// Adds a forwarded request's deadline to its context, and runs its calls with that context.
     /// Returns `None`, and runs nothing, if its deadline has passed.
-    pub(crate) async fn run<T>(
+    pub(crate) async fn run<F: Future + Send>(
         &self,
         store: &Store,
         stamp: &RequestStamp,
-        calls: impl Future<Output = T> + Send,
-    ) -> Option<T> {
+        mut context: RequestContext,
+        calls: impl FnOnce(RequestContext) -> F + Send,
+    ) -> Option<F::Output> {
         let RequestStamp { id, deadline, .. } = *stamp;
-        let has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
-        let calls = HAS_ENFORCED_DEADLINE.scope(has_enforced_deadline, calls);
+        context.has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
         let Some(deadline) = deadline.map(RequestDeadline::expiring_at) else {
-            return Some(calls.await);
+            return Some(calls(context).await);
         };
+
         let registration =
             DeadlineRegistration { deadlines: self, key: (id.forwarder, id.sequence, id.attempt) };
         self.0.lock().insert(registration.key, deadline.clone());
@@ -53,7 +50,9 @@ impl RequestDeadlines {
             }
             sleep(DEADLINE_CHECK_INTERVAL).await;
         }
-        Some(deadline.scope(calls).await)
+
+        context.deadline = Some(deadline);
+        Some(calls(context).await)
     }
 
     pub(crate) fn extend(&self, extension: &DeadlineExtension) {
@@ -82,5 +81,5 @@ pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
 /// Returns the advice to the client of the running request if its outcome is unknown; see
 /// [`unknown_outcome_advice`].
 pub(crate) fn current_unknown_outcome_advice() -> String {
-    unknown_outcome_advice(HAS_ENFORCED_DEADLINE.try_with(|it| *it).unwrap_or(false))
+    unknown_outcome_advice(RequestContext::with_current(|request| request.has_enforced_deadline))
 }

@@ -1,0 +1,61 @@
+//! The facts of the request that the current task serves.
+
+use crate::RequestDeadline;
+use blockraft_rpc_transport::{
+    connections::ClientConnection,
+    protocol::{ForwardedFilters, GrantedPolls, ReturnedCursors},
+};
+use parking_lot::Mutex;
+use std::sync::{Arc, atomic::AtomicBool};
+
+tokio::task_local! {
+    static CURRENT: RequestContext;
+}
+
+/// The privileges, deadline and origin of a request.
+///
+/// Code outside [`Self::scope`], such as a spawned task or a worker thread, sees the default
+/// context, which has no privilege.
+#[derive(Debug, Default)]
+pub struct RequestContext {
+    /// Whether the client has sent the test key, or its port requires none.
+    pub has_test_access: bool,
+    /// Whether the client has sent the admin key.
+    pub has_admin_access: bool,
+    /// Whether a proxy has sent the request again, because it lost the response.
+    pub is_retry: bool,
+    /// The deadline of a forwarded request that writes.
+    pub deadline: Option<RequestDeadline>,
+    /// Whether there is a deadline, and every member that can become the leader checks it.
+    pub has_enforced_deadline: bool,
+    /// The connection of an HTTP request, whose reads are cancelled if the client disconnects.
+    pub http_connection: Option<Arc<ClientConnection>>,
+    /// Whether the request was found abandoned. It stays set, so that the remaining reads of a
+    /// batch do not start when the contention ends.
+    pub is_abandoned: AtomicBool,
+    /// The filter cursors, if the request comes from a forwarder that holds them.
+    pub cursors: Option<Arc<Mutex<FilterCursorExchange>>>,
+}
+
+/// The filter cursors that a forwarded request has brought, and those that it returns.
+#[derive(Debug)]
+pub struct FilterCursorExchange {
+    /// The granted polls that no call has taken yet.
+    pub unclaimed: GrantedPolls,
+    /// The forwarder's records of the filters that the request names.
+    pub filters: ForwardedFilters,
+    /// The cursors that the calls have reached.
+    pub returned: ReturnedCursors,
+}
+
+impl RequestContext {
+    /// Runs `request` in this context. It inherits nothing from an enclosing one.
+    pub fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, request)
+    }
+
+    /// Calls `read` with the current task's context, or with the default one if it has none.
+    pub fn with_current<T>(read: impl Fn(&Self) -> T) -> T {
+        CURRENT.try_with(&read).unwrap_or_else(|_| read(&Self::default()))
+    }
+}
