@@ -13,6 +13,8 @@ mod address_readers;
 mod address_report;
 mod backup_checker;
 mod cluster_address;
+mod cluster_samplers;
+mod cluster_samples;
 mod data_directories;
 mod data_loss_scenarios;
 mod disk_faults;
@@ -29,6 +31,7 @@ mod network_proxies;
 mod nonce_check;
 mod read_order;
 mod report;
+mod stream_failures;
 mod timeline;
 mod upstream_node;
 
@@ -75,13 +78,11 @@ use upstream_node::UpstreamDevNode;
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
 /// An upper estimate of the average time that a fault takes, used to size the pre-signed load.
-const FAULT_DURATION_MAX: Duration = Duration::from_secs(8);
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(12);
 /// How long a fault injection step waits for the acknowledgement of a call of [`LOGGER_CONTRACT`].
 const LOGGER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of steps after which the cluster recovers fully, and must serve every read.
 const STEPS_PER_RECOVERY: usize = 25;
-/// The conditions that end with any fault.
-const HEALTHY_CONDITIONS: [RunCondition; 2] = [RunCondition::Healthy, RunCondition::HasAllBlocks];
 /// The round trip between members during the last reads at the cluster address. Followers are then
 /// behind the leader half of the time.
 const FINAL_READS_DELAY: Duration = Duration::from_millis(100);
@@ -202,7 +203,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let plan = if args.stay_mixed { plan.with_mixed_releases() } else { plan };
     let members = injector.cluster.endpoints();
-    injector.address.begin(injector.older_release_conditions()?);
+    injector.address.begin(&injector.older_release_conditions(1..=args.nodes.into())?);
     let clients = AddressClients::start(&injector.address, &members, &features).await?;
     let (faults, last_fault) = run_fault_plan(
         &mut injector,
@@ -231,7 +232,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         scenario
             .format
             .print_progress(format_args!("taking over the followed chain and killing the leader"));
-        injector.address.end(&HEALTHY_CONDITIONS);
+        injector.address.end(&[RunCondition::Healthy]);
         upstream.take_over_with_leader_crash(&mut injector, seed).await?;
     }
 
@@ -264,7 +265,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     comparison.compare_nodes(&nodes, height).await?;
     drop(restored);
 
-    injector.address.end(&HEALTHY_CONDITIONS);
+    injector.address.end(&[RunCondition::Healthy]);
     let rounds = if args.stay_mixed { 0 } else { args.mistakes };
     let mistakes = data_loss_scenarios::run(&mut injector, seed, rounds, scenario.format).await?;
     if rounds > 0 {
@@ -314,12 +315,6 @@ async fn begin_healthy_period(injector: &mut FaultInjector) -> anyhow::Result<()
     data_loss_scenarios::wait_until_cluster_settles(injector).await?;
     tokio::time::sleep(PROBE_DELAY).await;
     injector.address.begin(&[RunCondition::Healthy]);
-    for (voter, endpoint) in injector.features.voters.iter().zip(injector.cluster.endpoints()) {
-        if voter.blocks.is_none() && has_block_one(endpoint).await {
-            injector.address.begin(&[RunCondition::HasAllBlocks]);
-            break;
-        }
-    }
     Ok(())
 }
 
@@ -544,6 +539,8 @@ async fn run_fault_plan(
             && fault_count >= fault_count_min
             && started_at.elapsed() + step.quiet_period >= duration
         {
+            format
+                .print_progress(format_args!("{fault_count} faults: {}", clients.describe_reads()));
             return Ok((report, step_ended_at));
         }
         tokio::time::sleep_until((step_ended_at + step.quiet_period).into()).await;
@@ -552,7 +549,9 @@ async fn run_fault_plan(
         if step_count.is_multiple_of(STEPS_PER_RECOVERY) {
             begin_healthy_period(injector).await?;
             clients.wait_for_healthy_reads(false).await?;
-            injector.address.end(&HEALTHY_CONDITIONS);
+            injector.address.end(&[RunCondition::Healthy]);
+            format
+                .print_progress(format_args!("{fault_count} faults: {}", clients.describe_reads()));
         }
     }
 }

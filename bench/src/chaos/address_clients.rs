@@ -5,13 +5,14 @@ use super::{
     address_connection::{ClientPatience, RecordedClient},
     address_history::{AddressHistory, MinedPayment, ObservedChain, PaymentOutcome},
     address_listeners::{EventFields, follow_subscription, poll_filter},
-    address_readers::{HTTP_READER_COUNT, count_divided_requests, read_in_bursts, record_overload},
+    address_readers::{HTTP_READER_COUNT, read_in_bursts},
     address_report::AddressReport,
     cluster_address::ClusterAddress,
+    cluster_samplers::{sample_forwarder, sample_member},
     feature_selection::{
         ADDRESS_PAYER_COUNT, ChaosClusterFeatures, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT,
     },
-    read_order::{MonotonicValue, ObservationSource},
+    read_order::{MonotonicValue, ObservationSource, check_read_order},
     timeline::RunCondition,
 };
 use crate::{
@@ -49,8 +50,6 @@ pub(crate) struct AddressClients {
     history: watch::Sender<AddressHistory>,
     is_stopping: watch::Sender<bool>,
     senders: Vec<Address>,
-    /// The smallest `--blocks` of any member.
-    retained_blocks: Option<u64>,
     payers: JoinSet<()>,
     _listeners: JoinSet<()>,
 }
@@ -121,9 +120,18 @@ impl AddressClients {
         for client in [&http; HTTP_READER_COUNT].into_iter().chain([&socket, &impatient]) {
             listeners.spawn(read_in_bursts(client.clone(), values.clone(), origin));
         }
-        listeners.spawn(count_divided_requests(address.endpoint.clone(), http.history.clone()));
-        for member in members {
-            listeners.spawn(record_overload(member.clone(), http.history.clone()));
+
+        let first_link_port = address.link_ports.start;
+        listeners.spawn(sample_forwarder(
+            address.endpoint.clone(),
+            first_link_port,
+            http.history.clone(),
+        ));
+        for ((member, retention), id) in members.iter().zip(features.member_retentions()).zip(1..) {
+            http.history.send_modify(|history| {
+                history.samples.members.entry(id).or_default().retained_blocks = retention.blocks;
+            });
+            listeners.spawn(sample_member(http.over_http(member.clone()), id));
         }
 
         if features.has_reverts {
@@ -137,22 +145,14 @@ impl AddressClients {
             }
         }
 
-        let retained_blocks =
-            features.member_retentions().iter().filter_map(|member| member.blocks).min();
-        Ok(Self {
-            history: http.history,
-            is_stopping,
-            senders,
-            retained_blocks,
-            payers,
-            _listeners: listeners,
-        })
+        Ok(Self { history: http.history, is_stopping, senders, payers, _listeners: listeners })
     }
 
     /// Waits for further reads of a healthy cluster, so that no run passes without any. With
     /// `must_divide`, the forwarder must also divide some.
     pub(crate) async fn wait_for_healthy_reads(&self, must_divide: bool) -> anyhow::Result<()> {
         let before = self.history.borrow().report.clone();
+        let failed_before = self.history.borrow().failed_reads.len();
         let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
         loop {
             sleep(SETTLE_CHECK_INTERVAL).await;
@@ -160,7 +160,7 @@ impl AddressClients {
             let reads = now.healthy_reads - before.healthy_reads;
             let divided = now.read_order.divided_requests - before.read_order.divided_requests;
             let is_complete = reads >= HEALTHY_READ_COUNT && (divided > 0 || !must_divide);
-            if is_complete || now.failed_healthy_reads > 0 {
+            if is_complete || self.history.borrow().failed_reads.len() > failed_before {
                 return Ok(());
             }
             ensure!(
@@ -168,6 +168,19 @@ impl AddressClients {
                 "after the faults, the cluster address served {reads} reads, and divided {divided}; see forwarder.log"
             );
         }
+    }
+
+    /// Describes the reads so far, so that a long run has a result even if it is aborted later.
+    pub(crate) fn describe_reads(&self) -> String {
+        let mut report = AddressReport::default();
+        check_read_order(&self.history.borrow(), &mut report);
+
+        let AddressReport { read_order, exemptions, .. } = report;
+        let summary = format!(
+            "{} of {} reads at the address went back; exempt: {exemptions:?}",
+            read_order.stale, read_order.checked
+        );
+        [vec![summary], read_order.examples.texts].concat().join("\n")
     }
 
     /// Stops the clients once their calls have ended, and compares their history with the chain of
@@ -205,7 +218,7 @@ impl AddressClients {
             sleep(SETTLE_CHECK_INTERVAL).await;
             let history = self.history.borrow().clone();
             extend_chain(&mut chain, &mut client).await?;
-            let report = history.compare(&chain, due, self.retained_blocks);
+            let report = history.compare(&chain, due);
             if report.missed_events == 0 || Instant::now() >= deadline {
                 return Ok(report);
             }

@@ -31,6 +31,8 @@ use tokio::{
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long an impatient client waits for a response: less than a failover may take.
 const IMPATIENT_TIMEOUT: Duration = Duration::from_millis(800);
+/// The number of notifications that a client buffers: more than a member sends after a failover.
+const NOTIFICATION_COUNT_MAX: usize = 1 << 16;
 const RECEIPT_METHOD: &str = "eth_getTransactionReceipt";
 
 /// The rule by which an HTTP client closes its connection before the response.
@@ -112,19 +114,26 @@ impl RecordedClient {
         if self.socket.is_some() { "WebSocket" } else { "HTTP" }
     }
 
-    /// Returns the client's WebSocket, which is opened again if it was closed.
-    pub(crate) async fn websocket(&self) -> anyhow::Result<Arc<WsClient>> {
+    /// Returns the client's WebSocket, which is opened again if it was closed. Sets `started_at` to
+    /// the end of the wait for other clients' handshakes, which the forwarder has not caused.
+    pub(crate) async fn websocket(
+        &self,
+        started_at: &mut Instant,
+    ) -> anyhow::Result<Arc<WsClient>> {
         let mut socket = self
             .socket
             .as_ref()
             .context("cannot open a WebSocket: this client uses HTTP")?
             .lock()
             .await;
+        *started_at = Instant::now();
         if let Some(open) = socket.as_ref().filter(|socket| socket.is_connected()) {
             return Ok(open.clone());
         }
         let (host, port) = self.endpoint.host_and_port();
-        let builder = WsClientBuilder::default().request_timeout(CLIENT_TIMEOUT);
+        let builder = WsClientBuilder::default()
+            .request_timeout(CLIENT_TIMEOUT)
+            .max_buffer_capacity_per_subscription(NOTIFICATION_COUNT_MAX);
         let opened = Arc::new(builder.build(format!("ws://{host}:{port}")).await?);
         Ok(socket.insert(opened).clone())
     }
@@ -137,7 +146,7 @@ impl RecordedClient {
     ) -> anyhow::Result<T> {
         let mut sent_at = Instant::now();
         let result = if self.socket.is_some() {
-            match self.websocket().await {
+            match self.websocket(&mut sent_at).await {
                 Ok(socket) => {
                     // The handshake has had its own time limit.
                     sent_at = Instant::now();
@@ -203,7 +212,8 @@ impl RecordedClient {
         Ok(result)
     }
 
-    async fn post(&mut self, method: &str, params: Vec<Value>) -> anyhow::Result<Value> {
+    /// Calls a method over HTTP, without recording the request.
+    pub(crate) async fn post(&mut self, method: &str, params: Vec<Value>) -> anyhow::Result<Value> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => HttpConnection::open(&self.endpoint).await?,

@@ -3,8 +3,9 @@
 
 use super::{
     address_report::{AddressReport, Exemption},
+    cluster_samples::ClusterSamples,
     event_streams::{ChainEvent, EventStream},
-    read_order::{ValueObservation, check_read_order},
+    read_order::{MonotonicValue, ObservationSource, ValueObservation, check_read_order},
     timeline::{RunCondition, RunTimeline, TimeSpan},
 };
 use alloy_primitives::{B256, Bytes};
@@ -65,6 +66,9 @@ struct PaymentCalls {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressHistory {
     pub(crate) timeline: RunTimeline,
+    pub(crate) samples: ClusterSamples,
+    /// The time and the description of each read that has failed while no fault was injected.
+    pub(crate) failed_reads: Vec<(TimeSpan, String)>,
     pub(crate) streams: Vec<EventStream>,
     pub(crate) observations: Vec<ValueObservation>,
     /// The hashes of the acknowledged calls, oldest first.
@@ -123,10 +127,9 @@ impl AddressHistory {
         }
     }
 
-    /// Checks how long a request has waited, and whether a read was allowed to fail.
+    /// Checks how long a request has waited, and records a failed read.
     pub(crate) fn record_request(&mut self, method: &str, span: &TimeSpan, error: Option<String>) {
         let Self { report, timeline, .. } = self;
-        let time = timeline.format_time(span.end);
         let is_write = method.starts_with("eth_send");
         let (longest_ms, limit) = if is_write {
             (&mut report.longest_write_ms, WRITE_WAIT_MAX)
@@ -137,33 +140,33 @@ impl AddressHistory {
         *longest_ms = (*longest_ms).max(wait.as_millis() as u64);
         if wait > limit {
             report.overdue_requests += 1;
-            report.examples.add(format!("{time}: {method} waited for {wait:.1?}"));
+            let time = timeline.format_time(span.end);
+            report.examples.add(
+                method,
+                span.end,
+                format!("{time}: {method} waited for {wait:.1?}"),
+            );
         }
         if is_write {
             return;
         }
 
-        let is_healthy = timeline.is_healthy(span);
+        let is_healthy = timeline.covers(RunCondition::Healthy, span);
         report.healthy_reads += usize::from(is_healthy);
         let Some(error) = error else { return };
         if is_healthy {
-            report.failed_healthy_reads += 1;
-            report.examples.add(format!("{time}: {method} failed: {error}"));
+            self.failed_reads
+                .push((span.clone(), format!("{method} failed after {wait:.1?}: {error}")));
         } else {
             report.excuse(Exemption::FailedDuringFault, 1);
         }
     }
 
     /// Compares the history with the chain. The listeners must have reached the `due` events.
-    /// `retained_blocks` is the smallest `--blocks` of any member.
-    pub(crate) fn compare(
-        &self,
-        chain: &ObservedChain,
-        due: EventCounts,
-        retained_blocks: Option<u64>,
-    ) -> AddressReport {
+    pub(crate) fn compare(&self, chain: &ObservedChain, due: EventCounts) -> AddressReport {
         let mut report = self.report.clone();
-        check_read_order(&self.observations, &self.timeline, retained_blocks, &mut report);
+        check_read_order(self, &mut report);
+        self.check_failed_reads(&mut report);
         for (marker, calls) in &self.payments {
             let mined = chain.payments.get(marker).map(Vec::as_slice).unwrap_or_default();
             self.check_payment(calls, mined, &mut report);
@@ -173,12 +176,52 @@ impl AddressHistory {
             let first = self.first_block_after(stream.creation.end, chain);
             let first = first.unwrap_or_else(|| chain.event_counts());
             if stream.has_logs {
-                stream.check(&chain.logs, first.logs..due.logs, &self.timeline, &mut report);
+                stream.check(&chain.logs, first.logs..due.logs, self, &mut report);
             } else {
-                stream.check(&chain.blocks, first.blocks..due.blocks, &self.timeline, &mut report);
+                stream.check(&chain.blocks, first.blocks..due.blocks, self, &mut report);
             }
         }
         report
+    }
+
+    /// Returns the last block number that a client was shown before `time`, or 0.
+    pub(crate) fn block_shown_before(&self, time: Instant) -> u64 {
+        let count = self.observations.partition_point(|shown| shown.span.end < time);
+        let mut earlier = self.observations[..count].iter();
+        earlier
+            .rfind(|shown| shown.value == MonotonicValue::BlockNumber)
+            .map_or(0, |shown| shown.result)
+    }
+
+    /// Returns an upper estimate of the chain's head during `span`, from the members' samples and
+    /// from the next block number that a client has read.
+    pub(crate) fn highest_head(&self, span: &TimeSpan) -> u64 {
+        let count = self.observations.partition_point(|shown| shown.span.end <= span.end);
+        let next = self.observations[count..].iter().find(|shown| {
+            shown.value == MonotonicValue::BlockNumber
+                && shown.source == ObservationSource::Read
+                && shown.span.start > span.end
+        });
+        self.samples.highest_head(span).max(next.map_or(0, |shown| shown.result))
+    }
+
+    /// Describes a violation, with the conditions and the states of the cluster at its time.
+    pub(crate) fn describe(&self, at: Instant, violation: &str) -> String {
+        let time = self.timeline.format_time(at);
+        let conditions = self.timeline.conditions_at(at);
+        format!("{time}: {violation}; conditions {conditions:?}; {}", self.samples.describe(at))
+    }
+
+    /// Checks the reads that have failed without a fault. One steady member must serve them all.
+    fn check_failed_reads(&self, report: &mut AddressReport) {
+        for (span, text) in &self.failed_reads {
+            if self.samples.steady_members(span).is_empty() {
+                report.excuse(Exemption::FailedUnderOverload, 1);
+            } else {
+                report.failed_healthy_reads += 1;
+                report.examples.add("failed read", span.end, self.describe(span.end, text));
+            }
+        }
     }
 
     /// Returns the position of the first block that is certainly younger than `time`, because it
@@ -217,8 +260,10 @@ impl AddressHistory {
             merged = 0;
         }
         if lost + merged + paid_twice + paid_after_refusal > 0 {
-            let time = self.timeline.format_time(calls.span.start);
-            report.examples.add(format!("{time}: {:?} paid {paid} times", calls.outcomes));
+            let wait = calls.span.end - calls.span.start;
+            let text =
+                format!("{:?} after {wait:.1?}, and the chain has {mined:?}", calls.outcomes);
+            report.examples.add("payment", calls.span.end, self.describe(calls.span.end, &text));
         }
 
         report.acknowledged += acknowledged;
@@ -231,12 +276,40 @@ impl AddressHistory {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::{PaymentOutcome::*, RunCondition::*, *};
-    use crate::chaos::timeline::tests::{span, timeline};
+    use crate::chaos::{
+        cluster_samples::tests::{SampledFault, samples},
+        timeline::tests::{span, timeline},
+    };
+    use std::ops::Range;
+
+    /// Returns the history of a cluster with these periods and faults, and without clients.
+    pub(crate) fn history(
+        periods: &[(RunCondition, Range<u64>)],
+        faults: &[(SampledFault, Range<u64>)],
+    ) -> AddressHistory {
+        AddressHistory {
+            timeline: timeline(periods),
+            samples: samples(faults),
+            ..AddressHistory::default()
+        }
+    }
 
     fn history_with(condition: RunCondition) -> AddressHistory {
-        AddressHistory { timeline: timeline(&[(condition, 0..10)]), ..AddressHistory::default() }
+        history(&[(condition, 0..10)], &[])
+    }
+
+    #[test]
+    fn overload_excuses_a_failed_read_only_if_it_affects_every_member() {
+        for ids in [vec![], vec![1], vec![2], vec![1, 2]] {
+            let faults: Vec<_> = ids.iter().map(|id| (SampledFault::Down(*id), 25..26)).collect();
+            let mut history = history(&[(Healthy, 0..60)], &faults);
+            history.record_request("eth_blockNumber", &span(20..30), Some("error".to_owned()));
+            let report = history.compare(&ObservedChain::default(), EventCounts::default());
+            let found = [report.failed_healthy_reads, report.exemptions.values().sum()];
+            assert_eq!(found, if ids.len() == 2 { [0, 1] } else { [1, 0] }, "{ids:?}");
+        }
     }
 
     #[test]
@@ -268,7 +341,7 @@ mod tests {
     fn read_fails_only_during_faults_and_within_its_time() {
         // The columns are failed reads of a healthy cluster, excused ones, and overdue requests.
         for (method, seconds, condition, expected) in [
-            ("eth_blockNumber", 1..2, Healthy, [1, 0, 0]),
+            ("eth_blockNumber", 5..6, Healthy, [1, 0, 0]),
             ("eth_blockNumber", 9..11, Healthy, [0, 1, 0]),
             ("eth_blockNumber", 0..25, MixedReleases, [0, 1, 1]),
             ("eth_blockNumber", 0..25, ForwarderPaused, [0, 1, 0]),
@@ -277,7 +350,7 @@ mod tests {
         ] {
             let mut history = history_with(condition);
             history.record_request(method, &span(seconds.clone()), Some("error".to_owned()));
-            let report = history.report;
+            let report = history.compare(&ObservedChain::default(), EventCounts::default());
             let excused = report.exemptions.values().sum();
             let found = [report.failed_healthy_reads, excused, report.overdue_requests];
             assert_eq!(found, expected, "{method} at {seconds:?}, {condition:?}");

@@ -5,6 +5,7 @@ use super::{
     event_streams::{ChainEvent, EventStream, StreamEnd},
     feature_selection::LOGGER_CONTRACT,
     read_order::{MonotonicValue, ObservationSource},
+    stream_failures::StreamFailure,
 };
 use alloy_primitives::{B256, U64};
 use jsonrpsee::core::client::SubscriptionClientT;
@@ -41,6 +42,9 @@ impl EventFields {
 struct RecordedStream {
     client: RecordedClient,
     index: usize,
+    /// The time of the last successful poll or notification.
+    served_at: Instant,
+    reached_block: u64,
 }
 
 impl RecordedStream {
@@ -57,29 +61,47 @@ impl RecordedStream {
         };
         let index = client.history.borrow().streams.len();
         client.history.send_modify(|history| history.streams.push(stream));
-        Self { client: client.clone(), index }
+        let reached_block = client.history.borrow().block_shown_before(sent_at);
+        Self { client: client.clone(), index, served_at: sent_at, reached_block }
+    }
+
+    /// Records a successful poll, which has reached every block that was shown before it.
+    fn record_poll(&mut self, events: Vec<Value>, sent_at: Instant) {
+        self.served_at = sent_at;
+        self.reached_block = self.client.history.borrow().block_shown_before(sent_at);
+        for event in events {
+            self.record(event, sent_at);
+        }
     }
 
     /// Records a block hash, a header or a log. Anything else becomes an event of no block.
-    fn record(&self, event: Value, requested_at: Instant) {
+    fn record(&mut self, event: Value, requested_at: Instant) {
         let fields = if event.is_string() { json!({ "hash": event }) } else { event };
         let fields: EventFields = serde_json::from_value(fields).unwrap_or_default();
         let span = requested_at..Instant::now();
         self.client.history.send_modify(|history| {
             history.streams[self.index].record(fields.to_event(), fields.removed, span);
         });
-        if !fields.removed {
+
+        self.served_at = requested_at;
+        if !fields.removed && !fields.number.is_zero() {
+            self.reached_block = fields.number.to();
             let source = ObservationSource::Event;
             self.client.observe(
                 MonotonicValue::BlockNumber,
-                fields.number.to(),
+                self.reached_block,
                 source,
                 requested_at,
             );
         }
     }
 
-    fn end(self, end: StreamEnd) {
+    fn failure(&self, at: Instant, error: String) -> StreamEnd {
+        let silence = self.served_at..at;
+        StreamEnd::Failed(StreamFailure { error, silence, reached_block: self.reached_block })
+    }
+
+    fn end(&self, end: StreamEnd) {
         self.client.history.send_modify(|history| history.streams[self.index].end = Some(end));
     }
 }
@@ -101,7 +123,7 @@ pub(crate) async fn poll_filter(
         };
         let Ok(id) = installed else { continue };
 
-        let stream = RecordedStream::new(&client, true, has_logs, sent_at);
+        let mut stream = RecordedStream::new(&client, true, has_logs, sent_at);
         let mut event_count = 0;
         let mut end = StreamEnd::Replaced;
         while event_count < event_count_max {
@@ -111,12 +133,10 @@ pub(crate) async fn poll_filter(
             match polled.map_err(|error| format!("{error:#}")) {
                 Ok(events) => {
                     event_count += events.len();
-                    for event in events {
-                        stream.record(event, sent_at);
-                    }
+                    stream.record_poll(events, sent_at);
                 }
                 Err(error) if error.contains("filter not found") || error.contains("pruned") => {
-                    end = StreamEnd::Failed { at: Instant::now(), error };
+                    end = stream.failure(Instant::now(), error);
                     break;
                 }
                 Err(_) => {}
@@ -135,12 +155,12 @@ pub(crate) async fn follow_subscription(client: RecordedClient, has_logs: bool) 
         } else {
             vec![json!("newHeads")]
         };
-        let sent_at = Instant::now();
-        let Ok(socket) = client.websocket().await else { continue };
+        let mut sent_at = Instant::now();
+        let Ok(socket) = client.websocket(&mut sent_at).await else { continue };
         let subscribed = socket.subscribe::<Value, _>("eth_subscribe", params, "eth_unsubscribe");
         let Ok(mut subscription) = subscribed.await else { continue };
 
-        let stream = RecordedStream::new(&client, false, has_logs, sent_at);
+        let mut stream = RecordedStream::new(&client, false, has_logs, sent_at);
         while let Some(Ok(event)) = subscription.next().await {
             stream.record(event, Instant::now());
         }
@@ -149,6 +169,6 @@ pub(crate) async fn follow_subscription(client: RecordedClient, has_logs: bool) 
             Ok(error) => error.to_string(),
             Err(_) => "ended on an open socket".to_owned(),
         };
-        stream.end(StreamEnd::Failed { at, error });
+        stream.end(stream.failure(at, error));
     }
 }

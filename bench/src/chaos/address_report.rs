@@ -1,27 +1,37 @@
 //! The findings at the cluster address, and the list of everything that its checks excuse.
 
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// The number of violations that a list of examples describes.
 const EXAMPLE_COUNT_MAX: usize = 20;
+/// The time within which violations of one kind get a single description.
+const BURST_DURATION: Duration = Duration::from_secs(5);
 
 /// A deviation from a promise of the cluster address, with a cause that the manual names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Exemption {
     FailedDuringFault,
+    FailedUnderOverload,
     StaleAfterRestart,
     StaleAfterUndo,
     StaleAfterOlderRefusal,
     PrunedReceipt,
+    PrunedDuringFailover,
+    PrunedWithOlderRelease,
     UndonePayment,
     UndoneEvent,
     RepeatedAfterRestart,
     RepeatedWithoutPositions,
     MissedWithoutPositions,
     EndedByRestart,
-    EndedByUndo,
+    LostAfterRestart,
+    EndedByRollback,
+    EndedWithoutUnwind,
     EndedByRetention,
     EndedWithoutMember,
     EndedByOlderRelease,
@@ -29,22 +39,36 @@ pub(crate) enum Exemption {
 
 impl Exemption {
     /// Every exemption, with its text in the report.
-    pub(crate) const DESCRIPTIONS: [(Self, &str); 15] = [
-        (Self::FailedDuringFault, "reads that failed during faults, or while a member was unready"),
+    pub(crate) const DESCRIPTIONS: [(Self, &str); 20] = [
+        (Self::FailedDuringFault, "reads that failed during faults"),
+        (
+            Self::FailedUnderOverload,
+            "reads that failed without a fault, while no member stayed ready",
+        ),
         (Self::StaleAfterRestart, "reads behind a response of an earlier run of the forwarder"),
         (Self::StaleAfterUndo, "reads behind a response that a revert or a rollback undid"),
         (Self::StaleAfterOlderRefusal, "reads behind a refusal while releases were mixed"),
-        (Self::PrunedReceipt, "missing receipts that were older than a member's --blocks"),
+        (Self::PrunedReceipt, "pruned receipts that no ready member of the forwarder retained"),
+        (Self::PrunedDuringFailover, "pruned receipts while a fault changed the primary"),
+        (
+            Self::PrunedWithOlderRelease,
+            "pruned receipts while an earlier release hid its retention",
+        ),
         (Self::UndonePayment, "acknowledged calls that a revert or a rollback undid"),
         (Self::UndoneEvent, "events of blocks that a revert or a rollback undid"),
         (Self::RepeatedAfterRestart, "events that a filter repeated after the forwarder's restart"),
         (Self::RepeatedWithoutPositions, "events that a filter repeated while a member ran 0.5.0"),
         (Self::MissedWithoutPositions, "events that a filter missed while a member ran 0.5.0"),
-        (Self::EndedByRestart, "streams that ended after the forwarder's restart"),
-        (Self::EndedByUndo, "streams that a revert or a rollback ended"),
+        (Self::EndedByRestart, "subscriptions that ended with their forwarder"),
+        (
+            Self::LostAfterRestart,
+            "filters of an earlier forwarder, at a member without their record",
+        ),
+        (Self::EndedByRollback, "streams that a rollback of disks ended"),
+        (Self::EndedWithoutUnwind, "subscriptions at a member that lacked the blocks of a revert"),
         (Self::EndedByRetention, "streams whose missed events were no longer kept"),
         (Self::EndedWithoutMember, "subscriptions that found no member for 10 s"),
-        (Self::EndedByOlderRelease, "filters that were lost with a member of an earlier release"),
+        (Self::EndedByOlderRelease, "lost filters that an earlier release could not install again"),
     ];
 }
 
@@ -65,7 +89,9 @@ pub(crate) struct AddressReport {
     pub(crate) paid_after_refusal: usize,
     pub(crate) events: usize,
     pub(crate) missed_events: usize,
-    /// Number of events that were repeated, or that are not in the chain.
+    /// Number of events that were repeated with an exemption.
+    pub(crate) allowed_repeats: usize,
+    /// Number of other events that were repeated, or that are not in the chain.
     pub(crate) wrong_events: usize,
     /// Number of filters and subscriptions.
     pub(crate) streams: usize,
@@ -90,9 +116,14 @@ pub(crate) struct AddressReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ReadOrderReport {
+    /// Number of reads without an exemption.
     pub(crate) checked: usize,
-    /// Number of reads that went back.
+    /// Number of checked reads that went back.
     pub(crate) stale: usize,
+    /// Number of reads with an exemption.
+    pub(crate) exempt: usize,
+    /// Number of exempt reads that went back. Only such reads get an exemption.
+    pub(crate) exempt_stale: usize,
     /// Number of requests that went to another member than the forwarder's primary.
     pub(crate) divided_requests: u64,
     pub(crate) examples: ViolationExamples,
@@ -100,12 +131,24 @@ pub(crate) struct ReadOrderReport {
 
 /// Descriptions of the first distinct violations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct ViolationExamples(pub(crate) Vec<String>);
+#[serde(transparent)]
+pub(crate) struct ViolationExamples {
+    pub(crate) texts: Vec<String>,
+    /// The kind and the time of each described violation.
+    #[serde(skip)]
+    described: Vec<(String, Instant)>,
+}
 
 impl ViolationExamples {
-    pub(crate) fn add(&mut self, violation: String) {
-        if self.0.len() < EXAMPLE_COUNT_MAX && !self.0.contains(&violation) {
-            self.0.push(violation);
+    /// Adds a description, unless the list is full or has one of the same kind and burst.
+    pub(crate) fn add(&mut self, kind: &str, at: Instant, text: String) {
+        let is_described = self
+            .described
+            .iter()
+            .any(|(other, since)| other == kind && (*since..*since + BURST_DURATION).contains(&at));
+        if self.texts.len() < EXAMPLE_COUNT_MAX && !is_described {
+            self.described.push((kind.to_owned(), at));
+            self.texts.push(text);
         }
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct ClusterAddress {
     forwarder: Option<ChildProcess>,
     links: NetworkFaultProxies,
     /// The ports of the links. The forwarder's port follows them.
-    link_ports: Range<u16>,
+    pub(crate) link_ports: Range<u16>,
     voter_count: usize,
     /// The member that the forwarder has last named as its current one.
     current_member: u64,
@@ -89,7 +89,12 @@ impl ClusterAddress {
 
     /// Records that conditions hold from now on.
     pub(crate) fn begin(&self, conditions: &[RunCondition]) {
-        self.history.send_modify(|history| history.timeline.begin(conditions, Instant::now()));
+        self.begin_at(conditions, Instant::now());
+    }
+
+    /// Records that conditions have held since `from`.
+    pub(crate) fn begin_at(&self, conditions: &[RunCondition], from: Instant) {
+        self.history.send_modify(|history| history.timeline.begin(conditions, from));
     }
 
     /// Records that conditions no longer hold.
@@ -154,6 +159,8 @@ impl ClusterAddress {
         // The clients read the last notifications.
         sleep(START_POLL_INTERVAL).await;
         self.end(&[RunCondition::ForwarderExiting]);
+        let now = Instant::now();
+        self.history.send_modify(|history| history.samples.forwarder.push(now..now, None));
 
         self.discovers = !self.discovers;
         self.start_forwarder().await

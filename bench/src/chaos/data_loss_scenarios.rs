@@ -156,6 +156,8 @@ impl<'a> DataLossScenarios<'a> {
             .await?;
         let (leader, _) = self.injector.cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
 
+        let transfers_before = self.count_transfers(&ids)?;
+        let reverted_at = Instant::now();
         self.injector.address.begin(&[RunCondition::Undoing]);
         let is_reverted =
             match self.call_member::<bool>(leader, "evm_revert", json!([snapshot])).await {
@@ -174,7 +176,7 @@ impl<'a> DataLossScenarios<'a> {
         // Until the chain has grown beyond the old head, ready members may be on either side of the
         // revert.
         let height = self.injector.cluster.highest_head_number().await.max(height) + 10;
-        for id in ids {
+        for &id in &ids {
             self.injector
                 .cluster
                 .wait_for_member_height(id, height, CLUSTER_SETTLE_TIMEOUT)
@@ -189,7 +191,23 @@ impl<'a> DataLossScenarios<'a> {
         }
         self.wait_until_settled().await?;
         self.injector.address.end(&[RunCondition::Undoable, RunCondition::Undoing]);
+
+        let transfers_after = self.count_transfers(&ids)?;
+        for (index, id) in ids.into_iter().enumerate() {
+            if is_reverted
+                && (absent == Some(id) || transfers_after[index] > transfers_before[index])
+            {
+                let conditions = [RunCondition::LacksUnwind(id)];
+                self.injector.address.begin_at(&conditions, reverted_at);
+                self.injector.address.end(&conditions);
+            }
+        }
         Ok(())
+    }
+
+    /// Returns the number of state transfers of each of these members.
+    fn count_transfers(&self, ids: &[u64]) -> anyhow::Result<Vec<usize>> {
+        ids.iter().map(|id| self.count_in_logs(&[*id], "snapshot installed")).collect()
     }
 
     /// Loses acknowledged transactions by restoring outdated data directories. A bare majority
@@ -207,8 +225,8 @@ impl<'a> DataLossScenarios<'a> {
             self.wait_until_settled().await?;
         }
 
-        // A replica that had the lost blocks would abandon its whole chain, like any member that is
-        // outvoted. So the absent voters first get all that the replicas have.
+        // The replicas stop before the absent voters, so that they hold none of the lost blocks.
+        // Otherwise they would abandon their whole chain.
         self.injector.address.begin(&[RunCondition::Undoable]);
         let cluster = &mut self.injector.cluster;
         self.replicas.iter().try_for_each(|id| cluster.kill_member(*id))?;
@@ -224,7 +242,7 @@ impl<'a> DataLossScenarios<'a> {
             self.injector.cluster.stop_member(*id).await?;
         }
 
-        self.injector.address.begin(&[RunCondition::Undoing]);
+        self.injector.address.begin(&[RunCondition::Undoing, RunCondition::RollingBack]);
         for id in rolled_back {
             replace_dir_contents(&self.outdated_datadir(*id), &self.injector.datadir(*id))?;
         }
@@ -236,7 +254,11 @@ impl<'a> DataLossScenarios<'a> {
         let abandoned = self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)?;
         up_to_date.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.wait_until_settled().await?;
-        self.injector.address.end(&[RunCondition::Undoable, RunCondition::Undoing]);
+        self.injector.address.end(&[
+            RunCondition::Undoable,
+            RunCondition::Undoing,
+            RunCondition::RollingBack,
+        ]);
 
         self.report.rightly_abandoned +=
             self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
@@ -271,10 +293,10 @@ impl<'a> DataLossScenarios<'a> {
         self.injector.cluster.stop_member(id).await?;
         replace_dir_contents(&self.injector.pre_upgrade_datadir(id), &self.injector.datadir(id))?;
         self.injector.cluster.set_binary(id, old_binary);
-        let conditions = self.injector.older_release_conditions()?;
-        self.injector.address.begin(conditions);
+        let conditions = self.injector.older_release_conditions([id])?;
+        self.injector.address.begin(&conditions);
         self.observe_with_faulty_member(id).await?;
-        self.injector.address.end(conditions);
+        self.injector.address.end(&conditions);
 
         let FaultInjector { cluster, binary, wiped_members, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);

@@ -2,19 +2,13 @@
 //! cause that the manual names.
 
 use super::{
+    address_history::AddressHistory,
     address_report::{AddressReport, Exemption},
-    timeline::{RunCondition, RunTimeline, TimeSpan},
+    stream_failures::StreamFailure,
+    timeline::{RunCondition, TimeSpan},
 };
 use alloy_primitives::B256;
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    time::{Duration, Instant},
-};
-
-/// The shortest time without events after which a stream may have run out of members or of retained
-/// events. The forwarder waits for 10 s, but the last event may have arrived late.
-const SILENCE_MIN: Duration = Duration::from_secs(7);
+use std::{collections::BTreeMap, ops::Range, time::Instant};
 
 /// A block or a log, identified by its block's hash and by the log's index.
 pub(crate) type ChainEvent = (B256, Option<u64>);
@@ -38,10 +32,7 @@ pub(crate) struct EventStream {
 pub(crate) enum StreamEnd {
     /// The listener has replaced the stream while it worked.
     Replaced,
-    Failed {
-        at: Instant,
-        error: String,
-    },
+    Failed(StreamFailure),
 }
 
 impl EventStream {
@@ -54,13 +45,13 @@ impl EventStream {
         }
     }
 
-    /// Compares the stream with the `positions` of the events in the final chain. It owes those in
-    /// `due`, up to its own end.
+    /// Compares the stream with the `positions` of the events in the final chain. The stream must
+    /// deliver the events in `due`, unless it ends first.
     pub(crate) fn check(
         &self,
         positions: &BTreeMap<ChainEvent, usize>,
         due: Range<usize>,
-        timeline: &RunTimeline,
+        history: &AddressHistory,
         report: &mut AddressReport,
     ) {
         report.streams += 1;
@@ -76,12 +67,19 @@ impl EventStream {
                 // An undone log must be removed before the stream continues.
                 let is_last = self.end.is_some() && Some(index) > last_in_chain;
                 let is_undone = (is_last || !self.has_logs)
-                    && timeline.overlaps(RunCondition::Undoable, &(self.creation.start..span.end));
+                    && history
+                        .timeline
+                        .overlaps(RunCondition::Undoable, &(self.creation.start..span.end));
                 if is_undone {
                     report.excuse(Exemption::UndoneEvent, 1);
                 } else {
                     report.wrong_events += 1;
-                    report.examples.add(self.describe(timeline, span.end, "an event of no block"));
+                    self.add_example(
+                        history,
+                        span.end,
+                        &format!("{event:?} is not in the chain"),
+                        report,
+                    );
                 }
                 continue;
             };
@@ -90,9 +88,9 @@ impl EventStream {
             let earlier_at =
                 requested_at.insert(position, span.start).unwrap_or(self.creation.start);
             if position > expected {
-                self.check_gap(expected..position, &(previous_at..span.end), timeline, report);
+                self.check_gap(expected..position, &(previous_at..span.end), history, report);
             } else if position < expected {
-                self.check_repeat(&(earlier_at..span.end), timeline, report);
+                self.check_repeat(&(earlier_at..span.end), history, report);
             }
             next = Some(expected.max(position + 1));
             previous_at = span.start;
@@ -100,11 +98,11 @@ impl EventStream {
 
         let unreported = due.end.saturating_sub(next.unwrap_or(due.start));
         match &self.end {
-            Some(StreamEnd::Failed { at, error }) => self.check_end(*at, error, timeline, report),
+            Some(StreamEnd::Failed(failure)) => self.check_failure(failure, history, report),
             None if unreported > 0 => {
                 report.missed_events += unreported;
                 let text = format!("the last {unreported} events did not arrive");
-                report.examples.add(self.describe(timeline, previous_at, &text));
+                self.add_example(history, previous_at, &text, report);
             }
             Some(StreamEnd::Replaced) | None => {}
         }
@@ -114,77 +112,80 @@ impl EventStream {
         &self,
         missed: Range<usize>,
         span: &TimeSpan,
-        timeline: &RunTimeline,
+        history: &AddressHistory,
         report: &mut AddressReport,
     ) {
-        if self.is_filter && timeline.overlaps(RunCondition::NoPositions, span) {
+        if self.is_filter && history.timeline.overlaps(RunCondition::NoPositions, span) {
             report.excuse(Exemption::MissedWithoutPositions, missed.len());
         } else {
             report.missed_events += missed.len();
-            report.examples.add(self.describe(timeline, span.end, &format!("missed {missed:?}")));
+            self.add_example(history, span.end, &format!("missed {missed:?}"), report);
         }
     }
 
     /// Checks an event that has arrived at both ends of `span`.
-    fn check_repeat(&self, span: &TimeSpan, timeline: &RunTimeline, report: &mut AddressReport) {
-        if self.is_filter && timeline.overlaps(RunCondition::ForwarderExiting, span) {
+    fn check_repeat(&self, span: &TimeSpan, history: &AddressHistory, report: &mut AddressReport) {
+        if self.is_filter && history.timeline.overlaps(RunCondition::ForwarderExiting, span) {
             report.excuse(Exemption::RepeatedAfterRestart, 1);
-        } else if self.is_filter && timeline.overlaps(RunCondition::NoPositions, span) {
+        } else if self.is_filter && history.timeline.overlaps(RunCondition::NoPositions, span) {
             report.excuse(Exemption::RepeatedWithoutPositions, 1);
-        } else if !self.has_logs && timeline.overlaps(RunCondition::Undoing, span) {
+        } else if !self.has_logs && history.timeline.overlaps(RunCondition::Undoing, span) {
             // A block that is mined again may have the same hash.
             report.excuse(Exemption::UndoneEvent, 1);
         } else {
             report.wrong_events += 1;
-            report.examples.add(self.describe(timeline, span.end, "a repeated event"));
+            let first = history.timeline.format_time(span.start);
+            self.add_example(
+                history,
+                span.end,
+                &format!("repeated an event of a request {first}"),
+                report,
+            );
+            return;
         }
+        report.allowed_repeats += 1;
     }
 
-    fn check_end(
+    fn check_failure(
         &self,
-        at: Instant,
-        error: &str,
-        timeline: &RunTimeline,
+        failure: &StreamFailure,
+        history: &AddressHistory,
         report: &mut AddressReport,
     ) {
-        let life = self.creation.start..at;
-        let silence = self.events.last().map_or(life.start, |(_, span)| span.start)..at;
-        let is_healthy = timeline.is_healthy(&silence);
-        let is_starved = !is_healthy && at - silence.start >= SILENCE_MIN;
-        // A write on the shared socket may fail before the close frame is read.
-        let may_be_code_1013 = error.contains("code: 1013") || !error.contains("CloseReason");
-
-        // A filter of an earlier forwarder depends on the members' records, which a fault may lose.
-        if !is_healthy && timeline.overlaps(RunCondition::ForwarderExiting, &life) {
-            report.excuse(Exemption::EndedByRestart, 1);
-        } else if timeline.overlaps(RunCondition::Undoing, &silence) {
-            report.excuse(Exemption::EndedByUndo, 1);
-        } else if is_starved
-            && (error.contains("pruned history") || error.contains("missed events"))
-        {
-            report.excuse(Exemption::EndedByRetention, 1);
-        } else if is_starved && !self.is_filter && may_be_code_1013 {
-            report.excuse(Exemption::EndedWithoutMember, 1);
-        } else if self.is_filter
-            && !is_healthy
-            && timeline.overlaps(RunCondition::MixedReleases, &life)
-        {
-            report.excuse(Exemption::EndedByOlderRelease, 1);
+        let exemption = if self.is_filter {
+            failure.filter_exemption(&self.creation, history)
         } else {
-            report.lost_streams += 1;
-            report.examples.add(self.describe(timeline, at, error));
+            failure.subscription_exemption(&self.creation, history)
+        };
+        if let Some(exemption) = exemption {
+            report.excuse(exemption, 1);
+            return;
         }
+
+        let StreamFailure { error, silence, reached_block } = failure;
+        let served = history.timeline.format_time(silence.start);
+        let text = format!("reached block {reached_block} {served}, and ended with: {error}");
+        report.lost_streams += 1;
+        self.add_example(history, silence.end, &text, report);
     }
 
-    fn describe(&self, timeline: &RunTimeline, at: Instant, violation: &str) -> String {
-        format!("{}: {}: {violation}", timeline.format_time(at), self.name)
+    fn add_example(
+        &self,
+        history: &AddressHistory,
+        at: Instant,
+        violation: &str,
+        report: &mut AddressReport,
+    ) {
+        let created = history.timeline.format_time(self.creation.end);
+        let text = format!("{}, created {created}: {violation}", self.name);
+        report.examples.add(&self.name, at, history.describe(at, &text));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{Exemption::*, RunCondition::*, *};
-    use crate::chaos::timeline::tests::{span, timeline};
+    use crate::chaos::{address_history::tests::history, timeline::tests::span};
 
     fn event(number: u8) -> ChainEvent {
         (B256::with_last_byte(number), None)
@@ -210,7 +211,7 @@ mod tests {
     fn check(stream: &EventStream, period: (RunCondition, Range<u64>)) -> AddressReport {
         let mut report = AddressReport::default();
         let positions = (0..=5).map(event).zip(0..).collect();
-        stream.check(&positions, 2..5, &timeline(&[period]), &mut report);
+        stream.check(&positions, 2..5, &history(&[period], &[]), &mut report);
         report
     }
 
@@ -244,25 +245,28 @@ mod tests {
 
     #[test]
     fn end_of_a_stream_needs_a_cause() {
-        for (name, second, error, period, exemption) in [
-            ("filter", 20, "filter not found", (Unreachable, 3..19), None),
-            ("filter", 4, "filter not found", (ForwarderExiting, 0..1), Some(EndedByRestart)),
-            ("filter", 4, "filter not found", (MixedReleases, 0..9), Some(EndedByOlderRelease)),
-            ("filter", 4, "filter not found", (Undoing, 3..9), Some(EndedByUndo)),
-            ("filter", 4, "filter not found", (Undoing, 0..1), None),
-            ("filter", 20, "pruned history", (Unreachable, 3..19), Some(EndedByRetention)),
-            ("filter", 4, "pruned history", (Unreachable, 3..19), None),
-            ("subscription", 12, "closed", (Unreachable, 3..19), Some(EndedWithoutMember)),
-            ("subscription", 12, "CloseReason { code: 1008 }", (Unreachable, 3..19), None),
-            ("subscription", 12, "closed", (Healthy, 0..19), None),
-            ("subscription", 4, "closed", (MixedReleases, 0..9), None),
-        ] {
-            let end = StreamEnd::Failed { at: span(0..second).end, error: error.to_owned() };
-            let row = format!("{name}: {error} after {second} s, {period:?}");
-            let report = check(&EventStream { end: Some(end), ..stream(name, &[2, 3]) }, period);
-            assert_eq!(report.missed_events, 0, "{row}");
-            assert_eq!(report.lost_streams, usize::from(exemption.is_none()), "{row}");
-            assert_eq!(report.exemptions.into_keys().next(), exemption, "{row}");
+        for (condition, lost_streams) in [(Undoing, 1), (RollingBack, 0)] {
+            for name in ["filter", "subscription"] {
+                let failure = StreamFailure {
+                    error: "closed".to_owned(),
+                    silence: span(5..6),
+                    reached_block: 50,
+                };
+                let ended =
+                    EventStream { end: Some(StreamEnd::Failed(failure)), ..stream(name, &[2, 3]) };
+                let report = check(&ended, (condition, 0..9));
+                assert_eq!(report.missed_events, 0, "{name}, {condition:?}");
+                assert_eq!(report.lost_streams, lost_streams, "{name}, {condition:?}");
+            }
         }
+    }
+
+    #[test]
+    fn json_report_counts_allowed_repeats() {
+        let report = check(&stream("log filter", &[2, 2, 3, 4, 4]), (ForwarderExiting, 1..2));
+        let json = serde_json::json!(report);
+        assert_eq!(json["allowedRepeats"], 1);
+        assert_eq!(json["wrongEvents"], 1);
+        assert!(json["examples"][0].is_string());
     }
 }

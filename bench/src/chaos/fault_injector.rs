@@ -102,14 +102,18 @@ impl FaultInjector {
         Ok(())
     }
 
-    /// Returns the conditions that hold while a member runs the older program.
-    pub(crate) fn older_release_conditions(&self) -> anyhow::Result<&'static [RunCondition]> {
-        let Some(binary) = &self.old_binary else { return Ok(&[]) };
+    /// Returns the conditions that hold while these members run the older program.
+    pub(crate) fn older_release_conditions(
+        &self,
+        ids: impl IntoIterator<Item = u64>,
+    ) -> anyhow::Result<Vec<RunCondition>> {
+        let Some(binary) = &self.old_binary else { return Ok(Vec::new()) };
+        let mut conditions = vec![RunCondition::MixedReleases];
+        conditions.extend(ids.into_iter().map(RunCondition::OlderRelease));
         if program_version(binary)?.starts_with("blockraft 0.5.") {
-            Ok(&[RunCondition::MixedReleases, RunCondition::NoPositions])
-        } else {
-            Ok(&[RunCondition::MixedReleases])
+            conditions.push(RunCondition::NoPositions);
         }
+        Ok(conditions)
     }
 
     /// Deletes the retired databases of archive members, as an operator would. These are replaced
@@ -170,6 +174,7 @@ impl FaultInjector {
             InjectedFault::Upgrade(id) => {
                 self.cluster.stop_member(*id).await?;
                 replace_dir_contents(&self.datadir(*id), &self.pre_upgrade_datadir(*id))?;
+                self.address.end(&[RunCondition::OlderRelease(*id)]);
                 self.cluster.set_binary(*id, &self.binary);
                 self.cluster.start_member(*id)
             }

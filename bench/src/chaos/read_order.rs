@@ -2,7 +2,9 @@
 //! earlier response or notification has shown to any client, with or without a majority.
 
 use super::{
+    address_history::AddressHistory,
     address_report::{AddressReport, Exemption},
+    cluster_samples::STEADY_DURATION_MIN,
     timeline::{RunCondition, RunTimeline, TimeSpan},
 };
 use alloy_primitives::{Address, B256};
@@ -36,63 +38,105 @@ pub(crate) struct ValueObservation {
     pub(crate) span: TimeSpan,
 }
 
-/// Checks every read among `observations`, which are in the order of their arrival.
-/// `retained_blocks` is the smallest `--blocks` of any member.
-pub(crate) fn check_read_order(
-    observations: &[ValueObservation],
-    timeline: &RunTimeline,
-    retained_blocks: Option<u64>,
-    report: &mut AddressReport,
-) {
+/// Checks every read among the history's observations, which are in the order of their arrival.
+pub(crate) fn check_read_order(history: &AddressHistory, report: &mut AddressReport) {
+    let timeline = &history.timeline;
     let mut by_result = BTreeMap::<_, Vec<&ValueObservation>>::new();
-    for (index, read) in observations.iter().enumerate() {
+    for read in &history.observations {
         let ValueObservation { value, result, .. } = *read;
         by_result.entry((value, result)).or_default().push(read);
         if read.source != ObservationSource::Read {
             continue;
         }
 
-        report.read_order.checked += 1;
         let mut contradicted = by_result
             .range((value, result + 1)..=(value, u64::MAX))
-            .flat_map(|(_, shown)| shown)
+            .flat_map(|(_, shown)| shown.iter().copied())
             .filter(|shown| shown.span.end < read.span.start)
             .peekable();
-        let Some(&first) = contradicted.peek() else { continue };
+        let Some(&first) = contradicted.peek() else {
+            report.read_order.checked += 1;
+            continue;
+        };
 
-        if matches!((value, result), (MonotonicValue::ReceiptBlock(_), 0))
-            && (!timeline.covers(RunCondition::HasAllBlocks, &read.span)
-                || timeline.overlaps(RunCondition::Overloaded, &read.span)
-                || timeline.overlaps(RunCondition::MixedReleases, &read.span))
-            && let Some(count) = retained_blocks
-            && head_after(observations, index) >= first.result + count
+        // Retained history must be available, whichever run of the forwarder has shown it.
+        let first_exemption = exemption(first, read, timeline);
+        let verdict = if first_exemption != Some(Exemption::StaleAfterUndo)
+            && may_be_pruned(first.result, read, history)
         {
-            report.excuse(Exemption::PrunedReceipt, 1);
-        } else if let Some(shown) =
-            contradicted.find(|shown| exemption(shown, read, timeline).is_none())
-        {
-            report.read_order.stale += 1;
-            report.read_order.examples.add(format!(
-                "{}: {value:?} went from {} ({:?}) to {result}",
-                timeline.format_time(read.span.end),
-                shown.result,
-                shown.source
-            ));
+            pruning_exemption(first.result, &read.span, history).ok_or(first)
         } else {
-            report.excuse(exemption(first, read, timeline).expect("all are exempt"), 1);
+            match contradicted.find(|shown| exemption(shown, read, timeline).is_none()) {
+                Some(shown) => Err(shown),
+                None => first_exemption.ok_or(first),
+            }
+        };
+
+        let order = &mut report.read_order;
+        match verdict {
+            Ok(exemption) => {
+                order.exempt += 1;
+                order.exempt_stale += 1;
+                report.excuse(exemption, 1);
+            }
+            Err(shown) => {
+                order.checked += 1;
+                order.stale += 1;
+                let text = describe_stale_read(shown, read, history);
+                order.examples.add(&format!("{value:?}"), read.span.end, text);
+            }
         }
     }
 }
 
-/// Estimates the head that the read at `index` has met: the next block number that was read, or at
-/// the end of the run the last one.
-fn head_after(observations: &[ValueObservation], index: usize) -> u64 {
-    let received_at = observations[index].span.end;
-    let later = observations[index..].iter().filter(|next| next.span.start > received_at);
-    let head = later.chain(observations.iter().rev()).find(|other| {
-        other.value == MonotonicValue::BlockNumber && other.source == ObservationSource::Read
-    });
-    head.map_or(0, |head| head.result)
+fn describe_stale_read(
+    shown: &ValueObservation,
+    read: &ValueObservation,
+    history: &AddressHistory,
+) -> String {
+    let ValueObservation { value, result, source, span } = shown;
+    let text = format!(
+        "{value:?} went from {result} ({source:?} {}, primary among {:?}) to {} in a read of {:.1?}",
+        history.timeline.format_time(span.end),
+        history.samples.possible_primaries(span),
+        read.result,
+        read.span.end - read.span.start,
+    );
+    history.describe(read.span.end, &text)
+}
+
+/// Returns whether a read has missed a receipt whose `block` is older than a member's `--blocks`.
+fn may_be_pruned(block: u64, read: &ValueObservation, history: &AddressHistory) -> bool {
+    let Some(count) = history.samples.smallest_retention() else { return false };
+    matches!((read.value, read.result), (MonotonicValue::ReceiptBlock(_), 0))
+        && history.highest_head(&read.span) >= block + count
+}
+
+/// Returns the reason why the address may lack an old block during `span`, if there is one. It must
+/// serve the block if its primary retains it, or a member that had to become the primary.
+fn pruning_exemption(block: u64, span: &TimeSpan, history: &AddressHistory) -> Option<Exemption> {
+    let AddressHistory { timeline, samples, .. } = history;
+    if samples.possible_primaries(span).iter().all(|id| samples.retains(*id, block, span)) {
+        return None;
+    }
+
+    let recent = span.start - STEADY_DURATION_MIN..span.end;
+    let primaries = samples.possible_primaries(&recent);
+    let mut holders = samples.steady_members(span);
+    holders.retain(|id| samples.retains(*id, block, span));
+
+    if holders.is_empty() {
+        Some(Exemption::PrunedReceipt)
+    } else if timeline.has_older_release(&primaries, &recent)
+        || holders.iter().all(|id| timeline.has_older_release([id], &recent))
+    {
+        Some(Exemption::PrunedWithOlderRelease)
+    } else if primaries.len() > 1 && !timeline.covers(RunCondition::Healthy, &recent) {
+        // A stalled link can fail a single probe, which the samples show only as a new primary.
+        Some(Exemption::PrunedDuringFailover)
+    } else {
+        None
+    }
 }
 
 /// Returns the reason why `read` need not see `shown`, if there is one.
@@ -122,7 +166,10 @@ fn exemption(
 #[cfg(test)]
 mod tests {
     use super::{Exemption::*, MonotonicValue::*, ObservationSource::*, RunCondition::*, *};
-    use crate::chaos::timeline::tests::{span, timeline};
+    use crate::chaos::{
+        address_history::tests::history, cluster_samples::tests::SampledFault::*,
+        timeline::tests::span,
+    };
     use std::ops::Range;
 
     fn read(value: MonotonicValue, result: u64, seconds: Range<u64>) -> ValueObservation {
@@ -132,10 +179,16 @@ mod tests {
     /// Returns the number of violations, and the exemption that was used.
     fn check(
         observations: &[ValueObservation],
-        periods: &[(RunCondition, Range<u64>)],
+        mut history: AddressHistory,
     ) -> (usize, Option<Exemption>) {
         let mut report = AddressReport::default();
-        check_read_order(observations, &timeline(periods), Some(100), &mut report);
+        history.observations = observations.to_vec();
+        check_read_order(&history, &mut report);
+
+        let json = serde_json::json!(report.read_order);
+        let excused: usize = report.exemptions.values().sum();
+        assert_eq!(json["exempt"], excused);
+        assert_eq!(json["exemptStale"], excused);
         (report.read_order.stale, report.exemptions.into_keys().next())
     }
 
@@ -149,7 +202,7 @@ mod tests {
             (ValueObservation { source: Event, ..read(BlockNumber, 6, 4..5) }, 0),
         ] {
             let observations = [read(BlockNumber, 7, 1..3), second];
-            assert_eq!(check(&observations, &[]), (stale, None), "{observations:?}");
+            assert_eq!(check(&observations, history(&[], &[])), (stale, None), "{observations:?}");
         }
     }
 
@@ -170,23 +223,39 @@ mod tests {
         ] {
             let nonce = LatestNonce(Address::ZERO);
             let second = ValueObservation { source, ..read(nonce, 7, 20..21) };
-            let found =
-                check(&[read(nonce, 5, 10..11), second, read(nonce, result, 30..31)], &periods);
+            let found = check(
+                &[read(nonce, 5, 10..11), second, read(nonce, result, 30..31)],
+                history(&periods, &[]),
+            );
             assert_eq!(found, (usize::from(expected.is_none()), expected), "{periods:?}, {result}");
         }
     }
 
     #[test]
-    fn receipt_may_vanish_only_when_it_is_old_and_no_healthy_voter_has_all_blocks() {
+    fn receipt_may_vanish_only_when_it_is_old_and_no_ready_member_retains_it() {
         let receipt = ReceiptBlock(B256::ZERO);
-        for (head, condition, expected) in [
-            (104, Healthy, (1, None)),
-            (105, Healthy, (0, Some(PrunedReceipt))),
-            (105, HasAllBlocks, (1, None)),
+        for (block, periods, faults, expected) in [
+            (5, vec![], vec![], None),
+            (5, vec![(ForwarderExiting, 24..25)], vec![], None),
+            (5, vec![], vec![(Behind(1), 0..60)], None),
+            (5, vec![], vec![(Down(2), 0..25)], None),
+            (5, vec![], vec![(Down(2), 0..29)], Some(PrunedReceipt)),
+            (5, vec![], vec![(Unused(2), 0..60)], Some(PrunedReceipt)),
+            (5, vec![], vec![(Transferred(2), 0..60)], Some(PrunedReceipt)),
+            (5, vec![], vec![(Behind(2), 0..60)], Some(PrunedReceipt)),
+            (5, vec![], vec![(Behind(2), 0..60), (ArchiveIsPrimary, 0..60)], None),
+            (220, vec![], vec![(Down(2), 0..60)], Some(PrunedReceipt)),
+            (221, vec![], vec![(Down(2), 0..60)], None),
+            (5, vec![], vec![(Flapping, 30..31)], Some(PrunedDuringFailover)),
+            (5, vec![(Healthy, 0..60)], vec![(Flapping, 30..31)], None),
+            (5, vec![(OlderRelease(1), 0..60)], vec![], Some(PrunedWithOlderRelease)),
+            (5, vec![(OlderRelease(2), 0..60)], vec![], Some(PrunedWithOlderRelease)),
+            (5, vec![(OlderRelease(3), 0..60), (MixedReleases, 0..60)], vec![], None),
         ] {
-            let reads =
-                [read(receipt, 5, 1..2), read(receipt, 0, 3..4), read(BlockNumber, head, 5..6)];
-            assert_eq!(check(&reads, &[(condition, 0..9)]), expected, "{head}, {condition:?}");
+            let reads = [read(receipt, block, 23..23), read(receipt, 0, 30..31)];
+            let found = check(&reads, history(&periods, &faults));
+            let row = format!("block {block}, {periods:?}, {faults:?}");
+            assert_eq!(found, (usize::from(expected.is_none()), expected), "{row}");
         }
     }
 }

@@ -384,7 +384,7 @@ impl fmt::Display for ChaosReport {
         )?;
         self.comparison.examples.iter().try_for_each(|text| write!(f, "\ndiffers: {text}"))?;
         let mut examples =
-            self.address.examples.0.iter().chain(&self.address.read_order.examples.0);
+            self.address.examples.texts.iter().chain(&self.address.read_order.examples.texts);
         examples.try_for_each(|text| write!(f, "\naddress: {text}"))?;
         self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))

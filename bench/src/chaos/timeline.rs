@@ -2,7 +2,7 @@
 
 use std::{
     ops::Range,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 /// The time in which the forwarder notices that all members are ready.
@@ -16,10 +16,6 @@ pub(crate) type TimeSpan = Range<Instant>;
 pub(crate) enum RunCondition {
     /// All members have recovered from the faults, and the forwarder has had time to notice that.
     Healthy,
-    /// A member is unready or slow without an injected fault, as on an overloaded machine.
-    Overloaded,
-    /// The cluster is healthy, and a voter has all blocks.
-    HasAllBlocks,
     /// No member has been able to respond for a while, and none will for a while.
     Unreachable,
     ForwarderPaused,
@@ -27,12 +23,19 @@ pub(crate) enum RunCondition {
     ForwarderExiting,
     /// A member runs an earlier release.
     MixedReleases,
+    /// The member with this id runs an earlier release.
+    OlderRelease(u64),
     /// A member runs release 0.5.0, which reports no log positions.
     NoPositions,
     /// A revert or a rollback may undo the current changes of the chain.
     Undoable,
     /// A revert or a rollback has begun, and has not reached all members yet.
     Undoing,
+    /// The disks of a majority have been rolled back, and not all members have rejoined yet.
+    RollingBack,
+    /// The member with this id follows the current revert by a restart or a state transfer, so it
+    /// need not retain the unwound blocks.
+    LacksUnwind(u64),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,9 +80,22 @@ impl RunTimeline {
         self.intersections(condition, span).any(|part| part == *span)
     }
 
-    /// Returns whether all members were ready during all of `span`.
-    pub(crate) fn is_healthy(&self, span: &TimeSpan) -> bool {
-        self.covers(RunCondition::Healthy, span) && !self.overlaps(RunCondition::Overloaded, span)
+    /// Returns whether one of these members ran an earlier release at any time of `span`.
+    pub(crate) fn has_older_release<'a>(
+        &self,
+        ids: impl IntoIterator<Item = &'a u64>,
+        span: &TimeSpan,
+    ) -> bool {
+        ids.into_iter().any(|id| self.overlaps(RunCondition::OlderRelease(*id), span))
+    }
+
+    /// Returns the conditions that held at a time.
+    pub(crate) fn conditions_at(&self, at: Instant) -> Vec<RunCondition> {
+        self.periods
+            .iter()
+            .filter(|period| (period.from..=period.until.unwrap_or(at)).contains(&at))
+            .map(|period| period.condition)
+            .collect()
     }
 
     /// Returns how long a condition held during `span`.
@@ -87,9 +103,13 @@ impl RunTimeline {
         self.intersections(condition, span).map(|part| part.end - part.start).sum()
     }
 
-    /// Formats a time so that it can be found among the progress lines.
+    /// Formats a past time so that it can be found among the progress lines and in the logs.
     pub(crate) fn format_time(&self, at: Instant) -> String {
-        format!("at {} s", (at - self.origin.unwrap_or(at)).as_secs())
+        let run_s = (at - self.origin.unwrap_or(at)).as_secs_f64();
+        let unix_s =
+            UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(at.elapsed()).as_secs();
+        let [hour, minute, second] = [unix_s / 3600 % 24, unix_s / 60 % 60, unix_s % 60];
+        format!("at {run_s:.1} s ({hour:02}:{minute:02}:{second:02} UTC)")
     }
 
     fn intersections(
@@ -125,13 +145,6 @@ pub(super) mod tests {
             timeline.end(&[*condition], period.end);
         }
         timeline
-    }
-
-    #[test]
-    fn unready_member_interrupts_a_healthy_period() {
-        let timeline = timeline(&[(Healthy, 0..10), (Overloaded, 4..5)]);
-        let found = [1..3, 3..6, 6..9, 9..11].map(|seconds| timeline.is_healthy(&span(seconds)));
-        assert_eq!(found, [true, false, true, false]);
     }
 
     #[test]
