@@ -184,6 +184,11 @@ fn selected_blocks(criteria: &LogFilter, blocks: Range<u64>) -> Range<u64> {
 /// Returns whether a cursor's last block is in the chain. A pruned one counts, because reading the
 /// blocks after it reports that.
 fn is_canonical(api: &RpcApi, cursor: &FilterCursor) -> RpcResult<bool> {
+    // A reset has moved the fork's origin above that block.
+    if cursor.parent.is_some() && cursor.next_block <= api.store.genesis().header.number {
+        return Ok(false);
+    }
+
     let hashes = parent_hash(api, cursor.next_block)?.zip(cursor.parent);
     Ok(cursor.next_block <= api.store.head_number() + 1
         && hashes.is_none_or(|(own, seen)| own == seen))

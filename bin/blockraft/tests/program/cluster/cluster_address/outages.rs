@@ -10,7 +10,8 @@ use super::{
     websockets::WebSocketClient,
 };
 use crate::cluster::harness::{
-    Devnet, eventually, http_client_with_timeout, latest_block_number, signed_transfer,
+    Devnet, eventually, http_client_with_timeout, latest_block_number, parse_quantity,
+    signed_transfer,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{RPC_FILTER_ITEM_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
@@ -155,6 +156,40 @@ async fn filters_outlive_all_members_unless_they_were_uninstalled() {
     );
     for filter in [removed, unpolled, removed_directly] {
         assert_eq!(outcome(&url, false, "eth_getFilterChanges", filter).await, "filter not found");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filter_ends_if_its_member_has_forgotten_a_reset_of_the_fork() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let upstream = Devnet::start_nodes(1, dirs[0].path(), &["--block-time", "0"], &[]);
+    let upstream_url = upstream.nodes[0].url.as_str();
+    outcome(upstream_url, false, "anvil_mine", json!([30])).await;
+    let flags = ["--block-time", "0", "--fork-block-number", "4"];
+    let mut net =
+        Devnet::start_nodes(1, dirs[1].path(), &flags, &[("BLOCKRAFT_FORK_URL", upstream_url)]);
+    let url = start_forwarder(&[&net.nodes[0].url]).await;
+    let cluster = http_client_with_timeout(&url, OPERATION_TIMEOUT);
+
+    for (distance, reverts) in [(1, false), (1, true), (5, false), (5, true)] {
+        let filter = json!([expect_result(&cluster, "eth_newFilter", json!([{}])).await]);
+        emit_log(&cluster).await;
+        let logs = expect_result(&cluster, "eth_getFilterChanges", filter.clone()).await;
+        let origin = parse_quantity(&logs[0]["blockNumber"]) + distance;
+        let reset = json!([{ "forking": { "blockNumber": origin } }]);
+        expect_result(&cluster, "anvil_reset", reset).await;
+        net.node(1).kill();
+        net.node(1).restart();
+        wait_until_ready(&url).await;
+
+        if reverts {
+            let snapshot = expect_result(&cluster, "evm_snapshot", json!([])).await;
+            emit_log(&cluster).await;
+            expect_result(&cluster, "evm_revert", json!([snapshot])).await;
+        }
+        emit_log(&cluster).await;
+        let polled = outcome(&url, false, "eth_getFilterChanges", filter).await;
+        assert_eq!(polled, "filter not found", "{distance}, {reverts}");
     }
 }
 
