@@ -21,3 +21,4 @@ pub use storage_trait::RaftLogDevice;
 #[cfg(test)]
 pub(crate) use store::load_log_cache_with_terms;
 pub(crate) use store::{LogStore, load_log_cache, read_log_id};
+pub(crate) use writer::retry_while_disk_full;

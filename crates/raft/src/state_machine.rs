@@ -9,7 +9,7 @@ use crate::{
     RaftLogDevice, StateMachineError, StateMachineResponse, TaskSpawner,
     codec::{decode_postcard, encode_postcard},
     config::APPLY_ENTRY_COUNT_MAX,
-    log::{CommitHintWriter, LogReader, is_placeholder},
+    log::{CommitHintWriter, LogReader, is_placeholder, retry_while_disk_full},
     node::FatalErrorSlot,
     runtime_abstraction::{self, Instant},
     state_transfer::log_retention::LogRetentionHolds,
@@ -263,8 +263,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             // The log is purged after the installation. A crash in between must not look like a log
             // that has lost entries.
             let log = Arc::clone(&self.log);
+            let shutdown = self.spawner.shutdown.clone();
             let marked = runtime_abstraction::run_blocking(&self.spawner.tasks, move || {
-                log.start_snapshot_install(index)
+                retry_while_disk_full(&shutdown, || log.start_snapshot_install(index))
             });
             marked.await?.map_err(io::Error::other)?;
         }

@@ -156,35 +156,11 @@ impl LogWriterThread {
         Ok(())
     }
 
-    /// Performs a write, retrying while the disk is full. A failed attempt stores nothing and
-    /// acknowledges nothing.
     fn write_retrying_while_full(
         &self,
         write: impl Fn(&dyn RaftLogDevice) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut has_logged_disk_full = false;
-        loop {
-            match write(&*self.device) {
-                Err(error) if error.is_out_of_space() && !self.shutdown.is_cancelled() => {
-                    if !has_logged_disk_full {
-                        tracing::error!(
-                            %error,
-                            "cannot write the Raft log because the disk is full; writes are paused until you free disk space"
-                        );
-                    }
-                    has_logged_disk_full = true;
-                    thread::sleep(DISK_FULL_RETRY_DELAY);
-                }
-                written => {
-                    if has_logged_disk_full && written.is_ok() {
-                        tracing::info!(
-                            "disk space is available again; Raft log writes have resumed"
-                        );
-                    }
-                    return written;
-                }
-            }
-        }
+        retry_while_disk_full(&self.shutdown, || write(&*self.device))
     }
 
     /// Stops the writer after its first failure: fails all pending writes and closes the queue.
@@ -246,4 +222,33 @@ fn send_write_result(
     // The requester may have dropped its receiver.
     let _ = done.send(response);
     result
+}
+
+/// Performs a write, retrying while the disk is full. A failed attempt stores nothing and
+/// acknowledges nothing.
+pub(crate) fn retry_while_disk_full(
+    shutdown: &CancellationToken,
+    write: impl Fn() -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let mut has_logged_disk_full = false;
+    loop {
+        match write() {
+            Err(error) if error.is_out_of_space() && !shutdown.is_cancelled() => {
+                if !has_logged_disk_full {
+                    tracing::error!(
+                        %error,
+                        "cannot write the Raft log because the disk is full; writes are paused until you free disk space"
+                    );
+                }
+                has_logged_disk_full = true;
+                thread::sleep(DISK_FULL_RETRY_DELAY);
+            }
+            written => {
+                if has_logged_disk_full && written.is_ok() {
+                    tracing::info!("disk space is available again; Raft log writes have resumed");
+                }
+                return written;
+            }
+        }
+    }
 }

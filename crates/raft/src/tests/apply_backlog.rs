@@ -1,15 +1,20 @@
-//! Entries that wait to be applied: openraft holds none of their payloads.
+//! Entries and snapshots that wait to be applied. openraft holds none of their payloads.
 
-use super::{harness::open_log, in_memory::MemoryApplication};
+use super::{
+    harness::open_log,
+    in_memory::{MemoryApplication, MemoryLog},
+};
 use crate::{
-    TaskSpawner,
+    DownloadedStateSnapshot, RaftApplication, TaskSpawner,
     codec::estimate_entry_bytes,
     config::APPLY_BYTES_MAX,
     log::{LogStore, is_placeholder},
     node::FatalErrorSlot,
-    state_machine::StateMachineAdapter,
+    state_machine::{SnapshotData, StateMachineAdapter, to_snapshot_meta},
     state_transfer::log_retention::LogRetentionHolds,
-    types::{CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig},
+    types::{
+        CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, to_log_position,
+    },
 };
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
@@ -17,7 +22,10 @@ use openraft::{
     storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine},
     type_config::TypeConfigExt,
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payloads_are_read_in_bounded_batches_when_they_are_applied() {
@@ -94,5 +102,36 @@ async fn commit_hint_covers_the_applied_entries_and_never_falls() {
 
         store.save_committed(Some(ids[committed])).await.unwrap();
         assert_eq!(log.read_commit_hint(), Some(applied.max(ids[committed].index)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_waits_for_disk_space_unless_the_node_stops() {
+    for is_stopping in [false, true] {
+        let log = Arc::new(MemoryLog::default());
+        let spawner = TaskSpawner::default();
+        let store =
+            LogStore::open(log.clone(), spawner.clone(), FatalErrorSlot::default(), true).unwrap();
+        let application = Arc::new(MemoryApplication::new());
+        let mut applied_position = application.applied_position();
+        let mut machine = StateMachineAdapter::start(
+            application,
+            log.clone(),
+            store.reader.clone(),
+            Arc::new(LogRetentionHolds::new(Duration::ZERO)),
+            &spawner,
+            FatalErrorSlot::default(),
+        );
+
+        log.disk_full_write_count.store(1, Ordering::Relaxed);
+        if is_stopping {
+            spawner.shutdown.cancel();
+        }
+        applied_position.position =
+            Some(to_log_position(&LogId::new(CommittedLeaderId::new(1), 9)));
+        let meta = to_snapshot_meta(&applied_position).unwrap();
+        let state = DownloadedStateSnapshot { applied_position, install: Box::new(|| Ok(())) };
+        let installed = machine.install_snapshot(&meta, SnapshotData::Pulled(state)).await;
+        assert_eq!(installed.is_err(), is_stopping, "{installed:?}");
     }
 }

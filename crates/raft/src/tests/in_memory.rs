@@ -295,6 +295,7 @@ impl RaftLogDevice for MemoryLog {
     }
 
     fn start_snapshot_install(&self, index: u64) -> Result<(), StorageError> {
+        self.record_write(format!("install {index}"))?;
         *self.installing_snapshot_index.lock() = Some(index);
         Ok(())
     }
