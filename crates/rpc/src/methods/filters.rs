@@ -28,7 +28,10 @@ use blockraft_primitives::{
     Transaction,
     limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX},
 };
-use blockraft_rpc_transport::protocol::{FilterCriteria, FilterCursor};
+use blockraft_rpc_transport::{
+    error_objects::UNAVAILABLE_CODE,
+    protocol::{FilterCriteria, FilterCursor},
+};
 use changes::{initial_cursor, read_changes};
 use failover_records::MemberProcessId;
 use jsonrpsee::types::Params;
@@ -62,6 +65,18 @@ enum FilterMethod {
 impl FilterMethod {
     fn name(self) -> &'static str {
         FORWARDED_FILTER_METHODS[self as usize]
+    }
+
+    /// Returns the response for a filter that exists, but that only a later request can use.
+    fn postponed_response(self) -> RpcResult<Box<RawValue>> {
+        match self {
+            Self::Changes => no_events(),
+            Self::Uninstall => to_raw_json(&true),
+            Self::Logs => Err(RpcError::new(
+                UNAVAILABLE_CODE,
+                "the filter is being installed again; try again",
+            )),
+        }
     }
 
     /// Returns the response for an unknown filter.

@@ -32,10 +32,7 @@ use crate::{
 };
 use alloy_primitives::{B64, U128};
 use blockraft_primitives::limits::RPC_FORWARDER_CURSOR_COUNT_MAX;
-use blockraft_rpc_transport::{
-    error_objects::UNAVAILABLE_CODE,
-    protocol::{FilterCriteria, FilterCursor, ForwardedFilter, PollStart},
-};
+use blockraft_rpc_transport::protocol::{FilterCriteria, FilterCursor, ForwardedFilter, PollStart};
 use futures::future::{join, join_all};
 use jsonrpsee::types::ErrorObjectOwned;
 use parking_lot::Mutex;
@@ -246,7 +243,7 @@ impl ReplicatedEthFilters {
             }
             Some(ForwardedFilter::Omitted) if is_missing() => match self.record(id) {
                 Some(record) => self.take_over(record, None).await,
-                None => return omitted_filter_response(method),
+                None => return method.postponed_response(),
             },
             _ => {}
         }
@@ -336,7 +333,10 @@ impl ReplicatedEthFilters {
         let FilterCall { id, method, .. } = call;
 
         // A late poll at the former primary may take the filter back in between.
+        let epoch = || self.record(id).map(|record| record.epoch);
+        let first_epoch = epoch();
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
+            let epoch_before = epoch();
             if self.local.contains(id) {
                 let result = self.serve(call, PollSource::Forwarder(cursor)).await;
                 let cannot_continue =
@@ -347,7 +347,7 @@ impl ReplicatedEthFilters {
                 {
                     return Ok(events);
                 }
-                if result.is_ok() || self.local.contains(id) {
+                if result.is_ok() || (self.local.contains(id) && epoch() == epoch_before) {
                     return result;
                 }
             }
@@ -360,6 +360,11 @@ impl ReplicatedEthFilters {
             if record.owner != self.local_process() {
                 self.take_over(record, None).await;
             }
+        }
+
+        // A filter that keeps changing its owner still exists, and the next poll gets its events.
+        if epoch() > first_epoch {
+            return method.postponed_response();
         }
         method.unknown_filter_response()
     }
@@ -656,17 +661,6 @@ impl ReplicatedEthFilters {
 
     fn peers(&self) -> BTreeSet<u64> {
         self.api.cluster_status.borrow().peers()
-    }
-}
-
-/// Returns the response for a filter whose criteria the forwarder brings with a later request.
-fn omitted_filter_response(method: FilterMethod) -> RpcResult<Box<RawValue>> {
-    match method {
-        FilterMethod::Changes => no_events(),
-        FilterMethod::Uninstall => to_raw_json(&true),
-        FilterMethod::Logs => {
-            Err(RpcError::new(UNAVAILABLE_CODE, "the filter is being installed again; try again"))
-        }
     }
 }
 

@@ -160,6 +160,27 @@ async fn filters_outlive_all_members_unless_they_were_uninstalled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn filter_survives_while_members_take_it_from_each_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_nodes(3, dir.path(), &["--block-time", "0"], &[]);
+    let mut urls = Vec::new();
+    for node in net.nodes.iter().chain(&net.nodes) {
+        urls.push(start_forwarder(&[&node.url]).await);
+    }
+
+    for (method, params) in [("eth_newBlockFilter", json!([])), ("eth_newFilter", json!([{}]))] {
+        for _ in 0..20 {
+            let filter = json!([outcome(&urls[0], false, method, params.clone()).await]);
+            let polls =
+                urls.iter().map(|url| outcome(url, false, "eth_getFilterChanges", filter.clone()));
+            for events in join_all(polls).await {
+                assert!(events.is_array(), "{method}: {events}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn filter_ends_if_its_member_has_forgotten_a_reset_of_the_fork() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let upstream = Devnet::start_nodes(1, dirs[0].path(), &["--block-time", "0"], &[]);
