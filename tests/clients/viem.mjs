@@ -150,14 +150,16 @@ for (const node of nodes) {
 
 console.log("viem: watching over WebSocket on one node while another is written to");
 const socket = createPublicClient({ ...options, transport: webSocket(urls[0].replace(/^http/, "ws"), { retryCount: 0 }) });
-const seen = { heads: [], values: [] };
+const seen = { heads: [], blocks: [], values: [] };
 let arrived;
 const complete = new Promise((resolve) => { arrived = resolve; });
 const check = () => {
-  if (seen.values.length >= 3 && seen.heads.length >= 1) arrived();
+  if (seen.values.length >= 3 && seen.heads.length >= 1 && seen.blocks.length >= 1) arrived();
 };
 const fail = (e) => { console.error(e); process.exit(1); };
-const unwatchHeads = socket.watchBlocks({ onBlock: (b) => { seen.heads.push(b.number); check(); }, onError: fail });
+// watchBlocks fetches the announced blocks concurrently, so only watchBlockNumber shows the order of the notifications.
+const unwatchHeads = socket.watchBlockNumber({ onBlockNumber: (number) => { seen.heads.push(number); check(); }, onError: fail });
+const unwatchBlocks = socket.watchBlocks({ onBlock: (b) => { seen.blocks.push(b.number); check(); }, onError: fail });
 const unwatchLogs = socket.watchContractEvent({
   ...contract, eventName: "NumberSet", onError: fail,
   onLogs: (logs) => { seen.values.push(...logs.map((log) => log.args.value)); check(); },
@@ -172,6 +174,7 @@ clearTimeout(timer);
 assert.deepEqual(seen.values, [11n, 12n, 13n]);
 for (let i = 1; i < seen.heads.length; i++) assert.equal(seen.heads[i], seen.heads[i - 1] + 1n);
 unwatchHeads();
+unwatchBlocks();
 unwatchLogs();
 
 console.log("viem: passed");
