@@ -36,7 +36,6 @@ use blockraft_upstream::ForkBackend;
 use execution_audit::ExecutionAudit;
 use parking_lot::{Mutex, RwLock};
 use state_divergence::StateDivergenceReporter;
-use state_prefetch::StateReadAhead;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 use txpool_threads::TxPoolUpdateThreads;
@@ -84,7 +83,6 @@ pub(crate) struct ReplicatedChain {
     pub(crate) trie: HeadStateTrie,
     pub(crate) divergence: StateDivergenceReporter,
     pub(crate) audit: ExecutionAudit,
-    pub(crate) read_ahead: StateReadAhead,
     /// Access to the upstream chain's state, if this chain is a fork.
     fork_backend: RwLock<Option<ForkBackend>>,
     /// The upstream state that the next `Restart` command switches the fork to.
@@ -122,7 +120,6 @@ pub(crate) fn open_chain(
         trie,
         divergence: StateDivergenceReporter::new(store.clone()),
         audit: ExecutionAudit::default(),
-        read_ahead: StateReadAhead::default(),
         fork_backend: RwLock::default(),
         next_fork_backend: Mutex::default(),
         store,
@@ -171,13 +168,13 @@ impl ReplicatedChain {
         &self,
         transactions: Vec<Transaction>,
     ) -> Result<PrecheckedTxBatch, StateReadError> {
-        self.read_ahead.prefetch_senders(&transactions);
+        state_prefetch::prefetch_senders(&self.store, &transactions);
         blockraft_replica::precheck_transactions(self, transactions)
     }
 
     /// Returns for each transaction whether it is in the pool or in a block.
     pub(crate) fn are_pooled_or_included(&self, transactions: &[Transaction]) -> Vec<bool> {
-        self.read_ahead.prefetch_senders(transactions);
+        state_prefetch::prefetch_senders(&self.store, transactions);
         blockraft_replica::are_transactions_known(self, transactions)
     }
 

@@ -60,9 +60,7 @@ pub use datadir::resource_budget::{ResourceBudget, budgeted_cache_bytes};
 pub use datadir::retired_generations::{
     RetiredDataKind, RetiredGenerationCopy, RetiredGenerationInfo, RetiredGenerationOrFile,
 };
-pub use datadir::system_resources::{
-    free_disk_bytes, major_page_fault_count, memory_limit_bytes, thread_major_page_fault_count,
-};
+pub use datadir::system_resources::{free_disk_bytes, memory_limit_bytes, thread_page_read_count};
 pub use datadir::unflushed_directory::UnflushedDirectory;
 pub use error::StorageError;
 pub use log::RaftLog;
@@ -74,6 +72,7 @@ pub use store::fork_base::StoredForkBaseValues;
 pub use store::generation_retirement::{list_retired_generations, remove_retired_generation};
 pub use store::head_change_lock::HeadChangeGuard;
 pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
+pub use store::read_ahead::{StateKey, state_page_read_count};
 pub use store::staging_datadir::StagingDataDir;
 pub use store::state_view::StateView;
 pub use store::trie_store::{TrieStore, TrieTableLock};

@@ -14,6 +14,7 @@ mod head_value_cache;
 mod imported_chain_marker;
 pub(crate) mod maintenance;
 pub(crate) mod persist;
+pub(crate) mod read_ahead;
 pub(crate) mod reverse_diff;
 pub(crate) mod staging_datadir;
 mod startup_checks;

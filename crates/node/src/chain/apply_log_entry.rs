@@ -80,7 +80,9 @@ impl ReplicatedChain {
         let begins_leadership = matches!(decoded, Ok(LogEntry::Leadership { .. }));
         let mut steps = match decoded {
             Ok(entry) => {
-                self.read_ahead.prefetch_for_entry(&entry);
+                if let LogEntry::Admit(batch) = &entry {
+                    super::state_prefetch::prefetch_senders(&self.store, &batch.transactions);
+                }
                 // The timeline of a block includes the admission of its transactions, so that is
                 // recorded first.
                 if let LogEntry::InstantBlock(entry) = &entry {
@@ -225,7 +227,7 @@ impl ReplicatedChain {
         let source = append.source();
         let header = append.header();
         let diff = append.diff();
-        self.read_ahead.prefetch_changed_keys(diff);
+        super::state_prefetch::prefetch_changed_keys(&self.store, diff);
         let committed = self.timelines.record_commit(index, diff);
 
         let updated = self.trie.apply_block(TrieBlockUpdate { hash, header, diff });

@@ -7,6 +7,7 @@ use super::{
     block_capacity_estimate::BlockCapacityEstimator,
     block_threads::BlockThreadPool,
     distributed_execution::{DistributedExecution, source_if_state_is_shared},
+    state_prefetch::{TrialRunner, prefetch_accounts},
     uploaded_replay_block::{DeferredReplayMeasurements, StagedReplayBlock},
 };
 use crate::{
@@ -61,6 +62,7 @@ pub(crate) struct BlockBuilder {
     pub(super) workers: Arc<BlockThreadPool>,
     /// Cache of the contract bytecode that recent blocks have executed.
     pub(crate) code_cache: CodeCache,
+    pub(super) trials: TrialRunner,
     /// A block that exceeds these limits is built again with fewer transactions.
     pub(super) limits: BlockSizeLimits,
     /// Aborts transactions that run for too long while a block is built; the node ticks it every
@@ -125,12 +127,15 @@ pub(super) fn spec_for_external_block(
 
 impl BlockBuilder {
     pub(super) fn new(chain: Arc<ReplicatedChain>, workers: Arc<BlockThreadPool>) -> Self {
+        let code_cache = CodeCache::new(budgeted_cache_bytes(CODE_CACHE_BYTES_MAX));
+        let trials = TrialRunner::new(chain.store.clone(), code_cache.clone());
         Self {
             chain,
             payload_spec: Mutex::default(),
             capacity: Mutex::default(),
             workers,
-            code_cache: CodeCache::new(budgeted_cache_bytes(CODE_CACHE_BYTES_MAX)),
+            code_cache,
+            trials,
             limits: BlockSizeLimits::default(),
             watchdog: TxTimeoutWatchdog::new(TX_EXECUTION_SECONDS_MAX),
             staged_replay_block: Mutex::default(),
@@ -290,7 +295,9 @@ impl BlockBuilder {
             input.attributes.gas_limit,
             request.execution_time_max,
         );
-        let state = PrefetchedStateReader::new(state, &prefetched[..estimate.count], &self.workers);
+        let prefetched = &prefetched[..estimate.count];
+        prefetch_accounts(&self.chain.store, prefetched);
+        let state = PrefetchedStateReader::new(state, prefetched, &self.workers);
         let state = SystemSlotSkippingReader::new(state, base.as_ref().map(|_| &input));
 
         let distribute =
@@ -329,7 +336,10 @@ impl BlockBuilder {
             source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
         self.execute_candidates(
             &input,
-            |block| self.distribute_execution(block, source, state),
+            |block| {
+                prefetch_accounts(&self.chain.store, block.transactions);
+                self.distribute_execution(block, source, state)
+            },
             Some(Duration::from_millis(ENGINE_PAYLOAD_BUILD_MS_MAX)),
             state,
         )
@@ -352,6 +362,9 @@ impl BlockBuilder {
             self.distribute_execution(&input, source, state);
 
         let early_count = pre_executed_tx_outcomes.len();
+        prefetch_accounts(&self.chain.store, &transactions[early_count..]);
+        let trial_ns = self.run_trials_if_local(&input, early_count, &record).unwrap_or(0);
+
         let planned = self.planned_execution_options(&input, &record);
         let options = ExecutionOptions { remote_tx_outcomes, pre_executed_tx_outcomes, ..planned };
         let (result, mut time) = self.run_timed_on_workers(transactions, || {
@@ -360,7 +373,8 @@ impl BlockBuilder {
 
         // The cost model needs the time of the whole block, so that of the early transactions is
         // extrapolated.
-        let per_tx_ns = time.wall_ns / (transactions.len() - early_count).max(1) as u64;
+        let per_tx_ns =
+            (trial_ns + time.wall_ns) / (transactions.len() - early_count).max(1) as u64;
         time.wall_ns = per_tx_ns * transactions.len() as u64;
         let record = BlockExecutionRecord {
             used_outcomes: result.valid_remote_indices,
@@ -402,10 +416,11 @@ impl BlockBuilder {
         let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
             distribute(&block);
         let is_distributed = record.local_reason.is_none();
+        let trial_ns = self.run_trials_if_local(&block, 0, &record);
 
         // The remaining candidates wait for the next block: here they would run while the other
-        // members are idle.
-        let is_cut = is_distributed && estimate.is_limited_by_time;
+        // members are idle, or read their slots one by one.
+        let is_cut = (is_distributed || trial_ns.is_some()) && estimate.is_limited_by_time;
         let candidate_transactions = if is_cut { shared } else { transactions };
         let input = &BlockBuildInput { candidate_transactions, ..*input };
         let watchdog = Some(self.watchdog.clone());
@@ -417,9 +432,10 @@ impl BlockBuilder {
         let deadline =
             time_max.map(|time| ExecutionDeadline::new(move || running.elapsed() >= time));
         let options = ExecutionOptions { remote_tx_outcomes, watchdog, deadline, ..planned };
-        let (result, time) = self.run_timed_on_workers(candidate_transactions, || {
+        let (result, mut time) = self.run_timed_on_workers(candidate_transactions, || {
             build_block_parallel(input, state, options)
         })?;
+        time.wall_ns += trial_ns.unwrap_or(0);
         if is_distributed {
             running.record_stage("commit");
         }
@@ -454,6 +470,23 @@ impl BlockBuilder {
         capacity.record_gas(gas_limits, block.gas_used);
         capacity.record_time(gas_limits, elapsed, estimate.is_limited_by_time || is_overdue);
         Ok(block)
+    }
+
+    /// Prefetches the slots of a block's calls from index `first` on, unless the block was
+    /// distributed. Returns the nanoseconds that the trial runs took, if the state is cold.
+    fn run_trials_if_local(
+        &self,
+        block: &BlockExecutionInput<'_>,
+        first: usize,
+        record: &BlockExecutionRecord,
+    ) -> Option<u64> {
+        let stopwatch = Stopwatch::start();
+        let indices = first..block.transactions.len();
+        if record.local_reason.is_some() && self.trials.prefetch_slots(block, indices) {
+            Some(stopwatch.elapsed_ns())
+        } else {
+            None
+        }
     }
 
     /// Runs and times a block on the workers. A single transaction runs on this thread, because

@@ -62,6 +62,7 @@ impl BlockBuilder {
             transactions: input.transactions.to_vec(),
         };
         let run_local = |indices: &[usize]| {
+            self.trials.prefetch_slots(input, indices.iter().copied());
             execute_tx_subset(input, state, indices, self.base_execution_options())
         };
         let workers = self.workers.for_block(input.transactions.len());

@@ -1,7 +1,10 @@
 //! Work that this member does for others: it executes parts of their blocks on its own state and
 //! pool.
 
-use super::{BlockBuilder, ReplicatedChain, block_replay::REPLAY_SENTINEL_HEIGHT};
+use super::{
+    BlockBuilder, ReplicatedChain, block_replay::REPLAY_SENTINEL_HEIGHT,
+    state_prefetch::prefetch_accounts,
+};
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{
     BlockAttributes, BlockExecutionInput, ExecutionDeadline, ExecutionOptions, encode_tx_outcomes,
@@ -73,6 +76,10 @@ impl BlockBuilder {
                     execute_on_predicted_slots(&input, state, &all, &work.predicted_slots, options)
                 }
                 WorkUnitTask::Pool(_) | WorkUnitTask::Payload(_) => {
+                    if fence.height != REPLAY_SENTINEL_HEIGHT {
+                        prefetch_accounts(store, transactions);
+                        self.trials.prefetch_slots(&input, 0..transactions.len());
+                    }
                     execute_tx_subset(&input, state, &all, options)
                 }
             };

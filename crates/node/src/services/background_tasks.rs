@@ -146,11 +146,6 @@ impl NodeTaskHandles {
         let follow = launcher.start_following(sources, &settings, &producer, &fitness);
         let scrub_failure = launcher.start_scrub();
         launcher.start_block_maintenance();
-        chain.read_ahead.start(
-            chain.store.clone(),
-            launcher.builder.code_cache.clone(),
-            spawner.clone(),
-        );
         launcher.start_operator_socket(&settings, &follow, &cluster);
         let reporter = launcher.create_reporter(&cluster, &producer, &executor, &submissions);
         let development = DevCommandService {

@@ -34,18 +34,24 @@ pub fn free_disk_bytes(path: &Path) -> Result<u64, StorageError> {
 }
 
 /// Returns the number of major page faults of this process so far, or 0 if it is unavailable.
-pub fn major_page_fault_count() -> u64 {
+pub(crate) fn major_page_fault_count() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
 }
 
-/// Returns the number of major page faults of the calling thread so far. Where the system does not
-/// count them by thread, it is that of the process.
-pub fn thread_major_page_fault_count() -> u64 {
+/// Returns the number of pages that the calling thread has read or requested from disk so far.
+/// Where the system does not count them by thread, it is that of the process.
+pub fn thread_page_read_count() -> u64 {
+    /// The system counts blocks of 512 bytes, if it counts any.
+    const BLOCKS_PER_PAGE: u64 = 8;
+
     #[cfg(target_os = "linux")]
     let who = UsageWho::RUSAGE_THREAD;
     #[cfg(not(target_os = "linux"))]
     let who = UsageWho::RUSAGE_SELF;
-    getrusage(who).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
+    getrusage(who).map_or(0, |usage| {
+        let requested = usage.block_reads().unsigned_abs() / BLOCKS_PER_PAGE;
+        requested.max(usage.major_page_faults().unsigned_abs())
+    })
 }
 
 /// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit

@@ -1,4 +1,4 @@
-//! Read-ahead for walks over a table.
+//! Read-ahead for walks over a table, and for batches of keys.
 //!
 //! The leaves of a B-tree are scattered over its file, so the kernel's read-ahead cannot predict
 //! them, and a cursor waits for each one. This module reads the branch pages, which list the

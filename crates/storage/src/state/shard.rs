@@ -8,6 +8,7 @@ mod history;
 mod history_scan;
 mod integrity_scan;
 mod range_reads;
+mod read_ahead;
 #[cfg(test)]
 mod tests;
 mod trie_table;

@@ -7,13 +7,13 @@
 
 use crate::{
     PagePrefetcher, StaleTrieKeys, StorageError, Store, TrieTableWrite, TrieWriteKind,
-    state::shard::{StateShard, TrieRecord, hash_address, hash_slot, shard_index_of},
+    state::shard::{StateShard, TrieRecord, shard_index_of},
     store::{
         database::GenerationDatabase,
         trie_table::{QueuedTrieFlush, TrieFlushQueue},
     },
 };
-use alloy_primitives::{Address, B256, U256};
+use alloy_primitives::{B256, U256};
 use blockraft_primitives::{Account, StateReadError};
 use parking_lot::MutexGuard;
 use std::{
@@ -24,10 +24,6 @@ use std::{
     },
     time::Duration,
 };
-
-/// Maximum number of slots that [`TrieStore::prefetch_path`] reads. A node without a record
-/// normally has no more than 64.
-const SIBLING_COUNT_MAX: usize = 128;
 
 /// The state trie's handle to one database's flat state and its table of stored trie nodes. It
 /// reads only persisted blocks; a higher block number reads the newest persisted state.
@@ -58,26 +54,6 @@ impl TrieStore {
     /// windows.
     pub fn with_read_ahead(self) -> Self {
         Self { prefetcher: Some(Arc::new(PagePrefetcher::for_background_scan())), ..self }
-    }
-
-    /// Reads the pages from which a trie reloads its evicted nodes above a slot: the lowest records
-    /// on its path, and the leaves below the first node without a record.
-    pub fn prefetch_path(&self, address: &Address, slot: U256) -> Result<(), StateReadError> {
-        let account = hash_address(address);
-        let slot = hash_slot(slot);
-        let shard = self.database.shard_of_key(&account);
-        let bytes = account.iter().chain(slot.iter());
-        let path: Vec<u8> = bytes.flat_map(|byte| [byte >> 4, byte & 0x0f]).collect();
-        let light_depth = shard.prefetch_trie_records(&path)? + 1;
-
-        let suffix_mask = B256::from(U256::MAX >> (4 * light_depth.saturating_sub(64)));
-        let from = slot & !suffix_mask;
-        let to = slot | suffix_mask;
-        let mut count = 0;
-        shard.visit_slot_range(u64::MAX, &account, &from, &to, None, &mut |_, _| {
-            count += 1;
-            count < SIBLING_COUNT_MAX
-        })
     }
 
     /// Visits the accounts after a block in an inclusive range within one partition, until the

@@ -125,23 +125,6 @@ impl StateShard {
         Ok(found.map(|(path, value)| (path.into_owned(), value.into_owned())))
     }
 
-    /// Reads the two lowest records above a leaf, and returns the length of the lowest one's path.
-    /// Higher records are shared by so many leaves that they stay in the page cache.
-    pub(crate) fn prefetch_trie_records(&self, leaf_path: &[u8]) -> Result<usize, StorageError> {
-        let tx = self.env.begin_read()?;
-        let mut table = tx.cursor(TRIE_NODES)?;
-        // Records are in preorder, so the one before the leaf is at or below its lowest ancestor.
-        table.seek(leaf_path)?;
-        let Some((before, _)) = table.previous()? else { return Ok(0) };
-        let len = before.iter().zip(leaf_path).take_while(|(a, b)| a == b).count();
-        for ancestor in [len, len.saturating_sub(1)] {
-            if ancestor > 0 && ancestor < before.len() {
-                table.seek(&leaf_path[..ancestor])?;
-            }
-        }
-        Ok(len)
-    }
-
     /// Returns whether a partition has a marker whose checksum matches its trie records.
     pub(crate) fn is_trie_intact(&self, partition: u8) -> Result<bool, StorageError> {
         let tx = self.env.begin_read()?;
