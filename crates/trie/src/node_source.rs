@@ -6,7 +6,7 @@ use crate::{
     node_rlp::{self, KEY_NIBBLES, nibble_at},
 };
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::Account;
+use blockraft_primitives::{Account, StateDiff};
 use std::fmt::Debug;
 
 /// Reads the flat state and the stored trie branches, from which trie nodes that are not in memory
@@ -47,6 +47,9 @@ pub trait TrieNodeSource: Debug + Send + Sync {
     /// were written to disk. With `account`, the range covers that account's slots; without, it
     /// covers accounts, including their slots.
     fn has_stale_keys(&self, account: Option<B256>, from: B256, to: B256) -> bool;
+
+    /// Announces that the trie is about to apply `diff`, and may reload the nodes above its keys.
+    fn prefetch(&self, _diff: &StateDiff) {}
 }
 
 /// The path of a trie node, with one nibble per byte. In a storage trie it starts with the 64

@@ -62,6 +62,10 @@ impl StateTrie {
     /// # Errors
     /// Fails if an evicted node cannot be reloaded, after which the trie must be discarded.
     pub fn try_update(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
+        if let Some(source) = &self.source {
+            source.prefetch(diff);
+        }
+
         let keys = keccak256_batch(&diff.accounts, |account_diff, out| {
             out.extend_from_slice(account_diff.address.as_slice());
         });

@@ -227,7 +227,6 @@ impl ReplicatedChain {
         let source = append.source();
         let header = append.header();
         let diff = append.diff();
-        super::state_prefetch::prefetch_changed_keys(&self.store, diff);
         let committed = self.timelines.record_commit(index, diff);
 
         let updated = self.trie.apply_block(TrieBlockUpdate { hash, header, diff });

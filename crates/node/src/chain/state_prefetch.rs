@@ -10,7 +10,7 @@ pub(super) use trial_runs::TrialRunner;
 
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{StateDiff, Transaction};
-use blockraft_storage::{StateKey, Store, state_page_read_count};
+use blockraft_storage::{StateKey, Store, TrieStore, state_page_read_count};
 use parking_lot::Mutex;
 
 /// The fewest keys that are prefetched as a batch.
@@ -42,14 +42,14 @@ pub(super) fn prefetch_accounts(store: &Store, transactions: &[Transaction]) {
     }
 }
 
-/// Prefetches the state keys that a block changes, if the page cache is cold.
-pub(super) fn prefetch_changed_keys(store: &Store, diff: &StateDiff) {
+/// Prefetches the pages that the state root needs for a diff, if the page cache is cold.
+pub(super) fn prefetch_changed_keys(store: &TrieStore, diff: &StateDiff) {
     let keys = diff.accounts.iter().flat_map(|account| {
         let slots = account.storage.iter().map(|change| Some(change.slot));
         [None].into_iter().chain(slots).map(|slot| (account.address, slot))
     });
     if let Some(keys) = collect_if_cold(diff.key_count(), keys) {
-        store.prefetch_values(&keys);
+        store.prefetch_paths(&keys);
     }
 }
 

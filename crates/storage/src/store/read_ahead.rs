@@ -2,7 +2,7 @@
 //! costs half the CPU time of a page fault.
 
 use crate::{
-    StorageError, Store, budgeted_cache_bytes,
+    StorageError, Store, TrieStore, budgeted_cache_bytes,
     datadir::system_resources::{major_page_fault_count, thread_page_read_count},
     state::{
         reverse_diff::HashedStateKey,
@@ -11,12 +11,15 @@ use crate::{
     store::database::GenerationDatabase,
 };
 use alloy_primitives::{Address, U256};
+use rayon::prelude::*;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The most page cache that one batch may fill. Further pages could evict its first ones.
 const BATCH_BYTES_MAX: usize = 512 << 20;
 /// The page cache that one key of a batch counts as.
 const BYTES_PER_KEY: usize = 8 << 10;
+/// The number of keys whose trie paths one thread requests together.
+const CHUNK_KEY_COUNT: usize = 512;
 
 /// The number of pages that this process has read from disk for batches of keys.
 static REQUESTED_PAGE_COUNT: AtomicU64 = AtomicU64::new(0);
@@ -35,6 +38,16 @@ impl Store {
     /// calling thread.
     pub fn prefetch_values(&self, keys: &[StateKey]) {
         self.database().prefetch(&hash_and_sort(keys), StateShard::prefetch_values);
+    }
+}
+
+impl TrieStore {
+    /// Requests the pages from which a trie reloads its evicted nodes above `keys`. A large batch
+    /// runs on the caller's rayon pool.
+    pub fn prefetch_paths(&self, keys: &[StateKey]) {
+        hash_and_sort(keys)
+            .par_chunks(CHUNK_KEY_COUNT)
+            .for_each(|keys| self.database.prefetch(keys, StateShard::prefetch_paths));
     }
 }
 

@@ -29,7 +29,7 @@ use std::{
 /// reads only persisted blocks; a higher block number reads the newest persisted state.
 #[derive(Clone, Debug)]
 pub struct TrieStore {
-    database: Arc<GenerationDatabase>,
+    pub(super) database: Arc<GenerationDatabase>,
     prefetcher: Option<Arc<PagePrefetcher>>,
 }
 

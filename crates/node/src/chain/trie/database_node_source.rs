@@ -1,8 +1,8 @@
 //! The store as the source of trie nodes, and the sink that writes their records.
 
-use crate::error::NodeError;
+use crate::{chain::state_prefetch::prefetch_changed_keys, error::NodeError};
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::{Account, StateReadError};
+use blockraft_primitives::{Account, StateDiff, StateReadError};
 use blockraft_storage::{StaleTrieKeys, TrieStore, TrieTableLock, TrieTableWrite, TrieWriteKind};
 use blockraft_trie::{
     BuiltSubtrie, TrieBranchTableUpdate, TrieError, TrieMemoryBudget, TrieNodeSource, TriePath,
@@ -157,6 +157,10 @@ impl TrieNodeSource for StoredTrieSource {
         };
         let keys = self.stale_keys[usize::from(account.unwrap_or(from)[0])].as_ref();
         keys.is_none_or(|keys| keys.range(range).next().is_some())
+    }
+
+    fn prefetch(&self, diff: &StateDiff) {
+        prefetch_changed_keys(&self.store, diff);
     }
 }
 

@@ -5,8 +5,12 @@ use crate::{
     StorageError,
     mdbx::{codec::slot_key, env::MdbxReadTx, prefetch::prefetch_keys},
     state::reverse_diff::HashedStateKey,
-    tables::{ACCOUNTS, STORAGE, TableDefinition},
+    tables::{ACCOUNTS, STORAGE, TRIE_NODES, TableDefinition},
 };
+use alloy_primitives::{B256, U256};
+
+/// The number of nibbles in a hashed address or slot.
+const KEY_NIBBLES: usize = 64;
 
 impl StateShard {
     /// Requests the pages that hold the values of `keys`.
@@ -25,9 +29,115 @@ impl StateShard {
         prefetch_rows(&tx, STORAGE, slots.iter().map(|key| &key[..]).collect());
         Ok(())
     }
+
+    /// Requests the pages of the lowest trie records above `keys`, and of the leaves below the
+    /// first node without a record.
+    pub(crate) fn prefetch_paths(&self, keys: &[HashedStateKey]) -> Result<(), StorageError> {
+        let depths = self.prefetch_trie_records(keys)?;
+        let leaves = keys.iter().zip(depths).flat_map(|(key, depth)| neighbours(key, depth + 1));
+        self.prefetch_values(&leaves.collect::<Vec<_>>())
+    }
+
+    /// Requests the two lowest records above each key, and returns the depth of the lowest. Higher
+    /// records are shared by so many keys that they stay in the page cache.
+    pub(super) fn prefetch_trie_records(
+        &self,
+        keys: &[HashedStateKey],
+    ) -> Result<Vec<usize>, StorageError> {
+        let tx = self.env.begin_read()?;
+        let paths: Vec<_> = keys.iter().map(trie_path).collect();
+        prefetch_rows(&tx, TRIE_NODES, paths.iter().map(Vec::as_slice).collect());
+
+        let mut table = tx.cursor(TRIE_NODES)?;
+        let mut depths = Vec::with_capacity(keys.len());
+        let mut ancestors = Vec::with_capacity(2 * keys.len());
+        for path in &paths {
+            // Records are in preorder, so the one before a leaf is at or below its lowest ancestor.
+            table.seek(path)?;
+            let (before, _) = table.previous()?.unwrap_or_default();
+            let depth = before.iter().zip(path).take_while(|(a, b)| a == b).count();
+            depths.push(depth);
+            ancestors.push(&path[..depth.saturating_sub(1)]);
+            if depth < before.len() {
+                ancestors.push(&path[..depth]);
+            }
+        }
+        prefetch_rows(&tx, TRIE_NODES, ancestors);
+        Ok(depths)
+    }
+}
+
+/// Returns the path of a key's leaf, with one nibble per byte.
+fn trie_path((account, slot): &HashedStateKey) -> Vec<u8> {
+    let mut path = Vec::with_capacity(2 * KEY_NIBBLES);
+    for hash in [account].into_iter().chain(slot) {
+        path.extend(hash.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]));
+    }
+    path
+}
+
+/// Returns a key with the first, middle and last key below its ancestor at `depth`. A node without
+/// a record has up to 64 leaves, which seldom fill more pages than these keys reach.
+fn neighbours(&(account, slot): &HashedStateKey, depth: usize) -> [HashedStateKey; 4] {
+    let around = |key: B256, depth: usize| {
+        let suffix = U256::MAX >> (4 * depth);
+        let first = key & !B256::from(suffix);
+        [key, first, first | B256::from(suffix >> 1_usize), first | B256::from(suffix)]
+    };
+    match slot {
+        Some(slot) => around(slot, depth.saturating_sub(KEY_NIBBLES)).map(|it| (account, Some(it))),
+        // The account trie is loaded by partition, which takes two nibbles.
+        None => around(account, depth.max(2)).map(|it| (it, None)),
+    }
 }
 
 fn prefetch_rows(tx: &MdbxReadTx<'_>, table: TableDefinition, mut keys: Vec<&[u8]>) {
     keys.sort_unstable();
     prefetch_keys(tx, table, &keys, 0);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StoreOptions;
+
+    fn key(prefix: &[u8], fill: u8) -> B256 {
+        let mut key = B256::repeat_byte(fill);
+        key.0[..prefix.len()].copy_from_slice(prefix);
+        key
+    }
+
+    #[test]
+    fn read_ahead_covers_the_leaves_below_the_first_node_without_a_record() {
+        let dir = tempfile::tempdir().unwrap();
+        let options =
+            StoreOptions { is_durable: false, map_bytes_max: 1 << 30, ..StoreOptions::default() };
+        let shard = StateShard::open(dir.path(), 0, 1, options).unwrap();
+        let large = key(&[0x12, 0x34], 7);
+        let small = key(&[0x12, 0x56], 7);
+        let in_storage = |path: &[u8]| [&trie_path(&(large, None))[..], path].concat();
+        let tx = shard.env.begin_write().unwrap();
+        // The last row stands for the partitions' markers.
+        for path in [vec![1, 2], vec![1, 2, 3], in_storage(&[]), in_storage(&[5]), vec![0xff]] {
+            tx.put(TRIE_NODES, &path, &[0]).unwrap();
+        }
+        tx.commit().unwrap();
+
+        for (changed, first, last) in [
+            ((key(&[0x01], 7), None), &[0x01][..], &[0x01][..]),
+            ((large, None), &[0x12, 0x34], &[0x12, 0x34]),
+            ((small, None), &[0x12, 0x50], &[0x12, 0x5f]),
+            ((key(&[0x13], 7), None), &[0x13], &[0x13]),
+            ((large, Some(key(&[0x41], 7))), &[0x40], &[0x4f]),
+            ((large, Some(key(&[0x51], 7))), &[0x51], &[0x51]),
+            ((large, Some(key(&[0x61], 7))), &[0x60], &[0x6f]),
+            ((small, Some(key(&[0x51], 7))), &[], &[]),
+        ] {
+            let depth = shard.prefetch_trie_records(&[changed]).unwrap()[0];
+            let found =
+                neighbours(&changed, depth + 1).map(|(account, slot)| slot.unwrap_or(account));
+            assert_eq!((found[1], found[3]), (key(first, 0), key(last, 0xff)), "{changed:?}");
+            shard.prefetch_paths(&[changed]).unwrap();
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //! random histories.
 
 use super::{
-    StateShard, StateShardCheckpoint,
+    StateShard, StateShardCheckpoint, TrieTableWrite, TrieWriteKind,
     block_diffs::{BlockStateDiff, StateDiffDirection, read_block_diffs},
     hash_address, hash_slot, shard_index_of,
 };
@@ -239,4 +239,30 @@ fn history_scan_detects_every_kind_of_corruption_at_any_position() {
         replace(corrupted.as_ref().map(|(key, _)| key), Some((&key, &value)));
     }
     assert_eq!(shard.scan_codes_and_history(), []);
+}
+
+#[test]
+fn trie_prefetch_finds_the_lowest_record_above_a_leaf() {
+    let fixture = ShardFixture::new(1, 1);
+    let shard = &fixture.shards[0];
+    let paths = [vec![1, 2], vec![1, 2, 3], vec![1, 2, 3, 4], vec![1, 2, 7]];
+    let records = paths.into_iter().map(|path| (path, Some(vec![1]))).collect();
+    let write = TrieTableWrite { prefix: vec![1, 2], records, kind: TrieWriteKind::Partial };
+    shard.write_trie(&[&write], |_| Ok(None)).unwrap();
+
+    for (prefix, expected) in [
+        ([0, 0, 0, 0], 0),
+        ([1, 2, 0, 0], 2),
+        ([1, 2, 3, 0], 3),
+        ([1, 2, 3, 4], 4),
+        ([1, 2, 3, 5], 3),
+        ([1, 2, 5, 0], 2),
+        ([1, 2, 7, 9], 3),
+        ([9, 9, 9, 9], 0),
+    ] {
+        let account =
+            B256::right_padding_from(&[prefix[0] << 4 | prefix[1], prefix[2] << 4 | prefix[3]]);
+        let depths = shard.prefetch_trie_records(&[(account, None), (account, Some(B256::ZERO))]);
+        assert_eq!(depths.unwrap(), [expected; 2], "{prefix:?}");
+    }
 }
