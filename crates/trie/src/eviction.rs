@@ -66,6 +66,7 @@ impl StateTrie {
         flushed: &[TrieLogicalTime; 256],
     ) -> TrieEvictionResult {
         self.root();
+        self.has_evicted = true;
         let TrieEvictionCursor { prefix, row } = self.eviction_cursor;
         let bounds = TrieEvictionBounds { persisted, flushed: flushed[usize::from(prefix)] };
         let subtrie = self.accounts.subtrie_mut(prefix);

@@ -50,6 +50,7 @@ impl StateTrie {
             source: self.source.as_deref(),
             account: None,
             clock: self.clock,
+            keeps_only_paths: false,
         };
         let reveal_slots = |leaf: &mut AccountLeaf, side_table: &mut AccountSideTable| {
             if let Some(storage) = leaf.clean_storage_mut(side_table) {

@@ -29,6 +29,9 @@ pub struct StateTrie {
     /// The logical time that new changes of the trie get.
     pub(crate) clock: TrieLogicalTime,
     pub(crate) eviction_cursor: TrieEvictionCursor,
+    /// Whether the trie has outgrown its memory. Until then it keeps all nodes that it reloads, so
+    /// that a small state is read only once.
+    pub(crate) has_evicted: bool,
     pub(crate) touched_key_count: u64,
 }
 
@@ -75,6 +78,7 @@ impl StateTrie {
             source: self.source.as_deref(),
             account: None,
             clock: self.clock,
+            keeps_only_paths: self.has_evicted,
         };
         self.accounts.update_keys(&keys, |subtrie, key, index| {
             apply_account_diff(subtrie, key, &diff.accounts[index], &context)

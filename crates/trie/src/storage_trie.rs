@@ -278,7 +278,7 @@ fn reload_upper_levels(
             if trie.arena.branches[*parent as usize].depth >= 2 {
                 break;
             }
-            trie.reload_stub(walk.path(), stub, context)?;
+            trie.reload_stub(walk.path(), stub, None, context)?;
         }
     }
     Ok(())

@@ -20,6 +20,8 @@ pub(crate) struct StateTrieUpdateContext<'a> {
     /// The hashed address of the account whose storage trie this is; `None` in the account trie.
     pub(crate) account: Option<B256>,
     pub(crate) clock: TrieLogicalTime,
+    /// Whether a reload keeps only the path to its key.
+    pub(crate) keeps_only_paths: bool,
 }
 
 impl StateTrieUpdateContext<'_> {
@@ -32,6 +34,10 @@ impl StateTrieUpdateContext<'_> {
 impl<L: FlatStateLeaf> SubtrieUpdateContext<L> for StateTrieUpdateContext<'_> {
     fn clock(&self) -> TrieLogicalTime {
         self.clock
+    }
+
+    fn keeps_only_paths(&self) -> bool {
+        self.keeps_only_paths
     }
 
     fn load_stub(

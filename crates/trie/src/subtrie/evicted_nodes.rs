@@ -21,6 +21,11 @@ pub(crate) trait SubtrieUpdateContext<L: TrieLeaf>: Sync {
     /// Returns the logical time of the trie change.
     fn clock(&self) -> TrieLogicalTime;
 
+    /// Returns whether a reload keeps only the path to its key, because memory is scarce.
+    fn keeps_only_paths(&self) -> bool {
+        false
+    }
+
     /// Loads from disk the subtrie of an evicted node, whose hash or inline RLP at nibble `start`
     /// is `expected`.
     fn load_stub(
@@ -70,7 +75,7 @@ impl<L: TrieLeaf> Subtrie<L> {
         loop {
             let walk = self.walk(key);
             let TrieNodeKind::Stub(stub) = walk.end_node else { return Ok(walk) };
-            self.reload_stub(walk.path(), stub, context)?;
+            self.reload_stub(walk.path(), stub, Some(key), context)?;
         }
     }
 
@@ -90,17 +95,18 @@ impl<L: TrieLeaf> Subtrie<L> {
         let digit = node_rlp::nibble_at(key, usize::from(branch.depth));
         let sibling = (branch.child_mask & !(1 << digit)).trailing_zeros() as usize;
         match self.arena.children[branch.child_position(sibling)].kind() {
-            TrieNodeKind::Stub(stub) => self.reload_stub(walk.path(), stub, context),
+            TrieNodeKind::Stub(stub) => self.reload_stub(walk.path(), stub, None, context),
             _ => Ok(()),
         }
     }
 
     /// Reloads an evicted trie node under the last branch of `path`; its children may remain
-    /// evicted.
+    /// evicted. `key` is the only key below it that the caller needs, if there is one.
     pub(crate) fn reload_stub(
         &mut self,
         path: &[u32],
         index: u32,
+        key: Option<&B256>,
         context: &impl SubtrieUpdateContext<L>,
     ) -> Result<(), TrieError> {
         let parent = self.arena.branches[*path.last().expect("a root is not evicted") as usize];
@@ -108,10 +114,33 @@ impl<L: TrieLeaf> Subtrie<L> {
         let depth = usize::from(parent.depth);
         let expected = self.arena.child_ref(&parent, node_rlp::nibble_at(&stub.key, depth));
         let mut loaded = context.load_stub(&stub, depth + 1, expected)?;
+        // A heavy node is loaded with evicted children already.
+        if let Some(key) = key
+            && context.keeps_only_paths()
+            && !stub.weight.is_heavy()
+        {
+            loaded.evict_beside_path(key);
+        }
+
         self.arena.remove_stub(index);
         let node = loaded.move_node(loaded.root, self, None);
         self.set_child(path, &stub.key, node);
         Ok(())
+    }
+
+    /// Replaces the siblings of all nodes on the path to `key` with stubs. The trie must be
+    /// unchanged since it was loaded. The replaced nodes stay in its arena.
+    fn evict_beside_path(&mut self, key: &B256) {
+        for index in self.walk(key).path() {
+            let branch = self.arena.branches[*index as usize];
+            let kept = node_rlp::nibble_at(key, usize::from(branch.depth));
+            self.arena.stubs.reserve(branch.child_count());
+            for digit in (0..16).filter(|digit| *digit != kept && branch.has_child(*digit)) {
+                let position = branch.child_position(digit);
+                let stub = self.stub_for(self.arena.children[position]);
+                self.arena.children[position] = self.arena.insert_stub(stub);
+            }
+        }
     }
 
     /// Evicts nodes below the root of a hashed trie, and frees their memory.
@@ -161,20 +190,19 @@ impl<L: TrieLeaf> Subtrie<L> {
     }
 
     /// Returns the placeholder (stub) that replaces a trie node on eviction, or `None` if the node
-    /// must stay in memory. A leaf without storage is no larger than a stub, and stays.
+    /// must stay in memory. A leaf without storage has no time of its last change, and stays.
     fn stub_if_evictable(
         &mut self,
         node: TrieNodeHandle,
         bounds: &TrieEvictionBounds,
     ) -> Option<EvictedTrieNodeStub> {
         let changed = self.last_change(node).filter(|changed| *changed <= bounds.persisted)?;
+        let stub = self.stub_for(node);
+        (!stub.weight.is_heavy() || changed <= bounds.flushed).then_some(stub)
+    }
+
+    fn stub_for(&mut self, node: TrieNodeHandle) -> EvictedTrieNodeStub {
         let key = *self.any_key_below(node.kind());
-        let depth = self.node_depth(node) as u8;
-        let weight = self.weight(node);
-        (!weight.is_heavy() || changed <= bounds.flushed).then_some(EvictedTrieNodeStub {
-            key,
-            depth,
-            weight,
-        })
+        EvictedTrieNodeStub { key, depth: self.node_depth(node) as u8, weight: self.weight(node) }
     }
 }

@@ -420,6 +420,27 @@ fn frequently_updated_storage_trie_is_still_evicted() {
 }
 
 #[test]
+fn reload_keeps_only_the_changed_path_once_the_trie_has_evicted() {
+    // An update, a deletion and an insertion.
+    for (slots, value) in [(0..20, 2), (0..20, 0), (7_000..7_020, 2)] {
+        let [whole, path_only] = [0, 1].map(|evicted_partitions| {
+            let rng = &mut seeded_rng(44);
+            let mut model = DiskBackedTrieModel::new(&slots_diff(rng, 0..7_000, 1), 0);
+            model.evict(evicted_partitions);
+            let before = model.trie.memory_bytes();
+            model.apply(&slots_diff(rng, slots.clone(), value));
+            let growth = model.trie.memory_bytes() - before;
+
+            // The neighbours are reloaded while the disk still lacks the change.
+            model.apply(&slots_diff(rng, 20..2_000, value));
+            model.check_proof(0, &[U256::ZERO, U256::from(6_000), U256::MAX]);
+            growth
+        });
+        assert!(3 * path_only < 2 * whole, "{path_only} of {whole}");
+    }
+}
+
+#[test]
 fn corrupt_trie_record_is_rebuilt_from_flat_state() {
     let rng = &mut seeded_rng(42);
     let mut model = DiskBackedTrieModel::new(&slots_diff(rng, 0..3_000, 1), 0);
