@@ -34,7 +34,7 @@ use blockraft_replica::{
     TxSelectionLimit, state_after_unapplied_blocks,
 };
 use blockraft_scheduler::{ExecutionJobBlockSource, ExecutionTime, PoolBlockBuildParams};
-use blockraft_storage::budgeted_cache_bytes;
+use blockraft_storage::{budgeted_cache_bytes, state_page_read_count};
 use parking_lot::Mutex;
 use std::{
     fmt,
@@ -239,7 +239,15 @@ impl BlockBuilder {
         stages.executed_at = timelines.now();
 
         let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;
+        let is_measured = request.execution_time_max.is_some()
+            && !plan.execution_input().candidate_transactions.is_empty();
+        let start = is_measured.then(|| (Stopwatch::start(), state_page_read_count()));
         let root = lease.update(&built.diff)?;
+        if let Some((stopwatch, page_count)) = start {
+            let is_cold = state_page_read_count() > page_count;
+            self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed(), is_cold);
+        }
+
         let root = super::fault_injection::maybe_corrupt_state_root(
             &self.chain.store,
             built.header.number,
@@ -265,7 +273,12 @@ impl BlockBuilder {
             self.fetch_base_values(base, &view, plan)?;
         }
 
-        let input = plan.execution_input();
+        let mut input = plan.execution_input();
+        input.candidate_transactions = self
+            .capacity
+            .lock()
+            .limit_by_root(input.candidate_transactions, request.execution_time_max);
+
         let source = |count: usize| {
             ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
                 term: request.proposer.term,

@@ -11,6 +11,8 @@ const GAS_RATIO_SCALE: u64 = 1024;
 /// Maximum ratio of summed gas limits to gas used. A higher one would waste work on candidates that
 /// do not fit.
 const GAS_RATIO_MAX: u64 = 2;
+/// The shortest state root that starts to limit blocks. A shorter one has mostly fixed costs.
+const LIMITING_ROOT_TIME_MIN: Duration = Duration::from_millis(20);
 
 /// Estimates the capacity of the next block from the last ones, as a sum of gas limits.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +23,9 @@ pub(super) struct BlockCapacityEstimator {
     /// The summed gas limits of the transactions that execute in one second. Present once time has
     /// limited a block.
     gas_per_second: Option<u64>,
+    /// The summed gas limits of the transactions whose state root takes one second. Present while
+    /// roots wait for the disk.
+    root_gas_per_second: Option<u64>,
 }
 
 /// An estimate of how many candidate transactions, counted from the first, a block will include.
@@ -33,7 +38,7 @@ pub(super) struct BlockCapacityEstimate {
 
 impl Default for BlockCapacityEstimator {
     fn default() -> Self {
-        Self { gas_ratio: GAS_RATIO_SCALE, gas_per_second: None }
+        Self { gas_ratio: GAS_RATIO_SCALE, gas_per_second: None, root_gas_per_second: None }
     }
 }
 
@@ -57,6 +62,41 @@ impl BlockCapacityEstimator {
             None => by_gas,
         };
         BlockCapacityEstimate { count, is_limited_by_time: count < by_gas }
+    }
+
+    /// Returns the first candidates, whose state root will probably take no more than `time_max`.
+    /// One always fits.
+    pub(super) fn limit_by_root<'a>(
+        &self,
+        candidates: &'a [Transaction],
+        time_max: Option<Duration>,
+    ) -> &'a [Transaction] {
+        let Some((rate, time)) = self.root_gas_per_second.zip(time_max) else { return candidates };
+        let gas = saturating_mul_div(rate, time.as_micros(), 1_000_000);
+        &candidates[..count_within_gas(candidates, gas).max(1).min(candidates.len())]
+    }
+
+    /// Records the time of the state root of a block that had candidates, and whether pages were
+    /// read from disk meanwhile. The limit falls at once, and at most doubles.
+    pub(super) fn record_root(
+        &mut self,
+        included: &[Transaction],
+        elapsed: Duration,
+        is_cold: bool,
+    ) {
+        // After an empty block, the limit must not hide the candidates behind a skipped one.
+        if !is_cold || included.is_empty() {
+            self.root_gas_per_second = None;
+            return;
+        }
+
+        let gas_limits = included.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
+        let rate = saturating_mul_div(gas_limits, 1_000_000, elapsed.as_micros()).max(1);
+        self.root_gas_per_second = match self.root_gas_per_second {
+            None if elapsed < LIMITING_ROOT_TIME_MIN => None,
+            None => Some(rate),
+            Some(known) => Some(rate.min(known.saturating_mul(2))),
+        };
     }
 
     /// Records the summed gas limits and the gas used of a block.

@@ -101,3 +101,41 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
         assert_eq!(built.unwrap().included_indices, Vec::from_iter(0..included_count), "{row}");
     }
 }
+
+#[test]
+fn cold_roots_limit_only_timed_blocks_and_one_transaction_always_fits() {
+    // No deadline passes during the test.
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = ChainTestHarness::new(&dir.path().join("data"), &[("shanghai", 0)], 5);
+    while world.chain.pool.read().executable_and_queued_counts().0 < 20 {
+        world.admit_random_transactions();
+    }
+    let all = world.build().block_entry.transactions.len();
+    let tx = world.sign_transaction(recipient_address(0), 1, Vec::new());
+
+    // The last roots, each with its transactions, its hours, and whether it read from disk.
+    for (roots, timed_count) in [
+        (&[(6, 1, true)][..], 6),
+        (&[(6, 1, false)], all),
+        (&[(6, 0, true)], all),
+        (&[(1, 1_000, true)], 1),
+        (&[(12, 1, true), (6, 2, true)], 3),
+        (&[(3, 1, true), (90, 1, true)], 6),
+        (&[(6, 1, true), (6, 1, false)], all),
+        (&[(6, 1, true), (0, 1, true)], all),
+    ] {
+        for (execution_time_max, expected) in [(Some(HOUR), timed_count), (None, all)] {
+            let mut capacity = BlockCapacityEstimator::default();
+            for &(count, hours, is_cold) in roots {
+                capacity.record_root(&vec![tx.clone(); count], HOUR * hours, is_cold);
+            }
+            *world.builder.capacity.lock() = capacity;
+
+            let order =
+                BlockBuildRequest { execution_time_max, ..build_order_on(&world.chain, &[], 1) };
+            let count = world.builder.build(&order).unwrap().0.block_entry.transactions.len();
+            assert_eq!(count, expected, "{roots:?}, {execution_time_max:?}");
+        }
+    }
+}
