@@ -41,8 +41,12 @@ pub fn run(build: BuildInfo) -> ExitCode {
         system::signals::exit_on_signal_during_startup();
     }
     system::logging::set_json_format(cli.log_json);
-    if let CliCommand::Db(_) | CliCommand::Snapshot(_) | CliCommand::Recover(_) = cli.command {
-        system::logging::start_migration_logging();
+    if let CliCommand::Init(_)
+    | CliCommand::Db(_)
+    | CliCommand::Snapshot(_)
+    | CliCommand::Recover(_) = cli.command
+    {
+        system::logging::start_progress_logging();
     }
     let result = match cli.command {
         CliCommand::Dev(args) => development::single_node::run(*args, cli.output),

@@ -1,8 +1,11 @@
 //! Genesis files: geth's format plus `config.blockraft`.
 
+mod account_parser;
 mod allocation;
+mod allocation_builder;
 mod allowlists;
 mod besu_leniency;
+mod external_sort;
 mod genesis_diff;
 mod implied_hardforks;
 pub(crate) mod lenient_json;
@@ -10,15 +13,18 @@ mod other_client_config;
 mod parser;
 mod state_dump;
 mod unsupported_key_diagnostics;
+mod workspace;
 
-pub use allocation::GenesisAllocation;
+pub use allocation::{GenesisAllocation, GenesisEntry};
 pub use genesis_diff::GenesisDifference;
 pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
+pub use workspace::{GenesisWorkspace, ScratchFile};
 
 use crate::{
     Allowlist, ChainSpec, ForkedBlock, Hardfork, RpcDialect, StateDiff, TextDecodeError,
     chain_spec::json_safe_config,
 };
+use allocation_builder::AllocationBuilder;
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -29,13 +35,14 @@ use alloy_eips::{
 use alloy_genesis::Genesis;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use parser::AllocParseMode;
+use parser::{AllocParseMode, UserGenesisFile};
 use serde::{Deserialize, Serialize};
 use std::{
     io::{self, Read, Write},
     mem::take,
     sync::Arc,
 };
+use workspace::memory_workspace;
 
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
 const MAINNET_TERMINAL_TOTAL_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
@@ -50,7 +57,7 @@ const POA_RULES_KEY: &str = "signersRules";
 pub struct ClusterGenesis {
     /// The genesis file's content, with an empty `alloc`.
     pub genesis: Genesis,
-    /// The initial accounts, from the file's `alloc`.
+    /// The initial accounts, from the file's `alloc`. See [`Self::has_accounts`].
     pub accounts: Arc<GenesisAllocation>,
     /// The chain specification derived from the file's `config`.
     pub spec: ChainSpec,
@@ -294,6 +301,9 @@ pub enum GenesisError {
     /// The genesis file cannot be read to its end.
     #[error("cannot read the genesis file: {0}")]
     Io(#[source] io::Error),
+    /// A temporary file cannot be written or read.
+    #[error("cannot sort the accounts on disk: {0}")]
+    Workspace(io::Error),
     /// A required key is missing from the genesis file.
     #[error("invalid genesis file: `{key}` is missing")]
     MissingKey {
@@ -362,17 +372,38 @@ fn describe_activation_keys(fork: Hardfork) -> String {
 }
 
 impl ClusterGenesis {
-    /// Reads a user-supplied genesis file, tolerating common variations.
+    /// Reads a user-supplied genesis file into memory, tolerating common variations.
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
-        let parser::UserGenesisFile { mut genesis, accounts, clique, short_addresses } =
-            parser::parse_user_genesis(&mut bytes)?;
+        Self::from_file_in(&mut bytes, memory_workspace()).map(|(genesis, _)| genesis)
+    }
+
+    /// Reads a user-supplied genesis file of any size. Also returns its text without `alloc`.
+    pub fn from_file_in(
+        bytes: &mut dyn Read,
+        workspace: Arc<dyn GenesisWorkspace>,
+    ) -> Result<(Self, String), GenesisError> {
+        let mut file = parser::parse_user_genesis(bytes, AllocParseMode::Read(workspace))?;
+        let rules_text = take(&mut file.rules_text);
+        Ok((Self::from_user_file(file.accounts.state_root(), file)?, rules_text))
+    }
+
+    /// Reads a user-supplied genesis file whose accounts are known to have `state_root`.
+    pub fn from_file_without_accounts(
+        bytes: &mut dyn Read,
+        state_root: B256,
+    ) -> Result<Self, GenesisError> {
+        Self::from_user_file(state_root, parser::parse_user_genesis(bytes, AllocParseMode::Skip)?)
+    }
+
+    fn from_user_file(state_root: B256, file: UserGenesisFile) -> Result<Self, GenesisError> {
+        let UserGenesisFile { mut genesis, accounts, clique, short_addresses, .. } = file;
         let hardfork_notes = implied_hardforks::add_implied_hardforks(&mut genesis);
         other_client_config::translate_other_client_keys(&mut genesis.config, clique.as_ref());
 
         let padding = besu_leniency::check_short_addresses(&genesis.config, &short_addresses)?;
         let mut warnings = Vec::from_iter(padding);
         warnings.extend(besu_leniency::complete_ethash_hardforks(&mut genesis));
-        let parsed = Self::from_parts(genesis, accounts.state_root(), accounts)?;
+        let parsed = Self::from_parts(genesis, state_root, Arc::new(accounts))?;
         Ok(Self { hardfork_notes, warnings, ..parsed })
     }
 
@@ -383,10 +414,18 @@ impl ClusterGenesis {
         Self::new(serde_json::from_str(text)?)
     }
 
-    /// Reads the genesis of a data directory.
+    /// Reads the genesis of a data directory into memory.
     pub fn from_stored_json(mut text: impl Read) -> Result<Self, GenesisError> {
+        Self::from_stored_json_in(&mut text, memory_workspace())
+    }
+
+    /// Reads the genesis of a data directory, which may have any size.
+    pub fn from_stored_json_in(
+        text: &mut dyn Read,
+        workspace: Arc<dyn GenesisWorkspace>,
+    ) -> Result<Self, GenesisError> {
         let (genesis, accounts, has_poa_rules) =
-            parser::parse_stored_genesis(&mut text, AllocParseMode::Read)?;
+            parser::parse_stored_genesis(text, AllocParseMode::Read(workspace))?;
         Self::from_stored_parts(genesis, accounts.state_root(), accounts, has_poa_rules)
     }
 
@@ -410,7 +449,7 @@ impl ClusterGenesis {
         has_poa_rules: bool,
     ) -> Result<Self, GenesisError> {
         let is_of_first_release = genesis.slot_number.is_none();
-        let mut genesis = Self::from_parts(genesis, state_root, accounts)?;
+        let mut genesis = Self::from_parts(genesis, state_root, Arc::new(accounts))?;
         if genesis.has_poa_rules && !has_poa_rules {
             genesis.has_poa_rules = false;
             // Earlier releases hashed the header of a state dump as it is.
@@ -423,17 +462,34 @@ impl ClusterGenesis {
 
     /// Validates a genesis and derives its block 0.
     pub fn new(mut genesis: Genesis) -> Result<Self, GenesisError> {
-        let mut accounts = GenesisAllocation::default();
+        let mut builder = AllocationBuilder::new(memory_workspace());
         for (address, account) in take(&mut genesis.alloc) {
-            accounts.insert(address, account);
+            builder.add_account(address, &account).map_err(GenesisError::Workspace)?;
         }
-        Self::from_parts(genesis, accounts.state_root(), accounts)
+        let accounts = builder.finish().map_err(GenesisError::Workspace)?;
+        Self::from_parts(genesis, accounts.state_root(), Arc::new(accounts))
+    }
+
+    /// Returns the genesis that has these accounts, and all other keys of `rules`, whose `alloc`
+    /// is empty.
+    pub fn with_rules(&self, rules: Genesis) -> Result<Self, GenesisError> {
+        Self::from_parts(rules, self.header.state_root, self.accounts.clone())
+    }
+
+    /// Returns whether the accounts were read. They are needed only to create a state.
+    pub fn has_accounts(&self) -> bool {
+        self.accounts.state_root() == self.header.state_root
+    }
+
+    /// Returns a copy that keeps neither the accounts nor their temporary file.
+    pub fn without_accounts(&self) -> Self {
+        Self { accounts: Arc::default(), ..self.clone() }
     }
 
     fn from_parts(
         mut genesis: Genesis,
         state_root: B256,
-        accounts: GenesisAllocation,
+        accounts: Arc<GenesisAllocation>,
     ) -> Result<Self, GenesisError> {
         let spec = ChainSpec::new(&allowlists::config_without_allowlists(&genesis.config))?;
         let has_poa_rules = spec.poa_schedule().is_some()
@@ -463,7 +519,6 @@ impl ClusterGenesis {
             None => header.seal_slow(),
         };
         genesis.slot_number = header.slot_number;
-        let accounts = Arc::new(accounts);
         Ok(Self {
             genesis,
             accounts,
@@ -482,7 +537,7 @@ impl ClusterGenesis {
     pub fn as_read_by_current_release(&self) -> Result<Self, GenesisError> {
         let mut genesis = self.genesis.clone();
         implied_hardforks::add_implied_hardforks(&mut genesis);
-        Self::from_parts(genesis, self.header.state_root, GenesisAllocation::default())
+        Self::from_parts(genesis, self.header.state_root, Arc::default())
     }
 
     /// Returns this genesis as the first release (commit 850412d) built it if Amsterdam is active
@@ -543,7 +598,7 @@ impl ClusterGenesis {
 
     /// Writes the genesis of a data directory, one account per line. Numbers of any size survive
     /// the round trip.
-    pub fn write_json(&self, mut out: impl Write) -> io::Result<()> {
+    pub fn write_json(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut genesis = self.genesis.clone();
         let is_readable_by_alloy = |ttd| {
             ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_TERMINAL_TOTAL_DIFFICULTY)
@@ -559,16 +614,13 @@ impl ClusterGenesis {
             write!(out, "\n  \"{POA_RULES_KEY}\": true,")?;
         }
         write!(out, "{ALLOC}")?;
-        for (index, (address, account)) in self.accounts.iter().enumerate() {
-            write!(out, "{}\n    \"{address:#x}\": ", if index == 0 { "" } else { "," })?;
-            serde_json::to_writer(&mut out, &account)?;
-        }
+        self.accounts.write_json(out)?;
         write!(out, "\n  {after}")
     }
 
     /// Returns the genesis allocation as a diff on the empty state.
     pub fn to_state_diff(&self) -> StateDiff {
-        self.accounts.state_diff_of_partitions(0..=u8::MAX)
+        self.accounts.to_state_diff()
     }
 }
 

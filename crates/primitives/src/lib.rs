@@ -73,7 +73,8 @@ pub use forked_state::{
 };
 pub use genesis::{
     ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisDiagnostic,
-    GenesisDiagnosticSeverity, GenesisDifference, GenesisError,
+    GenesisDiagnosticSeverity, GenesisDifference, GenesisEntry, GenesisError, GenesisWorkspace,
+    ScratchFile,
 };
 pub use hardfork::{Hardfork, HardforkActivationKey, HardforkKind, HardforkUpgrade};
 pub use identifiers::{

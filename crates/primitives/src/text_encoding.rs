@@ -3,8 +3,11 @@
 
 use std::{
     borrow::Cow,
-    io::{self, Cursor, Read},
+    io::{self, BufRead, Cursor, Read},
 };
+
+/// The number of bytes of UTF-16 that are converted at once.
+const UTF16_CHUNK_BYTES: u64 = 64 << 10;
 
 /// An error in decoding a text file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,34 +47,64 @@ pub fn escape_for_terminal(text: &str) -> String {
 /// # Errors
 /// Returns [`TextDecodeError`] if the bytes are not valid in the detected encoding.
 pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextDecodeError::UnsupportedUtf32),
-        [0xff, 0xfe, rest @ ..] => decode_utf16_text(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16_text(rest, u16::from_be_bytes),
-        // No file that we read begins with a character beyond Latin-1, nor holds a zero byte in
-        // UTF-8.
-        [first, 0, ..] if *first != 0 => decode_utf16_text(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => decode_utf16_text(bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8_text(rest),
-        _ => decode_utf8_text(bytes),
+    match detect_encoding(bytes)? {
+        (Some(decode_unit), rest) => decode_utf16_text(rest, decode_unit),
+        (None, rest) => decode_utf8_text(rest),
     }
 }
 
-/// Returns a reader of the text that [`decode_text`] would produce. UTF-8 is streamed, so the file
-/// may be larger than memory. Decoding errors are I/O errors that wrap a [`TextDecodeError`].
+/// Returns a reader of the text that [`decode_text`] would produce. The file may be larger than
+/// memory. Decoding errors are I/O errors that wrap a [`TextDecodeError`].
 pub fn decoding_text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::new();
-    bytes.by_ref().take(3).read_to_end(&mut start)?;
-    if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
-        bytes.read_to_end(&mut start)?;
-        let text = decode_text(&start).map_err(io::Error::other)?;
-        return Ok(Box::new(Cursor::new(text.into_owned())));
+    bytes.by_ref().take(4).read_to_end(&mut start)?;
+    let (utf16, rest) = detect_encoding(&start).map_err(io::Error::other)?;
+    let bytes = Cursor::new(rest.to_vec()).chain(bytes);
+    Ok(match utf16 {
+        Some(decode_unit) => Box::new(Utf16Reader { bytes, decode_unit, text: Cursor::default() }),
+        None => Box::new(Utf8ValidatingReader { bytes, line: 1, incomplete_char: Vec::new() }),
+    })
+}
+
+/// Decodes a code unit of UTF-16 in one byte order.
+type Utf16UnitDecoder = fn([u8; 2]) -> u16;
+
+/// Returns the byte order of UTF-16 or `None` for UTF-8, and the bytes after a byte-order mark.
+fn detect_encoding(bytes: &[u8]) -> Result<(Option<Utf16UnitDecoder>, &[u8]), TextDecodeError> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextDecodeError::UnsupportedUtf32),
+        [0xff, 0xfe, rest @ ..] => Ok((Some(u16::from_le_bytes), rest)),
+        [0xfe, 0xff, rest @ ..] => Ok((Some(u16::from_be_bytes), rest)),
+        // No file that we read begins with a character beyond Latin-1, nor holds a zero byte in
+        // UTF-8.
+        [first, 0, ..] if *first != 0 => Ok((Some(u16::from_le_bytes), bytes)),
+        [0, second, ..] if *second != 0 => Ok((Some(u16::from_be_bytes), bytes)),
+        [0xef, 0xbb, 0xbf, rest @ ..] => Ok((None, rest)),
+        _ => Ok((None, bytes)),
     }
-    if start == "\u{feff}".as_bytes() {
-        start.clear();
+}
+
+/// Converts UTF-16 to UTF-8, one chunk at a time.
+struct Utf16Reader<R> {
+    bytes: R,
+    decode_unit: Utf16UnitDecoder,
+    text: Cursor<String>,
+}
+
+impl<R: Read> Read for Utf16Reader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.text.fill_buf()?.is_empty() {
+            let mut chunk = Vec::new();
+            self.bytes.by_ref().take(UTF16_CHUNK_BYTES).read_to_end(&mut chunk)?;
+            // A surrogate pair stays in one chunk.
+            if let Some(0xd800..0xdc00) = chunk.last_chunk().copied().map(self.decode_unit) {
+                self.bytes.by_ref().take(2).read_to_end(&mut chunk)?;
+            }
+            let text = decode_utf16_text(&chunk, self.decode_unit).map_err(io::Error::other)?;
+            self.text = Cursor::new(text.into_owned());
+        }
+        self.text.read(buffer)
     }
-    let bytes = Cursor::new(start).chain(bytes);
-    Ok(Box::new(Utf8ValidatingReader { bytes, line: 1, incomplete_char: Vec::new() }))
 }
 
 /// A pass-through reader that fails at the first chunk that is not valid UTF-8.
@@ -88,7 +121,9 @@ impl<R: Read> Read for Utf8ValidatingReader<R> {
         self.incomplete_char.extend_from_slice(&buffer[..len]);
         let error = std::str::from_utf8(&self.incomplete_char).err();
         let valid_len = error.map_or(self.incomplete_char.len(), |error| error.valid_up_to());
-        self.line += self.incomplete_char.drain(..valid_len).filter(|byte| *byte == b'\n').count();
+        self.line +=
+            self.incomplete_char[..valid_len].iter().filter(|byte| **byte == b'\n').count();
+        self.incomplete_char.drain(..valid_len);
         if error.is_some_and(|error| len == 0 || error.error_len().is_some()) {
             return Err(io::Error::other(TextDecodeError::InvalidUtf8 { line: self.line }));
         }
@@ -107,7 +142,7 @@ fn decode_utf8_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
 
 fn decode_utf16_text(
     bytes: &[u8],
-    unit_from_bytes: fn([u8; 2]) -> u16,
+    unit_from_bytes: Utf16UnitDecoder,
 ) -> Result<Cow<'_, str>, TextDecodeError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let units = pairs.iter().map(|pair| unit_from_bytes(*pair));
@@ -147,6 +182,19 @@ mod tests {
             assert_eq!(decode_text(&bytes).as_deref(), Ok(text), "{bytes:x?}");
         }
         assert_eq!(decode_text(&[]).as_deref(), Ok(""));
+    }
+
+    #[test]
+    fn surrogate_pairs_survive_the_boundaries_of_chunks() {
+        for start in ["a", "ab"] {
+            let text = start.to_owned() + &"\u{1f600}".repeat(UTF16_CHUNK_BYTES as usize);
+            for encode in [u16::to_le_bytes, u16::to_be_bytes] {
+                let bytes: Vec<u8> = text.encode_utf16().flat_map(encode).collect();
+                assert!(
+                    decoding_text_reader(&bytes[..]).and_then(io::read_to_string).unwrap() == text
+                );
+            }
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! ```text
 //! LOCK            a kernel lock, held by the process that has the directory open
 //! genesis.json    the chain; `init` writes it last, so a directory that has it is complete
+//! genesis.source  the checksum, rules and state root of a large file that `--genesis` has named
 //! identity        cluster, node, and the rules that `genesis.json` must keep; JSON
 //! CURRENT         number of the generation in use; absent for 0. `linked` follows it
 //!                 if the generation has folders on volumes
@@ -31,8 +32,11 @@
 mod database_generation;
 pub(crate) mod disk_space;
 pub(crate) mod durable_write;
+pub(crate) mod file_digest;
 pub(crate) mod file_removal;
 mod genesis_config_reader;
+pub(crate) mod genesis_summary;
+pub(crate) mod genesis_workspace;
 pub(crate) mod layout;
 pub(crate) mod marker_file;
 pub(crate) mod mounted_volumes;
@@ -54,6 +58,8 @@ pub(crate) use unflushed_directory::is_unflushed;
 use crate::{AtomicFileWriter, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisError};
+use file_digest::{COPY_BUFFER_BYTES, DigestingStream, FileDigest};
+use genesis_config_reader::read_text_without_allocation;
 use std::{
     fs::{self, File, TryLockError},
     io::{self, BufWriter, Write},
@@ -64,6 +70,8 @@ use std::{
 /// The name of the lock file.
 pub(crate) const LOCK_FILE: &str = "LOCK";
 const GENESIS_FILE: &str = "genesis.json";
+/// The size above which a genesis file is not read again while it is unchanged.
+pub(crate) const LARGE_GENESIS_BYTES: u64 = 256 << 10;
 const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
 const IDENTITY_FILE: &str = "identity";
 /// The file that holds the number of the database generation in use. Each state transfer or restore
@@ -81,6 +89,9 @@ const INIT_FOLDER: &str = "init.tmp";
 pub(crate) const DOWNLOAD_CURSOR_FILE: &str = "download";
 /// The suffix of the names of unfinished files.
 pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
+
+/// Writes the content of a file. The path names that file in errors.
+type FileContentWriter<'a> = dyn FnMut(&mut dyn Write, &Path) -> Result<(), StorageError> + 'a;
 
 /// The lock of a data directory, held until dropped or until the process ends.
 #[derive(Debug)]
@@ -166,17 +177,38 @@ impl DataDir {
         self.root.join(GENESIS_FILE).exists()
     }
 
-    /// Reads the genesis, or returns `None` if the directory was never initialised.
+    /// Reads the genesis with its accounts, or returns `None` if the directory was never
+    /// initialised.
     pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
-        self.read_genesis_with(ClusterGenesis::from_stored_json)
+        Ok(self.read_genesis_and_digest()?.0)
     }
 
     /// Reads the whole genesis, which must have the recorded rules and the hash of the stored
-    /// chain's genesis block.
-    pub(crate) fn read_verified_genesis(&self, hash: B256) -> Result<ClusterGenesis, StorageError> {
-        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised_error())?;
+    /// chain's genesis block. Also returns the digest of the bytes that were read.
+    pub(crate) fn read_verified_genesis(
+        &self,
+        hash: B256,
+    ) -> Result<(ClusterGenesis, FileDigest), StorageError> {
+        let (genesis, digest) = self.read_genesis_and_digest()?;
+        let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
         self.verify_genesis(&genesis, hash)?;
-        Ok(genesis)
+        Ok((genesis, digest))
+    }
+
+    fn read_genesis_and_digest(
+        &self,
+    ) -> Result<(Option<ClusterGenesis>, FileDigest), StorageError> {
+        let mut digest = FileDigest::default();
+        let genesis = self.read_genesis_with(|file| {
+            let mut input = DigestingStream::new(file);
+            let genesis = ClusterGenesis::from_stored_json_in(
+                &mut input,
+                crate::genesis_workspace(&self.root),
+            );
+            digest = input.digest;
+            genesis
+        })?;
+        Ok((genesis, digest))
     }
 
     /// Reads the genesis without its accounts, for callers that have them in the state.
@@ -186,7 +218,14 @@ impl DataDir {
         state_root: B256,
     ) -> Result<ClusterGenesis, StorageError> {
         self.read_genesis_with(|file| {
-            genesis_config_reader::read_genesis_without_accounts(file, state_root)
+            if let Some(text) =
+                read_text_without_allocation(&file).or_else(|| self.rules_of_unchanged_file())
+                && let Ok(rules) =
+                    ClusterGenesis::from_stored_json_without_accounts(text.as_bytes(), state_root)
+            {
+                return Ok(rules);
+            }
+            ClusterGenesis::from_stored_json_without_accounts(file, state_root)
         })?
         .ok_or_else(|| self.not_initialised_error())
     }
@@ -195,13 +234,21 @@ impl DataDir {
         &self,
         read: impl FnOnce(File) -> Result<ClusterGenesis, GenesisError>,
     ) -> Result<Option<ClusterGenesis>, StorageError> {
-        let path = self.staged_genesis_path().unwrap_or_else(|| self.root.join(GENESIS_FILE));
+        let path = self.genesis_path();
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|error| StorageError::io(&path, error).into_inaccessible())?,
         };
-        let genesis = read(file).map_err(|source| StorageError::InvalidGenesis { path, source })?;
+        let genesis = read(file).map_err(|source| match source {
+            GenesisError::Workspace(error) => StorageError::io(&self.root, error),
+            source => StorageError::InvalidGenesis { path, source },
+        })?;
         Ok(Some(self.without_neutral_edits(genesis)))
+    }
+
+    /// Returns the path of the genesis file of the chain in use.
+    pub(crate) fn genesis_path(&self) -> PathBuf {
+        self.staged_genesis_path().unwrap_or_else(|| self.root.join(GENESIS_FILE))
     }
 
     /// Returns the path of a new genesis file that is staged in the current database's folder. It
@@ -215,19 +262,45 @@ impl DataDir {
     /// place. The caller holds the lock.
     pub(crate) fn install_staged_genesis(&self) -> Result<(), StorageError> {
         let Some(path) = self.staged_genesis_path() else { return Ok(()) };
-        let genesis = self.read_genesis()?.ok_or_else(|| self.not_initialised_error())?;
-        self.write_identity_and_rules(&self.read_identity()?, &genesis)?;
+        let (genesis, digest) = self.read_genesis_and_digest()?;
+        let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
+        self.write_identity_and_rules(&self.read_identity()?, &genesis, digest)?;
         rename_durably(&path, &self.root.join(GENESIS_FILE))
     }
 
-    pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
+    /// Writes the genesis file, and returns its digest.
+    pub(crate) fn write_genesis(
+        &self,
+        genesis: &ClusterGenesis,
+    ) -> Result<FileDigest, StorageError> {
+        assert!(genesis.has_accounts(), "a chain is created from a genesis with its accounts");
+        self.write_genesis_with(&mut |out, path| {
+            genesis.write_json(out).map_err(|error| StorageError::io(path, error))
+        })
+    }
+
+    /// Like [`Self::write_genesis`], for the bytes that `write` produces.
+    pub(crate) fn write_genesis_with(
+        &self,
+        write: &mut FileContentWriter<'_>,
+    ) -> Result<FileDigest, StorageError> {
         let path = self.root.join(GENESIS_FILE);
         let mut file = AtomicFileWriter::create_exclusive(&path)?;
-        let mut out = BufWriter::new(&mut file);
-        let written = genesis.write_json(&mut out).and_then(|()| out.flush());
-        written.map_err(|error| StorageError::io(&path, error))?;
+        let mut out = BufWriter::with_capacity(COPY_BUFFER_BYTES, DigestingStream::new(&mut file));
+        write(&mut out, &path)?;
+        out.flush().map_err(|error| StorageError::io(&path, error))?;
+        let digest = out.get_ref().digest;
         drop(out);
-        file.publish()
+        file.publish().map(|()| digest)
+    }
+
+    /// Deletes what an unfinished `init` has built. After an interrupted [`Self::finish_init`] the
+    /// empty folder stays, because it shows that the parts of a chain beside it may be replaced.
+    pub(crate) fn discard_init(&self) -> Result<(), StorageError> {
+        if self.has_chain_without_genesis() {
+            return clear_folder(&self.init_dir().root, DataFolderKind::DataDir);
+        }
+        remove_folder(&self.init_dir().root, DataFolderKind::DataDir)
     }
 
     /// Creates an empty folder for `init` to build in, and removes the leftovers of a killed

@@ -54,6 +54,8 @@ pub use datadir::durable_write::{
     AtomicFileWriter, create_dirs_durably, rename_durably, sync_dir, write_file_durably,
 };
 pub use datadir::file_removal::remove_file_if_exists;
+pub use datadir::genesis_summary::GivenGenesisFile;
+pub use datadir::genesis_workspace::genesis_workspace;
 pub use datadir::marker_file::MarkerFile;
 pub use datadir::open_file_limit::raise_open_file_limit;
 pub use datadir::resource_budget::{ResourceBudget, budgeted_cache_bytes};
@@ -78,7 +80,7 @@ pub use store::state_view::StateView;
 pub use store::trie_store::{TrieStore, TrieTableLock};
 pub use store::{
     Store, datadir_has_chain, init_datadir, read_datadir_identity, read_genesis_without_accounts,
-    read_stored_genesis, state_transfer,
+    read_stored_genesis, read_stored_rules, state_transfer,
 };
 pub use tables::TableStats;
 pub use types::{

@@ -87,22 +87,9 @@ pub fn init_datadir(
         }
         return Ok(());
     }
-    let init_dir = dir.start_init()?;
-    GenerationDatabase::create(&init_dir.generation(0), genesis, StoreOptions::default())?;
-    init_dir.write_genesis(genesis)?;
-    init_dir.write_identity_and_rules(identity, genesis)?;
-    // The genesis must read back unchanged, or the directory could never be opened.
-    if init_dir.read_genesis_rules(genesis.header.state_root)?.hash() != genesis.hash() {
-        return Err(StorageError::corrupt(
-            "genesis.json",
-            "the stored genesis file does not reproduce the genesis hash",
-        ));
-    }
-    let log = dir.log_folder();
-    let options = StoreOptions::default();
-    migrate::log::with_log_migration(&log, options, || RaftLog::prepare_format(&log, options))?;
-    fail::fail_point!("init-built", |_| Err(StorageError::Injected { point: "init-built" }));
-    dir.finish_init()
+    staging_datadir::create_chain(&dir, genesis, identity, &mut |init_dir| {
+        init_dir.write_genesis(genesis)
+    })
 }
 
 /// Reads a data directory's genesis without parsing its accounts, whose root the caller passes as
@@ -124,8 +111,13 @@ pub fn datadir_has_chain(datadir: &Path) -> bool {
     DataDir::new(datadir).has_genesis()
 }
 
-/// Reads a data directory's genesis, or returns `None` if it holds no chain. Does not lock the
-/// directory.
+/// Reads a data directory's genesis without its accounts, or returns `None` if it holds no chain.
+/// Does not lock the directory.
+pub fn read_stored_rules(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageError> {
+    DataDir::new(datadir).read_rules()
+}
+
+/// Like [`read_stored_rules`], but also parses and sorts all accounts.
 pub fn read_stored_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageError> {
     DataDir::new(datadir).read_genesis()
 }

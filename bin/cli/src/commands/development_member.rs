@@ -10,16 +10,16 @@ use std::path::Path;
 
 /// Marks a genesis as that of a development chain. Block 0 and the cluster id do not change.
 pub(super) fn into_development_genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
-    let mut genesis = given.to_genesis();
-    let options = ClusterOptions { development: true, ..given.options };
+    let mut genesis = given.genesis.clone();
+    let options = ClusterOptions { development: true, ..given.options.clone() };
     genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
-    Ok(ClusterGenesis::new(genesis)?)
+    Ok(given.with_rules(genesis)?)
 }
 
 /// Adds the well-known accounts and the development defaults to `args`, if the data directory holds
 /// a development chain.
 pub(super) fn development_args(mut args: NodeArgs, datadir: &Path) -> anyhow::Result<NodeArgs> {
-    let Some(genesis) = blockraft_storage::read_stored_genesis(datadir)? else { return Ok(args) };
+    let Some(genesis) = blockraft_storage::read_stored_rules(datadir)? else { return Ok(args) };
     if !genesis.options.development {
         tracing::warn!(
             "--development has no effect: this chain was created without test methods and keeps its rules. To replace it with a \

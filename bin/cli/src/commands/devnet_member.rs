@@ -118,8 +118,7 @@ fn has_test_methods(args: &NodeArgs) -> anyhow::Result<bool> {
     if args.shared.authrpc.is_enabled() || args.follow.is_enabled() {
         return Ok(false);
     }
-    let genesis =
-        args.datadir.as_deref().map(blockraft_storage::read_stored_genesis).transpose()?;
+    let genesis = args.datadir.as_deref().map(blockraft_storage::read_stored_rules).transpose()?;
     Ok(genesis.flatten().is_none_or(|it| it.options.development && !it.options.engine))
 }
 

@@ -37,12 +37,13 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     let threads = thread_count::worker_thread_count(args.threads);
     let workers = ImportParallelism { executors: args.executors, threads };
     rayon::ThreadPoolBuilder::new().num_threads(workers.threads).build_global()?;
-    let genesis = init::read_genesis(&args.genesis)?;
+    let given = init::read_given_genesis(&args.genesis, &args.datadir)?;
+    let genesis = given.genesis.without_accounts();
     let (total, file) = open_chain_file(&args.chain)?;
-    match blockraft_storage::read_stored_genesis(&args.datadir)? {
+    match blockraft_storage::read_stored_rules(&args.datadir)? {
         None => init::prepare_datadir(
             &args.datadir,
-            &genesis,
+            &given.genesis,
             IMPORTED_DATADIR_NODE_ID,
             DEFAULT_CLUSTER_NAME,
         )?,
@@ -55,6 +56,9 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
             genesis.hash()
         ),
     }
+    given.record_in(&args.datadir);
+    drop(given);
+
     let mut options = StoreOptions::default();
     options.state_history_blocks =
         args.history.map_or(options.state_history_blocks, BlockRetention::block_count);

@@ -17,11 +17,13 @@ use blockraft_primitives::{
     ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, Hardfork, NodeId,
     PoaGenesisTransition,
 };
-use blockraft_storage::{NodeIdentity, StorageError, datadir_has_chain};
+use blockraft_storage::{
+    GivenGenesisFile, NodeIdentity, StorageError, datadir_has_chain, genesis_workspace,
+};
 use std::{
     fs::{self, File},
     net::SocketAddr,
-    path::Path,
+    path::{Path, PathBuf},
     process::ExitCode,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -34,6 +36,8 @@ const CLUSTER_NAME_FILE: &str = "cluster-name";
 
 /// Size above which reading a genesis file takes seconds, and is announced to the user.
 const LARGE_GENESIS_BYTES: u64 = 50 << 20;
+/// Size up to which a genesis file may be loaded whole.
+const IN_MEMORY_GENESIS_BYTES_MAX: u64 = 4 << 20;
 
 pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let InitDatadirArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } =
@@ -43,16 +47,19 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
         None => prepare_datadir_from_genesis_file(&datadir, &file, Ok, node_id, &cluster_name)?,
         Some((dump, header)) => {
             let genesis = super::state_dump::read_genesis_from_state_dump(
-                read_genesis(&file)?,
+                read_genesis(&file, &datadir)?.without_accounts(),
                 &dump,
                 &header,
+                &datadir,
             )?;
             terminal_output::print_progress("the state root matches the header; writing the state");
             prepare_datadir(&datadir, &genesis, node_id, &cluster_name)?;
             genesis
         }
     };
-    if let Some(warning) = missing_system_contracts_warning(&genesis) {
+    if genesis.has_accounts()
+        && let Some(warning) = missing_system_contracts_warning(&genesis)
+    {
         terminal_output::print_progress(&warning);
     }
     if genesis.has_poa_rules && genesis.genesis.config.shanghai_time.is_none() {
@@ -94,29 +101,47 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads and checks a genesis file.
-pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
+/// Reads and checks a genesis file with its accounts, which are sorted on the disk of `workspace`.
+pub(crate) fn read_genesis(path: &Path, workspace: &Path) -> anyhow::Result<ClusterGenesis> {
+    let (genesis, _) =
+        ClusterGenesis::from_file_in(&mut open_genesis(path)?, genesis_workspace(workspace))
+            .with_context(|| path.display().to_string())?;
+    print_genesis_findings(path, &genesis);
+    Ok(genesis)
+}
+
+/// Reads and checks a genesis file. Its accounts are skipped if `datadir` already began with them.
+pub(crate) fn read_given_genesis(path: &Path, datadir: &Path) -> anyhow::Result<GivenGenesisFile> {
+    let given = GivenGenesisFile::read(open_genesis(path)?, datadir)
+        .with_context(|| path.display().to_string())?;
+    print_genesis_findings(path, &given.genesis);
+    Ok(given)
+}
+
+fn open_genesis(path: &Path) -> anyhow::Result<File> {
     let file =
         File::open(path).with_context(|| format!("cannot read genesis file {}", path.display()))?;
     let bytes = file.metadata().map_or(0, |metadata| metadata.len());
     if bytes > LARGE_GENESIS_BYTES {
         terminal_output::print_progress(&format!(
-            "reading and hashing the accounts of {} ({} MiB)",
+            "reading {} ({} MiB)",
             path.display(),
             bytes >> 20
         ));
     }
-    let genesis = ClusterGenesis::from_file(file).with_context(|| path.display().to_string())?;
+    Ok(file)
+}
+
+fn print_genesis_findings(path: &Path, genesis: &ClusterGenesis) {
     for note in &genesis.hardfork_notes {
         terminal_output::print_progress(&format!("{}: {note}", path.display()));
     }
     for warning in &genesis.warnings {
         terminal_output::print_warning(&format!("{}: {warning}", path.display()));
     }
-    for finding in diagnose_genesis(&genesis) {
+    for finding in diagnose_genesis(genesis) {
         terminal_output::print_progress(&format!("warning: {}: {finding}", path.display()));
     }
-    Ok(genesis)
 }
 
 #[expect(clippy::disallowed_methods, reason = "a fork far ahead is harmless")]
@@ -149,9 +174,11 @@ pub(crate) fn prepare_datadir_from_genesis_file(
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<ClusterGenesis> {
-    let prepared = read_genesis(file).and_then(adapt).and_then(|genesis| {
+    let prepared = read_given_genesis(file, datadir).and_then(|given| {
+        let genesis = adapt(given.genesis.clone())?;
         let genesis = stored_genesis_of_reset_fork(datadir, &genesis).unwrap_or(genesis);
         prepare_datadir(datadir, &genesis, node_id, cluster_name)?;
+        given.record_in(datadir);
         Ok(genesis)
     });
     match prepared {
@@ -175,7 +202,7 @@ pub(crate) fn prepare_datadir_from_genesis_file(
                 datadir.display(),
                 file.display(),
             ));
-            blockraft_storage::read_stored_genesis(datadir)?.context(
+            blockraft_storage::read_stored_rules(datadir)?.context(
                 "the data directory has no genesis file: restore genesis.json from another \
                  member's data directory",
             )
@@ -194,12 +221,14 @@ pub(crate) fn accept_added_transitions(
     cluster_name: &str,
     error: anyhow::Error,
 ) -> anyhow::Result<Vec<PoaGenesisTransition>> {
-    let given = fs::File::open(file).ok().and_then(|file| ClusterGenesis::from_file(file).ok());
-    let stored = blockraft_storage::read_stored_genesis(datadir).ok().flatten();
+    let given =
+        fs::File::open(file).ok().and_then(|file| GivenGenesisFile::read(file, datadir).ok());
+    let stored = blockraft_storage::read_stored_rules(datadir).ok().flatten();
     let Some((given, stored)) = given.zip(stored) else { return Err(error) };
-    let added = stored.poa_transitions_added_by(&given).ok_or(error)?;
-    check_genesis_json_keys(&given)?;
+    let added = stored.poa_transitions_added_by(&given.genesis).ok_or(error)?;
+    check_genesis_json_keys(&given.genesis)?;
     prepare_datadir(datadir, &stored, node_id, cluster_name)?;
+    given.record_in(datadir);
     Ok(added)
 }
 
@@ -215,7 +244,7 @@ pub(crate) fn accept_unrecorded_cluster_name(
     if !matches!(error.downcast_ref(), Some(StorageError::ClusterMismatch { .. })) {
         return Err(error);
     }
-    let given = adapt(read_genesis(file)?)?;
+    let given = adapt(read_given_genesis(file, datadir)?.genesis)?;
     let stored =
         blockraft_storage::read_genesis_without_accounts(datadir, given.header.state_root)?;
     if derive_cluster_id(&stored, "") != derive_cluster_id(&given, "") {
@@ -236,11 +265,37 @@ fn is_legacy_datadir_of_genesis_file(
     node_id: NodeId,
     cluster_name: &str,
 ) -> bool {
-    let Ok(Some(stored)) = blockraft_storage::read_stored_genesis(datadir) else { return false };
-    let Ok(text) = fs::read_to_string(file) else { return false };
-    let Ok(genesis) = ClusterGenesis::from_json(&text) else { return false };
+    let Ok(Some(stored)) = blockraft_storage::read_stored_rules(datadir) else { return false };
+    let Some(genesis) = read_legacy_genesis(file, datadir, &stored) else { return false };
     stored.hash() == genesis.hash()
         && prepare_datadir(datadir, &genesis, node_id, cluster_name).is_ok()
+}
+
+/// Reads a genesis file whose keys count only in their exact letter case.
+fn read_legacy_genesis(
+    file: &Path,
+    datadir: &Path,
+    stored: &ClusterGenesis,
+) -> Option<ClusterGenesis> {
+    if fs::metadata(file).ok()?.len() <= IN_MEMORY_GENESIS_BYTES_MAX {
+        return ClusterGenesis::from_json(&fs::read_to_string(file).ok()?).ok();
+    }
+    // The rules are much cheaper to compare than the accounts.
+    let rules = ClusterGenesis::from_stored_json_without_accounts(
+        File::open(file).ok()?,
+        stored.header.state_root,
+    )
+    .ok()?;
+    if genesis_identity_hashes(&rules) != genesis_identity_hashes(stored) {
+        return None;
+    }
+    ClusterGenesis::from_stored_json_in(&mut File::open(file).ok()?, genesis_workspace(datadir))
+        .ok()
+}
+
+/// Returns a path on the disk that holds the chain of `dev` or `devnet`.
+pub(crate) fn development_workspace(args: &DevChainArgs) -> PathBuf {
+    args.datadir.clone().unwrap_or_else(std::env::temp_dir)
 }
 
 /// Returns the genesis of `dev` and `devnet`: the `--genesis` file, or the built-in one with
@@ -251,8 +306,8 @@ pub(crate) fn development_genesis(
     accounts: &[DevAccount],
     block_time_ms: Option<u64>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let mut genesis = match &args.genesis {
-        Some(path) => read_genesis(path)?.to_genesis(),
+    let base = match &args.genesis {
+        Some(path) => read_genesis(path, &development_workspace(args))?,
         None => {
             let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
                 .context("cannot parse the built-in genesis")?
@@ -267,9 +322,11 @@ pub(crate) fn development_genesis(
                 Some(GenesisTime::Seconds(seconds)) => genesis.timestamp = seconds,
                 None => {}
             }
-            genesis
+            ClusterGenesis::new(genesis)?
         }
     };
+
+    let mut genesis = base.genesis.clone();
     if let Some(gas) = args.gas_limit {
         genesis.gas_limit = gas;
     }
@@ -283,12 +340,12 @@ pub(crate) fn development_genesis(
             add_default_blob_limits(&mut genesis.config, hardfork);
         }
     }
-    let mut options = ClusterGenesis::new(genesis.clone())?.options;
+    let mut options = base.options.clone();
     options.development = true;
     options.block_time_ms = block_time_ms.unwrap_or(options.block_time_ms);
     options.gas_limit = args.gas_limit.or(options.gas_limit);
     genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
-    Ok(ClusterGenesis::new(genesis)?)
+    Ok(base.with_rules(genesis)?)
 }
 
 /// Activates the post-Paris hardforks up to `newest` at genesis, and disables all later ones.
@@ -390,7 +447,7 @@ pub(crate) fn prepare_datadir(
 /// because the fork was reset to another block.
 fn stored_genesis_of_reset_fork(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
     let given_first = given.options.fork.as_ref()?.first_hashes;
-    let stored = blockraft_storage::read_stored_genesis(datadir).ok()??;
+    let stored = blockraft_storage::read_stored_rules(datadir).ok()??;
     let was_reset = given_first.or(stored.options.fork.as_ref()?.first_hashes).is_some();
     (was_reset && genesis_identity_hashes(&stored) == genesis_identity_hashes(given))
         .then_some(stored)
@@ -405,7 +462,7 @@ fn stored_genesis_with_incomplete_hardforks(
     if !given.has_poa_rules {
         return None;
     }
-    let stored = blockraft_storage::read_stored_genesis(datadir).ok()??;
+    let stored = blockraft_storage::read_stored_rules(datadir).ok()??;
     let is_same = !stored.has_poa_rules
         && genesis_identity_hashes(&stored.as_read_by_current_release().ok()?)
             == genesis_identity_hashes(given);
@@ -426,11 +483,18 @@ fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
 /// Formats the differences between the stored genesis and `genesis` for an error message.
 fn format_genesis_differences(datadir: &Path, genesis: &ClusterGenesis) -> String {
     const SHOWN_DIFFERENCES_MAX: usize = 8;
-    let Ok(Some(stored)) = blockraft_storage::read_stored_genesis(datadir) else {
+    let Ok(Some(stored)) = blockraft_storage::read_stored_rules(datadir) else {
         return String::new();
     };
-    let mut differences =
-        stored.differences(genesis).into_iter().chain(stored.account_differences(genesis));
+    let with_accounts =
+        if genesis.has_accounts() && stored.header.state_root != genesis.header.state_root {
+            blockraft_storage::read_stored_genesis(datadir).ok().flatten()
+        } else {
+            None
+        };
+    let accounts = with_accounts.iter().flat_map(|stored| stored.account_differences(genesis));
+    let mut differences = stored.differences(genesis).into_iter().chain(accounts);
+
     let mut text = String::new();
     for difference in differences.by_ref().take(SHOWN_DIFFERENCES_MAX) {
         text += &format!("\n  it has {difference}");
@@ -454,7 +518,7 @@ pub(crate) fn member_identity(
 /// Returns the `--cluster-name` flag that a new node needs to join this data directory's cluster,
 /// or an empty string for the default name.
 pub(crate) fn cluster_name_flag(datadir: &Path) -> anyhow::Result<String> {
-    let genesis = blockraft_storage::read_stored_genesis(datadir)?.context(
+    let genesis = blockraft_storage::read_stored_rules(datadir)?.context(
         "the data directory has no genesis file: restore genesis.json from another member's data \
          directory",
     )?;

@@ -238,7 +238,7 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let upstream =
         args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
     if let Some((_, requested_block)) = &upstream
-        && let Some(genesis) = blockraft_storage::read_stored_genesis(&datadir)?
+        && let Some(genesis) = blockraft_storage::read_stored_rules(&datadir)?
     {
         warn_of_shared_chain_id(&genesis, rpc_addr);
         let number = genesis.header.number;

@@ -44,6 +44,10 @@ pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Res
     Ok(ExitCode::SUCCESS)
 }
 
+fn is_standard_input(file: &Path) -> bool {
+    file == Path::new("-") || file == Path::new("/dev/stdin")
+}
+
 fn is_standard_output(file: &Path) -> bool {
     file == Path::new("-") || file == Path::new("/dev/stdout")
 }
@@ -116,9 +120,11 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
 }
 
 fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
-    let (backup, name) = open_backup(file)?;
+    let is_on_disk = !is_standard_input(file) && (file.is_file() || file.is_dir());
+    let workspace = if is_on_disk { file.to_owned() } else { std::env::temp_dir() };
+    let (backup, name) = open_backup(file, &workspace)?;
     let has_genesis = backup.genesis().is_some();
-    let genesis = choose_genesis(&backup, genesis)?;
+    let genesis = choose_genesis(&backup, genesis, &workspace)?;
     let verified = backup.verify(genesis.as_ref(), &mut copy_progress_printer("verified"));
     let VerifiedBackup {
         genesis_hash,
@@ -159,8 +165,8 @@ fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, Str
 
 fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let SnapshotRestoreArgs { file, genesis, datadir, member, cluster_name } = args;
-    let (backup, name) = open_backup(&file)?;
-    let genesis = choose_genesis(&backup, genesis.as_deref())?.with_context(|| {
+    let (backup, name) = open_backup(&file, &datadir)?;
+    let genesis = choose_genesis(&backup, genesis.as_deref(), &datadir)?.with_context(|| {
         let name = name.display();
         format!(
             "cannot restore {name}: the backup has no genesis, because the release that saved it did not include \
@@ -198,16 +204,16 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
 }
 
 /// Opens a backup, and returns it with its name for messages.
-fn open_backup(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
-    if file != Path::new("-") && file != Path::new("/dev/stdin") {
-        return Ok((BackupReader::open(file)?, file));
+fn open_backup<'a>(file: &'a Path, workspace: &Path) -> anyhow::Result<(BackupReader, &'a Path)> {
+    if !is_standard_input(file) {
+        return Ok((BackupReader::open_in(file, workspace)?, file));
     }
     anyhow::ensure!(
         !io::stdin().is_terminal(),
         "standard input is a terminal: redirect it from a backup, and run `docker run` or `kubectl exec` with -i and without -t"
     );
     let name = Path::new(STANDARD_INPUT);
-    Ok((BackupReader::from_stream(io::stdin(), name)?, name))
+    Ok((BackupReader::from_stream(io::stdin(), name, workspace)?, name))
 }
 
 /// Returns the backup's genesis, with its options such as `development`. A given file must match
@@ -215,9 +221,10 @@ fn open_backup(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
 fn choose_genesis(
     backup: &BackupReader,
     file: Option<&Path>,
+    workspace: &Path,
 ) -> anyhow::Result<Option<ClusterGenesis>> {
     let Some(file) = file else { return Ok(backup.genesis().cloned()) };
-    let given = init::read_genesis(file)?;
+    let given = init::read_genesis(file, workspace)?;
     let Some(embedded) = backup.genesis() else { return Ok(Some(given)) };
     let given = given
         .as_built_by_first_release()

@@ -10,15 +10,13 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::{fs, io, path::Path};
 
-/// Number of bytes of a state dump read between two progress lines.
-const BYTES_PER_PROGRESS_LINE: u64 = 256 << 20;
-
 /// Returns a genesis with the configuration of `rules`, which starts at the block in the file
-/// `header` with the state in the file `dump`.
+/// `header` with the state in the file `dump`. The state is sorted on the disk of `datadir`.
 pub(super) fn read_genesis_from_state_dump(
     rules: ClusterGenesis,
     dump: &Path,
     header: &Path,
+    datadir: &Path,
 ) -> anyhow::Result<ClusterGenesis> {
     let header = fs::read(header)
         .map_err(anyhow::Error::from)
@@ -29,14 +27,14 @@ pub(super) fn read_genesis_from_state_dump(
     } else {
         Box::new(fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?)
     };
-    let inner =
+    let mut inner =
         decompressing_reader(inner).with_context(|| format!("cannot read {}", dump.display()))?;
     terminal_output::print_progress(&format!(
         "reading and hashing the state after block {}",
         header.number
     ));
     rules
-        .with_state_dump(&header, ProgressReportingReader { inner, bytes_read: 0 })
+        .with_state_dump(&header, &mut inner, blockraft_storage::genesis_workspace(datadir))
         .with_context(|| dump.display().to_string())
 }
 
@@ -67,24 +65,6 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
         );
     }
     Ok(header)
-}
-
-/// A reader that periodically prints how many bytes it has read.
-struct ProgressReportingReader {
-    inner: Box<dyn io::Read>,
-    bytes_read: u64,
-}
-
-impl io::Read for ProgressReportingReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let len = self.inner.read(buffer)?;
-        let lines = self.bytes_read / BYTES_PER_PROGRESS_LINE;
-        self.bytes_read += len as u64;
-        if self.bytes_read / BYTES_PER_PROGRESS_LINE > lines {
-            terminal_output::print_progress(&format!("read {} MiB", self.bytes_read >> 20));
-        }
-        Ok(len)
-    }
 }
 
 #[cfg(test)]

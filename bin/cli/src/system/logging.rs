@@ -50,9 +50,9 @@ pub(crate) fn start_forwarder_logging() {
     init_tracing_subscriber("off,blockraft_rpc=info,blockraft_forwarder=info");
 }
 
-/// Logs only the progress of a data directory's migration, for commands that run no node.
-pub(crate) fn start_migration_logging() {
-    init_tracing_subscriber("off,blockraft_storage::migrate=info");
+/// Logs only the progress of a migration and of reading a genesis, for commands that run no node.
+pub(crate) fn start_progress_logging() {
+    init_tracing_subscriber("off,blockraft_storage::migrate=info,blockraft_storage::genesis=info");
 }
 
 fn init_tracing_subscriber(default: &str) {

@@ -102,7 +102,7 @@ pub fn restore_from_backup(
     datadir: &Path,
     genesis: &ClusterGenesis,
     identity: &NodeIdentity,
-    backup: BackupReader,
+    mut backup: BackupReader,
     member: MemberAddresses,
     progress: &mut dyn FnMut(StateTransferProgress),
 ) -> Result<BackupRestoreReport, NodeError> {
@@ -132,7 +132,7 @@ pub fn restore_from_backup(
             return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
         }
     }
-    let staging = StagingDataDir::create(datadir, genesis, identity)?;
+    let staging = StagingDataDir::create_for_restore(datadir, genesis, identity, &mut backup)?;
     let blocks = {
         let mut store = Store::open(staging.path())?;
         assign_new_raft_id(&mut store)?;

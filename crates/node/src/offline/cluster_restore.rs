@@ -45,13 +45,13 @@ impl RestoredCluster {
         number: u64,
         datadir: &Path,
         genesis: &ClusterGenesis,
-        backup: BackupReader,
+        mut backup: BackupReader,
         progress: &mut dyn FnMut(StateTransferProgress),
     ) -> Result<(StagingDataDir, AppliedLogPosition), NodeError> {
         let node_id = self.voters.keys().find(|id| node_number_from_raft_id(**id) == number);
         let node_id = *node_id.expect("the caller has listed this member");
         let identity = NodeIdentity { cluster_id: self.cluster_id, node_id };
-        let staging = StagingDataDir::create(datadir, genesis, &identity)?;
+        let staging = StagingDataDir::create_for_restore(datadir, genesis, &identity, &mut backup)?;
 
         let store = Store::open(staging.path())?;
         let staged = store.stage_backup(backup, progress)?;

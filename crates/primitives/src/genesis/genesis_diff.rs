@@ -1,10 +1,13 @@
 //! Compares two genesis files key by key.
 
-use super::ClusterGenesis;
+use super::{ClusterGenesis, allocation::CollectedAccount};
 use crate::chain_spec::json_safe_config;
 use alloy_genesis::Genesis;
 use serde_json::Value;
-use std::fmt;
+use std::{fmt, iter};
+
+/// The maximum number of an account's slots that a message shows.
+const SHOWN_SLOT_COUNT_MAX: usize = 16;
 
 /// A key whose value differs between two genesis files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,15 +59,36 @@ impl ClusterGenesis {
     }
 
     /// Returns the genesis accounts that differ from those of `other`.
-    pub fn account_differences(&self, other: &Self) -> impl Iterator<Item = GenesisDifference> {
-        (0..=u8::MAX).flat_map(|partition| {
-            let [first, second] = [&self.accounts, &other.accounts].map(|all| {
-                serde_json::to_value(all.accounts_in_partition(partition)).expect("plain data")
-            });
-            let mut differences = Vec::new();
-            collect_differences("alloc", Some(&first), Some(&second), &mut differences);
-            differences
+    pub fn account_differences<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = GenesisDifference> {
+        let mut sides = [self, other].map(|genesis| {
+            genesis.accounts.collect_accounts(0..=u8::MAX, SHOWN_SLOT_COUNT_MAX).peekable()
+        });
+        iter::from_fn(move || {
+            loop {
+                let next = sides.iter_mut().filter_map(|side| side.peek());
+                let (_, address) = next.map(|found| (found.hashed_address, found.address)).min()?;
+                let [first, second] =
+                    sides.each_mut().map(|side| side.next_if(|found| found.address == address));
+                if first != second {
+                    return Some(GenesisDifference {
+                        key: format!("alloc.{address:#x}"),
+                        first_value: first.map(format_account),
+                        second_value: second.map(format_account),
+                    });
+                }
+            }
         })
+    }
+}
+
+fn format_account(found: CollectedAccount) -> String {
+    let json = serde_json::to_value(found.account).expect("plain data");
+    match found.omitted_slots {
+        Some(checksum) => format!("{json} and more slots with checksum {checksum:016x}"),
+        None => json.to_string(),
     }
 }
 
@@ -89,7 +113,7 @@ fn collect_differences(
         return;
     }
     match (first, second) {
-        (Some(Value::Object(a)), Some(Value::Object(b))) if !path.starts_with("alloc.") => {
+        (Some(Value::Object(a)), Some(Value::Object(b))) => {
             let mut keys: Vec<_> = a.keys().chain(b.keys()).collect();
             keys.sort_unstable();
             keys.dedup();

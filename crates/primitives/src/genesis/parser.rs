@@ -3,23 +3,26 @@
 //! in `config`, where they are diagnosed later.
 
 use super::{
-    GenesisAllocation, GenesisError, NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS, POA_RULES_KEY,
+    GenesisAllocation, GenesisError, GenesisWorkspace, NON_NUMERIC_OPTION_KEYS,
+    NUMERIC_OPTION_KEYS, POA_RULES_KEY,
+    account_parser::{AccountSink, AllocVisitor, ShortAddresses, VisitorSeed},
 };
 use crate::{
     chain_spec::{SCHEDULABLE_HARDFORK_KEYS, blob_hardfork_names},
     text_encoding::decoding_text_reader,
 };
-use alloy_genesis::{Genesis, GenesisAccount};
-use alloy_primitives::{Address, B256, U256, hex};
+use alloy_genesis::Genesis;
+use alloy_primitives::U256;
 use serde::{
     Deserialize, Deserializer,
-    de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, Visitor},
+    de::{IgnoredAny, MapAccess, Visitor},
 };
-use serde_json::{Value, value::RawValue};
+use serde_json::{Value, de::IoRead, value::RawValue};
 use std::{
     borrow::Cow,
     collections::BTreeMap,
     io::{self, BufReader, Read},
+    sync::Arc,
 };
 
 const TOP_LEVEL_KEYS: &[&str] =
@@ -47,13 +50,11 @@ const CONFIG_KEYS: &[&str] = &[
 const NUMERIC_CONFIG_KEYS: &[&str] =
     &["chainId", "daoForkBlock", "mergeNetsplitBlock", "bogotaTime", "terminalTotalDifficulty"];
 const NUMERIC_BLOB_KEYS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
-const ACCOUNT_KEYS: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
-const ADDRESS_DIGIT_COUNT: usize = 40;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// Whether the genesis parser reads or skips the accounts in `alloc`.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AllocParseMode {
-    Read,
+    Read(Arc<dyn GenesisWorkspace>),
     Skip,
 }
 
@@ -63,16 +64,17 @@ pub(super) struct UserGenesisFile {
     pub(super) accounts: GenesisAllocation,
     /// `config.clique`, of which alloy's type keeps only geth's keys.
     pub(super) clique: Option<Value>,
-    /// The keys of `alloc` with fewer than 40 digits, and the addresses that they were read as.
-    pub(super) short_addresses: Vec<(String, Address)>,
+    pub(super) short_addresses: ShortAddresses,
+    /// The file's text without `alloc`.
+    pub(super) rules_text: String,
 }
 
 /// Reads a user's genesis file.
-pub(super) fn parse_user_genesis(bytes: &mut dyn Read) -> Result<UserGenesisFile, GenesisError> {
-    let file = GenesisFileVisitor::read(
-        &mut decoding_text_reader(bytes).map_err(genesis_error_from_io)?,
-        AllocParseMode::Read,
-    )?;
+pub(super) fn parse_user_genesis(
+    bytes: &mut dyn Read,
+    alloc_mode: AllocParseMode,
+) -> Result<UserGenesisFile, GenesisError> {
+    let file = GenesisFileVisitor::read(bytes, alloc_mode)?;
     let mut top = serde_json::Map::new();
     let other_fields = file.other_fields.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
     for (key, raw) in
@@ -88,12 +90,17 @@ pub(super) fn parse_user_genesis(bytes: &mut dyn Read) -> Result<UserGenesisFile
             return Err(GenesisError::MissingKey { key: missing });
         }
     }
+
+    let members =
+        file.other_fields.iter().map(|(key, raw)| format!("{}:{raw}", Value::from(&**key)));
+    let rules_text = format!("{{{}}}", members.collect::<Vec<_>>().join(","));
     let clique = top["config"].get("clique").cloned();
     Ok(UserGenesisFile {
         genesis: serde_json::from_value(Value::Object(top))?,
         accounts: file.allocation,
         clique,
         short_addresses: file.short_addresses,
+        rules_text,
     })
 }
 
@@ -103,16 +110,23 @@ pub(super) fn parse_stored_genesis(
     text: &mut dyn Read,
     alloc_mode: AllocParseMode,
 ) -> Result<(Genesis, GenesisAllocation, bool), GenesisError> {
-    let GenesisFileVisitor { other_fields, allocation, .. } = GenesisFileVisitor::read(
-        &mut decoding_text_reader(text).map_err(genesis_error_from_io)?,
-        alloc_mode,
-    )?;
+    let GenesisFileVisitor { other_fields, allocation, .. } =
+        GenesisFileVisitor::read(text, alloc_mode)?;
     let has_poa_rules = other_fields.iter().any(|(key, _)| key == POA_RULES_KEY);
     let other_fields = serde_json::to_string(&BTreeMap::from_iter(other_fields))?;
     Ok((serde_json::from_str(&other_fields)?, allocation, has_poa_rules))
 }
 
-pub(super) fn genesis_error_from_io(error: io::Error) -> GenesisError {
+/// Returns a JSON parser of a file in any supported encoding. Genesis files and dumps share its
+/// type, so their visitors are compiled once.
+pub(super) fn json_reader(
+    bytes: &mut dyn Read,
+) -> Result<serde_json::Deserializer<IoRead<impl Read>>, GenesisError> {
+    let text = decoding_text_reader(bytes).map_err(genesis_error_from_io)?;
+    Ok(serde_json::Deserializer::from_reader(BufReader::with_capacity(READ_BUFFER_BYTES, text)))
+}
+
+fn genesis_error_from_io(error: io::Error) -> GenesisError {
     error.downcast().map_or_else(GenesisError::Io, GenesisError::Text)
 }
 
@@ -216,12 +230,12 @@ fn insert_normalized(
     Ok(())
 }
 
-/// A serde visitor for the outermost object of a genesis file. Accounts are packed as they are
+/// A serde visitor for the outermost object of a genesis file. Accounts are sorted as they are
 /// read, so that the file is never in memory as a whole.
 struct GenesisFileVisitor {
     alloc_mode: AllocParseMode,
     allocation: GenesisAllocation,
-    short_addresses: Vec<(String, Address)>,
+    short_addresses: ShortAddresses,
     /// All top-level fields of the genesis file except `alloc`.
     other_fields: Vec<(String, Box<RawValue>)>,
     /// The typed error that stopped parsing. It is kept here because serde's errors carry only
@@ -235,16 +249,23 @@ impl GenesisFileVisitor {
         let mut top = Self {
             alloc_mode,
             allocation: GenesisAllocation::default(),
-            short_addresses: Vec::new(),
+            short_addresses: ShortAddresses::default(),
             other_fields: Vec::new(),
             parse_error: None,
         };
-        let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
+        let mut json = json_reader(text)?;
         match json.deserialize_map(&mut top).and_then(|()| json.end()) {
             Ok(()) => Ok(top),
             Err(error) if error.is_io() => Err(genesis_error_from_io(error.into())),
-            Err(error) => Err(top.parse_error.unwrap_or(GenesisError::Json(error))),
+            Err(error) => Err(top
+                .parse_error
+                .filter(|_| error.is_data())
+                .unwrap_or(GenesisError::Json(error))),
         }
+    }
+
+    fn fail<E: serde::de::Error>(&mut self, error: GenesisError) -> E {
+        E::custom(self.parse_error.insert(error))
     }
 }
 
@@ -260,118 +281,37 @@ impl<'de> Visitor<'de> for &mut GenesisFileVisitor {
         while let Some(key) = map.next_key::<String>()? {
             if !key.eq_ignore_ascii_case("alloc") {
                 self.other_fields.push((key, map.next_value()?));
-            } else if self.alloc_mode == AllocParseMode::Skip {
-                map.next_value::<IgnoredAny>()?;
-            } else {
-                let allocation = map.next_value_seed(GenesisAllocVisitor {
-                    parse_error: &mut self.parse_error,
-                    short_addresses: &mut self.short_addresses,
-                })?;
-                if let Some(first) = spelling.replace(key.clone())
-                    && first != key
-                    && allocation != self.allocation
-                {
-                    self.parse_error = Some(GenesisError::DuplicateKey { first, second: key });
-                    return Err(A::Error::custom("the genesis file has more than one `alloc` key"));
-                }
-                self.allocation = allocation;
+                continue;
             }
+            let AllocParseMode::Read(workspace) = &self.alloc_mode else {
+                map.next_value::<IgnoredAny>()?;
+                continue;
+            };
+
+            let mut sink = AccountSink::new(workspace.clone());
+            let short_addresses = &mut self.short_addresses;
+            let parsed =
+                map.next_value_seed(VisitorSeed(AllocVisitor { sink: &mut sink, short_addresses }));
+            self.parse_error = sink.error;
+            parsed?;
+            let allocation = match sink.builder.finish() {
+                Ok(allocation) => allocation,
+                Err(error) => return Err(self.fail(GenesisError::Workspace(error))),
+            };
+
+            if let Some(first) = spelling.replace(key.clone())
+                && first != key
+                && allocation.state_root() != self.allocation.state_root()
+            {
+                return Err(self.fail(GenesisError::DuplicateKey { first, second: key }));
+            }
+            self.allocation = allocation;
         }
         Ok(())
     }
 }
 
-/// A serde visitor that reads a genesis file's `alloc`, one account at a time.
-struct GenesisAllocVisitor<'a> {
-    /// Receives the error of an account that cannot be parsed.
-    parse_error: &'a mut Option<GenesisError>,
-    short_addresses: &'a mut Vec<(String, Address)>,
-}
-
-impl<'de> DeserializeSeed<'de> for GenesisAllocVisitor<'_> {
-    type Value = GenesisAllocation;
-
-    fn deserialize<D: Deserializer<'de>>(
-        self,
-        deserializer: D,
-    ) -> Result<GenesisAllocation, D::Error> {
-        deserializer.deserialize_map(self)
-    }
-}
-
-impl<'de> Visitor<'de> for GenesisAllocVisitor<'_> {
-    type Value = GenesisAllocation;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GenesisAllocation, A::Error> {
-        let mut accounts = GenesisAllocation::default();
-        while let Some((key, raw)) = map.next_entry::<String, Box<RawValue>>()? {
-            let (address, account) = parse_account(&key, &raw).map_err(|error| {
-                *self.parse_error = Some(error);
-                A::Error::custom("invalid account in `alloc`")
-            })?;
-            accounts.insert(address, account);
-            if strip_0x(&key).len() < ADDRESS_DIGIT_COUNT {
-                self.short_addresses.push((key, address));
-            }
-        }
-        Ok(accounts)
-    }
-}
-
-fn parse_account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), GenesisError> {
-    let path = format!("alloc.{address}.");
-    let invalid = |key: &str, raw: &RawValue| GenesisError::InvalidValue {
-        key: format!("{path}{key}"),
-        got: truncate_for_message(raw.get()),
-    };
-    let digits = strip_0x(address);
-    let parsed = hex::decode_to_array(format!("0x{digits:0>ADDRESS_DIGIT_COUNT$}"))
-        .ok()
-        .filter(|_| !digits.is_empty())
-        .map(Address::new)
-        .ok_or_else(|| GenesisError::InvalidAddress { got: truncate_for_message(address) })?;
-    let mut account = GenesisAccount::default();
-    for (key, raw) in parse_object_fields(raw.get(), &path, &[ACCOUNT_KEYS])? {
-        let key_path = || format!("{path}{key}");
-        match &*key {
-            _ if raw.get() == "null" => {}
-            "balance" => account.balance = parse_number(raw, key_path)?,
-            "nonce" => {
-                let nonce = u64::try_from(parse_number(raw, key_path)?);
-                account.nonce = Some(nonce.map_err(|_| invalid(&key, raw))?);
-            }
-            "code" => {
-                let code = serde_json::from_str(raw.get());
-                account.code = Some(code.map_err(|_| invalid(&key, raw))?);
-            }
-            "storage" => {
-                let slots: BTreeMap<String, String> =
-                    serde_json::from_str(raw.get()).map_err(|_| invalid(&key, raw))?;
-                let slots = slots
-                    .iter()
-                    .map(|(slot, value)| Some((parse_hex_word(slot)?, parse_hex_word(value)?)));
-                let slots: Option<_> = slots.collect();
-                account.storage = Some(slots.ok_or_else(|| invalid(&key, raw))?);
-            }
-            // Ignore `secretKey` and other programs' extra keys, which do not affect the chain.
-            _ => {}
-        }
-    }
-    Ok((parsed, account))
-}
-
-/// Parses up to 32 bytes of hexadecimal, with or without `0x`.
-pub(super) fn parse_hex_word(text: &str) -> Option<B256> {
-    let digits = strip_0x(text);
-    let word = U256::from_str_radix(digits, 16).ok()?;
-    (digits.len() <= 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| word.into())
-}
-
-fn strip_0x(text: &str) -> &str {
+pub(super) fn strip_0x(text: &str) -> &str {
     text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text)
 }
 
@@ -413,7 +353,7 @@ fn parse_object_fields<'a>(
     normalize_key_case(fields, path, known)
 }
 
-fn normalize_key_case<'a>(
+pub(super) fn normalize_key_case<'a>(
     fields: Vec<(String, &'a RawValue)>,
     path: &str,
     known: &[&[&'static str]],

@@ -1,45 +1,38 @@
 //! Starts a chain from a state dump: geth's `dump` in both its forms, or the lines of reth's
 //! `init-state`.
 
-use super::{ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisError, parser};
-use crate::text_encoding::decoding_text_reader;
+use super::{
+    ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisError, GenesisWorkspace,
+    account_parser::{AccountSink, StorageVisitor, VisitorSeed, parse_padded_hex},
+    parser,
+};
 use alloy_consensus::Header;
 use alloy_genesis::{Genesis, GenesisAccount};
-use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_primitives::{Address, B256, U256, keccak256};
 use serde::{
     Deserialize, Deserializer,
-    de::{Error as _, MapAccess, Visitor},
+    de::{Error, IgnoredAny, MapAccess, Visitor},
 };
 use serde_json::value::RawValue;
-use std::{
-    collections::BTreeMap,
-    fmt,
-    io::{BufReader, Read},
-};
+use std::{fmt, io::Read, mem::replace, sync::Arc};
 
-/// A top-level JSON object of a state dump: one account, all accounts, or only the root. Roots and
-/// hashes are computed, not read.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StateDumpObject {
-    address: Option<Address>,
-    /// The keccak256 hash of the dumped account's address.
-    key: Option<String>,
-    balance: Option<StateDumpNumber>,
-    nonce: Option<StateDumpNumber>,
-    code: Option<Bytes>,
-    storage: Option<StateDumpStorage>,
-    accounts: Option<StateDumpAccounts>,
-    /// The state dump, if it is wrapped in a JSON-RPC response.
-    result: Option<Box<Self>>,
+/// The keys of a dump's objects that are read. Roots and hashes are computed instead.
+const DUMP_KEYS: [&str; 8] =
+    ["address", "key", "balance", "nonce", "code", "storage", "accounts", "result"];
+
+/// Reads an object of a state dump: one account, all accounts, only the root, or a JSON-RPC
+/// response with one of these. Returns whether it has accounts.
+struct DumpObjectVisitor<'a> {
+    sink: &'a mut AccountSink,
+    /// The object's key, if it is in the map of all accounts.
+    name: Option<&'a str>,
 }
 
+/// Reads a state dump's map of all accounts, which replaces earlier accounts. Returns `false` for
+/// `null`.
+struct DumpAccountsVisitor<'a>(&'a mut AccountSink);
+
 struct StateDumpNumber(U256);
-
-/// A state dump's map of all accounts, packed as it is read.
-struct StateDumpAccounts(GenesisAllocation);
-
-struct StateDumpStorage(BTreeMap<B256, B256>);
 
 impl ClusterGenesis {
     /// Returns a genesis with this chain config whose first block is `header`, and whose state
@@ -47,9 +40,10 @@ impl ClusterGenesis {
     pub fn with_state_dump(
         self,
         header: &Header,
-        mut dump: impl Read,
+        dump: &mut dyn Read,
+        workspace: Arc<dyn GenesisWorkspace>,
     ) -> Result<Self, GenesisError> {
-        let accounts = read_state_dump(&mut dump)?;
+        let accounts = read_state_dump(dump, workspace)?;
         let mut genesis = Genesis {
             number: Some(header.number),
             timestamp: header.timestamp,
@@ -67,7 +61,7 @@ impl ClusterGenesis {
         let options =
             ClusterOptions { first_header: Some(alloy_rlp::encode(header).into()), ..self.options };
         config.extra_fields.insert_value("blockraft".to_owned(), options)?;
-        Self::from_parts(genesis, accounts.state_root(), accounts)
+        Self::from_parts(genesis, accounts.state_root(), Arc::new(accounts))
     }
 }
 
@@ -85,50 +79,107 @@ pub(super) fn decode_first_header(rlp: &[u8], state_root: B256) -> Result<Header
 
 /// Reads the accounts of a JSON state dump. It is not generic, so the parser is compiled and
 /// optimised once, in this crate.
-fn read_state_dump(dump: &mut dyn Read) -> Result<GenesisAllocation, GenesisError> {
-    let text = BufReader::new(decoding_text_reader(dump).map_err(parser::genesis_error_from_io)?);
-    let mut allocation = GenesisAllocation::default();
+fn read_state_dump(
+    dump: &mut dyn Read,
+    workspace: Arc<dyn GenesisWorkspace>,
+) -> Result<GenesisAllocation, GenesisError> {
+    let mut json = parser::json_reader(dump)?;
+    let mut sink = AccountSink::new(workspace);
     let mut has_accounts = false;
-    for object in serde_json::Deserializer::from_reader(text).into_iter::<StateDumpObject>() {
-        let mut object = object.map_err(GenesisError::InvalidStateDump)?;
-        if let Some(result) = object.result.take() {
-            object = *result;
+    // `end` fails without consuming anything while another object follows.
+    while let Err(error) = json.end() {
+        if error.is_io() {
+            return Err(GenesisError::InvalidStateDump(error));
         }
-        has_accounts |=
-            object.accounts.is_some() || object.balance.is_some() || object.address.is_some();
-        if let Some(StateDumpAccounts(accounts)) = object.accounts.take() {
-            allocation = accounts;
-        } else if object.balance.is_some() || object.address.is_some() {
-            object.insert_into(&mut allocation).map_err(|problem| {
-                GenesisError::InvalidStateDump(serde_json::Error::custom(problem))
-            })?;
+        match json.deserialize_map(DumpObjectVisitor { sink: &mut sink, name: None }) {
+            Ok(is_found) => has_accounts |= is_found,
+            Err(error) => return Err(sink.error.unwrap_or(GenesisError::InvalidStateDump(error))),
         }
     }
-    let problem = "no accounts found: expected the output of `geth dump`, or the lines of reth's `init-state`";
-    has_accounts
-        .then_some(allocation)
-        .ok_or_else(|| GenesisError::InvalidStateDump(serde_json::Error::custom(problem)))
+
+    if !has_accounts {
+        let problem = "no accounts found: expected the output of `geth dump`, or the lines of reth's `init-state`";
+        return Err(GenesisError::InvalidStateDump(serde_json::Error::custom(problem)));
+    }
+    sink.builder.finish().map_err(GenesisError::Workspace)
 }
 
-impl StateDumpObject {
-    fn insert_into(self, accounts: &mut GenesisAllocation) -> Result<(), &'static str> {
-        // Before 1.12, geth omits the zero address although it has the preimage.
-        let is_zero = || {
-            self.key.as_deref().and_then(parser::parse_hex_word) == Some(keccak256(Address::ZERO))
+impl<'de> Visitor<'de> for DumpObjectVisitor<'_> {
+    type Value = bool;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<bool, E> {
+        if self.name.is_some() { Err(E::custom("an account is null")) } else { Ok(false) }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
+        let Self { sink, name } = self;
+        let mut address: Option<Address> = None;
+        let mut hashed_address: Option<String> = None;
+        let mut balance: Option<StateDumpNumber> = None;
+        let mut nonce: Option<StateDumpNumber> = None;
+        let mut code = None;
+        let mut has_nested_accounts = false;
+        let mut seen = [false; DUMP_KEYS.len()];
+        while let Some(key) = map.next_key::<String>()? {
+            if let Some(index) = DUMP_KEYS.iter().position(|known| *known == key)
+                && replace(&mut seen[index], true)
+            {
+                return Err(A::Error::duplicate_field(DUMP_KEYS[index]));
+            }
+            match (&*key, name) {
+                ("address", _) => address = map.next_value()?,
+                ("key", _) => hashed_address = map.next_value()?,
+                ("balance", _) => balance = map.next_value()?,
+                ("nonce", _) => nonce = map.next_value()?,
+                ("code", _) => code = map.next_value()?,
+                ("storage", _) => {
+                    map.next_value_seed(VisitorSeed(StorageVisitor { sink, path: None }))?;
+                }
+                ("accounts", None) => {
+                    has_nested_accounts |=
+                        map.next_value_seed(VisitorSeed(DumpAccountsVisitor(sink)))?;
+                }
+                ("result", None) => {
+                    has_nested_accounts |=
+                        map.next_value_seed(VisitorSeed(DumpObjectVisitor { sink, name }))?;
+                }
+                _ => {
+                    map.next_value::<IgnoredAny>()?;
+                }
+            }
+        }
+        if has_nested_accounts || (name.is_none() && balance.is_none() && address.is_none()) {
+            sink.builder.clear_slots();
+            return Ok(has_nested_accounts);
+        }
+
+        let address = match address.or_else(|| name?.parse().ok()) {
+            Some(address) => address,
+            // Before 1.12, geth omits the zero address although it has the preimage.
+            None if hashed_address.as_deref().and_then(parse_padded_hex)
+                == Some(keccak256(Address::ZERO)) =>
+            {
+                Address::ZERO
+            }
+            None => {
+                return Err(A::Error::custom(
+                    "an account has no address: geth records addresses only with --cache.preimages",
+                ));
+            }
         };
-        let address = self.address.or_else(|| is_zero().then_some(Address::ZERO)).ok_or(
-            "an account has no address: geth records addresses only with --cache.preimages",
-        )?;
-        let nonce = self.nonce.map(|StateDumpNumber(nonce)| nonce.try_into()).transpose();
+        let nonce = nonce.map(|StateDumpNumber(nonce)| nonce.try_into()).transpose();
         let account = GenesisAccount {
-            nonce: nonce.map_err(|_| "an account nonce does not fit in 64 bits")?,
-            balance: self.balance.map_or(U256::ZERO, |StateDumpNumber(balance)| balance),
-            code: self.code,
-            storage: self.storage.map(|StateDumpStorage(slots)| slots),
+            nonce: nonce
+                .map_err(|_| A::Error::custom("an account nonce does not fit in 64 bits"))?,
+            balance: balance.map_or(U256::ZERO, |StateDumpNumber(balance)| balance),
+            code,
             ..GenesisAccount::default()
         };
-        accounts.insert(address, account);
-        Ok(())
+        sink.add_account(address, &account).map(|()| true)
     }
 }
 
@@ -142,60 +193,31 @@ impl<'de> Deserialize<'de> for StateDumpNumber {
     }
 }
 
-impl<'de> Deserialize<'de> for StateDumpAccounts {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(GenesisAllocation::default()))
-    }
-}
-
-impl<'de> Visitor<'de> for StateDumpAccounts {
-    type Value = Self;
+impl<'de> Visitor<'de> for DumpAccountsVisitor<'_> {
+    type Value = bool;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("accounts by address")
     }
 
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((address, mut object)) = map.next_entry::<String, StateDumpObject>()? {
-            object.address = object.address.or_else(|| address.parse().ok());
-            object.insert_into(&mut self.0).map_err(A::Error::custom)?;
+    fn visit_unit<E: Error>(self) -> Result<bool, E> {
+        Ok(false)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
+        let Self(sink) = self;
+        sink.builder.clear();
+        while let Some(name) = map.next_key::<String>()? {
+            map.next_value_seed(VisitorSeed(DumpObjectVisitor { sink, name: Some(&name) }))?;
         }
-        Ok(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for StateDumpStorage {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(BTreeMap::new()))
-    }
-}
-
-impl<'de> Visitor<'de> for StateDumpStorage {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("values by slot")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        let word = |text: &str| {
-            parser::parse_hex_word(text).ok_or_else(|| {
-                A::Error::custom(format!(
-                    "{} is not a valid storage word",
-                    parser::truncate_for_message(text)
-                ))
-            })
-        };
-        while let Some((slot, value)) = map.next_entry::<String, String>()? {
-            self.0.insert(word(&slot)?, word(&value)?);
-        }
-        Ok(self)
+        Ok(true)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::genesis::workspace::memory_workspace;
 
     const ACCOUNT_ADDRESS: &str = "0x00000000000000000000000000000000000000a1";
     const ACCOUNT_FIELDS: &str =
@@ -212,7 +234,7 @@ mod tests {
             state_root: rules.header.state_root,
             ..Header::default()
         };
-        let chain = rules.with_state_dump(&header, dump.as_ref())?;
+        let chain = rules.with_state_dump(&header, &mut dump.as_ref(), memory_workspace())?;
         assert_eq!(chain.hash(), header.hash_slow());
         Ok(chain)
     }
@@ -240,9 +262,12 @@ mod tests {
     #[test]
     fn state_dump_recognises_the_zero_address_by_its_hashed_key() {
         let root = |name: String| {
-            read_state_dump(&mut format!("{{{ACCOUNT_FIELDS},{name}}}").as_bytes())
-                .unwrap()
-                .state_root()
+            read_state_dump(
+                &mut format!("{{{ACCOUNT_FIELDS},{name}}}").as_bytes(),
+                memory_workspace(),
+            )
+            .unwrap()
+            .state_root()
         };
         let key = keccak256(Address::ZERO);
         assert_eq!(

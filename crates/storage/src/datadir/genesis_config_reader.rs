@@ -1,7 +1,5 @@
 //! Reads a stored genesis without its accounts, in a time that does not depend on their number.
 
-use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{fs::File, os::unix::fs::FileExt};
 
 /// Number of bytes at each end of a genesis file that are searched for the boundaries of its
@@ -13,22 +11,8 @@ const CONFIG_START: &str = "\n  \"config\": {";
 const ALLOCATION_START: &str = "\n  \"alloc\": {";
 const ALLOCATION_END: &str = "\n  }";
 
-/// Reads a genesis without its accounts, from the two ends of a large genesis file. A file in
-/// another layout is parsed whole.
-pub(super) fn read_genesis_without_accounts(
-    file: File,
-    state_root: B256,
-) -> Result<ClusterGenesis, GenesisError> {
-    let stripped = read_text_without_allocation(&file);
-    match stripped.and_then(|text| {
-        ClusterGenesis::from_stored_json_without_accounts(text.as_bytes(), state_root).ok()
-    }) {
-        Some(genesis) => Ok(genesis),
-        None => ClusterGenesis::from_stored_json_without_accounts(file, state_root),
-    }
-}
-
-fn read_text_without_allocation(file: &File) -> Option<String> {
+/// Returns a large genesis file's text with an empty `alloc`, or `None` if it has another layout.
+pub(super) fn read_text_without_allocation(file: &File) -> Option<String> {
     let tail_start =
         file.metadata().ok()?.len().checked_sub(2 * SEARCH_WINDOW_BYTES)? + SEARCH_WINDOW_BYTES;
     let read = |offset| {
@@ -46,7 +30,8 @@ fn read_text_without_allocation(file: &File) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::read_genesis_without_accounts;
+    use blockraft_primitives::ClusterGenesis;
 
     #[test]
     fn reading_chain_rules_skips_the_accounts_of_a_large_genesis() {
@@ -68,8 +53,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for bytes in [&stored[..], text.as_bytes()] {
             std::fs::write(dir.path().join("genesis.json"), bytes).unwrap();
-            let file = File::open(dir.path().join("genesis.json")).unwrap();
-            let rules = read_genesis_without_accounts(file, genesis.header.state_root).unwrap();
+            let rules =
+                read_genesis_without_accounts(dir.path(), genesis.header.state_root).unwrap();
             assert_eq!((rules.hash(), &rules.genesis), (genesis.hash(), &genesis.genesis));
         }
     }

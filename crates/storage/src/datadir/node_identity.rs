@@ -4,18 +4,19 @@
 //! change one member's rules without the log. The file therefore holds a copy of the genesis
 //! without its accounts. Earlier releases ignore that key.
 
-use super::{DataDir, GENESIS_FILE, IDENTITY_FILE, read_text_if_exists, write_file_durably};
+use super::{
+    DataDir, GENESIS_ADVICE, GENESIS_FILE, IDENTITY_FILE, LARGE_GENESIS_BYTES,
+    file_digest::FileDigest, genesis_summary::stored_rules_text, read_text_if_exists,
+    write_file_durably,
+};
 use crate::{NodeIdentity, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
-use std::{os::unix::fs::MetadataExt, sync::Arc};
+use std::os::unix::fs::MetadataExt;
 
 /// The maximum number of changed genesis keys that an error message lists.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
-/// The size up to which every start hashes the accounts of `genesis.json`. Those of a larger file
-/// are hashed after it has changed.
-const ALWAYS_VERIFIED_BYTES_MAX: u64 = 256 << 10;
 
 /// The content of a data directory's `identity` file: its cluster id, node id and genesis rules.
 #[derive(Debug, Serialize, Deserialize)]
@@ -28,15 +29,18 @@ struct IdentityFile {
 }
 
 /// The copy of the genesis rules against which `genesis.json` is checked.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredGenesisConfig {
     genesis_hash: B256,
     state_root: B256,
     /// The genesis as JSON text, which preserves numbers of any size.
     genesis: String,
-    /// The size and modification time of a large genesis file when its accounts were verified.
+    /// The size and modification time of a large genesis file when it had `digest`.
     #[serde(skip_serializing_if = "Option::is_none")]
     verified: Option<GenesisFileVersion>,
+    /// The digest of the genesis file when its accounts were checked. Release 0.6.0 recorded none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<FileDigest>,
     /// Whether the accounts in `genesis.json` had already been edited under an earlier release.
     /// Such a directory still starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -49,6 +53,23 @@ struct GenesisFileVersion {
     bytes: u64,
     /// The time of the last modification, in seconds and nanoseconds.
     modified: (i64, i64),
+}
+
+impl StoredGenesisConfig {
+    fn new(
+        genesis: &ClusterGenesis,
+        verified: Option<GenesisFileVersion>,
+        digest: FileDigest,
+    ) -> Self {
+        Self {
+            genesis_hash: genesis.hash(),
+            state_root: genesis.header.state_root,
+            genesis: stored_rules_text(genesis),
+            verified,
+            digest: Some(digest),
+            has_edited_accounts: false,
+        }
+    }
 }
 
 impl DataDir {
@@ -64,74 +85,130 @@ impl DataDir {
         })
     }
 
-    /// Writes the identity together with the rules of `genesis`.
+    /// Writes the identity together with the rules of `genesis`, and the digest of its file.
     pub(crate) fn write_identity_and_rules(
         &self,
         identity: &NodeIdentity,
         genesis: &ClusterGenesis,
+        digest: FileDigest,
     ) -> Result<(), StorageError> {
-        self.write_rules(identity, genesis, false)
-    }
-
-    fn write_rules(
-        &self,
-        identity: &NodeIdentity,
-        genesis: &ClusterGenesis,
-        has_edited_accounts: bool,
-    ) -> Result<(), StorageError> {
-        let mut text = Vec::new();
-        let without_accounts = ClusterGenesis { accounts: Arc::default(), ..genesis.clone() };
-        without_accounts.write_json(&mut text).expect("writing to memory cannot fail");
-        let rules = StoredGenesisConfig {
-            genesis_hash: genesis.hash(),
-            state_root: genesis.header.state_root,
-            genesis: String::from_utf8_lossy(&text).lines().map(str::trim).collect(),
-            verified: self.large_genesis_version().filter(|_| !has_edited_accounts),
-            has_edited_accounts,
-        };
+        let rules = StoredGenesisConfig::new(genesis, self.large_genesis_version(), digest);
         self.write_identity_file(&IdentityFile { identity: *identity, rules: Some(rules) })
     }
 
-    /// Checks the accounts of the genesis file, unless it is large and unchanged. Records the rules
-    /// instead if an earlier release has created the directory, or has reset its fork.
+    /// Reads the genesis without its accounts, or returns `None` if the directory was never
+    /// initialised. The accounts are parsed only if their root is not recorded.
+    pub(crate) fn read_rules(&self) -> Result<Option<ClusterGenesis>, StorageError> {
+        if let Some(recorded) = self.current_record()
+            && let Ok(rules) = self.read_genesis_rules(recorded.state_root)
+            && rules.hash() == recorded.genesis_hash
+        {
+            return Ok(Some(rules));
+        }
+        Ok(self.read_genesis()?.as_ref().map(ClusterGenesis::without_accounts))
+    }
+
+    /// Returns the rules and the digest of a genesis file that describes the block with this hash.
+    /// The accounts are parsed only if that digest is not recorded.
+    pub(crate) fn read_verified_rules(
+        &self,
+        hash: B256,
+    ) -> Result<(ClusterGenesis, FileDigest), StorageError> {
+        if let Some((Some(digest), state_root)) = self.recorded_digest_and_root()
+            && self.genesis_digest().ok() == Some(digest)
+        {
+            let rules = self.read_genesis_rules(state_root)?;
+            return self.verify_genesis(&rules, hash).map(|()| (rules, digest));
+        }
+        let (genesis, digest) = self.read_verified_genesis(hash)?;
+        Ok((genesis.without_accounts(), digest))
+    }
+
+    /// Checks the accounts of the genesis file, unless it has the recorded version or digest.
+    /// Edited accounts are tolerated if an earlier release has accepted them.
     pub(crate) fn verify_accounts_or_record_rules(
         &self,
         rules: &ClusterGenesis,
     ) -> Result<(), StorageError> {
-        let file = self.read_identity_file()?;
-        let recorded = file
-            .rules
-            .filter(|entry| entry.genesis_hash == rules.hash() && !entry.has_edited_accounts);
+        let IdentityFile { identity, rules: recorded } = self.read_identity_file()?;
+        let recorded = recorded.filter(|entry| entry.genesis_hash == rules.hash());
+        let had_edited_accounts = recorded.as_ref().map(|entry| entry.has_edited_accounts);
         let version = self.large_genesis_version();
-        let is_recorded = recorded.as_ref().is_some_and(|entry| entry.verified == version);
-        if version.is_some() {
-            if is_recorded {
-                return Ok(());
+        let digest = match recorded.as_ref().and_then(|entry| self.unchanged_digest(entry)) {
+            Some(digest) => digest,
+            None => self.genesis_digest()?,
+        };
+
+        let mut current = StoredGenesisConfig::new(rules, version, digest);
+        if recorded.as_ref().is_some_and(|entry| entry.digest == Some(digest)) {
+            current.has_edited_accounts = had_edited_accounts == Some(true);
+        } else {
+            if version.is_some() {
+                tracing::info!(
+                    "verifying that the accounts in genesis.json match this chain's genesis block"
+                );
             }
-            tracing::info!(
-                "verifying that the accounts in genesis.json match this chain's genesis block"
+            match self.read_verified_genesis(rules.hash()) {
+                Ok((_, digest)) => current.digest = Some(digest),
+                // The member does not need the accounts, and a backup verifies them itself.
+                Err(error) if error.is_out_of_space() => {
+                    tracing::warn!(%error, "the accounts in genesis.json will be verified at the next start");
+                    return Ok(());
+                }
+                Err(error @ StorageError::Io { .. }) => return Err(error),
+                Err(error) if had_edited_accounts == Some(false) => return Err(error),
+                Err(_) => current.has_edited_accounts = true,
+            }
+        }
+
+        if current.has_edited_accounts {
+            tracing::warn!(
+                "backups of this member will fail until its genesis.json is restored: the file has \
+                 different accounts than this chain. {GENESIS_ADVICE}"
             );
         }
-        match self.read_verified_genesis(rules.hash()) {
-            Ok(_) if is_recorded => Ok(()),
-            Ok(_) => self.write_identity_and_rules(&file.identity, rules),
-            Err(error) if recorded.is_some() => Err(error),
-            Err(error) => {
-                tracing::warn!(
-                    "backups of this member will fail until its genesis.json is restored: {error}"
-                );
-                self.write_rules(&file.identity, rules, true)
-            }
+        if recorded.as_ref() == Some(&current) {
+            return Ok(());
         }
+        self.write_identity_file(&IdentityFile { identity, rules: Some(current) })
+    }
+
+    /// Returns the digest of the verified genesis file, if there is one, and the first state root.
+    pub(super) fn recorded_digest_and_root(&self) -> Option<(Option<FileDigest>, B256)> {
+        let recorded = self.current_record()?;
+        Some((recorded.digest.filter(|_| !recorded.has_edited_accounts), recorded.state_root))
+    }
+
+    /// Returns the recorded rules as JSON, if the genesis file is large and has not changed.
+    pub(super) fn rules_of_unchanged_file(&self) -> Option<String> {
+        self.large_genesis_version()?;
+        let recorded = self.current_record()?;
+        let is_unchanged = self.unchanged_digest(&recorded).is_some()
+            || recorded.digest? == self.genesis_digest().ok()?;
+        is_unchanged.then_some(recorded.genesis)
+    }
+
+    /// Returns the record of the genesis file, unless a reset is replacing that file.
+    fn current_record(&self) -> Option<StoredGenesisConfig> {
+        if self.staged_genesis_path().is_some() {
+            return None;
+        }
+        self.read_identity_file().ok()?.rules
+    }
+
+    /// Returns the recorded digest of a large genesis file whose size and time are unchanged.
+    fn unchanged_digest(&self, recorded: &StoredGenesisConfig) -> Option<FileDigest> {
+        if recorded.verified? == self.large_genesis_version()? { recorded.digest } else { None }
+    }
+
+    fn genesis_digest(&self) -> Result<FileDigest, StorageError> {
+        let path = self.genesis_path();
+        FileDigest::of_file(&path).map_err(|error| StorageError::io(&path, error))
     }
 
     fn large_genesis_version(&self) -> Option<GenesisFileVersion> {
-        let file = self
-            .root
-            .join(GENESIS_FILE)
-            .metadata()
-            .ok()
-            .filter(|metadata| metadata.len() > ALWAYS_VERIFIED_BYTES_MAX)?;
+        let file =
+            self.genesis_path().metadata().ok().filter(|file| file.len() > LARGE_GENESIS_BYTES)?;
         Some(GenesisFileVersion { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) })
     }
 

@@ -89,7 +89,7 @@ impl Store {
         if inner.options.is_durable {
             DataDir::new(&generation.root).write_genesis(&genesis)?;
         }
-        let genesis = Arc::new(ClusterGenesis { accounts: Arc::default(), ..genesis });
+        let genesis = Arc::new(genesis.without_accounts());
         let mut database = GenerationDatabase::open(
             generation,
             genesis.clone(),

@@ -94,7 +94,7 @@ impl Store {
         let _lock = self.inner.dir_lock.clone();
         let retirement = self.plan_retirement(reason, None)?;
         drop(self);
-        let genesis = dir.read_verified_genesis(retirement.genesis_hash)?;
+        let (genesis, _) = dir.read_verified_genesis(retirement.genesis_hash)?;
         retirement.begin(&dir, options)?;
         retirement.finish_reset_to_genesis(&dir, &genesis, options)?;
         Ok(dir.retired_generation(retirement.number).root().to_owned())
@@ -232,7 +232,7 @@ pub(super) fn resume_retirement(dir: &DataDir, options: StoreOptions) -> Result<
         StorageError::unrepairable(path.display().to_string(), error.to_string())
     })?;
     let Some(successor) = retirement.successor else {
-        let genesis = dir.read_verified_genesis(retirement.genesis_hash)?;
+        let (genesis, _) = dir.read_verified_genesis(retirement.genesis_hash)?;
         return retirement.finish_reset_to_genesis(dir, &genesis, options);
     };
     if dir.current_generation()?.number == successor {

@@ -3,18 +3,30 @@
 use crate::{
     StorageError, StoreOptions,
     datadir::DatabaseGenerationPaths,
-    state::shard::{StateShard, StateShardCheckpoint},
-    store::hashed_state_diffs::HashedStateDiffs,
+    mdbx::codec::{encode_account, encode_slot, slot_key},
+    state::shard::{StateShard, StateShardCheckpoint, shard_index_of},
+    tables::{ACCOUNTS, CODES, STORAGE, TableDefinition},
 };
-use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::{AccountDiff, ClusterGenesis, StateDiff};
-use std::cmp::Reverse;
+use alloy_primitives::B256;
+use blockraft_primitives::{ClusterGenesis, GenesisAllocation, GenesisEntry};
+use std::{io, path::Path};
 
-/// Maximum number of one account's genesis slots that are written in one batch.
-const GENESIS_BATCH_SLOT_COUNT: usize = 1 << 16;
+/// The size of the records of one MDBX transaction. Their pages stay below the limit of dirty
+/// pages.
+const BATCH_BYTES: usize = 4 << 20;
 
-/// Creates the shards at `indices` with the accounts of the genesis. The accounts are written part
-/// by part, so that a large allocation is never unpacked as a whole; a shard gets its marker last.
+/// Appends sorted records to one table of the shards that are present.
+struct TableAppender<'a> {
+    shards: &'a [Option<StateShard>],
+    table: TableDefinition,
+    /// The shard of the buffered records.
+    shard_index: usize,
+    bytes: Vec<u8>,
+    /// The offsets in `bytes` at which each record's key and value end.
+    ends: Vec<(usize, usize)>,
+}
+
+/// Creates the shards at `indices` with the accounts of the genesis. A shard gets its marker last.
 pub(crate) fn write_genesis_state(
     generation: &DatabaseGenerationPaths,
     genesis: &ClusterGenesis,
@@ -22,80 +34,92 @@ pub(crate) fn write_genesis_state(
     options: StoreOptions,
 ) -> Result<(), StorageError> {
     let count = usize::from(genesis.options.shards);
-    let open = |index| {
-        Ok((index, StateShard::open(&generation.shard_folder(index), index, count, options)?))
-    };
-    let shards = indices.map(open).collect::<Result<Vec<_>, StorageError>>()?;
-    for part in genesis.accounts.state_diff_chunks().flat_map(split_large_storage) {
-        let hashed = HashedStateDiffs::new(vec![(0, &part)]);
-        let mut work = hashed.split_by_shard(count);
-        for (index, shard) in &shards {
-            let work = &mut work[*index];
-            work.sort();
-            shard.write_genesis_part(&work.changes, &work.codes)?;
-        }
+    let mut shards: Vec<_> = (0..count).map(|_| None).collect();
+    for index in indices {
+        shards[index] =
+            Some(StateShard::open(&generation.shard_folder(index), index, count, options)?);
     }
-    for (_, shard) in shards {
-        let number = genesis.header.number;
-        shard.write_changes(
-            &[],
-            &[],
-            StateShardCheckpoint { number, hash: genesis.hash(), oldest_block: number },
-        )?;
+    append_accounts(&shards, &genesis.accounts, &generation.root)?;
+
+    let number = genesis.header.number;
+    let marker = StateShardCheckpoint { number, hash: genesis.hash(), oldest_block: number };
+    for shard in shards.iter().flatten() {
+        shard.write_changes(&[], &[], marker)?;
         shard.env().sync()?;
     }
     Ok(())
 }
 
-/// Splits the storage of large contracts off a diff, into separate diffs. These follow the table's
-/// key order, so that no page is rewritten repeatedly.
-fn split_large_storage(mut diff: StateDiff) -> impl Iterator<Item = StateDiff> {
-    for large in
-        diff.accounts.iter_mut().filter(|account| account.storage.len() > GENESIS_BATCH_SLOT_COUNT)
-    {
-        large.storage.sort_by_cached_key(|change| Reverse(keccak256(B256::from(change.slot))));
+fn append_accounts(
+    shards: &[Option<StateShard>],
+    allocation: &GenesisAllocation,
+    folder: &Path,
+) -> Result<(), StorageError> {
+    let [mut accounts, mut slots, mut codes] = [ACCOUNTS, STORAGE, CODES].map(|table| {
+        TableAppender { shards, table, shard_index: 0, bytes: Vec::new(), ends: Vec::new() }
+    });
+    for entry in allocation.entries("wrote") {
+        match entry.map_err(|error| StorageError::io(folder, error))? {
+            GenesisEntry::AccountStart { hashed_address, address, account, .. } => {
+                accounts.push(hashed_address.as_slice(), |out| {
+                    encode_account(&address, Some(&account), out)
+                })?;
+            }
+            GenesisEntry::Slot { hashed_address, hashed_slot, slot, value } if !value.is_zero() => {
+                slots.push(&slot_key(&hashed_address, &hashed_slot), |out| {
+                    encode_slot(slot, value, out)
+                })?;
+            }
+            _ => {}
+        }
     }
-    let mut rest = Some(diff);
-    std::iter::from_fn(move || {
-        let mut accounts = rest.as_mut()?.accounts.iter_mut();
-        let Some(large) = accounts.find(|account| account.storage.len() > GENESIS_BATCH_SLOT_COUNT)
-        else {
-            return rest.take();
-        };
-        let storage = large.storage.split_off(large.storage.len() - GENESIS_BATCH_SLOT_COUNT);
-        let address = large.address;
-        let change = large.change;
-        let account = AccountDiff { address, change, storage_wiped: false, storage };
-        Some(StateDiff { accounts: vec![account], codes: Vec::new() })
-    })
+    accounts.flush()?;
+    slots.flush()?;
+
+    let written = allocation.for_each_code(&mut |hash, code| {
+        codes.push(hash.as_slice(), |out| out.extend_from_slice(code)).map_err(io::Error::other)
+    });
+    written.map_err(|error| {
+        error.downcast::<StorageError>().unwrap_or_else(|error| StorageError::io(folder, error))
+    })?;
+    codes.flush()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{NodeIdentity, Store};
-    use alloy_primitives::{Address, U256};
-    use std::collections::BTreeMap;
+impl TableAppender<'_> {
+    /// Adds a record whose key begins with the hash that determines its shard.
+    fn push(
+        &mut self,
+        key: &[u8],
+        encode_value: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), StorageError> {
+        let shard_index = shard_index_of(&B256::from_slice(&key[..32]), self.shards.len());
+        if shard_index != self.shard_index || self.bytes.len() >= BATCH_BYTES {
+            self.flush()?;
+            self.shard_index = shard_index;
+        }
+        self.bytes.extend_from_slice(key);
+        let key_end = self.bytes.len();
+        encode_value(&mut self.bytes);
+        self.ends.push((key_end, self.bytes.len()));
+        Ok(())
+    }
 
-    #[test]
-    fn large_genesis_contract_is_fully_written_in_small_batches() {
-        let word = |number: usize| B256::from(U256::from(number));
-        let slots: BTreeMap<_, _> =
-            (1..=2 * GENESIS_BATCH_SLOT_COUNT + 1).map(|n| (word(n), word(n))).collect();
-        let alloc = serde_json::json!({ Address::ZERO.to_string(): { "balance": "0x1", "storage": slots } });
-        let file = serde_json::json!({ "config": { "chainId": 1 }, "gasLimit": "0x100000", "alloc": alloc });
-        let genesis = ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap();
-        let sizes =
-            split_large_storage(genesis.to_state_diff()).map(|part| part.accounts[0].storage.len());
-        assert_eq!(
-            sizes.collect::<Vec<_>>(),
-            [GENESIS_BATCH_SLOT_COUNT, GENESIS_BATCH_SLOT_COUNT, 1]
-        );
-
-        let dir = tempfile::tempdir().unwrap();
-        let identity = NodeIdentity { cluster_id: B256::ZERO, node_id: 1 };
-        crate::init_datadir(dir.path(), &genesis, &identity).unwrap();
-        let written = Store::open(dir.path()).unwrap().dump_state().unwrap();
-        assert_eq!(written.storage[&Address::ZERO].len(), slots.len());
+    fn flush(&mut self) -> Result<(), StorageError> {
+        if let Some(shard) = &self.shards[self.shard_index]
+            && !self.ends.is_empty()
+        {
+            let tx = shard.env().begin_write()?;
+            let mut table = tx.cursor(self.table)?;
+            let mut start = 0;
+            for &(key_end, end) in &self.ends {
+                table.append(&self.bytes[start..key_end], &self.bytes[key_end..end])?;
+                start = end;
+            }
+            drop(table);
+            tx.commit()?;
+        }
+        self.bytes.clear();
+        self.ends.clear();
+        Ok(())
     }
 }

@@ -100,7 +100,7 @@ impl MaintenanceStore {
             return Err(dir.not_initialised_error());
         }
         let lock = Arc::new(DataDirLock::acquire(datadir)?);
-        let genesis = Arc::new(dir.read_genesis()?.ok_or_else(|| dir.not_initialised_error())?);
+        let genesis = Arc::new(dir.read_rules()?.ok_or_else(|| dir.not_initialised_error())?);
         let identity = dir.read_identity()?;
         super::generation_retirement::resume_retirement(&dir, options)?;
         let generation = dir.current_generation()?;
@@ -115,6 +115,7 @@ impl MaintenanceStore {
             .read_meta()?
             .ok_or_else(|| StorageError::unrepairable(place(), "the chain is empty"))?;
         dir.verify_genesis(&genesis, meta.genesis)?;
+        dir.verify_accounts_or_record_rules(&genesis)?;
         ensure_chain_not_outdated(&dir, &generation, &chain, &log, options)?;
         migrate::blocks::register_legacy_blocks(&chain)?;
         migrate::blocks::convert_legacy_blocks(&chain)?;
@@ -147,7 +148,7 @@ impl MaintenanceStore {
         })
     }
 
-    /// The chain's genesis.
+    /// The chain's genesis, without its accounts.
     pub fn genesis(&self) -> &ClusterGenesis {
         &self.genesis
     }
@@ -361,9 +362,10 @@ impl MaintenanceStore {
                 meta.applied
             }
             None => {
+                let (genesis, _) = self.dir.read_verified_genesis(self.genesis.hash())?;
                 genesis::write_genesis_state(
                     &folder,
-                    &self.genesis,
+                    &genesis,
                     shards.iter().copied(),
                     self.options,
                 )?;

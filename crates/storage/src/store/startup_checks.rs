@@ -38,7 +38,7 @@ pub(super) fn load_genesis_rules(
     chain: &ChainDatabase,
 ) -> Result<ClusterGenesis, StorageError> {
     let Some(header) = chain.header(chain.blocks.genesis_number()?)? else {
-        return dir.read_genesis()?.ok_or_else(|| dir.not_initialised_error());
+        return dir.read_rules()?.ok_or_else(|| dir.not_initialised_error());
     };
     let rules = dir.read_genesis_rules(header.state_root)?;
     dir.verify_genesis(&rules, header.hash())?;

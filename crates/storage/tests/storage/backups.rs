@@ -123,8 +123,12 @@ fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     save_backup_to_stream(&mut donor, &mut bytes, name, &mut |_| {}).unwrap();
     assert!(bytes == fs::read(&file).unwrap());
 
-    let stream = || BackupReader::from_stream(Cursor::new(bytes.clone()), name).unwrap();
-    assert_eq!(stream().genesis().unwrap().to_genesis(), chain.genesis.to_genesis());
+    let stream =
+        || BackupReader::from_stream(Cursor::new(bytes.clone()), name, dir.path()).unwrap();
+    assert_eq!(
+        stream().into_overview().unwrap().unwrap().genesis.to_genesis(),
+        chain.genesis.to_genesis()
+    );
     let expected = VerifiedBackup {
         genesis_hash: chain.genesis.hash(),
         first_block: 1,
@@ -170,7 +174,8 @@ fn member_with_corrupt_state_writes_no_backup() {
         assert!(is_root, "{error}");
     }
     assert!(contents(&folder) == before);
-    let stream = BackupReader::from_stream(Cursor::new(stream), Path::new("pipe")).unwrap();
+    let stream =
+        BackupReader::from_stream(Cursor::new(stream), Path::new("pipe"), dir.path()).unwrap();
     assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("is truncated"));
 }
 

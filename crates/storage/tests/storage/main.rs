@@ -8,6 +8,7 @@ mod common;
 mod crash;
 mod datadir_lock;
 mod edited_genesis;
+mod first_state;
 mod full_disk;
 mod generations;
 mod local_data_reuse;

@@ -34,6 +34,7 @@ const DATADIR_FILE_KINDS: &[&str] = &[
     "generation-N/state-N/mdbx.lck",
     "genesis.checked",
     "genesis.json",
+    "genesis.source",
     "identity",
     "log/N.wal",
     "log/mdbx.dat",

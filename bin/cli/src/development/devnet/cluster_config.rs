@@ -347,7 +347,7 @@ fn followed_chain_genesis(
             hardfork.is_none() && chain_id.is_none() && gas_limit.is_none(),
             "--follow uses the genesis file unchanged: remove --hardfork, --chain-id and --gas-limit"
         );
-        return init::read_genesis(file);
+        return init::read_genesis(file, &init::development_workspace(&args.chain));
     }
     let development = init::development_genesis(&args.chain, funded, block_time_ms)?;
     let mut genesis = development.to_genesis();

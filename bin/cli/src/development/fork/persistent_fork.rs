@@ -45,10 +45,13 @@ impl PersistentForkSetup {
                 terminal_output::print_warning(&format!("{flag} is ignored without --fork-url"));
             }
         }
-        let stored = blockraft_storage::read_stored_genesis(datadir)?;
+        let stored = blockraft_storage::read_stored_rules(datadir)?;
         let is_new = stored.is_none();
-        let genesis =
-            stored.filter(|stored| stored.options.fork.is_some()).unwrap_or(unforked_genesis);
+        let genesis = if stored.is_some_and(|stored| stored.options.fork.is_some()) {
+            blockraft_storage::read_stored_genesis(datadir)?.unwrap_or(unforked_genesis)
+        } else {
+            unforked_genesis
+        };
         let Some(ForkOriginBlock { chain_id, number, .. }) =
             ForkOriginBlock::from_genesis(&genesis)
         else {

@@ -34,7 +34,7 @@ pub(super) fn open(
     terminal_output::print_progress(&format!("restoring {} ...", path.display()));
     let path = spool_if_stream(path, work)?;
     let BackupOverview { genesis, applied, attachments } =
-        BackupReader::open(&path)?.into_overview()?.context(
+        BackupReader::open_in(&path, work.root())?.into_overview()?.context(
             "an earlier release saved it without its genesis: use `blockraft snapshot restore --genesis`",
         )?;
     ensure!(

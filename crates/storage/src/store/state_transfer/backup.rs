@@ -22,10 +22,11 @@ pub(crate) use multi_file_reader::BackupPartSequence;
 use super::{
     BLOCK_PROGRESS_WEIGHT, BackupAttachment, BlockNumberAndHash, StateKeyCursor,
     StateTransferError, StateTransferPart, StateTransferPlan, StateTransferProgress,
-    StateTransferRequest, StateTransferSource, backup_file::BackupFileWriter,
+    StateTransferRequest, StateTransferSource,
+    backup_file::{BackupFileWriter, SourceGenesis},
     for_each_base_value_range, for_each_part,
 };
-use crate::{AtomicFileWriter, StorageError, datadir::DataDir};
+use crate::{AtomicFileWriter, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use std::{io::Write, panic::resume_unwind, path::Path, sync::mpsc, thread};
@@ -129,7 +130,7 @@ pub fn save_backup_to_stream(
     let plan = copy.plan;
     let head = copy.head;
     let mut writer = BackupFileWriter::begin(output, name, Some(&genesis))?;
-    let mut verifier = BackupVerifier::new(plan, Some(&genesis))?;
+    let mut verifier = BackupVerifier::new(plan, Some(&genesis.rules))?;
     copy.run(source, &mut |part| match part {
         StateTransferPart::Plan(_) | StateTransferPart::Attachment(_) => writer.write_part(part),
         StateTransferPart::Position(_) => verifier.add_part(part),
@@ -157,7 +158,7 @@ pub fn save_backup_to_stream(
 
 /// A full backup in progress, which copies everything that a source has at one applied position.
 struct FullBackupCopy<'a> {
-    genesis: ClusterGenesis,
+    genesis: SourceGenesis,
     plan: StateTransferPlan,
     head: BlockNumberAndHash,
     position: StateTransferPart,
@@ -173,7 +174,7 @@ impl<'a> FullBackupCopy<'a> {
         let summary = source.fetch_summary()?;
         let head = position.head;
         let plan = StateTransferPlan::new(&summary, source.fetch_block_id(summary.oldest_state)?);
-        let genesis = read_source_genesis(source, plan.genesis)?;
+        let genesis = SourceGenesis::verify(source.datadir(), plan.genesis)?;
         let blocks = (head.0 + 1).saturating_sub(plan.first_block);
         let meter = BackupProgressMeter::new(2 * plan.keys, blocks, progress);
         Ok(Self { genesis, plan, head, position: StateTransferPart::Position(position), meter })
@@ -196,17 +197,8 @@ impl<'a> FullBackupCopy<'a> {
     }
 
     fn to_saved_backup(&self, bytes: u64) -> SavedBackup {
-        SavedBackup::new(&self.genesis, &self.plan, self.head.0, bytes)
+        SavedBackup::new(&self.genesis.rules, &self.plan, self.head.0, bytes)
     }
-}
-
-/// Reads the genesis from the data directory of a backup's source, which must have the hash of the
-/// source's genesis block.
-pub(super) fn read_source_genesis(
-    source: &dyn BackupSource,
-    hash: B256,
-) -> Result<ClusterGenesis, StorageError> {
-    DataDir::new(source.datadir()).read_verified_genesis(hash)
 }
 
 /// Fails unless the genesis of a backup has the chain id and the hardforks of `given`. The options

@@ -7,14 +7,22 @@
 //! length (4), part                                          for each part
 //! ```
 //! Version 0 is the snapshot file of `migrate/snapshot.rs`. Files without a genesis are written in
-//! version 1.
+//! version 1. The first piece begins with a summary of the genesis, in a skippable frame of zstd,
+//! which releases up to 0.6.0 neither write nor notice.
 
 use super::StateTransferPart;
 use crate::{
     StorageError,
+    datadir::{
+        DataDir,
+        file_digest::FileDigest,
+        genesis_summary::{GenesisSummary, stored_rules_text},
+    },
     error::{attribute_to_backup_file, damaged_backup_error, unreadable_backup_error},
+    genesis_workspace,
 };
-use blockraft_primitives::ClusterGenesis;
+use alloy_primitives::B256;
+use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{
     fmt,
     fs::File,
@@ -28,22 +36,26 @@ const VERSION_WITHOUT_GENESIS: u8 = 1;
 const VERSION_WITH_GENESIS: u8 = 2;
 /// The uncompressed size of each piece in which a backup file stores the genesis JSON.
 const GENESIS_PIECE_BYTES: usize = 1 << 20;
+const SKIPPABLE_FRAME_MAGIC: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 const COMPRESSION_LEVEL: i32 = 1;
 
 /// A byte stream from which a backup is read.
 pub(crate) type BackupInputStream = Box<dyn Read + Send>;
 
-/// The length and the crc32c of a file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FileDigest {
-    pub(crate) size_bytes: u64,
-    pub(crate) checksum: u32,
+/// The verified genesis file of a backup's source.
+#[derive(Clone)]
+pub(crate) struct SourceGenesis {
+    pub(crate) rules: ClusterGenesis,
+    pub(crate) digest: FileDigest,
+    path: PathBuf,
 }
 
-impl FileDigest {
-    fn update(&mut self, bytes: &[u8]) {
-        self.size_bytes += bytes.len() as u64;
-        self.checksum = crc32c::crc32c_append(self.checksum, bytes);
+impl SourceGenesis {
+    /// Checks that a data directory's genesis file describes the block with this hash.
+    pub(crate) fn verify(datadir: &Path, hash: B256) -> Result<Self, StorageError> {
+        let dir = DataDir::new(datadir);
+        let (rules, digest) = dir.read_verified_rules(hash)?;
+        Ok(Self { rules, digest, path: dir.genesis_path() })
     }
 }
 
@@ -60,7 +72,7 @@ impl<'a> BackupFileWriter<'a> {
     pub(crate) fn begin(
         output: &'a mut dyn Write,
         path: &'a Path,
-        genesis: Option<&ClusterGenesis>,
+        genesis: Option<&SourceGenesis>,
     ) -> Result<Self, StorageError> {
         let mut writer = Self { path, output, digest: FileDigest::default() };
         writer.write_header(genesis).map_err(|error| StorageError::io(path, error))?;
@@ -81,12 +93,25 @@ impl<'a> BackupFileWriter<'a> {
         Ok(self.digest)
     }
 
-    fn write_header(&mut self, genesis: Option<&ClusterGenesis>) -> io::Result<()> {
+    fn write_header(&mut self, genesis: Option<&SourceGenesis>) -> io::Result<()> {
         self.write_bytes(&BACKUP_MAGIC)?;
         let Some(genesis) = genesis else { return self.write_bytes(&[VERSION_WITHOUT_GENESIS]) };
         self.write_bytes(&[VERSION_WITH_GENESIS])?;
-        let mut pieces = CompressedGenesisWriter { file: self, piece: Vec::new() };
-        genesis.write_json(&mut pieces)?;
+
+        let SourceGenesis { rules, digest, path } = genesis;
+        let state_root = rules.header.state_root;
+        let summary =
+            GenesisSummary { digest: *digest, state_root, rules: stored_rules_text(rules) }
+                .encode();
+        let prefix =
+            [&SKIPPABLE_FRAME_MAGIC[..], &(summary.len() as u32).to_le_bytes(), &summary].concat();
+        let mut pieces = CompressedGenesisWriter { file: self, prefix, piece: Vec::new() };
+        if FileDigest::of_copy(&mut File::open(path)?, &mut pieces)? != *digest {
+            return Err(io::Error::other(format!(
+                "{} changed while it was copied",
+                path.display()
+            )));
+        }
         pieces.flush()?;
         self.write_frame(&[])
     }
@@ -106,6 +131,8 @@ impl<'a> BackupFileWriter<'a> {
 /// Writes the genesis JSON to a backup file, in separately compressed pieces.
 struct CompressedGenesisWriter<'a, 'b> {
     file: &'a mut BackupFileWriter<'b>,
+    /// The bytes that precede the next compressed piece in its record.
+    prefix: Vec<u8>,
     piece: Vec<u8>,
 }
 
@@ -123,7 +150,8 @@ impl Write for CompressedGenesisWriter<'_, '_> {
         if self.piece.is_empty() {
             return Ok(());
         }
-        let mut frame = zstd::bulk::compress(&self.piece, COMPRESSION_LEVEL)?;
+        let mut frame = std::mem::take(&mut self.prefix);
+        frame.extend(zstd::bulk::compress(&self.piece, COMPRESSION_LEVEL)?);
         frame.extend(crc32c::crc32c(&frame).to_be_bytes());
         self.piece.clear();
         self.file.write_frame(&frame)
@@ -144,6 +172,8 @@ pub(crate) struct BackupFileReader {
     digest: FileDigest,
     /// Whether the backup file's next length-prefixed record is a piece of the genesis.
     is_in_genesis: bool,
+    /// The first piece of the genesis, if only its summary has been used.
+    first_piece: Option<Vec<u8>>,
 }
 
 impl BackupFileReader {
@@ -160,7 +190,13 @@ impl BackupFileReader {
     ) -> Result<OpenedBackupFile, StorageError> {
         let path = path.to_owned();
         let input = BufReader::new(input);
-        let mut reader = Self { path, input, digest: FileDigest::default(), is_in_genesis: false };
+        let mut reader = Self {
+            path,
+            input,
+            digest: FileDigest::default(),
+            is_in_genesis: false,
+            first_piece: None,
+        };
         let start = reader.read_up_to(BACKUP_MAGIC.len() as u64 + 1)?;
         let problem = match (start.strip_prefix(&BACKUP_MAGIC[..]), &start[..]) {
             (Some([LEGACY_SNAPSHOT_VERSION]), _) => {
@@ -192,22 +228,71 @@ impl BackupFileReader {
         self.digest
     }
 
-    /// Parses the genesis; `None` if the file has none. Must be called before [`Self::read_part`].
-    pub(crate) fn read_genesis(&mut self) -> Result<Option<ClusterGenesis>, StorageError> {
+    /// Returns the genesis; `None` if the file has none. Must be called before [`Self::read_part`].
+    /// Without a summary, the accounts are parsed, and sorted on the disk of `workspace`.
+    pub(crate) fn read_genesis(
+        &mut self,
+        workspace: &Path,
+    ) -> Result<Option<ClusterGenesis>, StorageError> {
         if !self.is_in_genesis {
             return Ok(None);
         }
+        self.first_piece = self.read_genesis_piece()?;
+        let Some(GenesisSummary { state_root, rules, .. }) = self.unread_genesis() else {
+            return self.parse_genesis(workspace).map(Some);
+        };
+        let rules = ClusterGenesis::from_stored_json_without_accounts(rules.as_bytes(), state_root);
+        rules.map(Some).map_err(|error| damaged_backup_error(&self.path, error))
+    }
+
+    /// Returns the summary of the genesis file that [`Self::read_genesis`] has left unread.
+    pub(crate) fn unread_genesis(&self) -> Option<GenesisSummary> {
+        let frame = self.first_piece.as_ref()?.strip_prefix(&SKIPPABLE_FRAME_MAGIC)?;
+        let (length, rest) = frame.split_first_chunk()?;
+        GenesisSummary::decode(rest.get(..u32::from_le_bytes(*length) as usize)?)
+    }
+
+    /// Parses the unread genesis file with its accounts.
+    pub(crate) fn parse_genesis(
+        &mut self,
+        workspace: &Path,
+    ) -> Result<ClusterGenesis, StorageError> {
         let mut pieces =
             CompressedGenesisReader { file: self, piece: Cursor::default(), failure: None };
-        let parsed = ClusterGenesis::from_stored_json(&mut pieces);
+        let parsed = ClusterGenesis::from_stored_json_in(&mut pieces, genesis_workspace(workspace));
+        match (pieces.failure, parsed) {
+            (Some(failure), _) => Err(failure),
+            (None, Err(GenesisError::Workspace(error))) => Err(StorageError::io(workspace, error)),
+            (None, parsed) => parsed.map_err(|error| damaged_backup_error(&self.path, error)),
+        }
+    }
+
+    /// Copies the unread genesis file, and checks it against its summary. `name` identifies the
+    /// output in errors.
+    pub(crate) fn copy_genesis(
+        &mut self,
+        output: &mut dyn Write,
+        name: &Path,
+    ) -> Result<(), StorageError> {
+        let expected = self.unread_genesis().map(|summary| summary.digest);
+        let mut pieces =
+            CompressedGenesisReader { file: self, piece: Cursor::default(), failure: None };
+        let digest = FileDigest::of_copy(&mut pieces, output)
+            .map_err(|error| StorageError::io(name, error))?;
         match pieces.failure {
             Some(failure) => Err(failure),
-            None => parsed.map(Some).map_err(|error| damaged_backup_error(&self.path, error)),
+            None if Some(digest) == expected => Ok(()),
+            None => {
+                Err(damaged_backup_error(&self.path, "the genesis does not match its checksum"))
+            }
         }
     }
 
     /// Returns the backup file's next record; `None` at the end of the file.
     pub(crate) fn read_part(&mut self) -> Result<Option<StateTransferPart>, StorageError> {
+        if self.first_piece.is_some() {
+            self.copy_genesis(&mut io::sink(), &self.path.clone())?;
+        }
         while self.read_genesis_piece()?.is_some() {}
         if self
             .input
@@ -225,8 +310,8 @@ impl BackupFileReader {
 
     /// Returns the next piece of the genesis, still compressed.
     fn read_genesis_piece(&mut self) -> Result<Option<Vec<u8>>, StorageError> {
-        if !self.is_in_genesis {
-            return Ok(None);
+        if self.first_piece.is_some() || !self.is_in_genesis {
+            return Ok(self.first_piece.take());
         }
         let frame = self.read_frame()?;
         self.is_in_genesis = !frame.is_empty();
@@ -306,7 +391,7 @@ mod tests {
         .unwrap();
         let opened = BackupFileReader::from_input(Box::new(Cursor::new(file)), Path::new("test"));
         let Ok(OpenedBackupFile::Parts(mut reader)) = opened else { panic!("not a file of parts") };
-        assert_eq!(reader.read_genesis().unwrap().unwrap().spec.chain_id, 7);
+        assert_eq!(reader.read_genesis(Path::new(".")).unwrap().unwrap().spec.chain_id, 7);
         assert_eq!(reader.read_part().unwrap(), Some(StateTransferPart::Hash(None)));
         assert_eq!(reader.read_part().unwrap(), None);
     }

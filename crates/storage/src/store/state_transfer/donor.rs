@@ -169,7 +169,7 @@ impl StateTransferDonor {
     }
 
     fn read_genesis(&self) -> Result<StateTransferPart, StorageError> {
-        let genesis = super::backup::read_source_genesis(self, self.store.genesis().hash())?;
+        let (genesis, _) = self.store.dir().read_verified_genesis(self.store.genesis().hash())?;
         let mut file = Vec::new();
         let number = genesis.header.number;
         genesis.write_json(&mut file).expect("writing to memory cannot fail");

@@ -253,9 +253,7 @@ impl Store {
         let options = self.inner.options;
         generation.create()?;
         let chain = ChainDatabase::open(&generation.chain_folder(), options)?;
-        let new_genesis = DataDir::new(&generation.root).read_genesis()?;
-        let new_genesis =
-            new_genesis.map(|new| Arc::new(ClusterGenesis { accounts: Arc::default(), ..new }));
+        let new_genesis = DataDir::new(&generation.root).read_rules()?.map(Arc::new);
         let count = new_genesis
             .as_ref()
             .map_or(self.database().shards.len(), |new| new.options.shards.into());

@@ -13,19 +13,18 @@ use super::{
         tagged_file_name,
     },
     multi_file_reader::BackupPartSequence,
-    read_source_genesis,
     verify::verify_backup_files,
 };
 use crate::{
     AtomicFileWriter, EncodedBlockRecord, StorageError,
-    datadir::{DataDir, DataDirLock},
+    datadir::{DataDir, DataDirLock, LARGE_GENESIS_BYTES},
     store::state_transfer::{
         BlockNumberAndHash, DonorChainSummary, StateMachineMetadata, StateTransferError,
         StateTransferPart, StateTransferPlan, StateTransferProgress, StateTransferSource,
-        backup_file::BackupFileWriter,
+        backup_file::{BackupFileWriter, SourceGenesis},
     },
 };
-use blockraft_primitives::{ClusterGenesis, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
+use blockraft_primitives::limits::ENGINE_REORG_BLOCK_COUNT_MAX;
 use std::path::{Path, PathBuf};
 
 /// Updates the incremental backup in `folder`, or creates one. The whole backup is read and
@@ -49,7 +48,7 @@ pub fn save_backup_to_folder(
     let position = source.fetch_position()?;
     let summary = source.fetch_summary()?;
     let head = position.head;
-    let genesis = read_source_genesis(source, summary.genesis)?;
+    let genesis = SourceGenesis::verify(source.datadir(), summary.genesis)?;
     let cluster_id = DataDir::new(source.datadir()).read_identity()?.cluster_id;
 
     let existing = BackupManifest::read(folder)?;
@@ -59,8 +58,9 @@ pub fn save_backup_to_folder(
     };
     let old = existing.clone().filter(|_| kept_generation.is_none());
     let mut blocks = Vec::new();
+    let mut reused_genesis = None;
     if let Some(old) = &old {
-        old.ensure_same_genesis(folder, &genesis)?;
+        reused_genesis = old.reusable_genesis_file(folder, &genesis)?;
         blocks = old.reusable_block_files(folder, source, &summary)?;
         old.ensure_source_not_behind(folder, &position)?;
     }
@@ -78,10 +78,14 @@ pub fn save_backup_to_folder(
     let mut copier = BackupPartCopier { source, meter: &mut meter };
     let name_tag = kept_generation.map(|generation| generation as u32);
     let mut added = PendingBackupFiles { folder, name_tag, files: Vec::new() };
-    let genesis_file = match old.as_ref().and_then(|old| old.genesis.clone()) {
+    let genesis_file = match reused_genesis {
         Some(existing) => existing,
         None => {
-            let name = part_file_name("genesis", (genesis.header.number, genesis.hash()));
+            let mut name =
+                part_file_name("genesis", (genesis.rules.header.number, summary.genesis));
+            if old.as_ref().is_some_and(|old| old.genesis.is_some()) {
+                name = tagged_file_name(&name, genesis.digest.checksum);
+            }
             added.write(name, Some(&genesis), |_| Ok(()))?
         }
     };
@@ -138,6 +142,7 @@ pub fn save_backup_to_folder(
     verify_backup_files(
         BackupPartSequence::from_files(
             manifest.checked_file_list(|name| added.current_path(name))?,
+            folder,
         )?,
         None,
         &mut meter,
@@ -147,7 +152,7 @@ pub fn save_backup_to_folder(
     }
     let bytes = added.publish()?;
     manifest.write_and_remove_unlisted(folder)?;
-    Ok(SavedBackup { kept_generation, ..SavedBackup::new(&genesis, &plan, head.0, bytes) })
+    Ok(SavedBackup { kept_generation, ..SavedBackup::new(&genesis.rules, &plan, head.0, bytes) })
 }
 
 /// The files that one run of an incremental backup has written, under temporary names.
@@ -162,7 +167,7 @@ impl PendingBackupFiles<'_> {
     fn write(
         &mut self,
         name: String,
-        genesis: Option<&ClusterGenesis>,
+        genesis: Option<&SourceGenesis>,
         fill: impl FnOnce(&mut BackupPartSink<'_>) -> Result<(), StateTransferError>,
     ) -> Result<ManifestFileEntry, StateTransferError> {
         let name = self.name_tag.map(|tag| tagged_file_name(&name, tag)).unwrap_or(name);
@@ -193,19 +198,26 @@ impl PendingBackupFiles<'_> {
 
 impl BackupManifest {
     /// Fails unless all of the backup's files exist, and the backup has the block 0 and the rules
-    /// of `genesis`.
-    fn ensure_same_genesis(
+    /// of `genesis`. Returns its genesis file, unless that is large and lacks a summary.
+    fn reusable_genesis_file(
         &self,
         folder: &Path,
-        genesis: &ClusterGenesis,
-    ) -> Result<(), StateTransferError> {
+        genesis: &SourceGenesis,
+    ) -> Result<Option<ManifestFileEntry>, StateTransferError> {
         let got = self.plan.genesis;
-        let expected = genesis.hash();
+        let expected = genesis.rules.hash();
         if got != expected {
             return Err(StorageError::SnapshotGenesisMismatch { got, expected }.into());
         }
-        let stored = self.checked_file_list(|name| folder.join(name))?.open(0)?.read_genesis()?;
-        Ok(stored.map_or(Ok(()), |stored| ensure_same_chain_rules(&stored, genesis))?)
+
+        let mut file = self.checked_file_list(|name| folder.join(name))?.open(0)?;
+        if let Some(stored) = file.read_genesis(folder)? {
+            ensure_same_chain_rules(&stored, &genesis.rules)?;
+        }
+        if file.unread_genesis().is_none() && genesis.digest.size_bytes > LARGE_GENESIS_BYTES {
+            return Ok(None);
+        }
+        Ok(self.genesis.clone())
     }
 
     /// Fails if the source has applied less of the log than the backup has. The pool and the

@@ -24,29 +24,30 @@ pub(crate) struct BackupPartSequence {
 impl BackupPartSequence {
     /// Opens a backup that consists of a single file.
     pub(super) fn open_file(path: &Path) -> Result<Self, StorageError> {
-        Self::from_files(BackupFileList::single(path))
+        Self::from_files(BackupFileList::single(path), path)
     }
 
-    /// Opens the files of a backup.
-    pub(super) fn from_files(files: BackupFileList) -> Result<Self, StorageError> {
-        Self::from_first_file(files.open(0)?, Some(files), true)
+    /// Opens the files of the backup at `path`.
+    pub(super) fn from_files(files: BackupFileList, path: &Path) -> Result<Self, StorageError> {
+        let mut file = files.open(0)?;
+        let genesis = file.read_genesis(path)?;
+        Self::from_first_file(file, Some(files), genesis)
     }
 
     /// Opens the backup's files again from the start, without parsing the genesis. Returns `None`
     /// for a stream.
     pub(super) fn reopen(&self) -> Result<Option<Self>, StorageError> {
         let reopen =
-            |files: BackupFileList| Self::from_first_file(files.open(0)?, Some(files), false);
+            |files: BackupFileList| Self::from_first_file(files.open(0)?, Some(files), None);
         self.files.clone().map(reopen).transpose()
     }
 
-    /// Reads the genesis and the plan from the start of a backup's first file.
+    /// Reads the plan, which follows the genesis in a backup.
     pub(super) fn from_first_file(
         mut file: BackupFileReader,
         files: Option<BackupFileList>,
-        parses_genesis: bool,
+        genesis: Option<ClusterGenesis>,
     ) -> Result<Self, StorageError> {
-        let genesis = if parses_genesis { file.read_genesis()? } else { None };
         let mut file_index = 0;
         let Some(StateTransferPart::Plan(mut plan)) =
             read_next_part(&mut file, &mut file_index, files.as_ref())?

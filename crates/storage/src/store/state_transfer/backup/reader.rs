@@ -13,20 +13,26 @@ use crate::{
     store::state_transfer::{
         BackupAttachment, StagedGeneration, StateTransferError, StateTransferPart,
         StateTransferPlan, StateTransferProgress,
-        backup_file::{BackupFileReader, BackupInputStream, OpenedBackupFile},
+        backup_file::{BackupFileReader, OpenedBackupFile},
     },
 };
 use blockraft_primitives::{AppliedLogPosition, ClusterGenesis};
 use std::{
     fmt,
-    io::{self, Read},
+    io::{self, Read, Write},
     path::{Path, PathBuf},
 };
 
 /// An opened backup of this or an earlier release.
 pub struct BackupReader {
     path: PathBuf,
-    content: BackupContent,
+    /// A path on the disk for temporary files.
+    workspace: PathBuf,
+    /// The first file, which has been read at most up to the end of the genesis.
+    content: OpenedBackupFile,
+    /// The backup's files, or `None` for a stream.
+    files: Option<BackupFileList>,
+    genesis: Option<ClusterGenesis>,
 }
 
 /// The parts of a backup that describe its cluster.
@@ -40,62 +46,76 @@ pub struct BackupOverview {
     pub attachments: Vec<BackupAttachment>,
 }
 
-/// The content of an opened backup, by format.
-enum BackupContent {
-    Parts(Box<BackupPartSequence>),
-    /// A snapshot file of an earlier release.
-    LegacySnapshot(BackupInputStream),
-}
-
 impl BackupReader {
     /// Opens a backup file or folder.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
-        if path.is_dir() {
-            let content = BackupContent::Parts(Box::new(BackupPartSequence::from_files(
-                manifest::list_backup_files(path)?,
-            )?));
-            return Ok(Self { path: path.to_owned(), content });
-        }
-        // A named pipe cannot be opened a second time.
-        let files = path.is_file().then(|| BackupFileList::single(path));
-        Self::new(BackupFileReader::open(path)?, path, files)
+        Self::open_in(path, path)
+    }
+
+    /// Like [`Self::open`], with temporary files on the disk of `workspace`.
+    pub fn open_in(path: &Path, workspace: &Path) -> Result<Self, StorageError> {
+        let (content, files) = open_first_file(path)?;
+        Self::new(content, path, files, workspace)
     }
 
     /// Opens a backup from a stream. `name` identifies it in errors.
     pub fn from_stream(
         input: impl Read + Send + 'static,
         name: &Path,
+        workspace: &Path,
     ) -> Result<Self, StorageError> {
-        Self::new(BackupFileReader::from_input(Box::new(input), name)?, name, None)
+        Self::new(BackupFileReader::from_input(Box::new(input), name)?, name, None, workspace)
     }
 
     fn new(
-        format: OpenedBackupFile,
+        mut content: OpenedBackupFile,
         path: &Path,
         files: Option<BackupFileList>,
+        workspace: &Path,
     ) -> Result<Self, StorageError> {
-        let content = match format {
-            OpenedBackupFile::Parts(file) => BackupContent::Parts(Box::new(
-                BackupPartSequence::from_first_file(file, files, true)?,
-            )),
-            OpenedBackupFile::LegacySnapshot(input) => BackupContent::LegacySnapshot(input),
+        let genesis = match &mut content {
+            OpenedBackupFile::Parts(file) => file.read_genesis(workspace)?,
+            OpenedBackupFile::LegacySnapshot(_) => None,
         };
-        Ok(Self { path: path.to_owned(), content })
+        Ok(Self { path: path.to_owned(), workspace: workspace.to_owned(), content, files, genesis })
     }
 
-    /// The genesis of the chain; `None` in a backup of an earlier release.
+    /// The genesis of the chain, which may lack its accounts; `None` in a backup of an earlier
+    /// release.
     pub fn genesis(&self) -> Option<&ClusterGenesis> {
-        match &self.content {
-            BackupContent::Parts(backup) => backup.genesis.as_ref(),
-            BackupContent::LegacySnapshot(_) => None,
+        self.genesis.as_ref()
+    }
+
+    /// Copies the file of a genesis that lacks its accounts. Errors name the output `name`.
+    pub(crate) fn copy_genesis_file(
+        &mut self,
+        output: &mut dyn Write,
+        name: &Path,
+    ) -> Result<(), StorageError> {
+        match &mut self.content {
+            OpenedBackupFile::Parts(file) => file.copy_genesis(output, name),
+            OpenedBackupFile::LegacySnapshot(_) => {
+                Err(damaged_backup_error(&self.path, "it has no genesis"))
+            }
         }
     }
 
     /// Reads the backup up to its position, and checks only the checksums. Returns `None` for a
     /// backup without a genesis.
     pub fn into_overview(self) -> Result<Option<BackupOverview>, StorageError> {
-        let BackupContent::Parts(mut backup) = self.content else { return Ok(None) };
-        let Some(genesis) = backup.genesis.take() else { return Ok(None) };
+        let OpenedBackupFile::Parts(mut file) = self.content else { return Ok(None) };
+        let Some(mut genesis) = self.genesis else { return Ok(None) };
+        if !genesis.has_accounts() {
+            genesis.accounts = file.parse_genesis(&self.workspace)?.accounts;
+        }
+        if !genesis.has_accounts() {
+            return Err(damaged_backup_error(
+                &self.path,
+                "the genesis does not match its state root",
+            ));
+        }
+
+        let mut backup = BackupPartSequence::from_first_file(file, self.files, None)?;
         let mut attachments = Vec::new();
         while let Some(part) = backup.read_part_or_attachment()? {
             match part {
@@ -124,8 +144,10 @@ impl BackupReader {
         progress: &mut dyn FnMut(StateTransferProgress),
     ) -> Result<VerifiedBackup, StorageError> {
         let backup = match self.content {
-            BackupContent::Parts(backup) => *backup,
-            BackupContent::LegacySnapshot(input) => {
+            OpenedBackupFile::Parts(file) => {
+                BackupPartSequence::from_first_file(file, self.files, self.genesis)?
+            }
+            OpenedBackupFile::LegacySnapshot(input) => {
                 let meta = snapshot::verify_legacy_snapshot(input, &self.path)?;
                 return VerifiedBackup::from_legacy_snapshot(&meta, genesis);
             }
@@ -149,10 +171,10 @@ impl fmt::Debug for BackupReader {
 impl BackupPartSequence {
     /// Opens a backup file or folder. Returns `None` for a snapshot file of an earlier release.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, StorageError> {
-        Ok(match BackupReader::open(path)?.content {
-            BackupContent::Parts(backup) => Some(*backup),
-            BackupContent::LegacySnapshot(_) => None,
-        })
+        let (OpenedBackupFile::Parts(file), files) = open_first_file(path)? else {
+            return Ok(None);
+        };
+        Self::from_first_file(file, files, None).map(Some)
     }
 }
 
@@ -169,11 +191,14 @@ impl Store {
         progress: &mut dyn FnMut(StateTransferProgress),
     ) -> Result<StagedGeneration, StorageError> {
         match backup.content {
-            BackupContent::Parts(parts) => self.stage_parts(*parts, progress),
-            BackupContent::LegacySnapshot(_) if backup.path.is_file() => {
+            OpenedBackupFile::Parts(file) => self.stage_parts(
+                BackupPartSequence::from_first_file(file, backup.files, None)?,
+                progress,
+            ),
+            OpenedBackupFile::LegacySnapshot(_) if backup.path.is_file() => {
                 self.stage_legacy_snapshot(&backup.path)
             }
-            BackupContent::LegacySnapshot(mut input) => {
+            OpenedBackupFile::LegacySnapshot(mut input) => {
                 // The reader of this format needs the length of the file.
                 let mut copy = AtomicFileWriter::create(&self.dir().root().join("input.snapshot"))?;
                 io::copy(&mut input, &mut copy)
@@ -220,4 +245,16 @@ impl Store {
         }
         download.finish(&position).map_err(|error| backup.attribute_to_current_file(error))
     }
+}
+
+/// Opens the first file of a backup, and lists all of its files.
+fn open_first_file(
+    path: &Path,
+) -> Result<(OpenedBackupFile, Option<BackupFileList>), StorageError> {
+    if path.is_dir() {
+        let files = manifest::list_backup_files(path)?;
+        return Ok((OpenedBackupFile::Parts(files.open(0)?), Some(files)));
+    }
+    // A named pipe cannot be opened a second time.
+    Ok((BackupFileReader::open(path)?, path.is_file().then(|| BackupFileList::single(path))))
 }

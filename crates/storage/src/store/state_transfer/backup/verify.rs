@@ -11,7 +11,7 @@ use super::{
     state_root::{MergedStateChanges, StreamingStateHasher},
 };
 use crate::{
-    EncodedBlockRecord, StorageError,
+    EncodedBlockRecord, ResourceBudget, StorageError,
     chain::ChainMeta,
     store::state_transfer::{
         BlockNumberAndHash, EncodedBlockRange, EncodedStateRange, StateKeyCursor,
@@ -27,11 +27,11 @@ use blockraft_primitives::{
 use blockraft_trie::{SubtrieRoot, assemble_state_root};
 use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
 
-/// Maximum number of changed slots that one pass of a backup's verification holds in memory, at
-/// about 75 bytes each. An account counts as two.
-const CHANGED_KEY_COUNT_MAX: usize = 1 << 22;
-/// Maximum size of a streamed backup's state that is buffered in memory for the second pass.
-const BUFFERED_STATE_BYTES_MAX: usize = 256 << 20;
+/// The approximate memory of a changed slot. An account counts as two.
+const CHANGED_KEY_BYTES: usize = 75;
+/// Maximum size of the changes that one pass of a backup's verification holds, and of a streamed
+/// backup's state that is buffered for the second pass.
+const BUFFER_BYTES_MAX: u64 = 300 << 20;
 
 /// A summary of a backup that has passed verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,11 +127,12 @@ pub(super) fn verify_backup_stream(
 ) -> Result<VerifiedBackup, StorageError> {
     let mut state = Some(Vec::new());
     let mut bytes = 0;
+    let bytes_max = buffer_bytes();
     let mut retain = |part: StateTransferPart| {
         let StateTransferPart::State(range) = &part else { return };
         bytes += range.diff.len();
         match &mut state {
-            Some(parts) if bytes <= BUFFERED_STATE_BYTES_MAX => parts.push(part),
+            Some(parts) if bytes <= bytes_max => parts.push(part),
             _ => state = None,
         }
     };
@@ -198,7 +199,7 @@ impl<'a> BackupVerifier<'a> {
             hasher: StreamingStateHasher::new(MergedStateChanges::new(0, 0)),
             base_root: base.map(|genesis| genesis.header.state_root),
             last_block: None,
-            changes: MergedStateChanges::new(0, CHANGED_KEY_COUNT_MAX),
+            changes: MergedStateChanges::new(0, buffer_bytes() / CHANGED_KEY_BYTES),
             head: None,
             applied: None,
         })
@@ -350,6 +351,11 @@ impl BackupStateRootPass {
             None => verify_state_root(&self.roots, self.head.0, self.head.1).map(|()| None),
         }
     }
+}
+
+/// Returns the size of each of the two buffers that a verification may hold at once.
+fn buffer_bytes() -> usize {
+    (ResourceBudget::current().memory_bytes / 6).min(BUFFER_BYTES_MAX) as usize
 }
 
 fn verify_genesis_hash(got: B256, genesis: Option<&ClusterGenesis>) -> Result<(), StorageError> {

@@ -1,0 +1,110 @@
+//! Summaries of genesis files, which spare later readers the parsing of the accounts.
+
+use super::{
+    DataDir, LARGE_GENESIS_BYTES,
+    file_digest::{DigestingStream, FileDigest},
+    write_file_durably,
+};
+use crate::genesis_workspace;
+use alloy_primitives::B256;
+use blockraft_primitives::{ClusterGenesis, GenesisError};
+use serde::{Deserialize, Serialize};
+use std::{
+    fs::{self, File},
+    io::{self, Seek},
+    path::Path,
+};
+
+/// The file of a data directory that holds the summary of the operator's genesis file.
+const SOURCE_SUMMARY_FILE: &str = "genesis.source";
+
+/// The rules and the state root of the genesis file that has a certain digest.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct GenesisSummary {
+    pub(crate) digest: FileDigest,
+    pub(crate) state_root: B256,
+    /// The genesis as JSON, without accounts.
+    pub(crate) rules: String,
+}
+
+/// A genesis file that an operator has given for a data directory.
+#[derive(Debug)]
+pub struct GivenGenesisFile {
+    /// The file's content. It may lack the accounts if the directory's chain began with them.
+    pub genesis: ClusterGenesis,
+    /// The summary of a large file that had to be parsed.
+    new_summary: Option<GenesisSummary>,
+}
+
+impl GenesisSummary {
+    /// Returns the summary in postcard, followed by a crc32c. Backups hold these bytes.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = postcard::to_stdvec(self).expect("a summary is plain data");
+        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+        bytes
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (body, crc) = bytes.split_last_chunk()?;
+        if crc32c::crc32c(body).to_be_bytes() != *crc {
+            return None;
+        }
+        postcard::from_bytes(body).ok()
+    }
+}
+
+impl GivenGenesisFile {
+    /// Reads a genesis file. If `datadir` knows it by its checksum, the accounts are skipped.
+    pub fn read(mut file: File, datadir: &Path) -> Result<Self, GenesisError> {
+        let dir = DataDir::new(datadir);
+        if file.metadata().is_ok_and(|found| found.is_file() && found.len() > LARGE_GENESIS_BYTES)
+            && dir.has_genesis()
+            && let Some((stored_digest, state_root)) = dir.recorded_digest_and_root()
+        {
+            let digest =
+                FileDigest::of_copy(&mut file, &mut io::sink()).map_err(GenesisError::Io)?;
+            file.rewind().map_err(GenesisError::Io)?;
+            let known = fs::read(datadir.join(SOURCE_SUMMARY_FILE)).unwrap_or_default();
+            let rules = match GenesisSummary::decode(&known) {
+                Some(known) if known.digest == digest && known.state_root == state_root => {
+                    Some(known.rules)
+                }
+                _ if stored_digest == Some(digest) => super::read_text_without_allocation(&file),
+                _ => None,
+            };
+            if let Some(rules) = rules
+                && let Ok(genesis) =
+                    ClusterGenesis::from_file_without_accounts(&mut rules.as_bytes(), state_root)
+            {
+                return Ok(Self { genesis, new_summary: None });
+            }
+        }
+
+        let mut input = DigestingStream::new(file);
+        let (genesis, rules) =
+            ClusterGenesis::from_file_in(&mut input, genesis_workspace(datadir))?;
+        let summary =
+            GenesisSummary { digest: input.digest, state_root: genesis.header.state_root, rules };
+        Ok(Self {
+            genesis,
+            new_summary: (input.digest.size_bytes > LARGE_GENESIS_BYTES).then_some(summary),
+        })
+    }
+
+    /// Lets a directory that has accepted this file recognise it from now on.
+    pub fn record_in(&self, datadir: &Path) {
+        if let Some(summary) = &self.new_summary
+            && let Err(error) =
+                write_file_durably(&datadir.join(SOURCE_SUMMARY_FILE), &summary.encode())
+        {
+            tracing::warn!(%error, "failed to record the checksum of the genesis file; it will be parsed again");
+        }
+    }
+}
+
+/// Returns a genesis in the stored format, on one line and without its accounts.
+pub(crate) fn stored_rules_text(genesis: &ClusterGenesis) -> String {
+    let mut text = Vec::new();
+    genesis.without_accounts().write_json(&mut text).expect("writing to memory cannot fail");
+    String::from_utf8_lossy(&text).lines().map(str::trim).collect()
+}
