@@ -34,7 +34,7 @@ use blockraft_replica::{
     TxSelectionLimit, state_after_unapplied_blocks,
 };
 use blockraft_scheduler::{ExecutionJobBlockSource, ExecutionTime, PoolBlockBuildParams};
-use blockraft_storage::{budgeted_cache_bytes, state_page_read_count};
+use blockraft_storage::budgeted_cache_bytes;
 use parking_lot::Mutex;
 use std::{
     fmt,
@@ -239,13 +239,12 @@ impl BlockBuilder {
         stages.executed_at = timelines.now();
 
         let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;
-        let is_measured = request.execution_time_max.is_some()
-            && !plan.execution_input().candidate_transactions.is_empty();
-        let start = is_measured.then(|| (Stopwatch::start(), state_page_read_count()));
+        let stopwatch = Stopwatch::start();
         let root = lease.update(&built.diff)?;
-        if let Some((stopwatch, page_count)) = start {
-            let is_cold = state_page_read_count() > page_count;
-            self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed(), is_cold);
+        if request.execution_time_max.is_some()
+            && !plan.execution_input().candidate_transactions.is_empty()
+        {
+            self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed());
         }
 
         let root = super::fault_injection::maybe_corrupt_state_root(

@@ -11,7 +11,7 @@ const GAS_RATIO_SCALE: u64 = 1024;
 /// Maximum ratio of summed gas limits to gas used. A higher one would waste work on candidates that
 /// do not fit.
 const GAS_RATIO_MAX: u64 = 2;
-/// The shortest state root that starts to limit blocks. A shorter one has mostly fixed costs.
+/// The shortest state root that lowers the limit of blocks. A shorter one has mostly fixed costs.
 const LIMITING_ROOT_TIME_MIN: Duration = Duration::from_millis(20);
 
 /// Estimates the capacity of the next block from the last ones, as a sum of gas limits.
@@ -23,8 +23,8 @@ pub(super) struct BlockCapacityEstimator {
     /// The summed gas limits of the transactions that execute in one second. Present once time has
     /// limited a block.
     gas_per_second: Option<u64>,
-    /// The summed gas limits of the transactions whose state root takes one second. Present while
-    /// roots wait for the disk.
+    /// The summed gas limits of the transactions whose state root takes one second. Present once a
+    /// root has been slow.
     root_gas_per_second: Option<u64>,
 }
 
@@ -76,27 +76,20 @@ impl BlockCapacityEstimator {
         &candidates[..count_within_gas(candidates, gas).max(1).min(candidates.len())]
     }
 
-    /// Records the time of the state root of a block that had candidates, and whether pages were
-    /// read from disk meanwhile. The limit falls at once, and at most doubles.
-    pub(super) fn record_root(
-        &mut self,
-        included: &[Transaction],
-        elapsed: Duration,
-        is_cold: bool,
-    ) {
+    /// Records the time of the state root of a block that had candidates.
+    pub(super) fn record_root(&mut self, included: &[Transaction], elapsed: Duration) {
         // After an empty block, the limit must not hide the candidates behind a skipped one.
-        if !is_cold || included.is_empty() {
+        if included.is_empty() {
             self.root_gas_per_second = None;
             return;
         }
 
         let gas_limits = included.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
         let rate = saturating_mul_div(gas_limits, 1_000_000, elapsed.as_micros()).max(1);
-        self.root_gas_per_second = match self.root_gas_per_second {
-            None if elapsed < LIMITING_ROOT_TIME_MIN => None,
-            None => Some(rate),
-            Some(known) => Some(rate.min(known.saturating_mul(2))),
-        };
+        let is_faster = self.root_gas_per_second.is_some_and(|known| rate > known);
+        if is_faster || elapsed >= LIMITING_ROOT_TIME_MIN {
+            self.root_gas_per_second = Some(rate);
+        }
     }
 
     /// Records the summed gas limits and the gas used of a block.

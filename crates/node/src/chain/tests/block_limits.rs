@@ -103,7 +103,7 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
 }
 
 #[test]
-fn cold_roots_limit_only_timed_blocks_and_one_transaction_always_fits() {
+fn slow_roots_limit_only_timed_blocks_and_one_transaction_always_fits() {
     // No deadline passes during the test.
     const HOUR: Duration = Duration::from_secs(3_600);
     let dir = tempfile::tempdir().unwrap();
@@ -114,21 +114,20 @@ fn cold_roots_limit_only_timed_blocks_and_one_transaction_always_fits() {
     let all = world.build().block_entry.transactions.len();
     let tx = world.sign_transaction(recipient_address(0), 1, Vec::new());
 
-    // The last roots, each with its transactions, its hours, and whether it read from disk.
+    // The last roots, each with its transactions and its hours.
     for (roots, timed_count) in [
-        (&[(6, 1, true)][..], 6),
-        (&[(6, 1, false)], all),
-        (&[(6, 0, true)], all),
-        (&[(1, 1_000, true)], 1),
-        (&[(12, 1, true), (6, 2, true)], 3),
-        (&[(3, 1, true), (90, 1, true)], 6),
-        (&[(6, 1, true), (6, 1, false)], all),
-        (&[(6, 1, true), (0, 1, true)], all),
+        (&[(6, 1)][..], 6),
+        (&[(6, 0)], all),
+        (&[(1, 1_000)], 1),
+        (&[(12, 1), (6, 2)], 3),
+        (&[(3, 1), (9, 1)], 9),
+        (&[(6, 1), (6, 0)], all),
+        (&[(6, 1), (0, 1)], all),
     ] {
         for (execution_time_max, expected) in [(Some(HOUR), timed_count), (None, all)] {
             let mut capacity = BlockCapacityEstimator::default();
-            for &(count, hours, is_cold) in roots {
-                capacity.record_root(&vec![tx.clone(); count], HOUR * hours, is_cold);
+            for &(count, hours) in roots {
+                capacity.record_root(&vec![tx.clone(); count], HOUR * hours);
             }
             *world.builder.capacity.lock() = capacity;
 
