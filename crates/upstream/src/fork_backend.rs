@@ -160,18 +160,31 @@ impl ForkBackend {
             UpstreamStateKey::Slot(address, _) => [UpstreamStateKey::Account(address), key],
             key => [key; 2],
         };
-        let keys: BTreeSet<UpstreamStateKey> = keys.into_iter().flat_map(with_account).collect();
-        let fetches = async {
-            join_all(self.start_fetches(&keys)?).await.into_iter().collect::<Result<(), _>>()
-        };
-        let Err(error) = fetches.await else { return Ok(()) };
-        let values = self.values();
-        // Name the last missing key in the error, because a slot is more specific than its account.
-        let Some(key) = keys.iter().rev().find(|key| !values.contains(key)) else { return Ok(()) };
-        Err(StateReadError::Remote(format!(
-            "cannot read {key} at block {} of the forked chain: {error}",
-            self.origin().number
-        )))
+        let keys = keys.into_iter().flat_map(with_account).collect();
+        self.fetch_boxed(keys).await
+    }
+
+    /// Implements [`Self::fetch`]. It is boxed, so that other crates do not compile it again.
+    fn fetch_boxed(
+        &self,
+        keys: Vec<UpstreamStateKey>,
+    ) -> BoxFuture<'_, Result<(), StateReadError>> {
+        Box::pin(async move {
+            let keys = BTreeSet::from_iter(keys);
+            let fetches = async {
+                join_all(self.start_fetches(&keys)?).await.into_iter().collect::<Result<(), _>>()
+            };
+            let Err(error) = fetches.await else { return Ok(()) };
+            let values = self.values();
+            // Name the last missing key, because a slot is more specific than its account.
+            let Some(key) = keys.iter().rev().find(|key| !values.contains(key)) else {
+                return Ok(());
+            };
+            Err(StateReadError::Remote(format!(
+                "cannot read {key} at block {} of the forked chain: {error}",
+                self.origin().number
+            )))
+        })
     }
 
     /// Fetches the keys that a [`SpeculativeForkStateReader`](crate::SpeculativeForkStateReader)

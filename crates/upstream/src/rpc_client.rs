@@ -175,21 +175,24 @@ impl UpstreamClient {
 
     /// Makes calls concurrently, in batches where the endpoint takes them, and returns an outcome
     /// for each.
-    pub async fn call_all(
-        &self,
-        calls: &[UpstreamCall],
+    pub fn call_all<'a>(
+        &'a self,
+        calls: &'a [UpstreamCall],
         retry: UpstreamRetryPolicy,
-    ) -> Vec<UpstreamCallResult> {
-        match &self.shared.relay {
-            Some(relay) => {
-                let batches = calls
-                    .chunks(UPSTREAM_BATCH_LEN_MAX)
-                    .map(|batch| self.relay_calls(relay, batch));
-                join_all(batches).await.into_iter().flatten().collect()
+    ) -> BoxFuture<'a, Vec<UpstreamCallResult>> {
+        // Boxed, so that other crates do not compile the transports again.
+        Box::pin(async move {
+            match &self.shared.relay {
+                Some(relay) => {
+                    let batches = calls
+                        .chunks(UPSTREAM_BATCH_LEN_MAX)
+                        .map(|batch| self.relay_calls(relay, batch));
+                    join_all(batches).await.into_iter().flatten().collect()
+                }
+                None if self.options().is_offline => vec![Err(UpstreamError::Offline); calls.len()],
+                None => self.send_with_retries(calls, retry).await,
             }
-            None if self.options().is_offline => vec![Err(UpstreamError::Offline); calls.len()],
-            None => self.send_boxed(calls, retry).await,
-        }
+        })
     }
 
     /// Subscribes to the headers of new blocks at the first endpoint. Returns `None` if that is no
@@ -228,16 +231,6 @@ impl UpstreamClient {
         let _ = relay.send((calls.to_vec(), response_sender)).await;
         let outcomes = outcomes.await.ok().filter(|outcomes| outcomes.len() == calls.len());
         outcomes.unwrap_or_else(|| vec![Err(UpstreamError::NoRelay); calls.len()])
-    }
-
-    /// Sends calls to the upstream behind a boxed future, which hides the future's type. Otherwise
-    /// every crate that makes a call would compile the transports again.
-    fn send_boxed<'a>(
-        &'a self,
-        calls: &'a [UpstreamCall],
-        retry: UpstreamRetryPolicy,
-    ) -> BoxFuture<'a, Vec<UpstreamCallResult>> {
-        Box::pin(self.send_with_retries(calls, retry))
     }
 
     async fn send_with_retries(
