@@ -39,7 +39,7 @@ use blockraft_rpc_transport::{
     tls::{CertificateError, ReloadingTlsAcceptor},
 };
 use engine_auth::EngineJwtAuth;
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use http::{HeaderValue, Method};
 use http_middleware::{
     HEAD_BLOCK_HEADER, HttpAccessMiddleware, RAFT_ROLE_HEADER, RAFT_TERM_HEADER,
@@ -91,7 +91,15 @@ pub struct RpcServer;
 impl RpcServer {
     /// Listens and serves until the returned handle is stopped or dropped. Each connection is a
     /// task on the caller's runtime, or on [`RpcConfig::runtime`].
-    pub async fn start(
+    pub fn start(
+        config: RpcConfig,
+        context: RpcContext,
+    ) -> BoxFuture<'static, Result<RpcServerHandle, RpcServerError>> {
+        // Boxed, so that it is compiled here and not in the calling crate.
+        Box::pin(Self::start_unboxed(config, context))
+    }
+
+    async fn start_unboxed(
         config: RpcConfig,
         context: RpcContext,
     ) -> Result<RpcServerHandle, RpcServerError> {

@@ -119,6 +119,8 @@ pub(crate) struct LazyParamList<T> {
 }
 
 impl<T: DeserializeOwned> RpcParam for T {
+    // Other crates reuse the instances of a function that is never inlined.
+    #[inline(never)]
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
         JsonDecodeMemoryCosts::TYPED.check_density(index, json)?;
         serde_json::from_str(json).map_err(|error| param_decode_error(index, json, &error))
@@ -221,6 +223,7 @@ fn decode_param<T: RpcParam>(index: usize, json: &str, requires_hex_prefix: bool
 macro_rules! impl_from_params_for_tuples {
     ($($count:literal: $($index:literal $type:ident),+;)+) => {$(
         impl<$($type: RpcParam),+> FromParams for ($($type,)+) {
+            #[inline(never)]
             fn from_params(params: &Params<'_>, requires_hex_prefix: bool) -> RpcResult<Self> {
                 let values = split_params(params, $count)?;
                 Ok(($(decode_param::<$type>($index, values[$index], requires_hex_prefix)?,)+))

@@ -587,6 +587,7 @@ impl<'a> ResponseEncoder<'a> {
 
     /// Encodes a result as a response. Encoding stops as soon as the response exceeds its size
     /// limit.
+    #[inline(never)]
     pub(crate) fn respond<T: Serialize>(&self, result: RpcResult<T>) -> MethodResponse {
         match result {
             Ok(value) => {
