@@ -130,7 +130,8 @@ impl DevCommandService {
 
     /// Proposes a command that another member has forwarded, and returns the encoded response.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, PeerHandlerError> {
-        Ok(wire_messages::to_json(&self.propose(wire_messages::from_json(request)?).await))
+        let command = DevelopmentCommand::from_json(request).map_err(MalformedMessageError::new)?;
+        Ok(wire_messages::to_json(&self.propose(command).await))
     }
 
     /// Proposes a command to the log, if this node leads. Until the replicated settings say that

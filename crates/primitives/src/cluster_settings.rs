@@ -602,6 +602,11 @@ impl ReplicatedSettings {
 }
 
 impl StoredClusterSettings {
+    /// Decodes the settings. It is not generic, so other crates do not compile the decoder again.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
     /// Records the genesis options. Allowlists are taken only from the first call, so that a later
     /// one cannot undo a change.
     pub fn set_genesis_options(&mut self, mut options: ClusterOptions) {

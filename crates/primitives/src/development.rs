@@ -145,6 +145,11 @@ pub struct StateDumpBlock {
 }
 
 impl DevelopmentCommand {
+    /// Decodes a command. It is not generic, so other crates do not compile the decoder again.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
     /// Returns the addresses of the accounts that the command edits.
     pub fn edited_addresses(&self) -> Vec<Address> {
         match self {

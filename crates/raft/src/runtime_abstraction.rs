@@ -42,6 +42,7 @@ pub(crate) mod system {
     };
 
     use super::WorkerThreadActivity;
+    use futures::FutureExt;
     use socket2::{SockRef, TcpKeepalive};
     use std::{io, ops::ControlFlow, time::Duration};
     use tokio::sync::mpsc;
@@ -64,7 +65,8 @@ pub(crate) mod system {
 
     /// Spawns an async task that `tasks` tracks.
     pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output = ()> + Send + 'static) {
-        tasks.spawn(task);
+        // Boxed, so that tokio's task code is compiled once instead of once per task.
+        tasks.spawn(task.boxed());
     }
 
     /// Runs `work` on a thread for blocking work. A panic is an error.

@@ -47,6 +47,11 @@ pub struct TaskSpawner {
 }
 
 impl TaskSpawner {
+    /// Spawns a tracked task that has no result.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        runtime_abstraction::spawn(&self.tasks, task);
+    }
+
     /// Spawns a task that must run until the node stops. If it exits earlier, by a panic or
     /// otherwise, [`Self::wait_for_critical_exit`] completes.
     pub fn spawn_critical(

@@ -257,7 +257,7 @@ impl ChainMeta {
 
 /// Decodes the stored settings, and distinguishes those of a later release from malformed ones.
 fn decode_settings(bytes: &[u8]) -> Result<StoredClusterSettings, StorageError> {
-    serde_json::from_slice(bytes).map_err(|error| {
+    StoredClusterSettings::from_json(bytes).map_err(|error| {
         let problem = error.to_string();
         if error.is_data() {
             StorageError::UnknownSettings { problem }

@@ -214,7 +214,7 @@ fn repair_blocks(
 fn scrub_state_and_locate_damage(
     maintenance: &mut MaintenanceStore,
 ) -> anyhow::Result<StateScrubReport> {
-    let mut report = offline::scrub_state(maintenance, scrub_progress_printer())?;
+    let mut report = offline::scrub_state(maintenance, &scrub_progress_printer())?;
     if !report.root_matches() {
         terminal_output::print_progress(
             "the state root is wrong: rebuilding the shards to locate the damage",
@@ -238,14 +238,14 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
             args.raft_tls.load_tls_config()?,
             create_runtime()?.handle(),
             &mut copy_progress_printer("pulled"),
-            scrub_progress_printer(),
+            &scrub_progress_printer(),
         )?,
         None => {
             match offline::repair_state(
                 &mut maintenance,
                 &report,
                 args.from.as_deref(),
-                scrub_progress_printer(),
+                &scrub_progress_printer(),
             ) {
                 Err(error) if args.from.is_none() => {
                     terminal_output::print_progress(&format!(
@@ -256,7 +256,7 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
                         &mut maintenance,
                         &report,
                         &mut rebuild_progress,
-                        scrub_progress_printer(),
+                        &scrub_progress_printer(),
                     )?
                 }
                 repaired => repaired?,

@@ -174,7 +174,8 @@ impl OperatorRequestHandler {
         if timeout(REQUEST_READ_TIMEOUT, limited.read_line(&mut request)).await?? == 0 {
             return Ok(());
         }
-        let response = match serde_json::from_str(&request)? {
+        // Decoding bytes reuses the decoders of the peers' messages.
+        let response = match serde_json::from_slice(request.as_bytes())? {
             OperatorRequest::Members(command) => encode_json_line(
                 &changes::execute_membership_command(&self.peers, &self.backups.store, &command)
                     .await,

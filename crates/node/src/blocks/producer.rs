@@ -368,7 +368,7 @@ impl BlockProducerTask {
             return;
         }
         let raft = self.raft.clone();
-        self.spawner.tasks.spawn(async move {
+        self.spawner.spawn(async move {
             client.respond(match raft.read_barrier().await {
                 Ok(_) => Ok(verdicts),
                 // The batch has had an effect, which `NotLeader` would deny.
@@ -407,7 +407,7 @@ impl BlockProducerTask {
         let fitness = self.fitness.clone();
         let messages = self.messages.clone();
         let guard = self.spawner.panic_guard("term barrier task");
-        self.spawner.tasks.spawn(async move {
+        self.spawner.spawn(async move {
             let _guard = guard;
             // Fails only when the producer has stopped.
             let _ = messages

@@ -113,7 +113,7 @@ impl WorkUnitExecutor {
             metrics::gauge!("blockraft_queue_length", "queue" => "units").set(queue.0.len() as f64);
 
             let executor = self.clone();
-            self.spawner.tasks.spawn(async move {
+            self.spawner.spawn(async move {
                 let response = executor.handle_work_unit(queued.unit).await;
                 drop(permit);
                 // The connection may be gone.

@@ -98,7 +98,7 @@ impl BlockBuilder {
             execute_tx_subset(&input, state, indices, self.base_execution_options())
         };
         let workers = self.workers.for_block(input.transactions.len());
-        let (outcomes, record) = distributor.distribute_block(work, workers, run_local);
+        let (outcomes, record) = distributor.distribute_block(work, workers, &run_local);
         let (remote_tx_outcomes, samples) = self.workers.install(|| outcomes.decode());
         let dispatch = dispatch.elapsed();
         let outcome_count = remote_tx_outcomes.len();

@@ -66,7 +66,7 @@ impl BlockBuilder {
             execute_tx_subset(input, state, indices, self.base_execution_options())
         };
         let workers = self.workers.for_block(input.transactions.len());
-        let (outcomes, record) = distributor.distribute_block(work, workers, run_local);
+        let (outcomes, record) = distributor.distribute_block(work, workers, &run_local);
         let (outcomes, samples) = self.workers.install(|| outcomes.decode());
         let mut execution = DistributedExecution { outcomes, samples, record };
 
@@ -109,7 +109,7 @@ impl BlockBuilder {
             let options = self.base_execution_options();
             execute_on_predicted_slots(&input, state, indices, &predicted_slots, options)
         };
-        let round = distributor.distribute_second_round(work, &self.workers, run_local);
+        let round = distributor.distribute_second_round(work, &self.workers, &run_local);
         let Some((outcomes, mut shares)) = round else { return };
         let (outcomes, samples) = self.workers.install(|| outcomes.decode());
 

@@ -311,8 +311,8 @@ impl FollowService {
         &self,
         json: Value,
     ) -> Result<(), SettingsWriteError> {
-        let remote: StoredClusterSettings =
-            serde_json::from_value(json).map_err(SettingsWriteError::UnknownSettings)?;
+        let remote = StoredClusterSettings::from_json(json.to_string().as_bytes())
+            .map_err(SettingsWriteError::UnknownSettings)?;
         let taken_over_at = remote.first_take_over_height();
         // There is no `..`, so that a new part of the settings must be classified here.
         let StoredClusterSettings {

@@ -195,7 +195,7 @@ pub(super) fn decode_settings_record(
     let list = alloy_rlp::Header::decode_bytes(&mut rlp, true).ok()?;
     let mut rest = has_settings_tag(list).then(|| &list[1 + SETTINGS_RECORD_TAG.len()..])?;
     let json = alloy_rlp::Header::decode_bytes(&mut rest, false).unwrap_or_default();
-    Some(serde_json::from_slice(json).map_err(ChainFileError::MalformedSettings))
+    Some(StoredClusterSettings::from_json(json).map_err(ChainFileError::MalformedSettings))
 }
 
 /// Returns the settings of a directory after it has adopted those of a chain file.

@@ -32,12 +32,12 @@ fn auto_repair_blocking(
     runtime: &Handle,
 ) -> Result<StateRepairReport, NodeError> {
     let mut maintenance = open_for_repair(&config.datadir)?;
-    let mut report = scrub_state(&maintenance, |_| {})?;
+    let mut report = scrub_state(&maintenance, &|_| {})?;
     locate_state_damage(&mut maintenance, &mut report)?;
     for damage in &report.damage {
         tracing::error!(%damage, "the state on disk is damaged; attempting an automatic repair");
     }
-    let mut problems = match repair_state(&mut maintenance, &report, None, |_| {}) {
+    let mut problems = match repair_state(&mut maintenance, &report, None, &|_| {}) {
         Ok(repaired) => return Ok(repaired),
         Err(error) => vec![error.to_string()],
     };
@@ -67,7 +67,7 @@ fn auto_repair_blocking(
             security,
             runtime,
             &mut log,
-            |_| {},
+            &|_| {},
         ) {
             Ok(repaired) => return Ok(repaired),
             Err(error) => problems.push(format!("from node {id}: {error}")),
@@ -77,7 +77,7 @@ fn auto_repair_blocking(
         "no other member can supply the state; rebuilding it by re-executing the stored blocks"
     );
     let mut log = progress_logger("re-executing the stored blocks");
-    repair_state_by_reexecution(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
+    repair_state_by_reexecution(&mut maintenance, &report, &mut log, &|_| {}).map_err(|error| {
         NodeError::NoRebuildSource(format!(
             "{}; re-executing the stored blocks also failed: {error}",
             problems.join("; ")

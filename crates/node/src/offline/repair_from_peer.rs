@@ -36,7 +36,7 @@ pub fn repair_state_from_peer(
     security: TransportSecurity,
     runtime: &Handle,
     on_fetch_progress: &mut (dyn FnMut(state_transfer::StateTransferProgress) + Send),
-    on_scrub_progress: impl Fn(StateScrubProgress) + Sync,
+    on_scrub_progress: &(dyn Fn(StateScrubProgress) + Sync),
 ) -> Result<StateRepairReport, NodeError> {
     let _context = runtime.enter();
     let spawner = TaskSpawner::default();

@@ -92,7 +92,7 @@ pub fn repair_state(
     maintenance: &mut MaintenanceStore,
     report: &StateScrubReport,
     backup: Option<&Path>,
-    progress: impl Fn(StateScrubProgress) + Sync,
+    progress: &(dyn Fn(StateScrubProgress) + Sync),
 ) -> Result<StateRepairReport, NodeError> {
     repair_state_with(maintenance, report, progress, |maintenance, shards| {
         rebuild_shards(maintenance, shards, backup)
@@ -108,7 +108,7 @@ pub fn repair_state_by_reexecution(
     maintenance: &mut MaintenanceStore,
     report: &StateScrubReport,
     on_execute_progress: &mut dyn FnMut(state_transfer::StateTransferProgress),
-    on_scrub_progress: impl Fn(StateScrubProgress) + Sync,
+    on_scrub_progress: &(dyn Fn(StateScrubProgress) + Sync),
 ) -> Result<StateRepairReport, NodeError> {
     let total = maintenance.head().number;
     repair_state_with(maintenance, report, on_scrub_progress, |maintenance, shards| {
@@ -131,7 +131,7 @@ pub fn repair_state_by_reexecution(
 pub(super) fn repair_state_with(
     maintenance: &mut MaintenanceStore,
     report: &StateScrubReport,
-    progress: impl Fn(StateScrubProgress) + Sync,
+    progress: &(dyn Fn(StateScrubProgress) + Sync),
     build_shards: impl FnOnce(&mut MaintenanceStore, &[usize]) -> Result<ShardRebuildSource, NodeError>,
 ) -> Result<StateRepairReport, NodeError> {
     let damaged: BTreeSet<usize> = report.damage.iter().filter_map(|damage| damage.shard).collect();
@@ -151,7 +151,7 @@ pub(super) fn repair_state_with(
     };
     // Check only the rebuilt shards: damage to the block data cannot be repaired here and was
     // already reported.
-    let after = scrub_state(maintenance, &progress)?;
+    let after = scrub_state(maintenance, progress)?;
     if let Some(damage) = after.damage.iter().find(|d| d.shard.is_some_and(|s| shards.contains(&s)))
     {
         let problem = format!("the rebuilt state is damaged as well: {damage}");

@@ -61,7 +61,7 @@ impl StateScrubReport {
 /// Damage on disk is not an error: it is listed in the report.
 pub fn scrub_state(
     maintenance: &MaintenanceStore,
-    progress: impl Fn(StateScrubProgress) + Sync,
+    progress: &(dyn Fn(StateScrubProgress) + Sync),
 ) -> Result<StateScrubReport, NodeError> {
     let done = Mutex::new(StateScrubProgress::default());
     let prefetcher = PagePrefetcher::for_bulk_scan();

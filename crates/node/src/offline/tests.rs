@@ -105,7 +105,7 @@ impl ClosedDataDir {
     /// Scrubs the directory and returns the located damage.
     fn locate_damage(&self) -> Vec<DataCorruptionReport> {
         let mut maintenance = self.open();
-        let mut report = scrub_state(&maintenance, |_| {}).unwrap();
+        let mut report = scrub_state(&maintenance, &|_| {}).unwrap();
         locate_state_damage(&mut maintenance, &mut report).unwrap();
         report.damage
     }
@@ -116,9 +116,9 @@ impl ClosedDataDir {
 
     fn repair_from(&self, backup: Option<&Path>) -> (Vec<usize>, Option<ShardRebuildSource>) {
         let mut maintenance = self.open();
-        let mut report = scrub_state(&maintenance, |_| {}).unwrap();
+        let mut report = scrub_state(&maintenance, &|_| {}).unwrap();
         locate_state_damage(&mut maintenance, &mut report).unwrap();
-        let repaired = repair_state(&mut maintenance, &report, backup, |_| {}).unwrap();
+        let repaired = repair_state(&mut maintenance, &report, backup, &|_| {}).unwrap();
         assert_eq!(repaired.report.damage, []);
         assert!(repaired.report.root_matches());
         (repaired.shards, repaired.source)
@@ -205,9 +205,9 @@ fn shards_are_rebuilt_from_stored_blocks_after_log_compaction() {
     let closed = ClosedDataDir::new(20, 8, Some(5));
     closed.flip_account_bit(closed.funded[0], 0);
     let mut maintenance = closed.open();
-    let report = scrub_state(&maintenance, |_| {}).unwrap();
+    let report = scrub_state(&maintenance, &|_| {}).unwrap();
     let repaired =
-        repair_state_by_reexecution(&mut maintenance, &report, &mut |_| {}, |_| {}).unwrap();
+        repair_state_by_reexecution(&mut maintenance, &report, &mut |_| {}, &|_| {}).unwrap();
     assert_eq!(repaired.shards, [shard_of(closed.funded[0])]);
     drop(maintenance);
     assert_eq!(closed.locate_damage(), []);
@@ -241,13 +241,13 @@ fn repair_without_a_source_fails_and_changes_nothing() {
     closed.flip_account_bit(address, 31);
     let before = fs::read(closed.shard_file(shard_of(address))).unwrap();
     let mut maintenance = closed.open();
-    let mut report = scrub_state(&maintenance, |_| {}).unwrap();
+    let mut report = scrub_state(&maintenance, &|_| {}).unwrap();
     locate_state_damage(&mut maintenance, &mut report).unwrap();
     assert!(report.damage.iter().any(|d| d.problem.contains("could not be located")));
-    let error = repair_state(&mut maintenance, &report, None, |_| {}).unwrap_err().to_string();
+    let error = repair_state(&mut maintenance, &report, None, &|_| {}).unwrap_err().to_string();
     assert!(error.contains("no longer in the Raft log"), "{error}");
     let error =
-        repair_state(&mut maintenance, &report, Some(&snapshot), |_| {}).unwrap_err().to_string();
+        repair_state(&mut maintenance, &report, Some(&snapshot), &|_| {}).unwrap_err().to_string();
     assert!(error.contains(".snapshot is corrupt"), "{error}");
     drop(maintenance);
     assert_eq!(fs::read(closed.shard_file(shard_of(address))).unwrap().len(), before.len());
@@ -329,8 +329,8 @@ fn shards_are_repaired_from_a_peer() {
         });
 
         let mut maintenance = closed.open();
-        let report = scrub_state(&maintenance, |_| {}).unwrap();
-        assert!(repair_state(&mut maintenance, &report, None, |_| {}).is_err(), "the log is cut");
+        let report = scrub_state(&maintenance, &|_| {}).unwrap();
+        assert!(repair_state(&mut maintenance, &report, None, &|_| {}).is_err(), "the log is cut");
         let peer = RepairSourcePeer { id: 2, address: listening.to_string() };
         let repaired = repair_state_from_peer(
             &mut maintenance,
@@ -339,7 +339,7 @@ fn shards_are_repaired_from_a_peer() {
             TransportSecurity::default(),
             runtime.handle(),
             &mut |_| {},
-            |_| {},
+            &|_| {},
         );
         let repaired = repaired.unwrap();
         assert_eq!(

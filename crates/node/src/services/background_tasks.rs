@@ -609,9 +609,9 @@ fn spawn_guarded(
 ) {
     let guard = spawner.panic_guard(name);
     let stop = spawner.shutdown.clone();
-    spawner.tasks.spawn(async move {
+    spawner.spawn(async move {
         let _guard = guard;
-        stop.run_until_cancelled(task).await
+        stop.run_until_cancelled(task).await;
     });
 }
 

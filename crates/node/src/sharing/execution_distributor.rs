@@ -26,6 +26,10 @@ use rayon::{
 };
 use std::sync::Arc;
 
+/// Executes the transactions at the given indices on this member.
+type LocalShareRunner<'a> =
+    dyn Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError> + Sync + 'a;
+
 /// Approximate number of transactions per block whose gas used is sampled for the cost model.
 const GAS_SAMPLE_TX_COUNT: usize = 256;
 
@@ -201,8 +205,7 @@ impl ExecutionDistributor {
         &self,
         work: impl FnOnce() -> BlockToExecute,
         workers: &ThreadPool,
-        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
-        + Sync,
+        run_local: &LocalShareRunner<'_>,
     ) -> (SpeculativeTxOutcomes, BlockExecutionRecord) {
         let builder_id = self.runner.node_id;
         if let Some(reason) = self.runner.with_tracker(|tracker| tracker.local_execution_reason()) {
@@ -249,8 +252,7 @@ impl ExecutionDistributor {
         &self,
         work: BlockToExecute,
         workers: &ThreadPool,
-        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
-        + Sync,
+        run_local: &LocalShareRunner<'_>,
     ) -> Option<(SpeculativeTxOutcomes, ExecutedShares)> {
         let job = self.runner.start_job(|tracker, now| tracker.start_second_round(now, work));
         Some(self.run_job(job.ok()?, workers, run_local))
@@ -262,14 +264,13 @@ impl ExecutionDistributor {
         &self,
         job: ExecutionJobId,
         workers: &ThreadPool,
-        run_local: impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>
-        + Sync,
+        run_local: &LocalShareRunner<'_>,
     ) -> (SpeculativeTxOutcomes, ExecutedShares) {
         let mut outcomes = SpeculativeTxOutcomes::default();
         let mut decoded = Vec::new();
         while self.wait_for_work(job) {
             let run_shares = |context: rayon::BroadcastContext<'_>| {
-                self.run_local_shares(job, context.num_threads(), &run_local)
+                self.run_local_shares(job, context.num_threads(), run_local)
             };
             for work in workers.broadcast(run_shares) {
                 decoded.extend(work.remote_shares);
@@ -311,7 +312,7 @@ impl ExecutionDistributor {
         &self,
         job: ExecutionJobId,
         threads: usize,
-        run: &impl Fn(&[usize]) -> Result<Vec<(usize, SpeculativeTxOutcome)>, ExecutionError>,
+        run: &LocalShareRunner<'_>,
     ) -> ExecutionThreadOutput {
         let mut work = ExecutionThreadOutput::default();
         loop {

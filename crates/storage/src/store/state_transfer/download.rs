@@ -372,8 +372,8 @@ impl StateDownload {
         if self.checkpoint.state.is_some() || self.last_block()? != position.head {
             return Err(unexpected_part_error());
         }
-        let settings: StoredClusterSettings =
-            serde_json::from_slice(&position.settings).map_err(invalid_part_error)?;
+        let settings =
+            StoredClusterSettings::from_json(&position.settings).map_err(invalid_part_error)?;
         let development =
             DevelopmentChainState::from_bytes(&position.development).map_err(invalid_part_error)?;
         let pool = position

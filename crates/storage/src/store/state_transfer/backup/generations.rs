@@ -71,8 +71,8 @@ fn continues_log_with_test_methods(
     current: &StateMachineMetadata,
 ) -> Option<bool> {
     let saved_index = saved.applied.position?.index;
-    let before: StoredClusterSettings = serde_json::from_slice(&saved.settings).ok()?;
-    let after: StoredClusterSettings = serde_json::from_slice(&current.settings).ok()?;
+    let before = StoredClusterSettings::from_json(&saved.settings).ok()?;
+    let after = StoredClusterSettings::from_json(&current.settings).ok()?;
     let leadership = before.leaderships.last()?;
     let is_same_log = if after.leaderships.may_have_evicted_term(leadership.term) {
         before.instance_id? == after.instance_id?

@@ -281,8 +281,8 @@ impl<'a> BackupVerifier<'a> {
         if position.head != self.last_block.map_or(self.plan.base, |(last, _)| last) {
             return Err(unexpected_part_error());
         }
-        let settings: StoredClusterSettings =
-            serde_json::from_slice(&position.settings).map_err(invalid_position_error)?;
+        let settings =
+            StoredClusterSettings::from_json(&position.settings).map_err(invalid_position_error)?;
         if let Some(genesis) = self.genesis {
             ReplicatedSettings::new(genesis, settings).map_err(invalid_position_error)?;
         }
