@@ -115,7 +115,7 @@ fn save_retired_as_backup(
     let (block, bytes, log_error) = match entry.kind {
         RetiredDataKind::Generation => {
             let runtime = create_runtime()?;
-            let _context = runtime.enter();
+            let _context = runtime.handle().enter();
             let saved = back_up_retired_generation(&entry.path, file, &mut progress)
                 .map_err(|error| explain_state_root_mismatch(error, &entry.path))?;
             last_entry = Some(saved.last_entry);

@@ -8,7 +8,7 @@ use crate::{
     cli::TopDashboardArgs,
     system::{
         rpc_client::{RpcEndpoint, explain_request_error, redact_url},
-        runtimes::create_runtime,
+        runtimes::{Runtime, create_runtime},
         terminal_output::{self, OutputFormat},
     },
 };
@@ -181,7 +181,7 @@ impl DashboardState {
 fn run_dashboard_loop(
     terminal: &mut ratatui::DefaultTerminal,
     state: &mut DashboardState,
-    runtime: &tokio::runtime::Runtime,
+    runtime: &Runtime,
 ) -> anyhow::Result<()> {
     let mut polled_at = now();
     loop {

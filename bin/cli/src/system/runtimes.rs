@@ -2,8 +2,9 @@
 
 use anyhow::Context;
 use blockraft_storage::ResourceBudget;
+use futures::FutureExt;
 use std::time::Duration;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{self, Builder, Handle};
 
 /// Stack size of a thread that serves RPC calls. Decoding a blob from JSON puts many copies of its
 /// 128 KiB there.
@@ -19,6 +20,23 @@ const MEMBER_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 /// that the RPC pools may start, each of which keeps its thread while it waits for a time slice.
 const BLOCKING_THREAD_COUNT_BASE: usize = 512;
 const BLOCKING_THREADS_PER_CORE: usize = 6;
+
+/// A tokio runtime whose `block_on` is compiled once instead of once per future.
+#[derive(Debug)]
+pub(crate) struct Runtime(runtime::Runtime);
+
+impl Runtime {
+    /// Runs a future to completion on the calling thread.
+    pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut output = None;
+        self.0.block_on(future.map(|value| output = Some(value)).boxed_local());
+        output.expect("the future has completed")
+    }
+
+    pub(crate) fn handle(&self) -> &Handle {
+        self.0.handle()
+    }
+}
 
 /// Sets the budget of a node's process. It must precede all parallel work.
 pub(crate) fn install_budget(budget: ResourceBudget) -> anyhow::Result<()> {
@@ -89,7 +107,7 @@ fn build_named_runtime(
     builder.thread_keep_alive(keep_alive);
     let cores = ResourceBudget::current().cores;
     builder.max_blocking_threads(BLOCKING_THREAD_COUNT_BASE + BLOCKING_THREADS_PER_CORE * cores);
-    builder.build().context("cannot start the async runtime")
+    builder.build().map(Runtime).context("cannot start the async runtime")
 }
 
 #[cfg(test)]
@@ -112,10 +130,10 @@ mod tests {
         let runtime = build_named_runtime(builder, "burst", BLOCKING_THREAD_KEEP_ALIVE).unwrap();
         let all_started = Arc::new(Barrier::new(BURST_LEN));
         for barrier in std::iter::repeat_n(all_started, BURST_LEN) {
-            runtime.spawn_blocking(move || barrier.wait());
+            runtime.handle().spawn_blocking(move || barrier.wait());
         }
         wait_until("the exit of half of the threads", || {
-            runtime.spawn_blocking(|| ());
+            runtime.handle().spawn_blocking(|| ());
             (EXITED.load(Relaxed) >= BURST_LEN / 2).then_some(())
         });
     }

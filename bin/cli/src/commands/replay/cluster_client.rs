@@ -2,7 +2,11 @@
 //! reads.
 
 use super::{block_pack_reader::BlockWithPreState, chain_config};
-use crate::system::{ports, runtimes::create_runtime, terminal_output};
+use crate::system::{
+    ports,
+    runtimes::{Runtime, create_runtime},
+    terminal_output,
+};
 use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
@@ -20,7 +24,6 @@ use std::{
     process::{Child, Command, Stdio},
 };
 use tempfile::TempDir;
-use tokio::runtime::Runtime;
 
 /// Size in bytes of the chunks in which a block and its pre-state are uploaded to a cluster.
 /// Encoded as hexadecimal, a chunk fits into one RPC request.
