@@ -31,18 +31,13 @@ use crate::{
     methods::{eth::logs::LogFilter, registry::to_raw_json},
 };
 use alloy_primitives::{B64, U128};
-use blockraft_primitives::limits::RPC_FORWARDER_CURSOR_COUNT_MAX;
 use blockraft_rpc_transport::protocol::{FilterCriteria, FilterCursor, ForwardedFilter, PollStart};
 use futures::future::{join, join_all};
 use jsonrpsee::types::ErrorObjectOwned;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The timeout for a short filter message to another member, after which a member is treated as
@@ -108,8 +103,6 @@ pub(crate) struct ReplicatedEthFilters {
     run_id: B64,
     local: Arc<LocalEthFilters>,
     records: Mutex<EthFilterRecordTable>,
-    /// The last uninstalled filters, which a forwarder that has missed that must not bring back.
-    uninstalled: Mutex<VecDeque<U128>>,
     stall_detector: Mutex<ProcessPauseDetector>,
 }
 
@@ -122,7 +115,6 @@ impl ReplicatedEthFilters {
             run_id: B64::random(),
             local: Arc::default(),
             records: Mutex::default(),
-            uninstalled: Mutex::default(),
             stall_detector,
         }
     }
@@ -235,7 +227,7 @@ impl ReplicatedEthFilters {
 
         // The claim precedes every wait, so that the first poll of a batch gets the events.
         let claim = if method == FilterMethod::Changes { claim_poll(id) } else { Some(None) };
-        let is_missing = || !self.local.contains(id) && !self.uninstalled.lock().contains(&id);
+        let is_missing = || !self.local.contains(id) && !self.records.lock().is_uninstalled(id);
         match forwarded_filter(id) {
             Some(ForwardedFilter::Ended) => return method.unknown_filter_response(),
             Some(ForwardedFilter::Active { criteria, checkpoint }) if is_missing() => {
@@ -250,6 +242,10 @@ impl ReplicatedEthFilters {
         if forwarder_holds_cursors() && method != FilterMethod::Uninstall {
             let Some(cursor) = claim else { return no_events() };
             return self.serve_forwarded(call, cursor).await;
+        }
+        // Concurrent polls may change the owner faster than a call can follow.
+        if forwarder_holds_cursors() && self.record(id).is_some() {
+            return self.uninstall(id).await;
         }
 
         for _ in 0..OWNER_LOOKUP_COUNT_MAX {
@@ -427,9 +423,7 @@ impl ReplicatedEthFilters {
         let FilterCall { id, method, gateway, is_retry } = call;
         let last_gateway = self.local.last_gateway(id)?;
         if method == FilterMethod::Uninstall {
-            self.remove(id);
-            self.broadcast(&FilterPeerMessage::Remove(id), None, PUBLISH_TIMEOUT).await;
-            return Some(to_raw_json(&true));
+            return Some(self.uninstall(id).await);
         }
         let is_poll = method == FilterMethod::Changes;
         let may_have_lost_response =
@@ -642,13 +636,16 @@ impl ReplicatedEthFilters {
         is_newest
     }
 
-    fn remove(&self, id: U128) {
-        self.local.uninstall(id);
-        self.records.lock().remove(id);
+    async fn uninstall(&self, id: U128) -> RpcResult<Box<RawValue>> {
+        self.remove(id);
+        self.broadcast(&FilterPeerMessage::Remove(id), None, PUBLISH_TIMEOUT).await;
+        to_raw_json(&true)
+    }
 
-        let mut uninstalled = self.uninstalled.lock();
-        uninstalled.push_front(id);
-        uninstalled.truncate(RPC_FORWARDER_CURSOR_COUNT_MAX);
+    fn remove(&self, id: U128) {
+        // The record goes first, because a takeover would install the filter from it again.
+        self.records.lock().uninstall(id);
+        self.local.uninstall(id);
     }
 
     fn record(&self, id: U128) -> Option<FilterRecord> {

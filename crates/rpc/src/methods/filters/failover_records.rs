@@ -3,10 +3,16 @@
 
 use crate::{context::shared_state::RpcApi, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, U128};
-use blockraft_primitives::limits::{RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS};
+use blockraft_primitives::limits::{
+    RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_FORWARDER_CURSOR_COUNT_MAX,
+};
 use blockraft_rpc_transport::protocol::FilterCursor;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// The number of filter records in one response to a member that has just started.
@@ -46,7 +52,11 @@ impl FilterRecord {
 
 /// The newest known record of each filter in the cluster.
 #[derive(Debug, Default)]
-pub(super) struct EthFilterRecordTable(BTreeMap<U128, StoredEthFilterRecord>);
+pub(super) struct EthFilterRecordTable {
+    records: BTreeMap<U128, StoredEthFilterRecord>,
+    /// The last uninstalled filters, which a forwarder or a late message must not bring back.
+    uninstalled: VecDeque<U128>,
+}
 
 #[derive(Debug)]
 struct StoredEthFilterRecord {
@@ -66,12 +76,12 @@ impl StoredEthFilterRecord {
 
 impl EthFilterRecordTable {
     pub(super) fn get(&self, id: U128) -> Option<FilterRecord> {
-        self.0.get(&id).map(StoredEthFilterRecord::with_current_age)
+        self.records.get(&id).map(StoredEthFilterRecord::with_current_age)
     }
 
     /// Returns the first page of filter records whose id is at least `from`.
     pub(super) fn page(&self, from: U128) -> Vec<FilterRecord> {
-        self.0
+        self.records
             .range(from..)
             .take(RECORD_PAGE_LEN)
             .map(|(_, stored)| stored.with_current_age())
@@ -80,28 +90,40 @@ impl EthFilterRecordTable {
 
     /// Stores a filter record if it is the newest of its filter, and returns whether it is.
     pub(super) fn insert(&mut self, api: &RpcApi, record: FilterRecord) -> bool {
-        let known = self.0.get(&record.id);
-        if known.is_some_and(|known| known.record.version() >= record.version()) {
+        let is_outdated = match self.records.get(&record.id) {
+            Some(known) => known.record.version() >= record.version(),
+            None => self.is_uninstalled(record.id),
+        };
+        if is_outdated {
             return false;
         }
+
         let now = Instant::now();
-        self.0.insert(record.id, StoredEthFilterRecord { record, received_at: now });
-        if self.0.len() > RPC_FILTER_COUNT_MAX * api.cluster_status.borrow().members.len().max(1)
-            && let Some((_, id)) = self.0.iter().map(|(id, stored)| (stored.age(now), *id)).max()
+        self.records.insert(record.id, StoredEthFilterRecord { record, received_at: now });
+        if self.records.len()
+            > RPC_FILTER_COUNT_MAX * api.cluster_status.borrow().members.len().max(1)
+            && let Some((_, id)) =
+                self.records.iter().map(|(id, stored)| (stored.age(now), *id)).max()
         {
-            self.remove(id);
+            self.records.remove(&id);
         }
         true
     }
 
-    pub(super) fn remove(&mut self, id: U128) {
-        self.0.remove(&id);
+    pub(super) fn uninstall(&mut self, id: U128) {
+        self.records.remove(&id);
+        self.uninstalled.push_front(id);
+        self.uninstalled.truncate(RPC_FORWARDER_CURSOR_COUNT_MAX);
+    }
+
+    pub(super) fn is_uninstalled(&self, id: U128) -> bool {
+        self.uninstalled.contains(&id)
     }
 
     /// Removes the records of idle filters. A record may be older than its filter's last poll by
     /// `slack`.
     pub(super) fn remove_idle(&mut self, now: Instant, slack: Duration) {
-        self.0.retain(|_, stored| {
+        self.records.retain(|_, stored| {
             stored.age(now) < Duration::from_millis(RPC_FILTER_IDLE_TIMEOUT_MS) + slack
         });
     }

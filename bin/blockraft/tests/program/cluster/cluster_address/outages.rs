@@ -160,7 +160,7 @@ async fn filters_outlive_all_members_unless_they_were_uninstalled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filter_survives_while_members_take_it_from_each_other() {
+async fn filter_that_members_take_from_each_other_lives_until_it_is_uninstalled() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start_nodes(3, dir.path(), &["--block-time", "0"], &[]);
     let mut urls = Vec::new();
@@ -173,8 +173,18 @@ async fn filter_survives_while_members_take_it_from_each_other() {
             let filter = json!([outcome(&urls[0], false, method, params.clone()).await]);
             let polls =
                 urls.iter().map(|url| outcome(url, false, "eth_getFilterChanges", filter.clone()));
-            for events in join_all(polls).await {
+            for events in join_all(polls.clone()).await {
                 assert!(events.is_array(), "{method}: {events}");
+            }
+
+            let uninstall = outcome(&urls[0], false, "eth_uninstallFilter", filter.clone());
+            let (was_installed, _) = tokio::join!(uninstall, join_all(polls.clone()));
+            assert_eq!(was_installed, true, "{method}");
+
+            // The response does not wait for a slow member.
+            let deadline = Instant::now() + Duration::from_secs(10);
+            while join_all(polls.clone()).await.iter().any(Value::is_array) {
+                assert!(Instant::now() < deadline, "{method}: the filter survives");
             }
         }
     }
