@@ -88,8 +88,9 @@ impl LogReader {
         let mut entries = self.read_disk(read.on_disk, bytes_max).await?;
         // Append the cached entries only if the disk read reached them, so that there is no gap.
         if entries.last().is_some_and(|entry| entry.log_id.index + 1 == end) {
-            let bytes: usize = entries.iter().map(crate::codec::estimate_entry_bytes).sum();
-            if bytes < bytes_max {
+            // The first cached entry may fill a frame by itself.
+            let joined = entries.iter().chain(&read.cached);
+            if joined.map(crate::codec::estimate_entry_bytes).sum::<usize>() <= bytes_max {
                 entries.extend(read.cached);
             }
         }

@@ -135,3 +135,31 @@ async fn snapshot_waits_for_disk_space_unless_the_node_stops() {
         assert_eq!(installed.is_err(), is_stopping, "{installed:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_entry_joins_entries_from_the_disk_only_within_the_limit() {
+    for (cached_bytes, expected_len) in [(1, 2), (APPLY_BYTES_MAX, 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Arc::new(open_log(dir.path()));
+        let mut batch = Vec::new();
+        // A store caches only the entries that it has appended.
+        for (index, bytes) in [(0, 1), (1, cached_bytes)] {
+            let mut store = LogStore::open(
+                log.clone(),
+                TaskSpawner::default(),
+                FatalErrorSlot::default(),
+                false,
+            )
+            .unwrap();
+            let entry = RaftEntry {
+                log_id: LogId::new(CommittedLeaderId::new(1), index),
+                payload: EntryPayload::Normal(EntryData(vec![0; bytes].into())),
+            };
+            let (sender, flushed) = TypeConfig::oneshot();
+            store.append(vec![entry], IOFlushed::signal(sender)).await.unwrap();
+            flushed.await.unwrap().unwrap();
+            batch = store.reader.read_apply_batch(0..2).await.unwrap();
+        }
+        assert_eq!(batch.len(), expected_len);
+    }
+}
