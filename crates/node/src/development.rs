@@ -13,7 +13,7 @@ use crate::{
     health::write_stop::refresh_build_failure_stop,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        TypedPeerRequest, wire_messages,
+        TypedPeerRequest, entry_size::can_replicate, wire_messages,
     },
 };
 use blockraft_api::{ClusterStatus, DevelopmentError, WriteStopCause};
@@ -165,6 +165,13 @@ impl DevCommandService {
         }
         let entry = self.chain.store.development_state().log_entry_for_command(command, now_ms);
         let entry = LogEntry::Development(Box::new(entry)).encode();
+        if !can_replicate(&self.peers.raft, entry.len()) {
+            return self.refusal_response(format!(
+                "an account or block needs a log entry of {} bytes, which is too large to replicate",
+                entry.len()
+            ));
+        }
+
         let output = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await;
         match output.map(StateMachineResponse::downcast) {
             Ok(Some(AppliedEntryResult::Development(response))) => {

@@ -85,6 +85,15 @@ pub enum NodeError {
         /// The block's height.
         number: u64,
     },
+    /// Edits by test methods have made a block's log entry too large for other members.
+    #[error(
+        "the block's log entry of {bytes} bytes is too large to replicate, because test methods have changed too much \
+         state since the last block: undo that with evm_revert or anvil_reset, and mine blocks between the changes"
+    )]
+    OversizedBlock {
+        /// The size of the entry.
+        bytes: usize,
+    },
     /// A change of the membership failed.
     #[error(transparent)]
     Membership(#[from] blockraft_raft::MembershipChangeError),

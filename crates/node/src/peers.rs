@@ -6,6 +6,7 @@
 //! current leader.
 
 mod client;
+pub(crate) mod entry_size;
 mod leader_requests;
 pub(crate) mod request_deadline;
 pub(crate) mod state_download;

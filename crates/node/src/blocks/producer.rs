@@ -4,13 +4,18 @@
 use crate::{
     chain::{BlockBuilder, ReplicatedChain},
     clock::BlockTimestampClock,
+    error::NodeError,
     health::leader_fitness::LeaderFitness,
     observe::block_timeline::BlockBuildTimes,
-    peers::{TxAdmissionConditions, request_deadline::InFlightLeaderWriteGuard},
+    peers::{
+        TxAdmissionConditions, entry_size::can_replicate,
+        request_deadline::InFlightLeaderWriteGuard,
+    },
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    LogEntry, MonotonicMillis, NodeId, Transaction, limits::TX_SUBMISSION_QUEUE_LEN_MAX,
+    LogEntry, MonotonicMillis, NodeId, Transaction,
+    limits::{BLOCK_ENTRY_BYTES_MAX, TX_SUBMISSION_QUEUE_LEN_MAX},
     node_number_from_raft_id,
 };
 use blockraft_raft::{ProposeError, RaftNode, RaftStatus, ReadBarrierError, TaskSpawner};
@@ -418,12 +423,13 @@ impl BlockProducerTask {
 
     fn spawn_block_build(&self, build: BlockBuildId, request: BlockBuildRequest) {
         let builder = self.builder.clone();
+        let raft = self.raft.clone();
         let fitness = self.fitness.clone();
         let messages = self.messages.clone();
         let guard = self.spawner.panic_guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
-            let built = builder.build(&request);
+            let built = build_replicable_block(&builder, &raft, &request);
             match &built {
                 Ok(_) => fitness.record_build_success(),
                 // After an instant build has failed, the batch is admitted. An ordinary build then
@@ -463,6 +469,24 @@ impl BlockProducerTask {
             }
         });
     }
+}
+
+/// Builds a block, and discards it if other members could not receive it. The builder's own limits
+/// exempt the edits of test methods. Blocking.
+fn build_replicable_block(
+    builder: &BlockBuilder,
+    raft: &RaftNode,
+    request: &BlockBuildRequest,
+) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+    let (proposal, stages) = builder.build(request)?;
+    let bytes = proposal.encoded_entry.len();
+    // An instant block shares its entry with its batch. If it fails, an ordinary build follows.
+    let reserve = if request.instant_mining_batch.is_some() { BLOCK_ENTRY_BYTES_MAX } else { 0 };
+    if !can_replicate(raft, bytes + reserve) {
+        builder.chain.trie.abandon_block(proposal.block.header.hash())?;
+        return Err(NodeError::OversizedBlock { bytes });
+    }
+    Ok((proposal, stages))
 }
 
 /// Waits until this node has applied all committed entries and checked its fitness, or until its
