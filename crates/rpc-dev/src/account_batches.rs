@@ -3,8 +3,9 @@
 use super::state_dump_format::SavedAccount;
 use alloy_primitives::{Address, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
-    Account, AccountEdit, StateDumpBlock, StateReadError, StateReader,
-    limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES,
+    Account, AccountEdit, StateDumpBlock, StateReadError, StateReader, account_edits_to_diff,
+    encode_state_diff,
+    limits::{ACCOUNT_EDIT_ENTRY_TARGET_BYTES, PAYLOAD_ENTRY_BYTES_MAX},
 };
 use blockraft_rpc::extension::{RpcApi, RpcResult};
 use std::{collections::BTreeMap, iter::once, mem::take};
@@ -60,6 +61,24 @@ pub(super) fn batched_account_edits(
         edits.push(account_edit(view.as_ref(), address, account)?);
     }
     Ok(split_into_batches(edits))
+}
+
+/// Returns whether the log entry of the next block can hold the head's edits and these. Blocking.
+pub(super) fn edits_fit_next_block(api: &RpcApi, batches: &[Vec<AccountEdit>]) -> RpcResult<bool> {
+    let head = api.store.head_number();
+    let development = api.store.development_state();
+    let existing = development
+        .account_edits_at_block(head)
+        .map(|edits| edits.merged_diff())
+        .unwrap_or_default();
+    let added_bytes_max: usize = batches.iter().flatten().map(edit_size_bytes).sum();
+    if encode_state_diff(&existing).len() + added_bytes_max <= PAYLOAD_ENTRY_BYTES_MAX {
+        return Ok(true);
+    }
+
+    // An entry has each code once, and no leading zeros.
+    let added = account_edits_to_diff(&api.store.state_view(head)?, &batches.concat())?;
+    Ok(encode_state_diff(&existing.merged_with_later(&added)).len() <= PAYLOAD_ENTRY_BYTES_MAX)
 }
 
 /// Splits edits into batches that each fit a log entry. One account's slots may take several.

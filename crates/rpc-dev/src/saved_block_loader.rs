@@ -2,7 +2,8 @@
 
 use super::{
     account_batches::{
-        batched_account_edits, block_size_bytes, split_into_batches, whole_account_edits,
+        batched_account_edits, block_size_bytes, edits_fit_next_block, keep_forked_storage,
+        split_into_batches, whole_account_edits,
     },
     chain_commands::{
         chain_time_seconds, edit_accounts, execute_dev_command, mine_blocks, set_dev_control,
@@ -25,6 +26,9 @@ use blockraft_primitives::{
 };
 use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult};
 use std::{mem::take, sync::Arc};
+
+/// How often accounts are staged for a block of their own. Any other block discards them.
+const STAGING_ATTEMPT_COUNT_MAX: usize = 3;
 
 /// How the user has requested a load.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,14 +103,9 @@ impl SavedBlockLoader {
             );
         }
 
-        // These are the accounts that no block has taken.
-        let accounts = take(&mut self.state.index.accounts);
-        let api = self.api.clone();
-        for batch in run_blocking(move || batched_account_edits(&api, accounts)).await? {
-            edit_accounts(&self.api, batch).await?;
-        }
+        let added_block = self.write_remaining_accounts().await?;
         if first <= height {
-            self.extend_range_to_accounts(first, height).await?;
+            self.extend_range_to_accounts(first, added_block.unwrap_or(height)).await?;
         }
         Ok(self)
     }
@@ -294,7 +293,7 @@ impl SavedBlockLoader {
             let mut staged = Vec::new();
             if is_full && self.is_version_8 {
                 for edits in split_into_batches(take(&mut block.edits)) {
-                    let id = keccak256(serde_json::to_vec(&edits).expect("edits always serialise"));
+                    let id = staging_id(&edits);
                     staged.push(id);
                     batch.staging.push(Command::StageAccounts { id, edits });
                 }
@@ -422,6 +421,53 @@ impl SavedBlockLoader {
         Ok(())
     }
 
+    /// Writes the accounts that no block has taken, as edits of the head. If no block could be
+    /// replicated with those, the accounts get a block of their own, whose number is returned.
+    async fn write_remaining_accounts(&mut self) -> RpcResult<Option<u64>> {
+        let accounts = take(&mut self.state.index.accounts);
+        let api = self.api.clone();
+        let is_version_8 = self.is_version_8;
+        let (batches, needs_block) = run_blocking(move || {
+            let batches = batched_account_edits(&api, accounts)?;
+            let needs_block = is_version_8 && !edits_fit_next_block(&api, &batches)?;
+            Ok((batches, needs_block))
+        })
+        .await?;
+
+        if needs_block {
+            return self.append_block_with_accounts(&batches).await.map(Some);
+        }
+        for batch in batches {
+            edit_accounts(&self.api, batch).await?;
+        }
+        Ok(None)
+    }
+
+    /// Appends an empty block whose state has the head's edits and these, and returns its number.
+    async fn append_block_with_accounts(&self, batches: &[Vec<AccountEdit>]) -> RpcResult<u64> {
+        for _ in 0..STAGING_ATTEMPT_COUNT_MAX {
+            let mut staged = Vec::new();
+            for batch in batches {
+                let mut edits = batch.clone();
+                keep_forked_storage(&self.api, &mut edits);
+                let id = staging_id(&edits);
+                staged.push(id);
+                execute_dev_command(&self.api, Command::StageAccounts { id, edits }).await?;
+            }
+
+            let parent = self.api.store.head().into_inner();
+            let number = parent.number + 1;
+            let block = LoadedBlock { block: self.empty_block(number, parent), mark: None, staged };
+            let outcome = execute_dev_command(&self.api, Command::LoadBlocks(vec![block])).await?;
+            if !matches!(outcome, Outcome::LoadConflict) {
+                return Ok(number);
+            }
+        }
+        Err(RpcError::server(
+            "cannot load the accounts while other clients add blocks: stop them, and load it again",
+        ))
+    }
+
     /// Writes the edits that the saved chain had on top of the last appended block, if any.
     async fn restore_loaded_edits(&mut self) -> RpcResult<()> {
         let edits = self.state.index.loaded_edits.remove(&(self.next - 1)).unwrap_or_default();
@@ -492,6 +538,11 @@ impl SavedBlockLoader {
         self.saved_ranges = None;
         self.state.index.has_unloadable_history = true;
     }
+}
+
+/// Returns the id by which a block refers to staged accounts.
+fn staging_id(edits: &[AccountEdit]) -> B256 {
+    keccak256(serde_json::to_vec(edits).expect("edits always serialise"))
 }
 
 /// Mines empty blocks with one timestamp up to a height. Returns whether it mined any, in which

@@ -106,17 +106,17 @@ pub(super) async fn apply_saved_state(
     }
     let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
     let load = Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8).run());
-    let loaded = if !has_head {
-        load.await?
-    } else if is_version_8 {
+    let loaded = if is_version_8 {
         let mut guard = EndLoadGuard(Some(api.clone()));
         execute_dev_command(api, Command::BeginLoad).await?;
         let loaded = load.await?;
         execute_dev_command(api, Command::EndLoad).await?;
         guard.0 = None;
         loaded
-    } else {
+    } else if has_head {
         with_interval_mining_paused(api, load).await?
+    } else {
+        load.await?
     };
     Ok(StateLoadReport { is_complete: loaded.is_complete(), warnings: loaded.warnings })
 }

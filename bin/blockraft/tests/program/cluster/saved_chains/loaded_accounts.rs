@@ -77,6 +77,48 @@ fn snapshots_share_loaded_accounts_and_unwinds_keep_them() {
     }
 }
 
+#[test]
+fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "devnet --nodes 2 -b 0 --datadir net");
+    let head = || parse_quantity(&chain.block("latest")["number"]);
+    let code = |byte: u8| format!("0x{}", format!("{byte:02x}").repeat(1 << 20));
+    let set_code =
+        |byte| chain.rpc.call("anvil_setCode", json!([Address::repeat_byte(byte), code(byte)]));
+    let load_code = |byte, code: String| {
+        let account = json!({ "nonce": 1, "balance": "0x0", "code": code, "storage": {} });
+        chain.load(&json!({ "accounts": { Address::repeat_byte(byte).to_string(): account } }));
+    };
+
+    // These loads leave 62 MiB, because a repeated code counts once.
+    for byte in 1..=61 {
+        set_code(byte);
+    }
+    load_code(62, code(62));
+    load_code(99, code(62));
+    assert_eq!(head(), 0);
+
+    let snapshot = chain.rpc.call("evm_snapshot", json!([]));
+    set_code(63);
+    set_code(64);
+    chain.rpc.call("evm_setIntervalMining", json!([1]));
+    wait_until("a refused block", || {
+        let logs = ["net/node-1/node.log", "net/node-2/node.log"]
+            .map(|log| fs::read_to_string(dir.path().join(log)).unwrap());
+        logs.concat().contains("evm_revert or anvil_reset").then_some(())
+    });
+    wait_until("a leader", || chain.rpc.try_call("evm_setIntervalMining", json!([0])).ok());
+    assert_eq!(chain.rpc.call("evm_revert", json!([snapshot])), true);
+
+    load_code(63, code(63));
+    assert_eq!(head(), 1);
+    chain.rpc.call("evm_mine", json!([]));
+    for byte in [1, 62, 63] {
+        let stored = chain.rpc.call("eth_getCode", json!([Address::repeat_byte(byte), "0x2"]));
+        assert!(stored == code(byte), "{byte}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn accounts_are_edits_while_a_member_runs_release_0_6_0() {
     let Some(release) = release_binary(PREVIOUS_RELEASE) else { return };
