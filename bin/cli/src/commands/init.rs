@@ -550,6 +550,20 @@ pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<
         .context("cannot record the name of the cluster")
 }
 
+/// Corrects the recorded name of a chain that has the default one. Such a chain has no file for its
+/// name, so a copy of it over another chain leaves that chain's file in place.
+pub(crate) fn reset_foreign_cluster_name(datadir: &Path) -> anyhow::Result<()> {
+    // A damaged member reports its error when it starts.
+    if read_cluster_name(datadir) != DEFAULT_CLUSTER_NAME
+        && let Ok(Some(genesis)) = blockraft_storage::read_stored_rules(datadir)
+        && let Ok(identity) = blockraft_storage::read_datadir_identity(datadir)
+        && identity.cluster_id == derive_cluster_id(&genesis, DEFAULT_CLUSTER_NAME)
+    {
+        record_cluster_name(datadir, DEFAULT_CLUSTER_NAME)?;
+    }
+    Ok(())
+}
+
 /// Returns the listen address for a member's public address. A host name is replaced with
 /// `0.0.0.0`.
 pub(crate) fn listen_address_for(address: &str) -> String {

@@ -1,7 +1,10 @@
 //! The folder that holds the lock and the temporary files of seeding.
 
 use super::member_marks::{self, DatadirContent};
-use crate::system::{datadir::devnet_node_dirs, terminal_output};
+use crate::{
+    commands::init,
+    system::{datadir::devnet_node_dirs, terminal_output},
+};
 use anyhow::{Context, ensure};
 use blockraft_storage::{StagingDataDir, create_dirs_durably, remove_file_if_exists, sync_dir};
 use std::{
@@ -93,7 +96,7 @@ pub(super) fn ensure_not_interrupted(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the content of `root`, and removes the marks that no longer apply.
+/// Returns the content of `root`, and removes the marks and cluster names that no longer apply.
 fn recover(root: &Path) -> anyhow::Result<DatadirContent> {
     if !root.join(WORK_DIR_NAME).exists() && member_marks::marked_dirs(root).next().is_none() {
         return member_marks::inspect(root);
@@ -103,6 +106,9 @@ fn recover(root: &Path) -> anyhow::Result<DatadirContent> {
     remove_legacy_mark(root)?;
     let content = member_marks::inspect(root)?;
     if content == DatadirContent::Chain {
+        for datadir in member_marks::member_dirs(root) {
+            init::reset_foreign_cluster_name(&datadir)?;
+        }
         member_marks::remove_all(root)?;
     }
     Ok(content)

@@ -1,7 +1,7 @@
 //! Tests of restores and loads that do not finish.
 
 use super::*;
-use std::net::TcpListener;
+use std::{net::TcpListener, process::Command};
 
 /// Moves the entries that a shell's `*` matches.
 fn move_visible_entries(from: &Path, to: &Path) {
@@ -123,6 +123,32 @@ fn mark_applies_only_to_the_member_that_it_describes() {
     repeated.assert_loaded(&hashes);
     assert_eq!(repeated.rpc.call("eth_chainId", json!([])), "0x9");
     assert!(!folder.join("seed/node-2/genesis.json").exists());
+}
+
+#[test]
+fn chain_that_is_copied_over_an_unfinished_restore_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path();
+    let (_, in_original) = create_original(folder);
+    // Only a restored chain has a cluster name of its own.
+    let restored = Chain::start(folder, "devnet --datadir restored --restore backup");
+    let in_restored = restored.pay();
+    restored.stop();
+
+    let restore = "devnet --datadir target --restore backup";
+    for (source, hash) in [("original/.", in_original), ("restored/.", in_restored)] {
+        for (step, line) in [(3, restore), (4, "devnet --datadir target"), (5, restore)] {
+            assert!(interrupt_seeding(folder, restore, step));
+            let copy =
+                Command::new("cp").args(["-a", source, "target"]).current_dir(folder).status();
+            assert!(copy.unwrap().success());
+
+            let chain = Chain::start(folder, line);
+            assert!(chain.has_receipt(&hash), "{source}: {step}");
+            chain.stop();
+            fs::remove_dir_all(folder.join("target")).unwrap();
+        }
+    }
 }
 
 #[test]
