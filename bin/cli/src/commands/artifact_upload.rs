@@ -60,11 +60,12 @@ pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Res
     let mut sent = format!("{count} {}", if count == 1 { "contract" } else { "contracts" });
     if let Some(chain_id) = address_book_chain_id.filter(|_| !records.is_empty()) {
         let foreign_count = records.iter().filter(|it| it.is_of_another_chain(chain_id)).count();
-        let own_count = records.len() - foreign_count;
+        let record_count = records.len();
+        // A record of another chain id applies too, if this chain has its transaction.
         sent += &match foreign_count {
-            0 => format!(" ({own_count} with an address)"),
+            0 => format!(" ({record_count} with an address)"),
             _ => format!(
-                " ({own_count} with an address on chain {chain_id}, {foreign_count} on other chains)"
+                " ({record_count} with an address, {foreign_count} recorded with a chain id other than {chain_id})"
             ),
         };
     }
