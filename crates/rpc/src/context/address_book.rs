@@ -167,7 +167,9 @@ impl<'a> ContractReader<'a> {
             let account = self.api.state_at(number.into()).ok()?.view.account(address).ok()?;
             Some(account.is_some_and(|account| account.has_code()))
         };
-        has_code_at(header.number.saturating_sub(1)) != Some(true)
-            && has_code_at(header.number) != Some(false)
+        // Without the earlier state, a call to the contract suggests that it already existed.
+        let existed =
+            has_code_at(header.number.saturating_sub(1)).unwrap_or(tx.to() == Some(address));
+        !existed && has_code_at(header.number) != Some(false)
     }
 }

@@ -37,6 +37,7 @@ struct UpstreamReceipt {
     block_number: U64,
     /// `None` before Byzantium.
     status: Option<U64>,
+    to: Option<Address>,
     contract_address: Option<Address>,
 }
 
@@ -103,8 +104,10 @@ fn check_creation(fork: &ForkBackend, hash: B256, address: Address) -> Result<bo
 
     // A factory's contract must have appeared in that block, as far as its state is retained.
     let block = receipt.block_number;
-    Ok(has_code_at(fork, address, block.saturating_sub(U64::ONE))? != Some(true)
-        && has_code_at(fork, address, block)? != Some(false))
+    // Without the earlier state, a call to the contract suggests that it already existed.
+    let existed = has_code_at(fork, address, block.saturating_sub(U64::ONE))?
+        .unwrap_or(receipt.to == Some(address));
+    Ok(!existed && has_code_at(fork, address, block)? != Some(false))
 }
 
 /// Returns whether an account had code after a block; `None` if the upstream lacks that state.

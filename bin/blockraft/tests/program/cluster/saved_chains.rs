@@ -1,5 +1,6 @@
 //! Tests of chains that come from anvil's state files and from the backups of devnets.
 
+mod contract_names;
 mod interruptions;
 mod loaded_accounts;
 mod ordinary_files;
