@@ -177,6 +177,9 @@ pub(crate) struct NodeArgs {
     /// Private keys of the devnet accounts that this node unlocks for its clients.
     #[arg(long, env = "BLOCKRAFT_DEVNET_KEYS", value_delimiter = ',', hide = true)]
     pub(crate) devnet_keys: Option<Vec<PrivateKeySigner>>,
+    /// Unlock the accounts of the devnet in this directory.
+    #[arg(long, value_name = "DIR", hide = true)]
+    pub(crate) devnet_accounts: Option<PathBuf>,
     /// Write log lines as JSON.
     #[arg(long, env = "BLOCKRAFT_LOG_JSON", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
@@ -349,6 +352,7 @@ impl NodeArgs {
             recover_at: self.recover_at.or(file.recover_at),
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             devnet_keys: self.devnet_keys.or(file.devnet_keys),
+            devnet_accounts: self.devnet_accounts.or(file.devnet_accounts),
             log_json: self.log_json.or(file.log_json),
             shared: self.shared.merge_with_file(file.shared),
             upstream: self.upstream.merge_with_file(file.upstream),

@@ -100,11 +100,14 @@ fn format_member_command_result(
                 format!("--raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}");
             let genesis = datadir.join("genesis.json");
 
-            let devnet = parse_devnet_member_dir(datadir);
-            out += &match devnet.and_then(|(root, _)| LastRunSettings::read(&root).added_member) {
-                Some(options) => devnet_start_instructions(*id, &genesis, &joining_flags, &options),
-                None => start_instructions(*id, &genesis, &joining_flags),
-            };
+            if let Some((root, _)) = parse_devnet_member_dir(datadir)
+                && let Some(mut options) = LastRunSettings::read(&root).added_member
+            {
+                options.flags.push(format!("--devnet-accounts={}", root.display()));
+                out += &devnet_start_instructions(*id, &genesis, &joining_flags, &options);
+            } else {
+                out += &start_instructions(*id, &genesis, &joining_flags);
+            }
             out += &format!(
                 "\nthen, when `blockraft member list` shows no lag:\n  \
                  blockraft member promote {id} --datadir {}",

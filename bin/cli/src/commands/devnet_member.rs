@@ -122,17 +122,34 @@ fn has_test_methods(args: &NodeArgs) -> anyhow::Result<bool> {
     Ok(genesis.flatten().is_none_or(|it| it.options.development && !it.options.engine))
 }
 
-/// Unlocks the accounts of a devnet on a member that is started with its `node.toml`.
-fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
-    let Some((config, id)) = args.config.as_ref().zip(args.node_id) else { return Ok(()) };
+/// Returns the directory of the devnet that `--devnet-accounts` names, or whose `node.toml` the
+/// member is started with.
+fn devnet_with_accounts(args: &NodeArgs) -> anyhow::Result<Option<PathBuf>> {
+    if let Some(root) = &args.devnet_accounts {
+        anyhow::ensure!(
+            LastRunSettings::exists(root),
+            "{} is not the directory of a devnet: correct or remove --devnet-accounts",
+            root.display()
+        );
+        return Ok(Some(root.clone()));
+    }
+
+    let Some((config, id)) = args.config.as_ref().zip(args.node_id) else { return Ok(None) };
     let config = std::path::absolute(config)?;
+    if !config.ends_with(format!("node-{id}/node.toml")) {
+        return Ok(None);
+    }
+    Ok(config.ancestors().nth(2).filter(|root| LastRunSettings::exists(root)).map(Path::to_owned))
+}
+
+/// Unlocks the accounts of a devnet on a member that is started by hand.
+fn unlock_devnet_accounts(args: &mut NodeArgs) -> anyhow::Result<()> {
     // A following node has no pool to take the nonces of its own transactions from.
     if args.devnet_keys.is_none()
         && !args.follow.is_enabled()
-        && config.ends_with(format!("node-{id}/node.toml"))
-        && let Some(root) = config.ancestors().nth(2).filter(|root| LastRunSettings::exists(root))
+        && let Some(root) = devnet_with_accounts(args)?
     {
-        let run = LastRunSettings::read(root);
+        let run = LastRunSettings::read(&root);
         let accounts = run.accessible_accounts(args.shared.key.test_key.is_some());
         let signers = accounts.iter().take(run.unlocked_count).map(|account| account.signer());
         args.devnet_keys = Some(signers.collect::<Result<_, _>>()?);

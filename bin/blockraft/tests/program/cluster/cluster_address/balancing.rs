@@ -13,7 +13,7 @@ use crate::cluster::{
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::UNPERSISTED_BLOCK_COUNT_MAX;
-use blockraft_test_support::{ChildProcessGuard, http_get, report_skipped_test};
+use blockraft_test_support::{ChildProcessGuard, RpcClient, http_get, report_skipped_test};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::{
@@ -178,6 +178,8 @@ async fn command_of_member_add_starts_a_member_that_shares_the_load() {
 
     for (flags, variables, secrets) in [
         (&[][..], &[][..], &[][..]),
+        (&["--accounts=30"][..], &[][..], &[][..]),
+        (&["-m", "zoo zoo zoo zoo zoo zoo zoo zoo zoo zoo zoo wrong"][..], &[][..], &keys[..]),
         (&limits[..], &inherited[..], &keys[..]),
         (&[][..], &inherited[..], &follow[..]),
     ] {
@@ -212,6 +214,14 @@ async fn command_of_member_add_starts_a_member_that_shares_the_load() {
         let _added = ChildProcessGuard::spawn(shell.envs(secrets.iter().copied()));
         wait_until_ready(&format!("http://127.0.0.1:{port}")).await;
         wait_for_shares(net.cluster_url.as_ref().unwrap(), &[1, 2]).await;
+
+        let path = if secrets == keys { "the-test-key" } else { "" };
+        let [own, added] = [RpcClient::new(&net.nodes[0].url), RpcClient::localhost(port)]
+            .map(|client| client.with_path(path).call("eth_accounts", json!([])));
+        assert_eq!(added, own, "{flags:?}");
+        for key in serde_json::from_str::<Value>(&recorded).unwrap()["keys"].as_array().unwrap() {
+            assert!(!text.contains(&key.as_str().unwrap()[2..]), "{text}");
+        }
     }
 }
 
