@@ -4,7 +4,6 @@ use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, U256, address, utils::parse_ether};
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
 use anyhow::Context;
-use blockraft_primitives::GenesisAllocation;
 use k256::ecdsa::SigningKey;
 use serde::Serialize;
 
@@ -80,12 +79,5 @@ pub(crate) fn fund_accounts(genesis: &mut Genesis, accounts: &[DevAccount], bala
     let balance = balance.unwrap_or_else(default_balance);
     for account in accounts {
         genesis.alloc.entry(account.address).or_default().balance = balance;
-    }
-}
-
-/// Copies each account's balance from the genesis allocation.
-pub(crate) fn read_genesis_balances(genesis: &GenesisAllocation, accounts: &mut [DevAccount]) {
-    for account in accounts {
-        account.balance = genesis.get(account.address).map_or(U256::ZERO, |a| a.balance);
     }
 }

@@ -20,6 +20,7 @@ pub(crate) mod engine_api;
 pub(crate) mod export;
 pub(crate) mod forwarder;
 pub(crate) mod genesis;
+pub(crate) mod genesis_balances;
 pub(crate) mod genesis_check_cache;
 pub(crate) mod health;
 pub(crate) mod import;

@@ -180,7 +180,7 @@ impl DataDir {
     /// Reads the genesis with its accounts, or returns `None` if the directory was never
     /// initialised.
     pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
-        Ok(self.read_genesis_and_digest()?.0)
+        Ok(self.read_genesis_and_digest(&self.root)?.0)
     }
 
     /// Reads the whole genesis, which must have the recorded rules and the hash of the stored
@@ -189,7 +189,7 @@ impl DataDir {
         &self,
         hash: B256,
     ) -> Result<(ClusterGenesis, FileDigest), StorageError> {
-        let (genesis, digest) = self.read_genesis_and_digest()?;
+        let (genesis, digest) = self.read_genesis_and_digest(&self.root)?;
         let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
         self.verify_genesis(&genesis, hash)?;
         Ok((genesis, digest))
@@ -197,13 +197,14 @@ impl DataDir {
 
     fn read_genesis_and_digest(
         &self,
+        workspace: &Path,
     ) -> Result<(Option<ClusterGenesis>, FileDigest), StorageError> {
         let mut digest = FileDigest::default();
         let genesis = self.read_genesis_with(|file| {
             let mut input = DigestingStream::new(file);
             let genesis = ClusterGenesis::from_stored_json_in(
                 &mut input,
-                crate::genesis_workspace(&self.root),
+                crate::genesis_workspace(workspace),
             );
             digest = input.digest;
             genesis
@@ -240,7 +241,7 @@ impl DataDir {
             opened => opened.map_err(|error| StorageError::io(&path, error).into_inaccessible())?,
         };
         let genesis = read(file).map_err(|source| match source {
-            GenesisError::Workspace(error) => StorageError::io(&self.root, error),
+            GenesisError::Workspace(error) => StorageError::TemporaryFile(error),
             source => StorageError::InvalidGenesis { path, source },
         })?;
         Ok(Some(self.without_neutral_edits(genesis)))
@@ -262,7 +263,7 @@ impl DataDir {
     /// place. The caller holds the lock.
     pub(crate) fn install_staged_genesis(&self) -> Result<(), StorageError> {
         let Some(path) = self.staged_genesis_path() else { return Ok(()) };
-        let (genesis, digest) = self.read_genesis_and_digest()?;
+        let (genesis, digest) = self.read_genesis_and_digest(&self.root)?;
         let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
         self.write_identity_and_rules(&self.read_identity()?, &genesis, digest)?;
         rename_durably(&path, &self.root.join(GENESIS_FILE))

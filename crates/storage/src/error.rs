@@ -51,6 +51,9 @@ pub enum StorageError {
         /// The path of the MDBX environment or file that was being written.
         path: PathBuf,
     },
+    /// A temporary file for the accounts of a genesis cannot be written or read.
+    #[error("cannot sort the accounts on disk: {0}")]
+    TemporaryFile(io::Error),
     /// There is not enough free space to start an operation. Nothing was written.
     #[error("{}: too little space on this disk: {} MiB are free, {} MiB are needed", path.display(), free >> 20, needed.div_ceil(1 << 20))]
     InsufficientSpace {
@@ -321,6 +324,12 @@ impl StorageError {
     /// Returns whether the error is caused by a lack of space. Such a call may be repeated once
     /// space is available.
     pub fn is_out_of_space(&self) -> bool {
+        if let Self::TemporaryFile(error) = self {
+            return matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            );
+        }
         matches!(
             self,
             Self::MapFull { .. }

@@ -55,7 +55,7 @@ pub use datadir::durable_write::{
 };
 pub use datadir::file_removal::remove_file_if_exists;
 pub use datadir::genesis_summary::GivenGenesisFile;
-pub use datadir::genesis_workspace::genesis_workspace;
+pub use datadir::genesis_workspace::{genesis_workspace, place_with_most_space};
 pub use datadir::marker_file::MarkerFile;
 pub use datadir::open_file_limit::raise_open_file_limit;
 pub use datadir::resource_budget::{ResourceBudget, budgeted_cache_bytes};

@@ -184,7 +184,7 @@ impl Store {
         let database =
             GenerationDatabase::open(current, genesis.clone(), options, dir_lock.clone())?;
         if options.is_durable {
-            dir.verify_accounts_or_record_rules(&genesis)?;
+            dir.verify_accounts_or_record_rules(&genesis, true)?;
         }
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(load_settings(&genesis, &database)?);

@@ -14,7 +14,7 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
 use blockraft_primitives::{
-    ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, Hardfork, NodeId,
+    ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, GenesisError, Hardfork, NodeId,
     PoaGenesisTransition,
 };
 use blockraft_storage::{
@@ -23,7 +23,7 @@ use blockraft_storage::{
 use std::{
     fs::{self, File},
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::Path,
     process::ExitCode,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -112,8 +112,14 @@ pub(crate) fn read_genesis(path: &Path, workspace: &Path) -> anyhow::Result<Clus
 
 /// Reads and checks a genesis file. Its accounts are skipped if `datadir` already began with them.
 pub(crate) fn read_given_genesis(path: &Path, datadir: &Path) -> anyhow::Result<GivenGenesisFile> {
-    let given = GivenGenesisFile::read(open_genesis(path)?, datadir)
-        .with_context(|| path.display().to_string())?;
+    let given = GivenGenesisFile::read(open_genesis(path)?, datadir);
+    let mut context = path.display().to_string();
+    if matches!(given, Err(GenesisError::Workspace(_))) && datadir_has_chain(datadir) {
+        context = format!(
+            "cannot compare {context} with the existing chain (free some disk space, or start the node without --genesis)"
+        );
+    }
+    let given = given.context(context)?;
     print_genesis_findings(path, &given.genesis);
     Ok(given)
 }
@@ -174,7 +180,9 @@ pub(crate) fn prepare_datadir_from_genesis_file(
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<ClusterGenesis> {
+    let mut state_root = None;
     let prepared = read_given_genesis(file, datadir).and_then(|given| {
+        state_root = Some(given.genesis.header.state_root);
         let genesis = adapt(given.genesis.clone())?;
         let genesis = stored_genesis_of_reset_fork(datadir, &genesis).unwrap_or(genesis);
         prepare_datadir(datadir, &genesis, node_id, cluster_name)?;
@@ -196,7 +204,18 @@ pub(crate) fn prepare_datadir_from_genesis_file(
             // Both have one state root, so the accounts are the same.
             Ok(ClusterGenesis { accounts: genesis.accounts, ..stored })
         }
-        Err(_) if is_legacy_datadir_of_genesis_file(datadir, file, node_id, cluster_name) => {
+        Err(error) if matches!(error.downcast_ref(), Some(GenesisError::Workspace(_))) => {
+            Err(error)
+        }
+        Err(_)
+            if is_legacy_datadir_of_genesis_file(
+                datadir,
+                file,
+                state_root,
+                node_id,
+                cluster_name,
+            ) =>
+        {
             terminal_output::print_progress(&format!(
                 "{} was created by an earlier release, which interpreted {} differently; the existing chain is unchanged",
                 datadir.display(),
@@ -221,10 +240,12 @@ pub(crate) fn accept_added_transitions(
     cluster_name: &str,
     error: anyhow::Error,
 ) -> anyhow::Result<Vec<PoaGenesisTransition>> {
-    let given =
-        fs::File::open(file).ok().and_then(|file| GivenGenesisFile::read(file, datadir).ok());
-    let stored = blockraft_storage::read_stored_rules(datadir).ok().flatten();
-    let Some((given, stored)) = given.zip(stored) else { return Err(error) };
+    let Ok(Some(stored)) = blockraft_storage::read_stored_rules(datadir) else { return Err(error) };
+    if stored.spec.poa_schedule().is_none() || error.is::<GenesisError>() {
+        return Err(error);
+    }
+    let given = File::open(file).ok().and_then(|file| GivenGenesisFile::read(file, datadir).ok());
+    let Some(given) = given else { return Err(error) };
     let added = stored.poa_transitions_added_by(&given.genesis).ok_or(error)?;
     check_genesis_json_keys(&given.genesis)?;
     prepare_datadir(datadir, &stored, node_id, cluster_name)?;
@@ -258,15 +279,17 @@ pub(crate) fn accept_unrecorded_cluster_name(
 }
 
 /// Returns whether an earlier release created the data directory from this genesis file. Such
-/// releases ignored JSON keys with a different letter case.
+/// releases ignored JSON keys with a different letter case. `state_root` is that of the file's
+/// accounts, if they could be read.
 fn is_legacy_datadir_of_genesis_file(
     datadir: &Path,
     file: &Path,
+    state_root: Option<B256>,
     node_id: NodeId,
     cluster_name: &str,
 ) -> bool {
     let Ok(Some(stored)) = blockraft_storage::read_stored_rules(datadir) else { return false };
-    let Some(genesis) = read_legacy_genesis(file, datadir, &stored) else { return false };
+    let Some(genesis) = read_legacy_genesis(file, datadir, state_root) else { return false };
     stored.hash() == genesis.hash()
         && prepare_datadir(datadir, &genesis, node_id, cluster_name).is_ok()
 }
@@ -275,27 +298,16 @@ fn is_legacy_datadir_of_genesis_file(
 fn read_legacy_genesis(
     file: &Path,
     datadir: &Path,
-    stored: &ClusterGenesis,
+    state_root: Option<B256>,
 ) -> Option<ClusterGenesis> {
     if fs::metadata(file).ok()?.len() <= IN_MEMORY_GENESIS_BYTES_MAX {
         return ClusterGenesis::from_json(&fs::read_to_string(file).ok()?).ok();
     }
-    // The rules are much cheaper to compare than the accounts.
-    let rules = ClusterGenesis::from_stored_json_without_accounts(
-        File::open(file).ok()?,
-        stored.header.state_root,
-    )
-    .ok()?;
-    if genesis_identity_hashes(&rules) != genesis_identity_hashes(stored) {
-        return None;
+    let mut file = File::open(file).ok()?;
+    match state_root {
+        Some(root) => ClusterGenesis::from_stored_json_without_accounts(file, root).ok(),
+        None => ClusterGenesis::from_stored_json_in(&mut file, genesis_workspace(datadir)).ok(),
     }
-    ClusterGenesis::from_stored_json_in(&mut File::open(file).ok()?, genesis_workspace(datadir))
-        .ok()
-}
-
-/// Returns a path on the disk that holds the chain of `dev` or `devnet`.
-pub(crate) fn development_workspace(args: &DevChainArgs) -> PathBuf {
-    args.datadir.clone().unwrap_or_else(std::env::temp_dir)
 }
 
 /// Returns the genesis of `dev` and `devnet`: the `--genesis` file, or the built-in one with
@@ -303,11 +315,12 @@ pub(crate) fn development_workspace(args: &DevChainArgs) -> PathBuf {
 /// as a development chain.
 pub(crate) fn development_genesis(
     args: &DevChainArgs,
+    file: Option<ClusterGenesis>,
     accounts: &[DevAccount],
     block_time_ms: Option<u64>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let base = match &args.genesis {
-        Some(path) => read_genesis(path, &development_workspace(args))?,
+    let base = match file {
+        Some(file) => file,
         None => {
             let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
                 .context("cannot parse the built-in genesis")?

@@ -3,6 +3,7 @@
 
 use crate::{
     accounts::{self, DevAccount},
+    commands::genesis_balances::GenesisBalances,
     system::{terminal_output, text_file},
 };
 use alloy_primitives::B256;
@@ -22,6 +23,7 @@ const LAST_RUN_FILE: &str = "last-run.json";
 pub(crate) struct LastRunSettings {
     /// The private keys of the chain's accounts. The mnemonic is never stored.
     pub(crate) keys: Vec<B256>,
+    pub(crate) genesis_balances: GenesisBalances,
     /// The number of accounts that the run unlocked.
     pub(crate) unlocked_count: usize,
     pub(crate) had_test_key: bool,

@@ -41,6 +41,7 @@ pub(crate) fn run(
     args: NodeArgs,
     continue_fork: impl AsyncFnOnce(
         &ClusterGenesis,
+        &Path,
         Arc<UpstreamClient>,
     ) -> anyhow::Result<PersistentForkOptions>,
 ) -> anyhow::Result<ExitCode> {
@@ -68,9 +69,9 @@ pub(crate) fn run(
     let (runtime, rpc_runtime) = runtimes::create_member_runtimes()?;
     config.rpc.runtime = RpcRuntime::Dedicated(rpc_runtime.handle().clone());
     if let Some(upstream) = config.fork.upstream.clone()
-        && let Some(genesis) = blockraft_storage::read_stored_genesis(&config.datadir)?
+        && let Some(genesis) = blockraft_storage::read_stored_rules(&config.datadir)?
     {
-        config.fork = runtime.block_on(continue_fork(&genesis, upstream))?;
+        config.fork = runtime.block_on(continue_fork(&genesis, &config.datadir, upstream))?;
     }
     runtime.block_on(serve_with_auto_repair(config, exit_with_parent))
 }

@@ -120,8 +120,7 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
 }
 
 fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
-    let is_on_disk = !is_standard_input(file) && (file.is_file() || file.is_dir());
-    let workspace = if is_on_disk { file.to_owned() } else { std::env::temp_dir() };
+    let workspace = blockraft_storage::place_with_most_space(file);
     let (backup, name) = open_backup(file, &workspace)?;
     let has_genesis = backup.genesis().is_some();
     let genesis = choose_genesis(&backup, genesis, &workspace)?;
@@ -223,7 +222,9 @@ fn choose_genesis(
     file: Option<&Path>,
     workspace: &Path,
 ) -> anyhow::Result<Option<ClusterGenesis>> {
-    let Some(file) = file else { return Ok(backup.genesis().cloned()) };
+    let Some(file) = file.filter(|file| !backup.has_genesis_file(file)) else {
+        return Ok(backup.genesis().cloned());
+    };
     let given = init::read_genesis(file, workspace)?;
     let Some(embedded) = backup.genesis() else { return Ok(Some(given)) };
     let given = given

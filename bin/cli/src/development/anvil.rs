@@ -8,6 +8,7 @@ use crate::{
     accounts::{self, DevAccount},
     cli::{AnvilArgs, BlockTimeMs, NodeArgs, SharedNodeArgs, TransactionOrder},
     commands::artifact_store::ArtifactDirectories,
+    commands::genesis_balances::GenesisBalances,
     development::{
         datadir::create_temp_datadir,
         fork::{self, ForkedChain},
@@ -89,7 +90,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let opener =
         fork_reset::AnvilForkOpener { args: args.clone(), accounts: accounts.clone(), local_addr };
     accounts.extend(genesis::read_init_file_signers(&args, &accounts)?);
-    accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
+    GenesisBalances::default().fill_in(&genesis, &mut accounts);
     let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {

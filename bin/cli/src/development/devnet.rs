@@ -97,6 +97,7 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
         seed.install(&plan.genesis, &plan.fork_options, &plan.seeded_members(), &plan.last_run)?;
     }
     let file_errors = plan.write_files()?;
+    plan.retain_small_genesis_only();
     logging::start_forwarder_logging();
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;

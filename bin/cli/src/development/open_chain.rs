@@ -12,12 +12,15 @@ use crate::{
 };
 use alloy_primitives::utils::format_ether;
 use blockraft_primitives::{ClusterGenesis, NodeId};
-use blockraft_storage::StorageError;
+use blockraft_storage::{GivenGenesisFile, StorageError};
 use std::path::Path;
 
 /// The new or existing chain that `dev` or `devnet` serves.
 pub(super) struct OpenedDevChain {
+    /// The genesis, which may lack its accounts if the chain exists.
     pub(super) genesis: ClusterGenesis,
+    /// The file of `--genesis`, to be recorded once the data directory is prepared.
+    pub(super) given_file: Option<GivenGenesisFile>,
     /// The development accounts for which the node signs transactions.
     pub(super) accounts: Vec<DevAccount>,
     /// The accounts' mnemonic; empty if only their keys are known.
@@ -33,9 +36,9 @@ pub(super) fn open_or_create_chain(
     datadir: &Path,
     args: &DevChainArgs,
     key: &TestKeyArg,
-    create: impl FnOnce(&[DevAccount]) -> anyhow::Result<ClusterGenesis>,
+    create: impl FnOnce(Option<ClusterGenesis>, &[DevAccount]) -> anyhow::Result<ClusterGenesis>,
 ) -> anyhow::Result<OpenedDevChain> {
-    let stored = blockraft_storage::read_stored_genesis(datadir)?;
+    let stored = blockraft_storage::read_stored_rules(datadir)?;
     let mut last_run =
         if stored.is_some() { LastRunSettings::read(root) } else { LastRunSettings::default() };
     let has_test_key = key.test_key.is_some();
@@ -46,17 +49,28 @@ pub(super) fn open_or_create_chain(
         );
     }
     let mut accounts = requested_accounts(args, &last_run, has_test_key)?;
+
+    let mut given_file =
+        args.genesis.as_ref().map(|path| init::read_given_genesis(path, datadir)).transpose()?;
+    let file = given_file.as_mut().map(|given| {
+        let rules = given.genesis.without_accounts();
+        std::mem::replace(&mut given.genesis, rules)
+    });
     let genesis = match stored {
-        None => create(&accounts)?,
-        Some(stored) => {
-            if args.genesis.is_none() {
-                drop_unknown_accounts(args, &stored, &last_run, &mut accounts);
+        None => create(file, &accounts)?,
+        Some(mut stored) => {
+            if !last_run.genesis_balances.look_up(&stored, &accounts) {
+                stored = blockraft_storage::read_stored_genesis(datadir)?.unwrap_or(stored);
+                last_run.genesis_balances.look_up(&stored, &accounts);
             }
-            for conflict in ignored_flag_warnings(args, &stored, &accounts) {
+            if args.genesis.is_none() {
+                drop_unknown_accounts(args, &last_run, &mut accounts);
+            }
+            for conflict in ignored_flag_warnings(args, &stored, &last_run, &accounts) {
                 terminal_output::print_warning(&conflict);
             }
             match args.genesis {
-                Some(_) => reconcile_genesis_file(create(&accounts)?, stored),
+                Some(_) => reconcile_genesis_file(create(file, &accounts)?, stored),
                 None => stored,
             }
         }
@@ -70,7 +84,7 @@ pub(super) fn open_or_create_chain(
     }
     let public = accounts::are_public_test_accounts(&accounts).then_some(DEV_MNEMONIC);
     let mnemonic = args.mnemonic.as_deref().or(public).unwrap_or_default().to_owned();
-    Ok(OpenedDevChain { genesis, accounts, mnemonic, last_run })
+    Ok(OpenedDevChain { genesis, given_file, accounts, mnemonic, last_run })
 }
 
 /// Settles `--timestamp`, which applies only to the built-in genesis. `defaults_to_now` is for test
@@ -146,13 +160,13 @@ fn requested_accounts(
 /// run.
 fn drop_unknown_accounts(
     args: &DevChainArgs,
-    stored: &ClusterGenesis,
     last_run: &LastRunSettings,
     accounts: &mut Vec<DevAccount>,
 ) {
     let count = accounts.len();
     accounts.retain(|it| {
-        last_run.keys.contains(&it.private_key) || stored.accounts.get(it.address).is_some()
+        last_run.keys.contains(&it.private_key)
+            || last_run.genesis_balances.get(it.address).is_some()
     });
     let flags = match (&args.mnemonic, args.accounts) {
         (Some(_), Some(_)) => "--mnemonic and --accounts",
@@ -172,6 +186,7 @@ fn drop_unknown_accounts(
 fn ignored_flag_warnings(
     args: &DevChainArgs,
     stored: &ClusterGenesis,
+    last_run: &LastRunSettings,
     accounts: &[DevAccount],
 ) -> Vec<String> {
     // There is no `..`, so that a new flag must be considered here.
@@ -192,8 +207,8 @@ fn ignored_flag_warnings(
         resources: _,
     } = args;
     let stored_hardfork = format!("{:?}", stored.spec.active_hardfork(&stored.header));
-    let first = accounts.first().and_then(|account| stored.accounts.get(account.address));
-    let funds = first.map(|account| account.balance).unwrap_or_default();
+    let first = accounts.first().and_then(|account| last_run.genesis_balances.get(account.address));
+    let funds = first.unwrap_or_default();
     let ether = |wei| format_ether(wei).trim_end_matches('0').trim_end_matches('.').to_owned();
     let number = |number: u64| number.to_string();
     // `now` is the time of the first start, so a service can repeat it.

@@ -1,7 +1,6 @@
 //! `blockraft dev`: runs a single development node in this process, with instant blocks.
 
 use crate::{
-    accounts,
     cli::{BlockTimeMs, DevNodeArgs, NodeArgs},
     commands::{artifact_store::ArtifactDirectories, init, node::serve_until_stopped},
     development::{
@@ -57,13 +56,15 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         args.shared.client_name.is_some(),
     );
     let seed = ChainSeed::for_single_node(&mut args, &datadir)?;
-    let OpenedDevChain { genesis, mut accounts, mnemonic, mut last_run } =
+    let OpenedDevChain { genesis, given_file, mut accounts, mnemonic, mut last_run } =
         open_chain::open_or_create_chain(
             &datadir,
             &datadir,
             &args.chain,
             &args.shared.key,
-            |accounts| init::development_genesis(&args.chain, accounts, Some(block_time_ms)),
+            |file, accounts| {
+                init::development_genesis(&args.chain, file, accounts, Some(block_time_ms))
+            },
         )?;
     let chain = PersistentForkSetup::for_development_chain(
         &args.fork,
@@ -76,7 +77,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
     let chain = runtime.block_on(chain)?;
     let fork_summary = chain.summary();
     let PersistentForkSetup { genesis, options: fork_options } = chain;
-    accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
+    last_run.genesis_balances.fill_in(&genesis, &mut accounts);
     last_run.set_artifact_dirs(args.shared.artifacts.as_deref());
     if let Some(seed) = seed {
         // A standalone node has another Raft port in every run.
@@ -98,7 +99,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         rpc_options.artifacts = Some(Arc::new(ArtifactDirectories::open(roots, Some(&datadir))));
     }
     args.shared.key.check()?;
-    let node = StandaloneNode {
+    let mut node = StandaloneNode {
         args: NodeArgs { block_time: Some(BlockTimeMs(block_time_ms)), ..node_args },
         datadir,
         rpc_addr,
@@ -124,6 +125,10 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
         let stop = signals::wait_for_stop_signal(false);
         directory.retain_on_exit();
         last_run.write(&node.datadir);
+        node.genesis = node.genesis.without_accounts();
+        if let Some(file) = given_file {
+            file.record_in(&node.datadir);
+        }
         if checks_block_time {
             open_chain::warn_if_block_time_ignored(block_time_ms, running.block_time_ms());
         }

@@ -13,6 +13,7 @@ use serde::{
 };
 use serde_json::value::{RawValue, to_raw_value};
 use std::{
+    collections::BTreeMap,
     fmt,
     hash::{DefaultHasher, Hash, Hasher},
     sync::Arc,
@@ -20,6 +21,8 @@ use std::{
 
 const ACCOUNT_KEYS: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 const ADDRESS_DIGIT_COUNT: usize = 40;
+/// The maximum number of an account's invalid slots that a later entry may still replace.
+const INVALID_SLOT_COUNT_MAX: usize = 1024;
 
 /// The destination of parsed accounts.
 pub(super) struct AccountSink {
@@ -136,11 +139,7 @@ impl<'de> Visitor<'de> for AccountVisitor<'_> {
             let checksum =
                 map.next_value_seed(VisitorSeed(StorageVisitor { sink, path: Some(path) }));
             if checksum.is_err() && sink.error.is_none() {
-                sink.error = Some(invalid_value(
-                    path,
-                    "storage",
-                    "anything but an object of hexadecimal strings",
-                ));
+                sink.error = Some(invalid_value(path, "storage", "anything but an object"));
             }
             fields.push((key, to_raw_value(&checksum?).map_err(A::Error::custom)?));
         }
@@ -163,15 +162,24 @@ impl<'de> Visitor<'de> for StorageVisitor<'_> {
         let Self { sink, path } = self;
         sink.builder.clear_slots();
         let mut checksum = DefaultHasher::new();
-        while let Some((key, text)) = map.next_entry::<String, String>()? {
+        let mut invalid_slots = BTreeMap::new();
+        while invalid_slots.len() <= INVALID_SLOT_COUNT_MAX
+            && let Some(key) = map.next_key::<String>()?
+        {
+            let text = map.next_value::<String>();
+            if text.is_err()
+                && let Some(path) = path
+            {
+                sink.error =
+                    Some(invalid_value(path, &format!("storage.{key}"), "anything but a string"));
+            }
+            let text = text?;
+            invalid_slots.remove(&key);
             let (slot, value) = match (parse_padded_hex(&key), parse_padded_hex(&text), path) {
                 (Some(slot), Some(value), _) => (slot, value),
-                (_, _, Some(path)) => {
-                    return Err(sink.fail(invalid_value(
-                        path,
-                        "storage",
-                        &format!("{{{key:?}:{text:?}}}"),
-                    )));
+                (_, _, Some(_)) => {
+                    invalid_slots.insert(key, text);
+                    continue;
                 }
                 (slot, _, None) => {
                     let word = truncate_for_message(if slot.is_none() { &key } else { &text });
@@ -184,6 +192,14 @@ impl<'de> Visitor<'de> for StorageVisitor<'_> {
             if let Err(error) = sink.builder.add_slot(slot, value, rank) {
                 return Err(sink.fail(GenesisError::Workspace(error)));
             }
+        }
+
+        if let Some((path, (key, text))) = path.zip(invalid_slots.pop_first()) {
+            return Err(sink.fail(invalid_value(
+                path,
+                "storage",
+                &format!("{{{key:?}:{text:?}}}"),
+            )));
         }
         Ok(Some(checksum.finish()))
     }

@@ -205,12 +205,29 @@ fn missing_or_invalid_genesis_fields_are_reported() {
     let cases = [
         (json!({ "balance": "lots" }), "balance` cannot be \"lots\""),
         (json!({ "nonce": "0x1ffffffffffffffff" }), "nonce` cannot be \"0x1ffffffffffffffff\""),
+        (json!({ "storage": { "0x7": 2 } }), "storage.0x7` cannot be anything but a string"),
+        (json!({ "storage": [] }), "storage` cannot be anything but an object"),
         (json!({ "code": "0xzz" }), "code` cannot be \"0xzz\""),
         (json!({ "storage": { "0x0": "0xzz" } }), "storage` cannot be {\"0x0\":\"0xzz\"}"),
     ];
     for (account, expected) in cases {
         let expected = format!("{invalid} `alloc.{address}.{expected}");
         assert_eq!(alloc(json!({ address.clone(): account })), expected);
+    }
+}
+
+#[test]
+fn repeated_slot_takes_the_last_value_of_its_highest_spelling() {
+    let hash = |slots: &str| {
+        let alloc = format!(r#"{{"{}":{{"storage":{{{slots}}}}}}}"#, Address::ZERO);
+        let file = format!(r#"{{"config":{{"chainId":1}},"gasLimit":1,"alloc":{alloc}}}"#);
+        read(&file).ok().map(|genesis| genesis.hash())
+    };
+    for slots in [r#""1":"3","1":"2""#, r#""1":"zz","1":"2""#, r#""1":"2","01":"3""#] {
+        assert_eq!(hash(slots).unwrap(), hash(r#""1":"2""#).unwrap(), "{slots}");
+    }
+    for slots in [r#""1":"2","1":"zz""#, r#""01":"zz","1":"2""#, r#""z":"1","z":"2""#] {
+        assert_eq!(hash(slots), None, "{slots}");
     }
 }
 

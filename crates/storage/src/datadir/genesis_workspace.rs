@@ -1,8 +1,11 @@
 //! Temporary files and hashing for a genesis that may be larger than memory.
 
-use crate::ResourceBudget;
+use crate::{ResourceBudget, disk_space};
 use alloy_primitives::B256;
-use blockraft_primitives::{GenesisAllocation, GenesisEntry, GenesisWorkspace, ScratchFile};
+use blockraft_primitives::{
+    GenesisAllocation, GenesisEntry, GenesisWorkspace, ScratchFile,
+    limits::LEADER_FREE_DISK_BYTES_MIN,
+};
 use blockraft_trie::{StreamingSubtrieHasher, assemble_state_root};
 use std::{
     env,
@@ -16,6 +19,8 @@ use std::{
 
 /// The largest sort buffer. All runs are merged in one pass, so a larger one saves no I/O.
 const SORT_BUFFER_BYTES_MAX: u64 = 32 << 20;
+/// The disk space that temporary files leave to a running member.
+const RESERVED_DISK_BYTES: u64 = 2 * LEADER_FREE_DISK_BYTES_MIN;
 /// Beyond this number of keys, progress is logged only at its multiples.
 const SPARSE_PROGRESS_KEY_COUNT: u64 = 5_000_000;
 
@@ -38,6 +43,13 @@ pub fn genesis_workspace(path: &Path) -> Arc<dyn GenesisWorkspace> {
     Arc::new(DiskWorkspace { path: path.to_owned(), sort_buffer_bytes: bytes as usize })
 }
 
+/// Returns `path`, or the system's temporary folder if its disk has more free space.
+pub fn place_with_most_space(path: &Path) -> PathBuf {
+    let free_bytes = |path: &Path| disk_space(path).map_or(0, |space| space.free_bytes);
+    let temporary = env::temp_dir();
+    if free_bytes(&temporary) > free_bytes(path) { temporary } else { path.to_owned() }
+}
+
 impl GenesisWorkspace for DiskWorkspace {
     fn sort_buffer_bytes(&self) -> usize {
         self.sort_buffer_bytes
@@ -46,12 +58,7 @@ impl GenesisWorkspace for DiskWorkspace {
     fn create_file(&self) -> io::Result<Box<dyn ScratchFile>> {
         let folder = self.path.ancestors().find(|folder| folder.is_dir());
         match create_unnamed_file(folder.unwrap_or_else(|| Path::new("."))) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
-                ) =>
-            {
+            Err(error) if error.kind() != ErrorKind::StorageFull => {
                 create_unnamed_file(&env::temp_dir())
             }
             created => created,
@@ -97,6 +104,17 @@ impl GenesisWorkspace for DiskWorkspace {
 
 impl ScratchFile for UnnamedFile {
     fn append_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let needed = RESERVED_DISK_BYTES + bytes.len() as u64;
+        if disk_space(&self.folder).is_ok_and(|space| space.free_bytes < needed) {
+            let problem = format!(
+                "no space left on device, apart from a reserve of {} MiB",
+                RESERVED_DISK_BYTES >> 20
+            );
+            return Err(with_folder(
+                &self.folder,
+                &io::Error::new(ErrorKind::StorageFull, problem),
+            ));
+        }
         self.file.write_all(bytes).map_err(|error| with_folder(&self.folder, &error))
     }
 

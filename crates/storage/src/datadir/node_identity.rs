@@ -13,7 +13,7 @@ use crate::{NodeIdentity, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
-use std::os::unix::fs::MetadataExt;
+use std::{fs::File, os::unix::fs::MetadataExt, path::Path};
 
 /// The maximum number of changed genesis keys that an error message lists.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
@@ -108,35 +108,58 @@ impl DataDir {
         Ok(self.read_genesis()?.as_ref().map(ClusterGenesis::without_accounts))
     }
 
-    /// Returns the rules and the digest of a genesis file that describes the block with this hash.
-    /// The accounts are parsed only if that digest is not recorded.
-    pub(crate) fn read_verified_rules(
+    /// Verifies that the genesis file describes the block with this hash. Returns the rules and the
+    /// file's digest if a backup can copy its bytes. After an edit of `config`, which the cluster
+    /// id covers, returns the original genesis with its accounts instead.
+    pub(crate) fn read_genesis_for_backup(
         &self,
         hash: B256,
-    ) -> Result<(ClusterGenesis, FileDigest), StorageError> {
+        workspace: &Path,
+    ) -> Result<(ClusterGenesis, Option<FileDigest>), StorageError> {
         if let Some((Some(digest), state_root)) = self.recorded_digest_and_root()
             && self.genesis_digest().ok() == Some(digest)
         {
             let rules = self.read_genesis_rules(state_root)?;
-            return self.verify_genesis(&rules, hash).map(|()| (rules, digest));
+            self.verify_genesis(&rules, hash)?;
+            if self.file_has_config_of(&rules) {
+                return Ok((rules, Some(digest)));
+            }
         }
-        let (genesis, digest) = self.read_verified_genesis(hash)?;
-        Ok((genesis.without_accounts(), digest))
+
+        let (genesis, digest) = self.read_genesis_and_digest(workspace)?;
+        let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
+        self.verify_genesis(&genesis, hash)?;
+        if self.file_has_config_of(&genesis) {
+            return Ok((genesis.without_accounts(), Some(digest)));
+        }
+        Ok((genesis, None))
+    }
+
+    fn file_has_config_of(&self, rules: &ClusterGenesis) -> bool {
+        let Ok(file) = File::open(self.genesis_path()) else { return false };
+        let root = rules.header.state_root;
+        let found = match super::read_text_without_allocation(&file) {
+            Some(text) => ClusterGenesis::from_stored_json_without_accounts(text.as_bytes(), root),
+            None => ClusterGenesis::from_stored_json_without_accounts(file, root),
+        };
+        found.is_ok_and(|found| found.genesis.config == rules.genesis.config)
     }
 
     /// Checks the accounts of the genesis file, unless it has the recorded version or digest.
-    /// Edited accounts are tolerated if an earlier release has accepted them.
+    /// Edited accounts are tolerated if an earlier release has accepted them. Without
+    /// `trusts_version`, the file is always checksummed, which also finds damage.
     pub(crate) fn verify_accounts_or_record_rules(
         &self,
         rules: &ClusterGenesis,
+        trusts_version: bool,
     ) -> Result<(), StorageError> {
         let IdentityFile { identity, rules: recorded } = self.read_identity_file()?;
         let recorded = recorded.filter(|entry| entry.genesis_hash == rules.hash());
         let had_edited_accounts = recorded.as_ref().map(|entry| entry.has_edited_accounts);
         let version = self.large_genesis_version();
         let digest = match recorded.as_ref().and_then(|entry| self.unchanged_digest(entry)) {
-            Some(digest) => digest,
-            None => self.genesis_digest()?,
+            Some(digest) if trusts_version => digest,
+            _ => self.genesis_digest()?,
         };
 
         let mut current = StoredGenesisConfig::new(rules, version, digest);
@@ -151,7 +174,7 @@ impl DataDir {
             match self.read_verified_genesis(rules.hash()) {
                 Ok((_, digest)) => current.digest = Some(digest),
                 // The member does not need the accounts, and a backup verifies them itself.
-                Err(error) if error.is_out_of_space() => {
+                Err(error @ StorageError::TemporaryFile(_)) => {
                     tracing::warn!(%error, "the accounts in genesis.json will be verified at the next start");
                     return Ok(());
                 }

@@ -115,7 +115,7 @@ impl MaintenanceStore {
             .read_meta()?
             .ok_or_else(|| StorageError::unrepairable(place(), "the chain is empty"))?;
         dir.verify_genesis(&genesis, meta.genesis)?;
-        dir.verify_accounts_or_record_rules(&genesis)?;
+        dir.verify_accounts_or_record_rules(&genesis, false)?;
         ensure_chain_not_outdated(&dir, &generation, &chain, &log, options)?;
         migrate::blocks::register_legacy_blocks(&chain)?;
         migrate::blocks::convert_legacy_blocks(&chain)?;

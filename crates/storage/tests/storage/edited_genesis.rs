@@ -134,5 +134,6 @@ fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
             is_refused.then_some(true),
             "{seconds}"
         );
+        assert_eq!(MaintenanceStore::open(dir.path(), options(8)).is_err(), *text == edited);
     }
 }

@@ -169,7 +169,7 @@ fn creation_that_cannot_write_a_temporary_file_leaves_nothing_and_can_be_repeate
 fn only_a_stored_file_with_the_chains_accounts_is_opened_and_backed_up() {
     let genesis = ClusterGenesis::from_file(large_file().as_bytes()).unwrap();
     for has_digest in [true, false] {
-        for change in ["copied", "reformatted", "utf-16", "edited"] {
+        for change in ["copied", "reformatted", "utf-16", "commented", "edited"] {
             let dir = TempDir::new().unwrap();
             let [datadir, file, folder] =
                 ["data", "file", "folder"].map(|name| dir.path().join(name));
@@ -181,7 +181,10 @@ fn only_a_stored_file_with_the_chains_accounts_is_opened_and_backed_up() {
             let path = datadir.join("genesis.json");
             let text = fs::read_to_string(&path).unwrap();
             let bytes = match change {
-                "copied" => text.into_bytes(),
+                "copied" => text.clone().into_bytes(),
+                "commented" => {
+                    text.replace(r#""chainId""#, r#""comment": 1, "chainId""#).into_bytes()
+                }
                 "reformatted" => text.replace('\n', "").into_bytes(),
                 "utf-16" => utf16(&text),
                 _ => text.replace("0x1234", "0x12345").into_bytes(),
@@ -205,10 +208,12 @@ fn only_a_stored_file_with_the_chains_accounts_is_opened_and_backed_up() {
                 assert_eq!(json["rules"]["digest"]["size_bytes"], bytes.len());
             });
 
+            let bytes = if change == "commented" { text.into_bytes() } else { bytes };
             for backup in [file, folder] {
                 let mut reader = BackupReader::open(&backup).unwrap();
                 let rules = reader.genesis().unwrap().clone();
                 assert!(!rules.has_accounts());
+                assert_eq!(reader.has_genesis_file(&path), change != "commented");
                 let target = dir.path().join("restored");
                 let staging =
                     StagingDataDir::create_for_restore(&target, &rules, &IDENTITY, &mut reader)

@@ -111,7 +111,7 @@ pub(super) async fn build_anvil_genesis(
 /// Returns the genesis of `dev` with anvil's chain id and gas limit.
 fn built_in_genesis() -> anyhow::Result<Genesis> {
     let chain = DevChainArgs { chain_id: Some(ANVIL_CHAIN_ID), ..DevChainArgs::default() };
-    let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
+    let genesis = init::development_genesis(&chain, None, &[], None)?.to_genesis();
     Ok(Genesis { gas_limit: ANVIL_GAS_LIMIT, ..genesis })
 }
 

@@ -34,6 +34,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The size of the largest genesis file whose accounts a running devnet keeps.
+const RETAINED_GENESIS_BYTES_MAX: u64 = 1 << 20;
 /// The block time in milliseconds if neither a flag nor a genesis file sets one. It is short, but
 /// individual blocks remain visible.
 const BLOCK_TIME_DEFAULT_MS: u64 = 250;
@@ -42,6 +44,7 @@ const BLOCK_TIME_DEFAULT_MS: u64 = 250;
 pub(super) struct DevnetLaunchPlan {
     pub(super) root_dir: PathBuf,
     pub(super) genesis: ClusterGenesis,
+    given_file: Option<blockraft_storage::GivenGenesisFile>,
     /// The name of the cluster, for a node whose directory is empty.
     cluster_name: String,
     pub(super) accounts: Vec<accounts::DevAccount>,
@@ -114,13 +117,13 @@ impl DevnetLaunchPlan {
         let existing: Vec<_> = devnet_node_dirs(&root_dir).collect();
         let first_datadir =
             reference_datadir(&existing).cloned().unwrap_or_else(|| root_dir.join("node-1"));
-        let OpenedDevChain { genesis, mut accounts, mnemonic, mut last_run } =
+        let OpenedDevChain { genesis, given_file, mut accounts, mnemonic, mut last_run } =
             open_chain::open_or_create_chain(
                 &root_dir,
                 &first_datadir,
                 &args.chain,
                 &args.shared.key,
-                |accounts| new_genesis(args, accounts),
+                |file, accounts| new_genesis(args, file, accounts),
             )?;
         let configured = existing.iter().rfind(|(_, datadir)| node_config_path(datadir).exists());
         let initial = configured.map(|(id, _)| *id).or(args.nodes);
@@ -159,7 +162,7 @@ impl DevnetLaunchPlan {
 
         let followed_hosts =
             args.follow.to_options(local_addr)?.upstreams.iter().map(|it| it.host()).collect();
-        accounts::read_genesis_balances(&genesis.accounts, &mut accounts);
+        last_run.genesis_balances.fill_in(&genesis, &mut accounts);
         let authrpc = engine_api::shared_devnet_authrpc_args(&args.shared.authrpc, &root_dir)?;
         let nodes: Vec<_> = (0..)
             .zip(listen_addresses::choose_node_ports(args, args.nodes.unwrap_or(recorded_count))?)
@@ -186,6 +189,7 @@ impl DevnetLaunchPlan {
             followed_hosts,
             root_dir,
             genesis,
+            given_file,
             cluster_name: init::read_cluster_name(&first_datadir),
             accounts,
             mnemonic,
@@ -304,7 +308,55 @@ impl DevnetLaunchPlan {
         let recorded =
             datadir_has_chain(&node.datadir).then(|| init::read_cluster_name(&node.datadir));
         let name = recorded.as_ref().unwrap_or(&self.cluster_name);
-        open_chain::prepare_dev_datadir(&node.datadir, &self.genesis, node.id, name)
+        let genesis =
+            if recorded.is_some() { self.genesis.clone() } else { self.genesis_with_accounts()? };
+        open_chain::prepare_dev_datadir(&node.datadir, &genesis, node.id, name)?;
+        if let Some(file) = &self.given_file {
+            file.record_in(&node.datadir);
+        }
+        Ok(())
+    }
+
+    /// Returns the genesis for a new member. The accounts may have to be read from another one.
+    fn genesis_with_accounts(&self) -> anyhow::Result<ClusterGenesis> {
+        if self.genesis.has_accounts() {
+            return Ok(self.genesis.clone());
+        }
+        let mut failure = anyhow::anyhow!("no member has this chain's genesis.json: put it back");
+        for (_, datadir) in devnet_node_dirs(&self.root_dir) {
+            match blockraft_storage::read_stored_genesis(&datadir) {
+                Ok(Some(stored))
+                    if init::genesis_identity_hashes(&stored)
+                        == init::genesis_identity_hashes(&self.genesis) =>
+                {
+                    let genesis = ClusterGenesis {
+                        accounts: stored.accounts.clone(),
+                        ..self.genesis.clone()
+                    };
+                    // The reset of a fork changes its accounts.
+                    return Ok(if genesis.has_accounts() { genesis } else { stored });
+                }
+                Ok(_) => {}
+                Err(error) => failure = error.into(),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Releases the accounts of a large genesis. Those of a small one stay in memory, so that even
+    /// the last member's directory can be created again.
+    pub(super) fn retain_small_genesis_only(&mut self) {
+        let is_large = self.nodes.iter().any(|node| {
+            node.datadir
+                .join("genesis.json")
+                .metadata()
+                .is_ok_and(|file| file.len() > RETAINED_GENESIS_BYTES_MAX)
+        });
+        if is_large {
+            self.genesis = self.genesis.without_accounts();
+        } else if let Ok(genesis) = self.genesis_with_accounts() {
+            self.genesis = genesis;
+        }
     }
 
     fn ensure_certificates(&self, ids: &[NodeId]) -> anyhow::Result<Vec<MemberTlsFiles>> {
@@ -319,6 +371,7 @@ impl DevnetLaunchPlan {
 /// Returns the genesis that the flags describe.
 fn new_genesis(
     args: &DevnetArgs,
+    file: Option<ClusterGenesis>,
     accounts: &[accounts::DevAccount],
 ) -> anyhow::Result<ClusterGenesis> {
     let default = args.chain.genesis.is_none().then_some(BLOCK_TIME_DEFAULT_MS);
@@ -328,9 +381,9 @@ fn new_genesis(
         .then(load_generator::load_faucet_account);
     let funded: Vec<_> = accounts.iter().cloned().chain(faucet).collect();
     if args.follow.is_enabled() {
-        followed_chain_genesis(args, &funded, block_time_ms)
+        followed_chain_genesis(args, file, &funded, block_time_ms)
     } else {
-        init::development_genesis(&args.chain, &funded, block_time_ms)
+        init::development_genesis(&args.chain, file, &funded, block_time_ms)
     }
 }
 
@@ -338,18 +391,19 @@ fn new_genesis(
 /// without the development mode.
 fn followed_chain_genesis(
     args: &DevnetArgs,
+    file: Option<ClusterGenesis>,
     funded: &[accounts::DevAccount],
     block_time_ms: Option<u64>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let DevChainArgs { genesis: file, hardfork, chain_id, gas_limit, .. } = &args.chain;
+    let DevChainArgs { hardfork, chain_id, gas_limit, .. } = &args.chain;
     if let Some(file) = file {
         anyhow::ensure!(
             hardfork.is_none() && chain_id.is_none() && gas_limit.is_none(),
             "--follow uses the genesis file unchanged: remove --hardfork, --chain-id and --gas-limit"
         );
-        return init::read_genesis(file, &init::development_workspace(&args.chain));
+        return Ok(file);
     }
-    let development = init::development_genesis(&args.chain, funded, block_time_ms)?;
+    let development = init::development_genesis(&args.chain, None, funded, block_time_ms)?;
     let mut genesis = development.to_genesis();
     let options = ClusterOptions { development: false, ..development.options };
     genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;

@@ -47,11 +47,8 @@ impl PersistentForkSetup {
         }
         let stored = blockraft_storage::read_stored_rules(datadir)?;
         let is_new = stored.is_none();
-        let genesis = if stored.is_some_and(|stored| stored.options.fork.is_some()) {
-            blockraft_storage::read_stored_genesis(datadir)?.unwrap_or(unforked_genesis)
-        } else {
-            unforked_genesis
-        };
+        let genesis =
+            stored.filter(|stored| stored.options.fork.is_some()).unwrap_or(unforked_genesis);
         let Some(ForkOriginBlock { chain_id, number, .. }) =
             ForkOriginBlock::from_genesis(&genesis)
         else {
@@ -100,7 +97,10 @@ impl PersistentForkSetup {
                 ));
             }
         }
-        Ok(Self { options: fork_options_for_stored_genesis(&genesis, upstream).await?, genesis })
+        Ok(Self {
+            options: fork_options_for_stored_genesis(&genesis, datadir, upstream).await?,
+            genesis,
+        })
     }
 
     /// Returns a one-line summary of the forked block, or `None` if the chain is not a fork.
@@ -134,7 +134,10 @@ impl PersistentForkSetup {
             upstream: Some(upstream),
             genesis_base_values: fork.backend.in_memory_values(),
             preload_keys: Vec::new(),
-            fork_opener: Some(Arc::new(ForkResetGenesisBuilder { genesis: genesis.clone() })),
+            fork_opener: Some(Arc::new(ForkResetGenesisBuilder {
+                genesis: genesis.clone(),
+                datadir: None,
+            })),
         };
         Ok(Self { genesis, options })
     }
@@ -144,6 +147,7 @@ impl PersistentForkSetup {
 /// Fails if an endpoint is known to serve another chain.
 pub(crate) async fn fork_options_for_stored_genesis(
     genesis: &ClusterGenesis,
+    datadir: &Path,
     upstream: Arc<UpstreamClient>,
 ) -> anyhow::Result<PersistentForkOptions> {
     if let Some(origin) = ForkOriginBlock::from_genesis(genesis) {
@@ -159,7 +163,10 @@ pub(crate) async fn fork_options_for_stored_genesis(
         upstream: Some(upstream),
         genesis_base_values: Vec::new(),
         preload_keys,
-        fork_opener: Some(Arc::new(ForkResetGenesisBuilder { genesis: genesis.clone() })),
+        fork_opener: Some(Arc::new(ForkResetGenesisBuilder {
+            genesis: genesis.clone(),
+            datadir: Some(datadir.to_owned()),
+        })),
     })
 }
 

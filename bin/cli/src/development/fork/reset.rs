@@ -25,6 +25,8 @@ const UPSTREAM_CHANGE_ERROR: &str = "a fork with a data directory cannot switch 
 pub(super) struct ForkResetGenesisBuilder {
     /// The genesis that this node started with.
     pub(super) genesis: ClusterGenesis,
+    /// The directory of an existing chain, which is read if `genesis` lacks its accounts.
+    pub(super) datadir: Option<std::path::PathBuf>,
 }
 
 impl ForkResetGenesisBuilder {
@@ -53,8 +55,18 @@ impl ForkResetGenesisBuilder {
             got == expected,
             "the forked endpoint now has chain id {got}, not {expected}: check --fork-url"
         );
-        let template = self.reconstruct_template(
-            &open(ForkBlockSelector::Number(self.genesis.header.number)).await?,
+
+        let stored = match &self.datadir {
+            Some(datadir) if !self.genesis.has_accounts() => Some(
+                blockraft_storage::read_stored_genesis(datadir)?
+                    .context("the data directory has lost its genesis.json")?,
+            ),
+            _ => None,
+        };
+        let base = stored.as_ref().unwrap_or(&self.genesis);
+        let template = Self::reconstruct_template(
+            base,
+            &open(ForkBlockSelector::Number(base.header.number)).await?,
         )?;
         let mut json = Vec::new();
         template.build_genesis(&fork).await?.write_json(&mut json)?;
@@ -63,25 +75,25 @@ impl ForkResetGenesisBuilder {
 
     /// Reconstructs the inputs from which the genesis was built. `original` is the fork at the
     /// genesis block; a value that differs from it was chosen by the user.
-    fn reconstruct_template(&self, original: &ForkedChain) -> anyhow::Result<ForkGenesisTemplate> {
-        let mut genesis = self.genesis.to_genesis();
+    fn reconstruct_template(
+        base: &ClusterGenesis,
+        original: &ForkedChain,
+    ) -> anyhow::Result<ForkGenesisTemplate> {
+        let mut genesis = base.to_genesis();
         // Nonces, delegations and system contracts depend on the block, and are filled in again.
         genesis.alloc.retain(|address, _| !SYSTEM_CONTRACTS.iter().any(|(_, it)| it == address));
         for account in genesis.alloc.values_mut() {
             account.nonce = None;
             account.code.take_if(|code| code.starts_with(&EIP7702_DELEGATION_DESIGNATOR));
         }
-        let forked = self.genesis.options.fork.clone().context("this chain is not a fork")?;
+        let forked = base.options.fork.clone().context("this chain is not a fork")?;
         let forked = ForkedBlock {
-            first_number: forked.first_number.or(Some(self.genesis.header.number)),
-            first_hashes: Some(genesis_identity_hashes(&self.genesis)),
+            first_number: forked.first_number.or(Some(base.header.number)),
+            first_hashes: Some(genesis_identity_hashes(base)),
             ..forked
         };
-        let options = ClusterOptions {
-            development: true,
-            fork: Some(forked),
-            ..self.genesis.options.clone()
-        };
+        let options =
+            ClusterOptions { development: true, fork: Some(forked), ..base.options.clone() };
         genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
         let mut detected = genesis.config.clone();
         activate_hardforks_up_to(&mut detected, original.hardfork);

@@ -15,7 +15,7 @@ use crate::{
     StorageError,
     datadir::{
         DataDir,
-        file_digest::FileDigest,
+        file_digest::{DigestingStream, FileDigest},
         genesis_summary::{GenesisSummary, stored_rules_text},
     },
     error::{attribute_to_backup_file, damaged_backup_error, unreadable_backup_error},
@@ -47,15 +47,25 @@ pub(crate) type BackupInputStream = Box<dyn Read + Send>;
 pub(crate) struct SourceGenesis {
     pub(crate) rules: ClusterGenesis,
     pub(crate) digest: FileDigest,
-    path: PathBuf,
+    /// The file to copy; `None` if `rules` has the accounts, and is written instead.
+    path: Option<PathBuf>,
 }
 
 impl SourceGenesis {
     /// Checks that a data directory's genesis file describes the block with this hash.
-    pub(crate) fn verify(datadir: &Path, hash: B256) -> Result<Self, StorageError> {
+    pub(crate) fn verify(
+        datadir: &Path,
+        hash: B256,
+        workspace: &Path,
+    ) -> Result<Self, StorageError> {
         let dir = DataDir::new(datadir);
-        let (rules, digest) = dir.read_verified_rules(hash)?;
-        Ok(Self { rules, digest, path: dir.genesis_path() })
+        let (rules, digest) = dir.read_genesis_for_backup(hash, workspace)?;
+        if let Some(digest) = digest {
+            return Ok(Self { rules, digest, path: Some(dir.genesis_path()) });
+        }
+        let mut output = DigestingStream::new(io::sink());
+        rules.write_json(&mut output).map_err(StorageError::TemporaryFile)?;
+        Ok(Self { rules, digest: output.digest, path: None })
     }
 }
 
@@ -106,11 +116,15 @@ impl<'a> BackupFileWriter<'a> {
         let prefix =
             [&SKIPPABLE_FRAME_MAGIC[..], &(summary.len() as u32).to_le_bytes(), &summary].concat();
         let mut pieces = CompressedGenesisWriter { file: self, prefix, piece: Vec::new() };
-        if FileDigest::of_copy(&mut File::open(path)?, &mut pieces)? != *digest {
-            return Err(io::Error::other(format!(
-                "{} changed while it was copied",
-                path.display()
-            )));
+        if let Some(path) = path {
+            if FileDigest::of_copy(&mut File::open(path)?, &mut pieces)? != *digest {
+                return Err(io::Error::other(format!(
+                    "{} changed while it was copied",
+                    path.display()
+                )));
+            }
+        } else {
+            rules.write_json(&mut pieces)?;
         }
         pieces.flush()?;
         self.write_frame(&[])
@@ -262,7 +276,7 @@ impl BackupFileReader {
         let parsed = ClusterGenesis::from_stored_json_in(&mut pieces, genesis_workspace(workspace));
         match (pieces.failure, parsed) {
             (Some(failure), _) => Err(failure),
-            (None, Err(GenesisError::Workspace(error))) => Err(StorageError::io(workspace, error)),
+            (None, Err(GenesisError::Workspace(error))) => Err(StorageError::TemporaryFile(error)),
             (None, parsed) => parsed.map_err(|error| damaged_backup_error(&self.path, error)),
         }
     }

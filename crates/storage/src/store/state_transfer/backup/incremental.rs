@@ -48,7 +48,7 @@ pub fn save_backup_to_folder(
     let position = source.fetch_position()?;
     let summary = source.fetch_summary()?;
     let head = position.head;
-    let genesis = SourceGenesis::verify(source.datadir(), summary.genesis)?;
+    let genesis = SourceGenesis::verify(source.datadir(), summary.genesis, folder)?;
     let cluster_id = DataDir::new(source.datadir()).read_identity()?.cluster_id;
 
     let existing = BackupManifest::read(folder)?;

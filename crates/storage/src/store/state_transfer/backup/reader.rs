@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     AtomicFileWriter, StorageError, Store,
+    datadir::file_digest::FileDigest,
     error::damaged_backup_error,
     migrate::snapshot,
     store::state_transfer::{
@@ -86,12 +87,22 @@ impl BackupReader {
         self.genesis.as_ref()
     }
 
-    /// Copies the file of a genesis that lacks its accounts. Errors name the output `name`.
+    /// Returns whether `path` is known to have the bytes of the backup's genesis file.
+    pub fn has_genesis_file(&self, path: &Path) -> bool {
+        let OpenedBackupFile::Parts(file) = &self.content else { return false };
+        let Some(summary) = file.unread_genesis() else { return false };
+        path.is_file() && FileDigest::of_file(path).ok() == Some(summary.digest)
+    }
+
+    /// Copies the genesis file. Errors name the output `name`.
     pub(crate) fn copy_genesis_file(
         &mut self,
         output: &mut dyn Write,
         name: &Path,
     ) -> Result<(), StorageError> {
+        if let Some(genesis) = self.genesis.as_ref().filter(|genesis| genesis.has_accounts()) {
+            return genesis.write_json(output).map_err(|error| StorageError::io(name, error));
+        }
         match &mut self.content {
             OpenedBackupFile::Parts(file) => file.copy_genesis(output, name),
             OpenedBackupFile::LegacySnapshot(_) => {
