@@ -4,6 +4,7 @@ use super::*;
 use crate::cluster::upgrade::PREVIOUS_RELEASE;
 use alloy_primitives::keccak256;
 use blockraft_primitives::limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
+use std::process::Command;
 
 /// Returns a state in which [`PAYEE`] has 3 wei, and two other accounts have code of this size.
 fn state_with_code(height: u64, code_bytes: usize) -> Value {
@@ -116,6 +117,38 @@ fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
     for byte in [1, 62, 63] {
         let stored = chain.rpc.call("eth_getCode", json!([Address::repeat_byte(byte), "0x2"]));
         assert!(stored == code(byte), "{byte}");
+    }
+}
+
+#[test]
+fn interval_mining_pauses_during_a_load_without_blocks() {
+    for has_head in [false, true] {
+        // Each code takes a log entry of its own.
+        let mut state = state_with_code(0, 0);
+        let addresses = [1, 2].map(|byte| Address::repeat_byte(byte).to_string());
+        for address in &addresses {
+            state["accounts"][address]["code"] =
+                json!(format!("0x{}", "00".repeat(ACCOUNT_EDIT_ENTRY_TARGET_BYTES)));
+        }
+        if !has_head {
+            state["block"] = Value::Null;
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("state.json"), state.to_string()).unwrap();
+        let gzip = Command::new("gzip").args(["-c", "state.json"]).current_dir(&dir).output();
+
+        let chain = Chain::start(dir.path(), "dev -b 0.01 --history full");
+        let head = || parse_quantity(&chain.block("latest")["number"]);
+        chain.rpc.call("anvil_loadState", json!([hex::encode_prefixed(gzip.unwrap().stdout)]));
+        let loaded_at = head();
+        for block in 0..=loaded_at {
+            let [first, second] = addresses.each_ref().map(|address| {
+                chain.rpc.call("eth_getTransactionCount", json!([address, format!("{block:#x}")]))
+            });
+            assert_eq!(first, second, "{has_head}: block {block}");
+        }
+        wait_until("an empty block", || (head() > loaded_at).then_some(()));
     }
 }
 
