@@ -168,8 +168,8 @@ impl<'a> ContractReader<'a> {
             Some(account.is_some_and(|account| account.has_code()))
         };
         // Without the earlier state, a call to the contract suggests that it already existed.
-        let existed =
-            has_code_at(header.number.saturating_sub(1)).unwrap_or(tx.to() == Some(address));
+        let existed = has_code_at(header.number.saturating_sub(1))
+            .unwrap_or_else(|| tx.to() == Some(address));
         !existed && has_code_at(header.number) != Some(false)
     }
 }

@@ -106,7 +106,7 @@ fn check_creation(fork: &ForkBackend, hash: B256, address: Address) -> Result<bo
     let block = receipt.block_number;
     // Without the earlier state, a call to the contract suggests that it already existed.
     let existed = has_code_at(fork, address, block.saturating_sub(U64::ONE))?
-        .unwrap_or(receipt.to == Some(address));
+        .unwrap_or_else(|| receipt.to == Some(address));
     Ok(!existed && has_code_at(fork, address, block)? != Some(false))
 }
 
