@@ -226,7 +226,7 @@ impl BlockBuilder {
         request: &BlockBuildRequest,
         limit: TxSelectionLimit,
     ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
-        let ReplicatedChain { timelines, trie, .. } = &*self.chain;
+        let ReplicatedChain { store, timelines, trie, .. } = &*self.chain;
         let mut stages =
             BlockBuildTimes { started_at: timelines.now(), ..BlockBuildTimes::default() };
         let mut plan = BlockBuildPlan::new(&*self.chain, request, limit)?;
@@ -241,17 +241,16 @@ impl BlockBuilder {
         let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;
         let stopwatch = Stopwatch::start();
         let root = lease.update(&built.diff)?;
-        if request.execution_time_max.is_some()
+        // Edits by test methods say nothing about the cost of transactions.
+        if let Some(time_max) = request.execution_time_max
             && !plan.execution_input().candidate_transactions.is_empty()
+            && store.development_state().account_edits_at_block(built.header.number - 1).is_none()
         {
-            self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed());
+            self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed(), time_max);
         }
 
-        let root = super::fault_injection::maybe_corrupt_state_root(
-            &self.chain.store,
-            built.header.number,
-            root,
-        );
+        let root =
+            super::fault_injection::maybe_corrupt_state_root(store, built.header.number, root);
         stages.root_computed_at = timelines.now();
 
         let proposal = plan.seal(built, root);

@@ -11,8 +11,6 @@ const GAS_RATIO_SCALE: u64 = 1024;
 /// Maximum ratio of summed gas limits to gas used. A higher one would waste work on candidates that
 /// do not fit.
 const GAS_RATIO_MAX: u64 = 2;
-/// The shortest state root that lowers the limit of blocks. A shorter one has mostly fixed costs.
-const LIMITING_ROOT_TIME_MIN: Duration = Duration::from_millis(20);
 
 /// Estimates the capacity of the next block from the last ones, as a sum of gas limits.
 #[derive(Clone, Copy, Debug)]
@@ -76,8 +74,14 @@ impl BlockCapacityEstimator {
         &candidates[..count_within_gas(candidates, gas).max(1).min(candidates.len())]
     }
 
-    /// Records the time of the state root of a block that had candidates.
-    pub(super) fn record_root(&mut self, included: &[Transaction], elapsed: Duration) {
+    /// Records the time of the state root of a block that had candidates. A short root never
+    /// lowers the limit, because fixed costs or a stall may dominate it.
+    pub(super) fn record_root(
+        &mut self,
+        included: &[Transaction],
+        elapsed: Duration,
+        time_max: Duration,
+    ) {
         // After an empty block, the limit must not hide the candidates behind a skipped one.
         if included.is_empty() {
             self.root_gas_per_second = None;
@@ -87,7 +91,7 @@ impl BlockCapacityEstimator {
         let gas_limits = included.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
         let rate = saturating_mul_div(gas_limits, 1_000_000, elapsed.as_micros()).max(1);
         let is_faster = self.root_gas_per_second.is_some_and(|known| rate > known);
-        if is_faster || elapsed >= LIMITING_ROOT_TIME_MIN {
+        if is_faster || elapsed >= time_max / 2 {
             self.root_gas_per_second = Some(rate);
         }
     }

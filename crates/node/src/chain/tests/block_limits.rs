@@ -114,20 +114,22 @@ fn slow_roots_limit_only_timed_blocks_and_one_transaction_always_fits() {
     let all = world.build().block_entry.transactions.len();
     let tx = world.sign_transaction(recipient_address(0), 1, Vec::new());
 
-    // The last roots, each with its transactions and its hours.
+    // The last roots, each with its transactions and its minutes.
     for (roots, timed_count) in [
-        (&[(6, 1)][..], 6),
-        (&[(6, 0)], all),
-        (&[(1, 1_000)], 1),
-        (&[(12, 1), (6, 2)], 3),
-        (&[(3, 1), (9, 1)], 9),
-        (&[(6, 1), (6, 0)], all),
-        (&[(6, 1), (0, 1)], all),
+        (&[(6, 60)][..], 6),
+        (&[(3, 30)], 6),
+        (&[(1, 29)], all),
+        (&[(1, 60_000)], 1),
+        (&[(12, 60), (6, 120)], 3),
+        (&[(3, 60), (9, 60)], 9),
+        (&[(6, 60), (1, 29)], 6),
+        (&[(6, 60), (6, 0)], all),
+        (&[(6, 60), (0, 60)], all),
     ] {
         for (execution_time_max, expected) in [(Some(HOUR), timed_count), (None, all)] {
             let mut capacity = BlockCapacityEstimator::default();
-            for &(count, hours) in roots {
-                capacity.record_root(&vec![tx.clone(); count], HOUR * hours);
+            for &(count, minutes) in roots {
+                capacity.record_root(&vec![tx.clone(); count], HOUR / 60 * minutes, HOUR);
             }
             *world.builder.capacity.lock() = capacity;
 
