@@ -5,11 +5,14 @@ use alloy_primitives::{Address, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountEdit, StateDumpBlock, StateReadError, StateReader, account_edits_to_diff,
     encode_state_diff,
-    limits::{ACCOUNT_EDIT_ENTRY_TARGET_BYTES, PAYLOAD_ENTRY_BYTES_MAX},
+    limits::{ACCOUNT_EDIT_ENTRY_TARGET_BYTES, BLOCK_ENTRY_BYTES_MAX, PAYLOAD_ENTRY_BYTES_MAX},
 };
 use blockraft_rpc::extension::{RpcApi, RpcResult};
 use std::{collections::BTreeMap, iter::once, mem::take};
 
+/// The most edits that a load leaves on the head. The next block's entry has them, and the room
+/// that the block builder always gives to transactions.
+const HEAD_EDIT_BYTES_MAX: usize = PAYLOAD_ENTRY_BYTES_MAX - BLOCK_ENTRY_BYTES_MAX / 8;
 /// The approximate size of an account, or of a slot and its value, in a log entry.
 const EDIT_RECORD_BYTES: usize = 128;
 
@@ -72,13 +75,13 @@ pub(super) fn edits_fit_next_block(api: &RpcApi, batches: &[Vec<AccountEdit>]) -
         .map(|edits| edits.merged_diff())
         .unwrap_or_default();
     let added_bytes_max: usize = batches.iter().flatten().map(edit_size_bytes).sum();
-    if encode_state_diff(&existing).len() + added_bytes_max <= PAYLOAD_ENTRY_BYTES_MAX {
+    if encode_state_diff(&existing).len() + added_bytes_max <= HEAD_EDIT_BYTES_MAX {
         return Ok(true);
     }
 
     // An entry has each code once, and no leading zeros.
     let added = account_edits_to_diff(&api.store.state_view(head)?, &batches.concat())?;
-    Ok(encode_state_diff(&existing.merged_with_later(&added)).len() <= PAYLOAD_ENTRY_BYTES_MAX)
+    Ok(encode_state_diff(&existing.merged_with_later(&added)).len() <= HEAD_EDIT_BYTES_MAX)
 }
 
 /// Splits edits into batches that each fit a log entry. One account's slots may take several.

@@ -91,8 +91,8 @@ fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
         chain.load(&json!({ "accounts": { Address::repeat_byte(byte).to_string(): account } }));
     };
 
-    // These loads leave 62 MiB, because a repeated code counts once.
-    for byte in 1..=61 {
+    // These loads leave 58 MiB, because a repeated code counts once.
+    for byte in 1..=57 {
         set_code(byte);
     }
     load_code(62, code(62));
@@ -100,8 +100,9 @@ fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
     assert_eq!(head(), 0);
 
     let snapshot = chain.rpc.call("evm_snapshot", json!([]));
-    set_code(63);
-    set_code(64);
+    for byte in 63..=68 {
+        set_code(byte);
+    }
     chain.rpc.call("evm_setIntervalMining", json!([1]));
     wait_until("a refused block", || {
         let logs = ["net/node-1/node.log", "net/node-2/node.log"]
