@@ -24,6 +24,7 @@ pub use client::PeerTransport;
 pub use config::PeerTransportConfig;
 pub use credentials::PeerTlsOptions;
 pub use error::PeerTransportError;
+pub(crate) use frame::FRAME_PAYLOAD_BYTES_MAX;
 pub use handshake::{PEER_PROTOCOL_VERSION, PeerTrafficClass};
 pub use handshake_error::HandshakeRejection;
 pub use server::{PeerHandlerError, PeerRequestHandler};

@@ -18,6 +18,7 @@ use crate::{
         log_retention::LogRetentionHolds,
         snapshot_offer::{self, SnapshotOffer, SnapshotOfferError},
     },
+    transport::FRAME_PAYLOAD_BYTES_MAX,
     types::{Snapshot, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
@@ -148,34 +149,42 @@ impl RaftPeerClient {
             .await
     }
 
-    async fn send_append(
-        transport: PeerTransport,
-        target: NodeId,
-        plane: PeerTrafficClass,
-        request: AppendEntriesRequest<TypeConfig>,
-        request_timeout: Duration,
-    ) -> Result<AppendResult<TypeConfig>, RaftRpcError> {
+    /// Encodes an append request. It is sent when the returned future is first polled.
+    fn send_append(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> impl Future<Output = Result<AppendResult<TypeConfig>, RaftRpcError>> + use<> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let payload = encode_append_request(&request);
-        let action = RPCTypes::AppendEntries;
-        let outcome: WireAppendResponse = send_raft_request(
-            &transport,
-            target,
-            action,
-            plane,
-            APPEND_REQUEST_KIND,
-            payload,
-            request_timeout,
-        )
-        .await?;
-        outcome.into_result(prev, last).ok_or_else(|| {
-            let error = io::Error::other(
-                "the member reported a Raft log conflict before the first log entry, which is \
-                 invalid",
-            );
-            RPCError::Network(NetworkError::new(&error))
-        })
+        let payload = encode_append_request(request);
+        if let Some(last) = last
+            && payload.len() > FRAME_PAYLOAD_BYTES_MAX
+        {
+            self.factory.log_holds.record_oversized_entry(last.index);
+        }
+
+        let Self { target, plane, .. } = *self;
+        let transport = self.transport().clone();
+        let request_timeout = self.append_timeout();
+        async move {
+            let outcome: WireAppendResponse = send_raft_request(
+                &transport,
+                target,
+                RPCTypes::AppendEntries,
+                plane,
+                APPEND_REQUEST_KIND,
+                payload,
+                request_timeout,
+            )
+            .await?;
+            outcome.into_result(prev, last).ok_or_else(|| {
+                let error = io::Error::other(
+                    "the member reported a Raft log conflict before the first log entry, which is \
+                     invalid",
+                );
+                RPCError::Network(NetworkError::new(&error))
+            })
+        }
     }
 
     /// Returns the timeout of an append or a heartbeat. openraft suggests one heartbeat interval,
@@ -220,13 +229,12 @@ fn to_rpc_error(
             target,
             timeout: after,
         }),
-        PeerTransportError::Disconnected { .. } | PeerTransportError::PayloadTooLarge { .. } => {
-            RPCError::Network(NetworkError::new(&error))
-        }
+        PeerTransportError::Disconnected { .. } => RPCError::Network(NetworkError::new(&error)),
         PeerTransportError::UnknownPeer(_)
         | PeerTransportError::Unreachable { .. }
         | PeerTransportError::HandshakeRejected { .. }
         | PeerTransportError::Refused { .. }
+        | PeerTransportError::PayloadTooLarge { .. }
         | PeerTransportError::Stopped => RPCError::Unreachable(Unreachable::new(&error)),
     }
 }
@@ -239,9 +247,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RaftRpcError> {
-        let request_timeout = self.append_timeout();
-        Self::send_append(self.transport().clone(), self.target, self.plane, rpc, request_timeout)
-            .await
+        self.send_append(&rpc).await
     }
 
     /// Pipelines append requests; responses are returned in request order. A deferred request that
@@ -271,19 +277,14 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 };
                 let may_defer = self.factory.read_barriers.is_empty();
                 let deferral = commits.as_mut().and_then(|it| it.try_defer(&request, may_defer));
-                let request_timeout = self.append_timeout();
-                let transport = self.transport().clone();
-                let target = self.target;
-                let plane = self.plane;
+                let response = self.send_append(&request);
                 ready(Some(async move {
                     if let Some(deferral) = deferral
                         && !deferral.wait_for_release().await
                     {
                         return None;
                     }
-                    Some(
-                        Self::send_append(transport, target, plane, request, request_timeout).await,
-                    )
+                    Some(response.await)
                 }))
             })
             .buffered(APPEND_PIPELINE_LEN_MAX)

@@ -33,6 +33,8 @@ struct LogRetentionState {
     holds: BTreeMap<NodeId, (RaftLogPosition, Instant)>,
     /// The index of the last entry that is purged, or about to be.
     purge_index: Option<u64>,
+    /// The index of the last entry that was too large to send.
+    oversized_index: Option<u64>,
 }
 
 impl LogRetentionHolds {
@@ -43,6 +45,13 @@ impl LogRetentionHolds {
     /// Sets or renews a member's request to retain the log after `position`.
     pub(crate) fn renew(&self, member: NodeId, position: RaftLogPosition) {
         self.state.lock().holds.insert(member, (position, Instant::now()));
+    }
+
+    /// Records that an entry exceeds a frame. Only a lone member can commit such an entry. It is
+    /// purged once it is persisted, so that the members that were added later pull the state.
+    pub(crate) fn record_oversized_entry(&self, index: u64) {
+        let mut state = self.state.lock();
+        state.oversized_index = state.oversized_index.max(Some(index));
     }
 
     /// Returns the index of the last entry that is purged, or about to be.
@@ -79,10 +88,17 @@ struct LogCompactionInputs {
     /// The purge index that is forced regardless of what members still need, because the disk would
     /// otherwise fill.
     forced_purge_index: Option<u64>,
+    /// The last entry that was too large to send. No member can catch up across it.
+    oversized_index: Option<u64>,
 }
 
 /// Returns the index up to which the log should be purged next, if a compaction is due.
 fn next_purge_index(config: &RaftConfig, inputs: LogCompactionInputs) -> Option<u64> {
+    let oversized = inputs.oversized_index;
+    if inputs.purge_index < oversized && oversized <= Some(inputs.persisted_index) {
+        return oversized;
+    }
+
     let length =
         (inputs.persisted_index + 1).saturating_sub(inputs.purge_index.map_or(0, |cut| cut + 1));
     let is_long =
@@ -156,13 +172,19 @@ impl LogCompactionTask {
             size_limit_index,
             lowest_needed_index,
             forced_purge_index,
+            oversized_index: state.oversized_index,
         };
         let unlogged = self.application.has_unlogged_state().then_some(0);
         let cut = next_purge_index(&self.config, inputs)
             .max(unlogged.filter(|_| state.purge_index.is_none()));
         let Some(cut) = cut else { return };
         state.purge_index = Some(cut);
-        if lowest_needed_index.is_some_and(|lowest_needed_index| lowest_needed_index < cut) {
+        if state.oversized_index == Some(cut) {
+            tracing::warn!(
+                index = cut,
+                "compacting a Raft log entry that is too large to send; members that lack it will need a state transfer"
+            );
+        } else if lowest_needed_index.is_some_and(|lowest_needed_index| lowest_needed_index < cut) {
             tracing::warn!(
                 bytes = size,
                 "compacting Raft log entries that a lagging member still needs, because the log uses too much \
@@ -235,6 +257,16 @@ mod tests {
             ),
             (LogCompactionInputs { lowest_needed_index: Some(1490), ..at(1500) }, Some(1450)),
         ] {
+            assert_eq!(next_purge_index(&config, inputs), expected, "{inputs:?}");
+        }
+        for (index, expected) in
+            [(1000, None), (1001, Some(1001)), (1020, Some(1020)), (1021, None)]
+        {
+            let inputs = LogCompactionInputs {
+                oversized_index: Some(index),
+                lowest_needed_index: Some(1000),
+                ..at(1020)
+            };
             assert_eq!(next_purge_index(&config, inputs), expected, "{inputs:?}");
         }
         let imported = RaftConfig { has_unlogged_state: true, ..config };

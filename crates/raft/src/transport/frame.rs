@@ -12,7 +12,7 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 /// The size of a frame's header, excluding the length field.
 const FRAME_HEADER_BYTES: usize = 9;
 /// The maximum payload size of a frame.
-pub(super) const FRAME_PAYLOAD_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
+pub(crate) const FRAME_PAYLOAD_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
 
 /// One request or response on a connection between members.
 #[derive(Clone, Debug, PartialEq, Eq)]
