@@ -36,7 +36,7 @@ impl LocalBlockOptions {
         settings: &ReplicatedSettings,
         controls: &DevelopmentControls,
         number: u64,
-    ) -> ClusterOptions {
+    ) -> NextBlockOptions {
         let set = settings.merged_changes_at(number);
         let mut options = settings.options_at(number);
         if let (None, Some(block_time_ms)) = (set.block_time_ms, self.block_time_ms) {
@@ -57,7 +57,11 @@ fn apply_controls(
     options: ClusterOptions,
     controls: &DevelopmentControls,
     empty_block_time_ms: Option<u64>,
-) -> ClusterOptions {
+) -> NextBlockOptions {
+    // A load sets the block time to 0, which must not turn timed blocks into instant ones.
+    let has_block_time = controls.block_time_ms.unwrap_or(options.block_time_ms) > 0;
+    let is_paused = has_block_time && controls.load_term.is_some();
+
     let keeps_interval = match controls.block_time_ms {
         _ if controls.load_term.is_some() => false,
         None => true,
@@ -68,7 +72,7 @@ fn apply_controls(
     if let Some(interval_ms) = empty_block_time_ms.filter(|_| keeps_interval) {
         options.empty_block_time_ms = interval_ms;
     }
-    options
+    NextBlockOptions { cluster_options: options, automine: controls.automine && !is_paused }
 }
 
 /// The production options (gas limit, fee recipient, timing and fees) of the block that follows the
@@ -85,9 +89,7 @@ impl NextBlockOptions {
     /// Reads the next block's options from the chain, merged with this member's flags.
     pub fn read(chain: &impl ChainView, local: &LocalBlockOptions) -> Self {
         let controls = &chain.development_state().controls;
-        let cluster_options =
-            local.effective_options(&chain.settings(), controls, chain.head().number + 1);
-        Self { cluster_options, automine: controls.automine }
+        local.effective_options(&chain.settings(), controls, chain.head().number + 1)
     }
 
     /// Returns the intervals between blocks.
@@ -173,7 +175,9 @@ pub fn cluster_block_attributes(
     let settings = chain.settings();
     let genesis = chain.genesis();
     let number = parent.number + 1;
-    let options = local.effective_options(&settings, &chain.development_state().controls, number);
+    let options = local
+        .effective_options(&settings, &chain.development_state().controls, number)
+        .cluster_options;
     let fixed_randao = genesis.options.fork.as_ref().and_then(|forked| forked.prev_randao);
     let has_beacon_root = settings.spec().is_cancun_active_at_timestamp(timestamp);
     BlockAttributes {
@@ -195,6 +199,36 @@ mod tests {
     use super::*;
 
     #[test]
+    fn load_pauses_timed_blocks_and_keeps_instant_ones() {
+        for (configured_ms, block_time_ms, is_instant) in [
+            (0, None, true),
+            (0, Some(0), true),
+            (0, Some(1_000), false),
+            (250, None, false),
+            (250, Some(0), true),
+            (250, Some(1_000), false),
+        ] {
+            for automine in [false, true] {
+                let options =
+                    ClusterOptions { block_time_ms: configured_ms, ..ClusterOptions::default() };
+                let controls = DevelopmentControls {
+                    block_time_ms,
+                    automine,
+                    load_term: Some(1),
+                    ..DevelopmentControls::default()
+                };
+                let timing = apply_controls(options, &controls, None).block_timing();
+                assert_eq!(timing.block_time_ms, 0);
+                assert_eq!(
+                    !timing.mines_on_demand,
+                    is_instant && automine,
+                    "{configured_ms}, {controls:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn interval_of_empty_blocks_yields_only_to_a_clients_own_block_time() {
         for (block_time_ms, automine, expected) in [
             (None, true, 60_000),
@@ -206,7 +240,7 @@ mod tests {
             let options = ClusterOptions { block_time_ms: 250, ..ClusterOptions::default() };
             let controls =
                 DevelopmentControls { block_time_ms, automine, ..DevelopmentControls::default() };
-            let options = apply_controls(options, &controls, Some(60_000));
+            let options = apply_controls(options, &controls, Some(60_000)).cluster_options;
             assert_eq!(options.empty_block_time_ms, expected, "{block_time_ms:?}");
         }
     }
