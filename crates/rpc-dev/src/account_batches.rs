@@ -84,6 +84,14 @@ pub(super) fn edits_fit_next_block(api: &RpcApi, batches: &[Vec<AccountEdit>]) -
     Ok(encode_state_diff(&existing.merged_with_later(&added)).len() <= HEAD_EDIT_BYTES_MAX)
 }
 
+/// Returns whether one log entry can write all of the accounts.
+pub(super) fn accounts_fit_one_batch(accounts: &BTreeMap<Address, SavedAccount<U256>>) -> bool {
+    // An account's fields and its slots are separate edits.
+    let sizes =
+        accounts.values().map(|it| it.code.len() + (2 + it.storage.len()) * EDIT_RECORD_BYTES);
+    sizes.sum::<usize>() <= ACCOUNT_EDIT_ENTRY_TARGET_BYTES
+}
+
 /// Splits edits into batches that each fit a log entry. One account's slots may take several.
 pub(super) fn split_into_batches(edits: Vec<AccountEdit>) -> Vec<Vec<AccountEdit>> {
     let mut batches = Vec::new();

@@ -2,6 +2,7 @@
 //! state files.
 
 use super::{
+    account_batches::accounts_fit_one_batch,
     chain_commands::{execute_dev_command, with_interval_mining_paused},
     saved_block_loader::{SavedBlockLoader, StateLoadOrigin},
     state_dump_format::SavedForkOrigin,
@@ -101,12 +102,14 @@ pub(super) async fn apply_saved_state(
     }
 
     let has_head = state.index.head.is_some();
+    // A pause restarts the block interval, and a single entry needs none.
+    let is_single_entry = !has_head && accounts_fit_one_batch(&state.index.accounts);
     if state.index.height() > api.store.head_number() {
         wait_for_loaded_block_support(api).await?;
     }
     let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
     let load = Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8).run());
-    let loaded = if is_version_8 {
+    let loaded = if is_version_8 && !is_single_entry {
         let mut guard = EndLoadGuard(Some(api.clone()));
         execute_dev_command(api, Command::BeginLoad).await?;
         let loaded = load.await?;
