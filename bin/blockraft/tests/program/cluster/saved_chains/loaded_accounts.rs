@@ -4,6 +4,7 @@ use super::*;
 use crate::cluster::upgrade::PREVIOUS_RELEASE;
 use alloy_primitives::keccak256;
 use blockraft_primitives::limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
+use blockraft_test_support::{WAIT_TIMEOUT, eventually};
 use std::process::Command;
 
 /// Returns a state in which [`PAYEE`] has 3 wei, and two other accounts have code of this size.
@@ -119,6 +120,62 @@ fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
         let stored = chain.rpc.call("eth_getCode", json!([Address::repeat_byte(byte), "0x2"]));
         assert!(stored == code(byte), "{byte}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_is_added_after_a_block_beyond_a_frame_catches_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "devnet --nodes 1 -b 0 --datadir net");
+    let code = |byte: u8| format!("0x{}", format!("{byte:02x}").repeat(1 << 20));
+    for byte in 1..=65 {
+        chain.rpc.call("anvil_setCode", json!([Address::repeat_byte(byte), code(byte)]));
+    }
+    chain.rpc.call("evm_mine", json!([]));
+
+    let port = reserve_ports(2);
+    let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
+    let line = format!(
+        "node --development --drain 0 --node-id 2 --datadir added --genesis net/node-1/genesis.json \
+         --rpc-addr {rpc} --raft-addr {raft}"
+    );
+    let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
+    let _member = NodeProcess::spawn_graceful(command.current_dir(&dir));
+    run(dir.path(), &format!("member add 2={raft}/{rpc} --datadir net/node-1")).unwrap();
+    chain.rpc.call("evm_mine", json!([]));
+
+    let params = json!([Address::repeat_byte(65), "0x2"]);
+    let stored = eventually("block 2 at the added member", 3 * WAIT_TIMEOUT, async || {
+        RpcClient::localhost(port).try_call("eth_getCode", params.clone()).ok()
+    })
+    .await;
+    assert!(stored == code(65));
+}
+
+#[test]
+fn load_does_not_mine_the_pool_before_the_block_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "dev -b 3600");
+    chain.rpc.call("evm_mine", json!([]));
+    let from = &chain.rpc.call("eth_accounts", json!([]))[0];
+    let hash = chain.rpc.call("eth_sendTransaction", json!([{ "from": from, "to": PAYEE }]));
+
+    for height in [0, 5] {
+        chain.load(&state_with_code(height, 1 << 16));
+        assert!(!chain.has_receipt(&hash), "{height}");
+    }
+    chain.rpc.call("evm_mine", json!([]));
+    assert!(chain.has_receipt(&hash));
+}
+
+#[test]
+fn timed_blocks_continue_between_small_loads() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "dev -b 1");
+    let state = json!({ "accounts": state_with_code(0, 0)["accounts"] });
+    wait_until("two blocks", || {
+        chain.load(&state);
+        (parse_quantity(&chain.block("latest")["number"]) >= 2).then_some(())
+    });
 }
 
 #[test]
