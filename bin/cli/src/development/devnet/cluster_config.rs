@@ -322,7 +322,9 @@ impl DevnetLaunchPlan {
         if self.genesis.has_accounts() {
             return Ok(self.genesis.clone());
         }
-        let mut failure = anyhow::anyhow!("no member has this chain's genesis.json: put it back");
+        let mut failure = anyhow::anyhow!(
+            "no member has this chain's genesis.json: put it back, or start the devnet again with --genesis"
+        );
         for (_, datadir) in devnet_node_dirs(&self.root_dir) {
             match blockraft_storage::read_stored_genesis(&datadir) {
                 Ok(Some(stored))
