@@ -163,18 +163,22 @@ impl ReplicatedChain {
         }))
     }
 
+    /// Prefetches the senders of transactions, if the page cache is cold.
+    pub(crate) fn prefetch_senders(&self, transactions: &[Transaction]) {
+        state_prefetch::prefetch_senders(&self.store, transactions);
+    }
+
     /// Checks a transaction batch against the pool and state before it is proposed.
     pub(crate) fn precheck_batch(
         &self,
         transactions: Vec<Transaction>,
     ) -> Result<PrecheckedTxBatch, StateReadError> {
-        state_prefetch::prefetch_senders(&self.store, &transactions);
+        self.prefetch_senders(&transactions);
         blockraft_replica::precheck_transactions(self, transactions)
     }
 
     /// Returns for each transaction whether it is in the pool or in a block.
     pub(crate) fn are_pooled_or_included(&self, transactions: &[Transaction]) -> Vec<bool> {
-        state_prefetch::prefetch_senders(&self.store, transactions);
         blockraft_replica::are_transactions_known(self, transactions)
     }
 

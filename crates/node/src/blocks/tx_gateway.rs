@@ -289,6 +289,7 @@ impl TransactionGateway {
         &self,
         batch: &mut DecodedTransactionBatch,
     ) -> DecodedTransactionBatch {
+        self.chain.prefetch_senders(&batch.transactions);
         let known = self.chain.are_pooled_or_included(&batch.transactions);
         batch.take_if(|position, responder| known[position] && !responder.needs_unused_nonce)
     }

@@ -80,8 +80,9 @@ impl ReplicatedChain {
         let begins_leadership = matches!(decoded, Ok(LogEntry::Leadership { .. }));
         let mut steps = match decoded {
             Ok(entry) => {
-                if let LogEntry::Admit(batch) = &entry {
-                    super::state_prefetch::prefetch_senders(&self.store, &batch.transactions);
+                // The proposer has read the senders for its precheck.
+                if !is_local_proposal && let LogEntry::Admit(batch) = &entry {
+                    self.prefetch_senders(&batch.transactions);
                 }
                 // The timeline of a block includes the admission of its transactions, so that is
                 // recorded first.
