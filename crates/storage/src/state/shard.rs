@@ -16,6 +16,7 @@ mod write;
 
 use self::{
     history::{StateHistoryReader, prune_history, unwind_state, visit_keys_changed_after},
+    read_ahead::WriteReadAhead,
     write::StateShardWriter,
 };
 use crate::{
@@ -130,7 +131,9 @@ impl StateShard {
         let tx = self.env.begin_write()?;
         // A shard without a marker has no history: it starts at `target`.
         let first = marker.map_or(target.number, |marker| marker.number) + 1;
-        let mut writer = StateShardWriter::new(&tx, first, target.number, target.oldest_block)?;
+        let read_ahead = WriteReadAhead::new(self, changes);
+        let mut writer =
+            StateShardWriter::new(&tx, first, target.number, target.oldest_block, read_ahead)?;
         for group in changes.chunk_by(|a, b| a.hashed_address == b.hashed_address) {
             // Skip the changes that are already written. They come first, because a group is in
             // block order.
@@ -168,6 +171,7 @@ impl StateShard {
             GENESIS_BLOCK_NUMBER + 1,
             GENESIS_BLOCK_NUMBER,
             GENESIS_BLOCK_NUMBER,
+            WriteReadAhead::new(self, accounts),
         )?;
         accounts.chunks(1).try_for_each(|account| writer.write(account))?;
         writer.finish(&tx)?;

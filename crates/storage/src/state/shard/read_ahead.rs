@@ -1,16 +1,22 @@
 //! Finds the rows of a shard that a batch of keys needs, and requests their pages.
 
-use super::StateShard;
+use super::{HashedAccountChange, StateShard};
 use crate::{
     StorageError,
     mdbx::{codec::slot_key, env::MdbxReadTx, prefetch::prefetch_keys},
     state::reverse_diff::HashedStateKey,
     tables::{ACCOUNTS, STORAGE, TRIE_NODES, TableDefinition},
+    thread_page_read_count,
 };
 use alloy_primitives::{B256, U256};
+use blockraft_primitives::AccountChange;
 
 /// The number of nibbles in a hashed address or slot.
 const KEY_NIBBLES: usize = 64;
+/// The number of keys whose pages a writer requests together.
+const WRITE_WINDOW_KEY_COUNT: usize = 256;
+/// The fewest pages that one window must have read from disk for the next one to be requested.
+const COLD_WINDOW_PAGE_COUNT_MIN: u64 = 8;
 
 impl StateShard {
     /// Requests the pages that hold the values of `keys`.
@@ -67,6 +73,66 @@ impl StateShard {
     }
 }
 
+/// Reads ahead of a shard's writer while it finds its pages cold. Execution has read the same rows,
+/// but many blocks earlier.
+pub(super) struct WriteReadAhead<'a> {
+    shard: &'a StateShard,
+    changes: &'a [HashedAccountChange<'a>],
+    /// The distinct keys of `changes` in order. They are listed at the first cold window.
+    keys: Option<Vec<HashedStateKey>>,
+    written_count: usize,
+    /// The number of pages that the thread had read when the current window began.
+    page_count: u64,
+}
+
+impl<'a> WriteReadAhead<'a> {
+    pub(super) fn new(shard: &'a StateShard, changes: &'a [HashedAccountChange<'a>]) -> Self {
+        Self { shard, changes, keys: None, written_count: 0, page_count: thread_page_read_count() }
+    }
+
+    /// Announces the next key that is written.
+    pub(super) fn advance_to(&mut self, key: HashedStateKey) {
+        let shard = self.shard;
+        if let Some(window) = self.cold_window_from(key, thread_page_read_count) {
+            // The write that needs a page reports any error.
+            let _ = shard.prefetch_values(window);
+        }
+    }
+
+    /// Returns the window that begins at `key`, if one does and the previous one was cold.
+    fn cold_window_from(
+        &mut self,
+        key: HashedStateKey,
+        page_count: impl FnOnce() -> u64,
+    ) -> Option<&[HashedStateKey]> {
+        self.written_count += 1;
+        if !self.written_count.is_multiple_of(WRITE_WINDOW_KEY_COUNT) {
+            return None;
+        }
+        let previous_count = std::mem::replace(&mut self.page_count, page_count());
+        if self.page_count < previous_count + COLD_WINDOW_PAGE_COUNT_MIN {
+            return None;
+        }
+
+        let keys = self.keys.get_or_insert_with(|| written_keys(self.changes));
+        keys[keys.partition_point(|other| *other < key)..].chunks(WRITE_WINDOW_KEY_COUNT).next()
+    }
+}
+
+/// Returns the distinct keys that `changes` write, in order.
+fn written_keys(changes: &[HashedAccountChange<'_>]) -> Vec<HashedStateKey> {
+    let mut keys = Vec::new();
+    for change in changes {
+        if change.diff.change != AccountChange::Unchanged {
+            keys.push((change.hashed_address, None));
+        }
+        keys.extend(change.hashed_slots.iter().map(|slot| (change.hashed_address, Some(*slot))));
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
 /// Returns the path of a key's leaf, with one nibble per byte.
 fn trie_path((account, slot): &HashedStateKey) -> Vec<u8> {
     let mut path = Vec::with_capacity(2 * KEY_NIBBLES);
@@ -100,6 +166,8 @@ fn prefetch_rows(tx: &MdbxReadTx<'_>, table: TableDefinition, mut keys: Vec<&[u8
 mod tests {
     use super::*;
     use crate::StoreOptions;
+    use alloy_primitives::Address;
+    use blockraft_primitives::AccountDiff;
 
     fn key(prefix: &[u8], fill: u8) -> B256 {
         let mut key = B256::repeat_byte(fill);
@@ -107,12 +175,50 @@ mod tests {
         key
     }
 
+    fn open_shard(dir: &tempfile::TempDir) -> StateShard {
+        let options =
+            StoreOptions { is_durable: false, map_bytes_max: 1 << 30, ..StoreOptions::default() };
+        StateShard::open(dir.path(), 0, 1, options).unwrap()
+    }
+
+    #[test]
+    fn writer_requests_each_key_once_and_only_while_its_pages_are_cold() {
+        let dir = tempfile::tempdir().unwrap();
+        let shard = open_shard(&dir);
+        let diff = AccountDiff {
+            address: Address::ZERO,
+            change: AccountChange::Unchanged,
+            storage_wiped: false,
+            storage: Vec::new(),
+        };
+        let slots: Vec<_> = (0..1000_u16).map(|slot| key(&slot.to_be_bytes(), 0)).collect();
+        let changes =
+            [(1, &slots[400..]), (2, &slots[..600])].map(|(block_number, hashed_slots)| {
+                HashedAccountChange {
+                    hashed_address: B256::ZERO,
+                    block_number,
+                    diff: &diff,
+                    hashed_slots,
+                }
+            });
+        let keys: Vec<_> = slots.iter().map(|slot| (B256::ZERO, Some(*slot))).collect();
+
+        for (cold_count, expected) in [(0, 0..0), (7, 0..0), (200, 255..511), (1000, 255..1000)] {
+            let mut read_ahead =
+                WriteReadAhead { page_count: 0, ..WriteReadAhead::new(&shard, &changes) };
+            let mut requested = Vec::new();
+            for (key, index) in keys.iter().zip(0_u64..) {
+                let window = read_ahead.cold_window_from(*key, || index.min(cold_count));
+                requested.extend_from_slice(window.unwrap_or_default());
+            }
+            assert_eq!(requested, keys[expected], "{cold_count} cold keys");
+        }
+    }
+
     #[test]
     fn read_ahead_covers_the_leaves_below_the_first_node_without_a_record() {
         let dir = tempfile::tempdir().unwrap();
-        let options =
-            StoreOptions { is_durable: false, map_bytes_max: 1 << 30, ..StoreOptions::default() };
-        let shard = StateShard::open(dir.path(), 0, 1, options).unwrap();
+        let shard = open_shard(&dir);
         let large = key(&[0x12, 0x34], 7);
         let small = key(&[0x12, 0x56], 7);
         let in_storage = |path: &[u8]| [&trie_path(&(large, None))[..], path].concat();

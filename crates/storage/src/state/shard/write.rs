@@ -1,6 +1,8 @@
 //! Writes the state changes of a range of blocks to a shard's tables.
 
-use super::{GENESIS_BLOCK_NUMBER, HashedAccountChange, parse_hashed_key};
+use super::{
+    GENESIS_BLOCK_NUMBER, HashedAccountChange, parse_hashed_key, read_ahead::WriteReadAhead,
+};
 use crate::{
     StorageError,
     mdbx::{
@@ -39,6 +41,7 @@ pub(super) struct StateShardWriter<'tx> {
     /// The oldest block whose state must remain readable.
     oldest_block: u64,
     buffers: EncodingBuffers,
+    read_ahead: WriteReadAhead<'tx>,
 }
 
 /// Encoding buffers that are reused for each key.
@@ -56,6 +59,7 @@ impl<'tx> StateShardWriter<'tx> {
         first: u64,
         last: u64,
         oldest_block: u64,
+        read_ahead: WriteReadAhead<'tx>,
     ) -> Result<Self, StorageError> {
         Ok(Self {
             accounts: tx.cursor(ACCOUNTS)?,
@@ -64,6 +68,7 @@ impl<'tx> StateShardWriter<'tx> {
             removals: Vec::new(),
             oldest_block,
             buffers: EncodingBuffers::default(),
+            read_ahead,
         })
     }
 
@@ -98,6 +103,7 @@ impl<'tx> StateShardWriter<'tx> {
             return Ok(());
         };
         let EncodingBuffers { history_index, record, value } = &mut self.buffers;
+        self.read_ahead.advance_to((hashed_address, None));
         let stored = self.accounts.get(hashed_address.as_slice())?;
         let stored = stored.as_ref().map(|bytes| decode_account(bytes)).transpose()?;
         history_index.decode_from(stored.map_or(&[], |stored| stored.history_index))?;
@@ -145,6 +151,7 @@ impl<'tx> StateShardWriter<'tx> {
         for versions in versions.chunk_by(|a, b| a.hashed_slot == b.hashed_slot) {
             let SlotVersion { hashed_slot, slot, .. } = versions[0];
             let key = slot_key(&account, &hashed_slot);
+            self.read_ahead.advance_to((account, Some(hashed_slot)));
             let stored = self.storage.get(&key)?;
             let stored = stored.as_ref().map(|bytes| decode_slot(bytes)).transpose()?;
             history_index.decode_from(stored.map_or(&[], |stored| stored.history_index))?;
