@@ -6,7 +6,7 @@ use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{
     UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
 };
-use blockraft_storage::{PersistBacklog, Store};
+use blockraft_storage::{PersistBacklog, ResourceBudget, Store, state_page_read_count};
 use parking_lot::{Condvar, Mutex};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -30,6 +30,12 @@ const BATCH_KEY_COUNT_MIN: usize = 50_000;
 const BACKLOG_MEMORY_DIVISOR: usize = 2;
 /// The memory that unpersisted changes may use regardless of the trie's limit.
 const BACKLOG_BYTES_MIN: usize = 128 << 20;
+/// Bytes of the memory budget per unpersisted key while the state is cold. The pages that execution
+/// has read must still be cached when they are written. Otherwise the write slows down, and the
+/// growing backlog takes yet more memory from the cache.
+const MEMORY_BYTES_PER_COLD_KEY: u64 = 48 << 10;
+/// The state is cold if a page is read from disk for fewer changed keys than this.
+const COLD_KEYS_PER_PAGE_MAX: u64 = 4;
 /// Number of persister rounds without a block after which pool changes are persisted anyway. Until
 /// then the next block would usually delete them again, and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -49,7 +55,7 @@ const SHARD_WRITER_COUNT_MAX: usize = 4;
 #[derive(Debug)]
 pub(crate) struct PersistenceService {
     trie_memory_bytes: usize,
-    pub(crate) backlog_limit: PersistBacklogLimit,
+    backlog_limit: Mutex<PersistBacklogLimit>,
     requests: Mutex<PersistenceRequests>,
     /// Wakes the thread that writes applied blocks to disk.
     request_signal: Condvar,
@@ -61,6 +67,7 @@ pub(crate) struct PersistenceService {
 /// The limit on applied but unpersisted changes: in blocks, in keys, and in bytes of memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PersistBacklogLimit {
+    key_count_max: usize,
     bytes_max: usize,
 }
 
@@ -68,19 +75,34 @@ impl PersistBacklogLimit {
     /// Derives the limit from that of the trie's memory.
     pub(crate) fn new(trie_memory_bytes: usize) -> Self {
         let bytes = trie_memory_bytes / BACKLOG_MEMORY_DIVISOR;
-        Self { bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX) }
+        Self {
+            key_count_max: UNPERSISTED_STATE_KEY_COUNT_MAX,
+            bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX),
+        }
+    }
+
+    /// Adapts the limit to the keys of the last write, and the pages read since the one before.
+    fn record_write(&mut self, key_count: usize, page_count: u64, memory_bytes: u64) {
+        let is_cold = page_count * COLD_KEYS_PER_PAGE_MAX > key_count as u64;
+        self.key_count_max = if is_cold {
+            ((memory_bytes / MEMORY_BYTES_PER_COLD_KEY) as usize)
+                .clamp(1, UNPERSISTED_STATE_KEY_COUNT_MAX)
+        } else {
+            UNPERSISTED_STATE_KEY_COUNT_MAX
+        };
     }
 
     /// Returns whether the backlog is small enough to apply another entry.
     pub(crate) fn has_capacity(self, backlog: PersistBacklog) -> bool {
         backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
-            && backlog.key_count < UNPERSISTED_STATE_KEY_COUNT_MAX
+            && backlog.key_count < self.key_count_max
             && backlog.memory_bytes < self.bytes_max
     }
 
     /// Returns whether a write should begin now, so that applying can continue while it runs.
     pub(crate) fn is_half_full(self, backlog: PersistBacklog) -> bool {
         backlog.block_count > UNPERSISTED_BLOCK_COUNT_MAX / 2
+            || backlog.key_count > self.key_count_max / 2
             || backlog.memory_bytes > self.bytes_max / 2
     }
 }
@@ -156,7 +178,7 @@ impl PersistenceService {
     pub(crate) fn new(trie_memory_bytes: usize) -> Self {
         Self {
             trie_memory_bytes,
-            backlog_limit: PersistBacklogLimit::new(trie_memory_bytes),
+            backlog_limit: Mutex::new(PersistBacklogLimit::new(trie_memory_bytes)),
             requests: Mutex::default(),
             request_signal: Condvar::new(),
             persisted_signal: Condvar::new(),
@@ -175,6 +197,7 @@ impl PersistenceService {
         let mut since_last_write = Stopwatch::start();
         let mut batching = WriteBatchingPolicy::new(self.trie_memory_bytes);
         let mut idle = IdleWriteBackoff::default();
+        let mut page_count = state_page_read_count();
         loop {
             let PersistenceRequests { persist_now, stop: stopping } =
                 self.wait_for_request(PERSIST_INTERVAL);
@@ -195,7 +218,7 @@ impl PersistenceService {
             since_last_write = Stopwatch::start();
             let persists_all = stopping
                 || rounds >= ROUNDS_WITHOUT_BLOCK_MAX
-                || (backlog.block_count == 0 && self.backlog_limit.is_half_full(backlog));
+                || (backlog.block_count == 0 && self.backlog_limit().is_half_full(backlog));
             let result = pool
                 .install(|| if persists_all { store.persist() } else { store.persist_blocks() });
 
@@ -215,6 +238,15 @@ impl PersistenceService {
                 Err(error) => return Err(error.into()),
             }
 
+            if backlog.key_count > 0 {
+                let previous_count = std::mem::replace(&mut page_count, state_page_read_count());
+                self.backlog_limit.lock().record_write(
+                    backlog.key_count,
+                    page_count.saturating_sub(previous_count),
+                    ResourceBudget::current().memory_bytes,
+                );
+            }
+
             batching.record_write(since_last_write.elapsed());
             self.set_disk_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks")
@@ -224,6 +256,10 @@ impl PersistenceService {
                 return Ok(());
             }
         }
+    }
+
+    pub(crate) fn backlog_limit(&self) -> PersistBacklogLimit {
+        *self.backlog_limit.lock()
     }
 
     fn set_disk_full(&self, is_full: bool) {
@@ -263,7 +299,7 @@ impl PersistenceService {
 
     /// Blocks while the backlog of applied but unpersisted changes exceeds its limit.
     pub(crate) fn wait_for_backlog_capacity(&self, store: &Store) {
-        while !self.backlog_limit.has_capacity(store.unpersisted_backlog()) {
+        while !self.backlog_limit().has_capacity(store.unpersisted_backlog()) {
             let mut state = self.requests.lock();
             if state.stop {
                 return;
@@ -301,6 +337,26 @@ mod tests {
         {
             let limit = PersistBacklogLimit::new(trie_bytes);
             let backlog = |memory_bytes| PersistBacklog { memory_bytes, ..Default::default() };
+            assert!(limit.has_capacity(backlog(expected - 1)));
+            assert!(!limit.has_capacity(backlog(expected)));
+            assert!(!limit.is_half_full(backlog(expected / 2)));
+            assert!(limit.is_half_full(backlog(expected / 2 + 1)));
+        }
+    }
+
+    #[test]
+    fn backlog_is_limited_in_keys_by_the_budget_while_the_state_is_cold() {
+        let mut limit = PersistBacklogLimit::new(1 << 30);
+        for (page_count, memory_bytes, expected) in [
+            (0, 3 << 28, UNPERSISTED_STATE_KEY_COUNT_MAX),
+            (1_001, 3 << 28, 1 << 14),
+            (1_000, 3 << 28, UNPERSISTED_STATE_KEY_COUNT_MAX),
+            (8_000, 3 << 32, 1 << 18),
+            (8_000, 1 << 40, UNPERSISTED_STATE_KEY_COUNT_MAX),
+            (8_000, 0, 1),
+        ] {
+            limit.record_write(4_000, page_count, memory_bytes);
+            let backlog = |key_count| PersistBacklog { key_count, ..Default::default() };
             assert!(limit.has_capacity(backlog(expected - 1)));
             assert!(!limit.has_capacity(backlog(expected)));
             assert!(!limit.is_half_full(backlog(expected / 2)));

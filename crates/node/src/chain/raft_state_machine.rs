@@ -247,7 +247,7 @@ impl RaftApplication for ChainRaftApplication {
             entries.into_iter().map(|entry| self.apply_or_skip(entry)).collect();
         let responses =
             responses.map_err(|e| StateMachineError::new("apply a committed Raft log entry", e))?;
-        if self.persistence.backlog_limit.is_half_full(self.chain.store.unpersisted_backlog()) {
+        if self.persistence.backlog_limit().is_half_full(self.chain.store.unpersisted_backlog()) {
             self.persistence.persist_soon();
         }
         Ok(responses)
@@ -257,7 +257,7 @@ impl RaftApplication for ChainRaftApplication {
         let bytes: Option<usize> = entries.iter().map(|entry| self.inline_entry_len(entry)).sum();
         bytes.is_some_and(|bytes| bytes <= INLINE_APPLY_BYTES_MAX)
             && self.skipped_entries.is_idle()
-            && self.persistence.backlog_limit.has_capacity(self.chain.store.unpersisted_backlog())
+            && self.persistence.backlog_limit().has_capacity(self.chain.store.unpersisted_backlog())
             && !self.chain.pool.is_locked()
     }
 
