@@ -20,6 +20,10 @@ const BATCH_KEY_COUNT_MIN: usize = 16;
 const KEYS_PER_PAGE_MAX: u64 = 32;
 /// Maximum number of keys for which prefetching stays on after the last read from disk.
 const KEY_BUDGET_MAX: u64 = 1 << 15;
+/// The fewest changed keys of which a sample is prefetched while the page cache counts as warm.
+const SAMPLED_DIFF_KEY_COUNT_MIN: usize = 512;
+/// The number of keys in such a sample.
+const SAMPLE_KEY_COUNT: usize = 8;
 
 /// There is one for the process, because the system counts page faults by process.
 static DETECTOR: Mutex<ColdPageCacheDetector> = Mutex::new(ColdPageCacheDetector::new());
@@ -48,8 +52,35 @@ pub(super) fn prefetch_changed_keys(store: &TrieStore, diff: &StateDiff) {
         let slots = account.storage.iter().map(|change| Some(change.slot));
         [None].into_iter().chain(slots).map(|slot| (account.address, slot))
     });
-    if let Some(keys) = collect_if_cold(diff.key_count(), keys) {
+    if let Some(keys) = collect_if_cold(diff.key_count(), keys.clone()) {
         store.prefetch_paths(&keys);
+        return;
+    }
+
+    // A follower has not executed the block, so it may not have read any of its pages yet.
+    prefetch_if_sample_is_cold(diff.key_count(), keys, |keys| {
+        let pages_before = state_page_read_count();
+        store.prefetch_paths(keys);
+        state_page_read_count().saturating_sub(pages_before)
+    });
+}
+
+/// Prefetches a sample of many keys, and then all of them if at least half as many pages came from
+/// disk. `prefetch` returns the number of such pages.
+fn prefetch_if_sample_is_cold(
+    count: usize,
+    keys: impl Iterator<Item = StateKey> + Clone,
+    mut prefetch: impl FnMut(&[StateKey]) -> u64,
+) {
+    if count < SAMPLED_DIFF_KEY_COUNT_MIN {
+        return;
+    }
+
+    let sample: Vec<_> = keys.clone().step_by(count.div_ceil(SAMPLE_KEY_COUNT)).collect();
+    if prefetch(&sample) >= SAMPLE_KEY_COUNT as u64 / 2 {
+        let keys: Vec<_> = keys.collect();
+        count_prefetched_keys(&keys);
+        prefetch(&keys);
     }
 }
 
@@ -94,6 +125,25 @@ impl ColdPageCacheDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_diff_is_prefetched_if_its_sample_is_cold() {
+        for (count, pages, expected) in [
+            (511, 100, &[][..]),
+            (512, 3, &[8]),
+            (512, 4, &[8, 512]),
+            (9_999, 0, &[8]),
+            (9_999, 30, &[8, 9_999]),
+        ] {
+            let mut batches: Vec<usize> = Vec::new();
+            let keys = std::iter::repeat_n(StateKey::default(), count);
+            prefetch_if_sample_is_cold(count, keys, |keys| {
+                batches.push(keys.len());
+                pages
+            });
+            assert_eq!(batches, expected, "{count}, {pages}");
+        }
+    }
 
     #[test]
     fn prefetch_runs_only_while_many_reads_hit_disk() {
