@@ -102,21 +102,22 @@ pub(super) async fn apply_saved_state(
     }
 
     let has_head = state.index.head.is_some();
-    // A pause restarts the block interval, and a single entry needs none.
-    let is_single_entry = !has_head && accounts_fit_one_batch(&state.index.accounts);
-    if state.index.height() > api.store.head_number() {
+    let appends_blocks = state.index.height() > api.store.head_number();
+    // A pause restarts the block interval, and a single edit needs none.
+    let needs_pause = appends_blocks || !accounts_fit_one_batch(&state.index.accounts);
+    if appends_blocks {
         wait_for_loaded_block_support(api).await?;
     }
     let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
     let load = Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8).run());
-    let loaded = if is_version_8 && !is_single_entry {
+    let loaded = if needs_pause && is_version_8 {
         let mut guard = EndLoadGuard(Some(api.clone()));
         execute_dev_command(api, Command::BeginLoad).await?;
         let loaded = load.await?;
         execute_dev_command(api, Command::EndLoad).await?;
         guard.0 = None;
         loaded
-    } else if has_head {
+    } else if needs_pause && has_head {
         with_interval_mining_paused(api, load).await?
     } else {
         load.await?

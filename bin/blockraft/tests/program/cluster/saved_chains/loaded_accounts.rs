@@ -171,9 +171,10 @@ fn load_does_not_mine_the_pool_before_the_block_time() {
 fn timed_blocks_continue_between_small_loads() {
     let dir = tempfile::tempdir().unwrap();
     let chain = Chain::start(dir.path(), "dev -b 1");
-    let state = json!({ "accounts": state_with_code(0, 0)["accounts"] });
+    let state = state_with_code(0, 0);
     wait_until("two blocks", || {
         chain.load(&state);
+        chain.load(&json!({ "accounts": state["accounts"] }));
         (parse_quantity(&chain.block("latest")["number"]) >= 2).then_some(())
     });
 }
