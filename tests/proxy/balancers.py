@@ -40,7 +40,8 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path in ("/livez", "/readyz"):
             reasons = REASONS[member.state] if self.path == "/readyz" else []
             body = json.dumps({"ready": not reasons, "reasons": reasons}, separators=(",", ":"))
-            self.wfile.write(f"HTTP/1.1 {503 if reasons else 200} -\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+            head = f"{503 if reasons else 200} -\r\nContent-Length: {len(body)}\r\nConnection: close\r\n"
+            self.wfile.write(f"HTTP/1.1 {head}\r\n{body}".encode())
             member.probe_count += 1
         else:
             head = f"101 -\r\n{UPGRADE}" if self.headers["Upgrade"] else "200 -\r\nContent-Length: 1\r\nConnection: close\r\n"
