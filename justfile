@@ -7,8 +7,7 @@ _default:
 check:
     cargo fmt --all --check
     etc/lint/run.sh
-    cargo clippy --release --workspace --lib --bins -- -D warnings
-    cargo clippy --release --workspace --all-targets -- -D warnings -A clippy::unwrap_used -A clippy::print_stdout -A unreachable_pub -A clippy::future_not_send
+    RUSTC_WRAPPER="$PWD/etc/clippy-rustc" cargo clippy --release --workspace --all-targets -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --release --workspace --no-deps
 
 # Write what can be mended without thinking.
