@@ -132,7 +132,10 @@ impl RpcApi {
         if self.store.development_state().loaded_blocks.has_complete_root(number) {
             return Ok(());
         }
-        self.ensure_block_has_changes(number)
+        Err(RpcError::server(format!(
+            "historical state is not available: block {number} was loaded from a saved state, and \
+             its state root does not cover its accounts"
+        )))
     }
 
     /// Fails for a block that was loaded without its account changes. It cannot be executed again.

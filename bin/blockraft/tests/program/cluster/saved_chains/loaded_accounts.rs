@@ -224,7 +224,10 @@ async fn accounts_are_edits_while_a_member_runs_release_0_6_0() {
     upgraded.call("anvil_loadState", dump);
     earlier.call("evm_mine", json!([]));
     assert_eq!(earlier.call("eth_getBalance", json!([PAYEE, "0x3"])), "0x3");
-    assert!(prove("0x3").unwrap_err().contains("not available"));
+    for block in ["0x1", "0x2", "0x3"] {
+        let error = prove(block).unwrap_err();
+        assert!(error.contains("not available") && error.contains("does not cover"), "{error}");
+    }
 
     net.node(2).restart_gracefully().await;
     net.node(3).restart_gracefully().await;
