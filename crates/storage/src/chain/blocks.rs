@@ -137,12 +137,12 @@ impl BlockStore {
     /// [`StorageError::BlockPruned`] if the block is below the first stored one. The other block
     /// reads fail in the same way.
     pub(crate) fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
-        self.read_header(number, block_record::decode_header)
+        self.read_header(&self.segments, number, block_record::decode_header)
     }
 
     /// Returns a block's hash, without decoding its header.
     pub(crate) fn block_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        self.read_header(number, block_record::decode_block_hash)
+        self.read_header(&self.segments, number, block_record::decode_block_hash)
     }
 
     pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
@@ -255,7 +255,7 @@ impl BlockStore {
             let tx = self.env.begin_read()?;
             (StoredBlockRanges::read(&tx)?, block_location_catalog::read_segment_entries(&tx, end)?)
         };
-        let header = self.read_header(head, |number, value| {
+        let header = self.read_header(&self.segments, head, |number, value| {
             StoredBlockPart::Header.verify_checksum(number, value).map(|_| value.to_vec())
         })?;
         let header = header.ok_or_else(|| StorageError::corrupt("blocks", "a block is missing"))?;
@@ -419,15 +419,17 @@ impl BlockStore {
         }
     }
 
-    fn read_header<T>(
+    /// Reads a block's header, through `segments` if it is sealed, and passes it to `decode`.
+    pub(super) fn read_header<T>(
         &self,
+        segments: &SegmentReader,
         number: u64,
         decode: impl Fn(u64, &[u8]) -> Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
         let read = self.read_block_with(number, |tx, location| {
             decode(
                 number,
-                &self.read_part(tx, &self.segments, location, number, StoredBlockPart::Header)?,
+                &self.read_part(tx, segments, location, number, StoredBlockPart::Header)?,
             )
         });
         read.or_else(|error| {

@@ -206,8 +206,9 @@ impl BlockStore {
         let mut previous_problem = None;
         let unwind_count = self.unwind_count.load(Ordering::Acquire);
         let runs = self.index.runs();
-        let mut parent =
-            blocks.start.checked_sub(1).and_then(|number| self.block_hash(number).ok()?);
+        let mut parent = blocks.start.checked_sub(1).and_then(|number| {
+            self.read_header(&reader, number, block_record::decode_block_hash).ok()?
+        });
         for number in blocks.clone() {
             if bytes >= SCRUB_STEP_BYTES_MAX {
                 return number;

@@ -421,6 +421,22 @@ fn reading_a_tx_from_a_segment_file_decompresses_one_chunk_and_decodes_no_block(
 }
 
 #[test]
+fn scrub_from_any_block_caches_no_part_of_a_segment() {
+    let mut chain = ModelChain::new(11, 1).with_large_blocks();
+    let (_dir, store) = open(&chain, options(8));
+    apply_and_seal(&store, &mut chain, &[3, 6, 9]);
+    let before = store.cache_sizes();
+    for next_block in 0..=9 {
+        let mut cursor = BlockScrubCursor::default();
+        cursor.next_block = next_block;
+        let mut damage = Vec::new();
+        store.scrub_blocks(&mut cursor, &mut damage).unwrap();
+        assert_eq!(damage, []);
+        assert_eq!(store.cache_sizes(), before, "from block {next_block}");
+    }
+}
+
+#[test]
 fn compaction_keeps_chain_and_state() {
     let mut chain = ModelChain::new(7, 2);
     let (dir, store) = open(&chain, options(u64::MAX));
