@@ -20,7 +20,12 @@ use blockraft_storage::{
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::{ops::Range, time::Duration};
+use std::{
+    convert::Infallible,
+    ops::Range,
+    sync::mpsc::{Receiver, RecvTimeoutError},
+    time::Duration,
+};
 use tokio::{sync::mpsc, time::sleep};
 
 /// The interval at which an idle block maintenance loop checks for new work.
@@ -122,19 +127,15 @@ impl BlockMaintenanceTask {
 
     async fn run_maintenance(&self) {
         loop {
-            let step = self.with_store_blocking(|store| {
-                store.maintain_blocks(SegmentSealPolicy::FullSegments)
-            });
-            match step.await {
-                Ok(true) => {}
-                Ok(false) => sleep(IDLE_POLL_INTERVAL).await,
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        "failed to move old blocks into a segment file, will retry; check the disk if this persists"
-                    );
-                    sleep(RETRY_DELAY).await;
-                }
+            // The thread stops when this future drops the sender.
+            let (_running, stopped) = std::sync::mpsc::channel();
+            let steps = self.with_store_blocking(move |store| maintain_until(store, &stopped));
+            if let Err(error) = steps.await {
+                tracing::warn!(
+                    %error,
+                    "failed to move old blocks into a segment file, will retry; check the disk if this persists"
+                );
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -307,6 +308,19 @@ impl BlockMaintenanceTask {
         let result = self.spawner.tasks.spawn_blocking(move || work(&store)).await;
         Ok(result.map_err(|_| NodeError::TaskEnded("block maintenance task"))??)
     }
+}
+
+/// Seals, merges and prunes blocks until a step fails or the sender of `stopped` is dropped.
+///
+/// All steps share one thread, because the C allocator retains zstd's buffers for every thread that
+/// has sealed a segment.
+fn maintain_until(store: &Store, stopped: &Receiver<Infallible>) -> Result<(), StorageError> {
+    let mut delay = Duration::ZERO;
+    while stopped.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
+        let has_worked = store.maintain_blocks(SegmentSealPolicy::FullSegments)?;
+        delay = if has_worked { Duration::ZERO } else { IDLE_POLL_INTERVAL };
+    }
+    Ok(())
 }
 
 type BlockRangeRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<EncodedBlockRecord>>);
