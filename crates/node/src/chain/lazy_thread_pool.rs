@@ -21,6 +21,15 @@ impl LazyThreadPool {
         }
         Ok(pool.insert(Arc::new(start_thread_pool(name, threads)?)).clone())
     }
+
+    pub(super) fn is_started(&self) -> bool {
+        self.0.lock().is_some()
+    }
+
+    /// Lets the threads exit once their current work is done. The next use starts new ones.
+    pub(super) fn stop(&self) {
+        *self.0.lock() = None;
+    }
 }
 
 /// Starts a pool whose threads are called `name-0`, `name-1` and so on.

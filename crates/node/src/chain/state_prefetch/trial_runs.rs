@@ -20,6 +20,8 @@ use std::{ops::RangeInclusive, time::Duration};
 const THREAD_COUNT: usize = 16;
 /// Maximum number of calls that share an EVM and a batch of reads.
 const GROUP_LEN_MAX: usize = 64;
+/// Maximum number of calls that run on the caller's thread before a cold state can be detected.
+const SERIAL_GROUP_LEN_MAX: usize = 4;
 /// The gas limits of calls that get a trial run. A plain transfer runs no code, and the upper end
 /// bounds the time and the memory of one run.
 const CALL_GAS_LIMITS: RangeInclusive<u64> = 21_001..=1 << 25;
@@ -73,7 +75,7 @@ impl TrialRunner {
         let calls: Vec<_> = indices.filter(is_call).collect();
         !calls.is_empty()
             && self.run_within_budget(block, &calls, &thread_page_read_count) > 0
-            && self.budget.lock().gas > SAMPLE_GAS
+            && self.budget.lock().is_state_cold()
     }
 
     /// Runs `calls` in rounds, each as large as the budget allows, and returns how many it started.
@@ -106,19 +108,26 @@ impl TrialRunner {
             let rest = &calls[started..];
             let gas_limits = rest.iter().map(|index| block.transactions[*index].gas_limit());
             let count = self.budget.lock().affordable_count(gas_limits);
-            match &rest[..count] {
-                [] => break,
-                round @ [_] => run_group(round),
-                round => {
-                    let Ok(threads) = self.threads.get_or_start("trial", THREAD_COUNT) else {
-                        break;
-                    };
-                    // The bridge hands out groups in order, so a deadline leaves out the last ones.
-                    let groups = round.chunks(count.div_ceil(THREAD_COUNT).min(GROUP_LEN_MAX));
-                    threads.install(|| groups.par_bridge().for_each(run_group));
-                }
+            if count == 0 {
+                break;
             }
-            started += count;
+
+            // The threads run from the first cold sample until the budget is spent.
+            if count > 1 && (self.threads.is_started() || self.budget.lock().is_state_cold()) {
+                let Ok(threads) = self.threads.get_or_start("trial", THREAD_COUNT) else { break };
+                // The bridge hands out groups in order, so a deadline leaves out the last ones.
+                let groups = rest[..count].chunks(count.div_ceil(THREAD_COUNT).min(GROUP_LEN_MAX));
+                threads.install(|| groups.par_bridge().for_each(run_group));
+                started += count;
+            } else {
+                let group = &rest[..count.min(SERIAL_GROUP_LEN_MAX)];
+                run_group(group);
+                started += group.len();
+            }
+        }
+
+        if self.budget.lock().gas == 0 {
+            self.threads.stop();
         }
         started
     }
@@ -182,6 +191,11 @@ impl TrialGasBudget {
         self.gas > 0
     }
 
+    /// Returns whether the pages that trial runs read from disk have earned more gas than a sample.
+    fn is_state_cold(&self) -> bool {
+        self.gas > SAMPLE_GAS
+    }
+
     /// Returns how many calls can start before their gas limits exhaust the budget.
     fn affordable_count(&self, gas_limits: impl Iterator<Item = u64>) -> usize {
         let mut left = self.gas;
@@ -239,7 +253,7 @@ mod tests {
     use blockraft_storage::NodeIdentity;
     use std::sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     };
 
     const SENDER: Address = Address::repeat_byte(0x51);
@@ -325,6 +339,35 @@ mod tests {
                 assert!(runner.budget.lock().gas <= GAS_BUDGET_MAX);
             });
         }
+    }
+
+    #[test]
+    fn trial_threads_run_only_from_a_cold_sample_until_the_budget_is_spent() {
+        let calls = Vec::from_iter(0..200);
+        with_block(&[100_000; 200], |runner, block| {
+            for (gas, pages_per_group, uses_threads, keeps_threads) in [
+                (SAMPLE_GAS, 0, false, false),
+                (SAMPLE_GAS, 1, false, false),
+                (SAMPLE_GAS, 64, true, true),
+                (GAS_BUDGET_MAX, 0, true, true),
+                (SAMPLE_GAS, 0, true, false),
+                (SAMPLE_GAS, 0, false, false),
+            ] {
+                runner.budget.lock().gas = gas;
+                let pages = AtomicU64::new(0);
+                let has_used_threads = AtomicBool::new(false);
+                let page_count = || {
+                    let is_pool_thread = rayon::current_thread_index().is_some();
+                    has_used_threads.fetch_or(is_pool_thread, Ordering::Relaxed);
+                    pages.fetch_add(pages_per_group, Ordering::Relaxed)
+                };
+
+                assert_ne!(runner.run_within_budget(block, &calls, &page_count), 0);
+                let row = format!("{gas} gas, {pages_per_group} pages");
+                assert_eq!(has_used_threads.into_inner(), uses_threads, "{row}");
+                assert_eq!(runner.threads.is_started(), keeps_threads, "{row}");
+            }
+        });
     }
 
     #[test]
