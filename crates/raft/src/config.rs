@@ -17,6 +17,12 @@ pub(crate) const APPEND_PIPELINE_LEN_MAX: usize = 8;
 pub(crate) const APPEND_BACKLOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The size limit of the in-memory log cache. Entries that are not durable yet may exceed it.
 pub(crate) const LOG_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The size of the log cache above which old committed entries are evicted. Only a lagging follower
+/// or state machine still needs them, and they would fill the cache between two purges.
+pub(crate) const LOG_CACHE_OLD_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The number of committed entries that do not count as old, because they may not be applied or
+/// sent to every follower yet.
+pub(crate) const LOG_CACHE_RECENT_ENTRY_COUNT: u64 = 64;
 /// The maximum number of writes queued for the log writer.
 pub(crate) const LOG_WRITE_QUEUE_LEN_MAX: usize = 4096;
 /// The size at which the log writer stops merging queued appends into one durable write.

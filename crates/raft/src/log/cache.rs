@@ -3,7 +3,7 @@
 
 use crate::{
     codec::estimate_entry_bytes,
-    config::LOG_CACHE_BYTES_MAX,
+    config::{LOG_CACHE_BYTES_MAX, LOG_CACHE_OLD_BYTES_MAX, LOG_CACHE_RECENT_ENTRY_COUNT},
     types::{EntryData, EntryPayload, LogId, RaftEntry, Vote},
 };
 use std::{collections::VecDeque, ops::Range};
@@ -150,13 +150,20 @@ impl RaftLogCache {
     }
 
     fn evict(&mut self) {
-        while self.cached_bytes > blockraft_storage::budgeted_cache_bytes(LOG_CACHE_BYTES_MAX)
-            && self
-                .entries
-                .front()
-                .is_some_and(|entry| entry.log_id.index < self.next_durable_index)
+        while self.cached_bytes > self.bytes_max()
+            && self.first_cached_index() < self.next_durable_index
         {
             self.pop_front();
+        }
+    }
+
+    /// Returns the size above which the oldest entry is evicted.
+    fn bytes_max(&self) -> usize {
+        let first_uncommitted = next_log_index(&self.committed);
+        if self.first_cached_index() + LOG_CACHE_RECENT_ENTRY_COUNT < first_uncommitted {
+            LOG_CACHE_OLD_BYTES_MAX
+        } else {
+            blockraft_storage::budgeted_cache_bytes(LOG_CACHE_BYTES_MAX)
         }
     }
 
@@ -327,5 +334,28 @@ mod tests {
         check(&cache, 0..6, usize::MAX, 0..2, 2..6);
         cache.mark_durable_below(6);
         check(&cache, 0..6, usize::MAX, 0..4, 4..6);
+    }
+
+    #[test]
+    fn only_old_committed_entries_are_evicted_at_the_lower_limit() {
+        // Of the 13 large entries, two fit into the lower limit, and eleven into the upper one.
+        let large_bytes = LOG_CACHE_OLD_BYTES_MAX / 3;
+        let end = 13 + LOG_CACHE_RECENT_ENTRY_COUNT;
+        for (durable_count, committed, first_cached) in [
+            (end, None, 2),
+            (end, Some(12), 2),
+            (end, Some(4 + LOG_CACHE_RECENT_ENTRY_COUNT), 5),
+            (end, Some(end - 1), 11),
+            (3, Some(end - 1), 3),
+            (0, Some(end - 1), 0),
+        ] {
+            let mut cache = RaftLogCache::new(None, None, None, None, None);
+            for index in 0..end {
+                cache.push(entry(index, if index < 13 { large_bytes } else { 1 }));
+            }
+            cache.committed = committed.map(id);
+            cache.mark_durable_below(durable_count);
+            check(&cache, 0..end, usize::MAX, 0..first_cached, first_cached..end);
+        }
     }
 }
