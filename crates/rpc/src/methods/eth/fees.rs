@@ -43,6 +43,10 @@ const DEFAULT_TIP_WEI: u128 = 1_000_000;
 /// Maximum number of blocks in an `eth_feeHistory` request that is cheap enough to run as a short
 /// read.
 const SHORT_FEE_HISTORY_BLOCK_COUNT_MAX: u64 = 32;
+/// The smallest capacity of a block's cached tips. A single tip has the size of a `Bytes` reference
+/// count, of which a thread allocates one for each transaction that it serves. The cached tips
+/// would lie between those, and keep the allocator from freeing their pages for hours.
+const TIP_CAPACITY_MIN: usize = 2;
 
 type FeeHistoryParams = (Quantity, BlockNumberOrTag, Option<Vec<f64>>);
 
@@ -316,8 +320,8 @@ fn load_block_tips(api: &RpcApi, header: &Sealed<Header>) -> RpcResult<(Vec<(u12
         gas += equal_tips.iter().map(|(_, gas)| gas).sum::<u64>();
         tips.push((equal_tips[0].0, gas));
     }
-    tips.shrink_to_fit();
-    let bytes = size_of_val(&tips[..]);
+    tips.shrink_to(TIP_CAPACITY_MIN);
+    let bytes = tips.capacity() * size_of::<(u128, u64)>();
     Ok((tips, bytes))
 }
 
