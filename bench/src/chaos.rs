@@ -31,6 +31,7 @@ mod network_proxies;
 mod nonce_check;
 mod read_order;
 mod report;
+mod saved_transactions;
 mod stream_failures;
 mod timeline;
 mod upstream_node;

@@ -7,7 +7,7 @@
 mod block_storage;
 mod historical_reads;
 mod persistence;
-mod synthetic_chain;
+pub(crate) mod synthetic_chain;
 mod trie;
 
 use crate::{

@@ -11,6 +11,7 @@ use super::{
     execution_audit::AUDIT_FINDING_LOG_TEXTS,
     fault_injector::FaultInjector,
     report::{CHAIN_ABANDONED_LOG_TEXT, DataLossReport, PANIC_LOG_TEXT},
+    saved_transactions::{RejoinPath, find_saved_transactions},
     timeline::RunCondition,
 };
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
     stdout::BenchOutputFormat,
     workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload},
 };
-use alloy_primitives::{B256, U64, hex, keccak256};
+use alloy_primitives::{B256, U64};
 use anyhow::{Context, ensure};
 use rand::{
     Rng, SeedableRng,
@@ -251,7 +252,10 @@ impl<'a> DataLossScenarios<'a> {
             .chain(&absent)
             .try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.observe_cluster().await?;
-        let abandoned = self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)?;
+        let abandoned_before: Vec<usize> = up_to_date
+            .iter()
+            .map(|id| self.count_in_logs(&[*id], CHAIN_ABANDONED_LOG_TEXT))
+            .collect::<anyhow::Result<_>>()?;
         up_to_date.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.wait_until_settled().await?;
         self.injector.address.end(&[
@@ -260,24 +264,26 @@ impl<'a> DataLossScenarios<'a> {
             RunCondition::RollingBack,
         ]);
 
-        self.report.rightly_abandoned +=
-            self.count_in_logs(up_to_date, CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
-        let mut evidence = String::new();
-        for id in up_to_date {
-            let files = fs::read_dir(self.injector.datadir(*id).join("evidence")).into_iter();
-            for file in files.flatten() {
-                evidence += &fs::read_to_string(file?.path())?;
-            }
-        }
-        let saved: Vec<B256> =
-            evidence.lines().filter_map(|raw| hex::decode(raw).ok()).map(keccak256).collect();
+        let mut lost = BTreeSet::new();
         for hash in &acked {
             let found: Value =
                 self.call_member(up_to_date[0], "eth_getTransactionByHash", json!([hash])).await?;
-            self.report.lost_to_older += u64::from(found.is_null());
-            self.report.lost_without_evidence +=
-                u64::from(found.is_null() && !saved.contains(hash));
+            if found.is_null() {
+                lost.insert(*hash);
+            }
         }
+        let mut saved = BTreeSet::new();
+        for (id, abandoned_before) in up_to_date.iter().zip(abandoned_before) {
+            let abandoned =
+                self.count_in_logs(&[*id], CHAIN_ABANDONED_LOG_TEXT)? - abandoned_before;
+            self.report.rightly_abandoned += abandoned;
+            let path =
+                if abandoned > 0 { RejoinPath::Quarantine } else { RejoinPath::StateTransfer };
+            saved.extend(find_saved_transactions(&self.injector.datadir(*id), path, &lost).await?);
+        }
+        self.report.lost_to_older += lost.len() as u64;
+        self.report.lost_without_evidence += (lost.len() - saved.len()) as u64;
+
         // A member that retains too many retired generations would not rejoin in a later round.
         let retired = up_to_date.iter().map(|id| self.injector.datadir(*id).join("retired"));
         retired.filter(|folder| folder.exists()).try_for_each(fs::remove_dir_all)?;

@@ -97,8 +97,8 @@ pub(crate) struct DataLossReport {
     /// Number of acknowledged transactions that the cluster lost because a data directory was
     /// replaced by an outdated copy.
     pub(crate) lost_to_older: u64,
-    /// Number of lost transactions that no member preserved in its evidence folder for later
-    /// inspection.
+    /// Number of lost transactions that no member saved in its evidence folder or, after a state
+    /// transfer, in a retired generation.
     pub(crate) lost_without_evidence: u64,
     /// Number of tolerated panics: those of members with a flipped bit or an earlier release.
     pub(crate) excused_panics: usize,
@@ -225,7 +225,7 @@ impl ChaosReport {
                 backups_restored == backups_saved && backups_saved > 0,
             ),
             (
-                "transactions that an older directory loses are in the evidence",
+                "transactions that an older directory loses are saved",
                 format!("{lost_without_evidence} of {lost_to_older} are not"),
                 lost_without_evidence == 0,
             ),

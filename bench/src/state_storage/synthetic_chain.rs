@@ -11,14 +11,14 @@ use blockraft_storage::{NodeIdentity, StateMachineUpdate, Store, StoreOptions, i
 use std::{path::Path, sync::Arc};
 
 /// A store to which a benchmark appends generated blocks.
-pub(super) struct SyntheticChainStore {
-    pub(super) store: Store,
+pub(crate) struct SyntheticChainStore {
+    pub(crate) store: Store,
     head: Sealed<Header>,
 }
 
 impl SyntheticChainStore {
     /// Creates an empty chain that retains all of its history.
-    pub(super) fn new(datadir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn new(datadir: &Path) -> anyhow::Result<Self> {
         let json = r#"{"config": {"chainId": 1337, "blockraft": {"shards": 4}},
             "difficulty": "0x0", "gasLimit": "0x1c9c380", "alloc": {}}"#;
         let genesis = ClusterGenesis::from_json(json)?;
@@ -36,7 +36,7 @@ impl SyntheticChainStore {
     }
 
     /// Appends a block to the store, without persisting it.
-    pub(super) fn apply_block(
+    pub(crate) fn apply_block(
         &mut self,
         diff: StateDiff,
         transactions: Vec<Transaction>,

@@ -1,0 +1,102 @@
+//! Finds the copies that a member has saved of transactions that the cluster lost in a rollback.
+
+use crate::cluster_harness::CLUSTER_SETTLE_TIMEOUT;
+use alloy_primitives::{B256, hex, keccak256};
+use anyhow::Context;
+use blockraft_storage::{RetiredGenerationOrFile, StorageError, Store, list_retired_generations};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How a member left the chain that the cluster has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RejoinPath {
+    /// It compared its chain with the majority's, and wrote its transactions to `evidence/`.
+    Quarantine,
+    /// The others had already cut their logs. The transfer wrote only unapplied log entries to
+    /// `evidence/`, and kept the blocks in a retired generation.
+    StateTransfer,
+}
+
+/// Returns those of the `lost` transactions that the member has saved where `path` promises them.
+/// The member may be running.
+pub(super) async fn find_saved_transactions(
+    datadir: &Path,
+    path: RejoinPath,
+    lost: &BTreeSet<B256>,
+) -> anyhow::Result<BTreeSet<B256>> {
+    let generations = wait_for_retired_generations(datadir).await?;
+
+    let mut saved = BTreeSet::new();
+    for file in fs::read_dir(datadir.join("evidence")).into_iter().flatten() {
+        let text = fs::read_to_string(file?.path())?;
+        let hashes = text.lines().filter_map(|raw| hex::decode(raw).ok()).map(keccak256);
+        saved.extend(hashes.filter(|hash| lost.contains(hash)));
+    }
+    if path == RejoinPath::Quarantine {
+        return Ok(saved);
+    }
+
+    for generation in generations {
+        let store = Store::open(&generation.path)
+            .with_context(|| format!("cannot open {}", generation.path.display()))?;
+        for hash in lost {
+            if store.transaction_location(hash)?.is_some() {
+                saved.insert(*hash);
+            }
+        }
+    }
+    Ok(saved)
+}
+
+/// Lists the retired generations once none is being written. After a state transfer, a member is
+/// ready before it has moved its old database.
+async fn wait_for_retired_generations(
+    datadir: &Path,
+) -> Result<Vec<RetiredGenerationOrFile>, StorageError> {
+    let deadline = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
+    loop {
+        match list_retired_generations(datadir) {
+            Err(StorageError::DataDirLocked { .. }) if Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state_storage::synthetic_chain::SyntheticChainStore;
+    use alloy_eips::Encodable2718;
+    use blockraft_primitives::{Receipt, StateDiff};
+    use blockraft_test_support::unsigned_value_transfer;
+
+    #[tokio::test]
+    async fn retired_blocks_count_as_saved_only_after_a_state_transfer() {
+        let [in_evidence, in_retired_block, nowhere] =
+            [0, 1, 2].map(|nonce| unsigned_value_transfer(1, nonce, 1));
+        let dir = tempfile::tempdir().unwrap();
+        let mut chain = SyntheticChainStore::new(dir.path()).unwrap();
+        let transactions = vec![in_retired_block.clone()];
+        chain.apply_block(StateDiff::default(), transactions, vec![Receipt::default()]);
+        chain.store.persist().unwrap();
+        let line = hex::encode_prefixed(in_evidence.encoded_2718()) + "\n";
+        chain.store.write_evidence_file("other-chain-1.txt", &line).unwrap();
+        chain.store.retire_chain("test").unwrap();
+
+        let lost = [&in_evidence, &in_retired_block, &nowhere].map(|tx| *tx.tx_hash());
+        for (path, expected) in
+            [(RejoinPath::Quarantine, &lost[..1]), (RejoinPath::StateTransfer, &lost[..2])]
+        {
+            let saved = find_saved_transactions(dir.path(), path, &lost.into()).await.unwrap();
+            assert_eq!(saved, expected.iter().copied().collect(), "{path:?}");
+        }
+    }
+}
