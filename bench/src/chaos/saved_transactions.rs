@@ -3,7 +3,9 @@
 use crate::cluster_harness::CLUSTER_SETTLE_TIMEOUT;
 use alloy_primitives::{B256, hex, keccak256};
 use anyhow::Context;
-use blockraft_storage::{RetiredGenerationOrFile, StorageError, Store, list_retired_generations};
+use blockraft_storage::{
+    RetiredDataKind, RetiredGenerationOrFile, StorageError, Store, list_retired_generations,
+};
 use std::{
     collections::BTreeSet,
     fs,
@@ -18,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) enum RejoinPath {
     /// It compared its chain with the majority's, and wrote its transactions to `evidence/`.
     Quarantine,
-    /// The others had already cut their logs. The transfer wrote only unapplied log entries to
-    /// `evidence/`, and kept the blocks in a retired generation.
+    /// A state transfer came before any comparison found the difference. It wrote only unapplied
+    /// log entries to `evidence/`, and kept the blocks in a retired generation.
     StateTransfer,
 }
 
@@ -30,7 +32,7 @@ pub(super) async fn find_saved_transactions(
     path: RejoinPath,
     lost: &BTreeSet<B256>,
 ) -> anyhow::Result<BTreeSet<B256>> {
-    let generations = wait_for_retired_generations(datadir).await?;
+    let retired = wait_for_retired_generations(datadir).await?;
 
     let mut saved = BTreeSet::new();
     for file in fs::read_dir(datadir.join("evidence")).into_iter().flatten() {
@@ -42,9 +44,11 @@ pub(super) async fn find_saved_transactions(
         return Ok(saved);
     }
 
-    for generation in generations {
+    for generation in retired.iter().filter(|entry| entry.kind == RetiredDataKind::Generation) {
         let store = Store::open(&generation.path)
             .with_context(|| format!("cannot open {}", generation.path.display()))?;
+        // Otherwise a lookup in a pruned chain fails instead of finding nothing.
+        store.abandon_backfill();
         for hash in lost {
             if store.transaction_location(hash)?.is_some() {
                 saved.insert(*hash);
@@ -90,6 +94,7 @@ mod tests {
         let line = hex::encode_prefixed(in_evidence.encoded_2718()) + "\n";
         chain.store.write_evidence_file("other-chain-1.txt", &line).unwrap();
         chain.store.retire_chain("test").unwrap();
+        fs::write(dir.path().join("retired/blocks-1.rlp"), "a file of an earlier release").unwrap();
 
         let lost = [&in_evidence, &in_retired_block, &nowhere].map(|tx| *tx.tx_hash());
         for (path, expected) in
