@@ -20,13 +20,15 @@ TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS), str(TESTS / "compat"), str(TESTS / "suites")]
 from check import check_data
 from fetch import default_folder
-from support import Json, Process, RpcClient, free_ports, until
+from support import Json, Process, RpcClient, RpcError, free_ports, until
 
 LAST_RELEASE = "065b41a5"
 GENESIS = TESTS.parent / "genesis/devnet-3.json"
 SENDER = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
 RECIPIENT = "0x000000000000000000000000000000000000dEaD"
 WAIT_SECONDS = 180
+# The code of the errors of a cluster that has no leader, or of a member that did not respond.
+UNAVAILABLE_CODE = -32002
 # An emulated member would miss the default timers.
 RAFT_TIMERS = {"BLOCKRAFT_RAFT_HEARTBEAT_MS": "200", "BLOCKRAFT_RAFT_ELECTION_MS": "2000"}
 # The command, the pack and its folder. Each folder below it is about one EIP or subject, such as a precompile.
@@ -94,10 +96,26 @@ def check_suites(setup: Setup) -> None:
         print(f"{name}: {file_count} files, {got[-1]}", flush=True)
 
 
+def call_when_available(client: RpcClient, method: str, *params: Json) -> Json:
+    """Returns the first true result of an idempotent call. Members stall for seconds while qemu translates code that they first run."""
+
+    def attempt() -> Json:
+        try:
+            return client.call(method, *params)
+        except RpcError as error:
+            if error.args[0]["code"] != UNAVAILABLE_CODE:
+                raise
+            print(f"repeating {method}: {error.args[0]['message']}", flush=True)
+            return None
+
+    return until(f"a result of {method}", attempt, WAIT_SECONDS, interval=0.2)
+
+
 def transfer(client: RpcClient) -> Json:
     """Sends 1 wei, and returns the receipt of its success."""
-    sent = client.call("eth_sendTransaction", {"from": SENDER, "to": RECIPIENT, "value": "0x1"})
-    receipt = until("a receipt", lambda: client.call("eth_getTransactionReceipt", sent), WAIT_SECONDS, interval=0.2)
+    signed = call_when_available(client, "eth_signTransaction", {"from": SENDER, "to": RECIPIENT, "value": "0x1"})
+    sent = call_when_available(client, "eth_sendRawTransaction", signed["raw"])
+    receipt = call_when_available(client, "eth_getTransactionReceipt", sent)
     require(receipt["status"] == "0x1", f"the transfer failed: {receipt}")
     return receipt
 
@@ -114,7 +132,7 @@ def check_devnet(setup: Setup) -> None:
     ):
         devnet.read_banner()
         transfer(client)
-        require(client.call("eth_getBalance", RECIPIENT, "latest") == "0x1", "the transfer did not arrive")
+        require(call_when_available(client, "eth_getBalance", RECIPIENT, "latest") == "0x1", "the transfer did not arrive")
     require(devnet.returncode == 0, f"the devnet exited with status {devnet.returncode}")
 
 
