@@ -8,12 +8,7 @@ use tempfile::TempDir;
 
 /// Files that each take longer than most packs: loops and rounds that burn billions of gas. They
 /// pass, see `docs/conformance.md`.
-const SLOW_FIXTURES: [&str; 4] = [
-    "/CALLBlake2f_MaxRounds.json",
-    "/loopExp.json",
-    "/loopMul.json",
-    "/static_Call50000_sha256.json",
-];
+const SLOW_FIXTURES: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
 
 /// A folder of test fixtures, unpacked from a pack into a temporary directory.
 struct UnpackedSuite {
@@ -99,8 +94,8 @@ fn state_tests_of_every_fork_pass() {
 
 #[test]
 fn legacy_state_tests_pass() {
-    check_suite("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_035);
-    check_suite("statetest", "ethereum-tests.tar.zst", "GeneralStateTests", 21_421);
+    check_suite("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_047);
+    check_suite("statetest", "ethereum-tests.tar.zst", "GeneralStateTests", 21_423);
 }
 
 #[test]
