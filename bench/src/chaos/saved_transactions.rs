@@ -80,6 +80,7 @@ mod tests {
     use crate::state_storage::synthetic_chain::SyntheticChainStore;
     use alloy_eips::Encodable2718;
     use blockraft_primitives::{Receipt, StateDiff};
+    use blockraft_storage::{SegmentSealPolicy, StoreOptions};
     use blockraft_test_support::unsigned_value_transfer;
 
     #[tokio::test]
@@ -103,5 +104,30 @@ mod tests {
             let saved = find_saved_transactions(dir.path(), path, &lost.into()).await.unwrap();
             assert_eq!(saved, expected.iter().copied().collect(), "{path:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn transactions_of_pruned_blocks_count_as_not_saved() {
+        let [pruned, retained] = [0, 1].map(|nonce| unsigned_value_transfer(1, nonce, 1));
+        let dir = tempfile::tempdir().unwrap();
+        let options =
+            StoreOptions { state_history_blocks: 1, retained_blocks: 1, ..StoreOptions::default() };
+        let mut chain = SyntheticChainStore::with_options(dir.path(), options).unwrap();
+
+        // Pruning deletes whole segments, and keeps the 256 blocks that `BLOCKHASH` reads.
+        for (tx, empty_blocks) in [(&pruned, 0), (&retained, 300)] {
+            for _ in 0..empty_blocks {
+                chain.apply_block(StateDiff::default(), Vec::new(), Vec::new());
+                chain.store.persist().unwrap();
+            }
+            chain.apply_block(StateDiff::default(), vec![tx.clone()], vec![Receipt::default()]);
+            chain.store.persist().unwrap();
+            while chain.store.maintain_blocks(SegmentSealPolicy::AllBlocks).unwrap() {}
+        }
+        chain.store.retire_chain("test").unwrap();
+
+        let lost = [*pruned.tx_hash(), *retained.tx_hash()].into();
+        let saved = find_saved_transactions(dir.path(), RejoinPath::StateTransfer, &lost).await;
+        assert_eq!(saved.unwrap(), [*retained.tx_hash()].into());
     }
 }

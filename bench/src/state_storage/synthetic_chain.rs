@@ -19,11 +19,15 @@ pub(crate) struct SyntheticChainStore {
 impl SyntheticChainStore {
     /// Creates an empty chain that retains all of its history.
     pub(crate) fn new(datadir: &Path) -> anyhow::Result<Self> {
+        let options = StoreOptions { state_history_blocks: u64::MAX, ..StoreOptions::default() };
+        Self::with_options(datadir, options)
+    }
+
+    pub(crate) fn with_options(datadir: &Path, options: StoreOptions) -> anyhow::Result<Self> {
         let json = r#"{"config": {"chainId": 1337, "blockraft": {"shards": 4}},
             "difficulty": "0x0", "gasLimit": "0x1c9c380", "alloc": {}}"#;
         let genesis = ClusterGenesis::from_json(json)?;
         init_datadir(datadir, &genesis, &NodeIdentity { cluster_id: genesis.hash(), node_id: 1 })?;
-        let options = StoreOptions { state_history_blocks: u64::MAX, ..StoreOptions::default() };
         let store = Store::open_with_options(datadir, options)?;
         let head = store.head();
         Ok(Self { store, head })
