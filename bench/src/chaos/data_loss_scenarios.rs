@@ -247,9 +247,10 @@ impl<'a> DataLossScenarios<'a> {
         for id in rolled_back {
             replace_dir_contents(&self.outdated_datadir(*id), &self.injector.datadir(*id))?;
         }
-        // Every round loses the same transfers, so an earlier round's evidence would also match.
+        // Earlier rounds and reverts lose the same transfers, so their copies would also match.
         for id in up_to_date {
             ensure_empty_dir(&self.injector.datadir(*id).join("evidence"))?;
+            ensure_empty_dir(&self.injector.datadir(*id).join("retired"))?;
         }
         rolled_back
             .iter()
