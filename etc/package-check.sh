@@ -109,6 +109,10 @@ links_lead_somewhere "$work/deb"
 if command -v systemd-analyze >/dev/null; then
     chroot "$root" systemd-analyze verify /lib/systemd/system/blockraft{,-forward}.service || fail "the systemd units"
 fi
+for unit in "$root"/lib/systemd/system/blockraft{,-forward}.service; do
+    grep -qx 'Restart=always' "$unit" || fail "$unit does not restart"
+    sed '/^\[Service]/q' "$unit" | grep -x 'StartLimitIntervalSec=0' >/dev/null || fail "systemd would give $unit up"
+done
 check_devnet chroot "$root" env TMPDIR=/tmp blockraft
 cp "$root/usr/share/blockraft/genesis/devnet-3.json" "$root/etc/blockraft/genesis.json"
 command="$(sed -n 's/^ExecStart=//p' "$root/lib/systemd/system/blockraft.service")"
