@@ -1,11 +1,11 @@
 //! Shared code of the workspace's tests. `tests/support.py` is its counterpart for Python scripts.
 //!
 //! **Public API:** [`test_suite_archives`] reads the public suites, [`report_skipped_test()`]
-//! reports a skipped test, [`reserve_ports`] reserves ports, [`ChildProcessGuard`] guards a child
-//! process, [`NodeProcess`] starts a node and waits for it, [`RpcClient`] and [`http_get`] send
-//! requests, [`wait_until()`] and [`eventually`] poll, and [`CanaryFiles`] detects deleted files.
-//! [`extract_shell_lines`] and [`run_shell_script`] run the shell blocks of a page, and
-//! [`PowerLossDisk`] drops unflushed writes.
+//! reports a skipped test, [`is_left_to_full_run`] leaves out long work, [`reserve_ports`] reserves
+//! ports, [`ChildProcessGuard`] guards a child process, [`NodeProcess`] starts a node and waits for
+//! it, [`RpcClient`] and [`http_get`] send requests, [`wait_until()`] and [`eventually`] poll, and
+//! [`CanaryFiles`] detects deleted files. [`extract_shell_lines`] and [`run_shell_script`] run the
+//! shell blocks of a page, and [`PowerLossDisk`] drops unflushed writes.
 //!
 //! **Invariants:** this crate is only a development dependency. It depends on no other crate of the
 //! workspace, so the tests of a low crate never wait for a higher one to compile. Functions fail
@@ -34,7 +34,7 @@ pub use node_process::NodeProcess;
 pub use ports::{has_loopback_aliases, reserve_ports};
 pub use power_loss::PowerLossDisk;
 pub use rpc_client::{RpcClient, http_get};
-pub use skipped_tests::report_skipped_test;
+pub use skipped_tests::{is_left_to_full_run, report_skipped_test};
 pub use transactions::{
     TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_value_transfer,
 };

@@ -7,7 +7,7 @@ mod ordinary_files;
 
 use super::{
     harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
-    upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
+    upgrade::{RELEASE_0_5_0, release_binary},
 };
 use alloy_primitives::{Address, B256, hex};
 use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
@@ -213,7 +213,7 @@ fn last_loaded_block_has_the_accounts_despite_interval_mining() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_are_loaded_only_once_every_member_can_record_them() {
-    let Some(previous) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
+    let Some(previous) = release_binary(RELEASE_0_5_0) else { return };
     let dir = tempfile::tempdir().unwrap();
     let (_, dump) = write_anvil_state(dir.path());
     let mut net = Devnet::start_program(&previous, 3, &dir.path().join("net"), &["-b", "0"], &[]);

@@ -7,7 +7,7 @@ use crate::cluster::harness::{
 };
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::test_suite_archives;
+use blockraft_test_support::{is_left_to_full_run, report_skipped_test, test_suite_archives};
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use std::{
     env, fs,
@@ -19,17 +19,21 @@ use std::{
     time::Duration,
 };
 
-/// The commit of the previous release, 0.6.0.
-pub(super) const PREVIOUS_RELEASE: &str = "065b41a5";
-/// The commit of the oldest release whose members can share a cluster with this version, 0.5.0.
-pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "6c03526a";
+/// The commit of the previous release, 0.7.0.
+pub(super) const PREVIOUS_RELEASE: &str = "7ec52a21";
+/// The commit of the oldest release from which a rolling upgrade is supported, 0.6.0.
+pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "065b41a5";
+/// The commit of release 0.5.0, whose members this version still accepts.
+pub(super) const RELEASE_0_5_0: &str = "6c03526a";
+/// The releases whose programs every run of the tests needs. Only a full run tests older ones.
+const RECENT_RELEASES: [&str; 3] = [PREVIOUS_RELEASE, OLDEST_SUPPORTED_RELEASE, RELEASE_0_5_0];
 /// The commits of the releases whose members are refused.
 const UNSUPPORTED_RELEASES: [&str; 6] =
     ["850412d", "86d84a7", "aead74f", "dfeb786", "507ed04", "c066b0ac"];
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the program of a release, or reports a skip. `BLOCKRAFT_PREVIOUS` overrides that of the
-/// previous release.
+/// Returns the program of a release, or reports why the test does not run. `BLOCKRAFT_PREVIOUS`
+/// overrides the program of the previous release.
 pub(super) fn release_binary(commit: &str) -> Option<PathBuf> {
     if let Some(program) = env::var_os("BLOCKRAFT_PREVIOUS").filter(|_| commit == PREVIOUS_RELEASE)
     {
@@ -39,16 +43,26 @@ pub(super) fn release_binary(commit: &str) -> Option<PathBuf> {
         assert!(program.is_file(), "BLOCKRAFT_PREVIOUS: {} does not exist", program.display());
         return Some(program);
     }
-    let program = test_suite_archives::test_cache_path(&format!("releases/blockraft-{commit}"))
-        .filter(|path| path.is_file());
-    if program.is_none() {
-        let build = format!("tests/compat/build-release.sh {commit}");
-        blockraft_test_support::report_skipped_test(
-            &format!("the program of release {commit}"),
-            Some(&build),
-        );
+
+    let is_recent = RECENT_RELEASES.contains(&commit);
+    if !is_recent && is_left_to_full_run("the whole test, which runs an old release") {
+        return None;
     }
-    program
+
+    let path = test_suite_archives::test_cache_path(&format!("releases/blockraft-{commit}"));
+    if let Some(program) = path.filter(|path| path.is_file()) {
+        return Some(program);
+    }
+
+    // CI provides the recent programs, so only their absence fails it.
+    let requirement = format!("the program of release {commit}");
+    let build = format!("tests/compat/build-release.sh {commit}");
+    if is_recent {
+        report_skipped_test(&requirement, Some(&build));
+    } else {
+        report_skipped_test(&format!("{requirement}; run {build}"), None);
+    }
+    None
 }
 
 /// The shared state of the background task that sends value transfers during an upgrade.
@@ -120,6 +134,14 @@ async fn rolling_upgrade_and_tls_rollout_keep_the_cluster_available() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_from_the_oldest_supported_release_keeps_the_cluster_available() {
     upgrade_under_load(OLDEST_SUPPORTED_RELEASE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_from_release_0_5_0_keeps_the_cluster_available() {
+    if is_left_to_full_run("the whole test, which repeats that of two later releases") {
+        return;
+    }
+    upgrade_under_load(RELEASE_0_5_0).await;
 }
 
 async fn upgrade_under_load(commit: &str) {
@@ -300,7 +322,7 @@ async fn member_running_unsupported_release_c066b0ac_is_rejected() {
 async fn cluster_of_an_unsupported_release_upgrades_with_all_members_stopped() {
     for commit in UNSUPPORTED_RELEASES {
         let dir = tempfile::tempdir().unwrap();
-        let Some(program) = release_binary(commit) else { return };
+        let Some(program) = release_binary(commit) else { continue };
         let chain = dir.path().join("chain");
         let settings = [("BLOCKRAFT_DRAIN", "0")];
         let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0"], &settings);

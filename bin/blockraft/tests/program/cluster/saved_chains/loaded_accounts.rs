@@ -1,7 +1,7 @@
 //! Tests of where loaded accounts are, and of what they cost.
 
 use super::*;
-use crate::cluster::upgrade::PREVIOUS_RELEASE;
+use crate::cluster::upgrade::OLDEST_SUPPORTED_RELEASE;
 use alloy_primitives::keccak256;
 use blockraft_primitives::limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
 use blockraft_test_support::{WAIT_TIMEOUT, eventually};
@@ -213,7 +213,7 @@ fn interval_mining_pauses_during_a_load_without_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn accounts_are_edits_while_a_member_runs_release_0_6_0() {
-    let Some(release) = release_binary(PREVIOUS_RELEASE) else { return };
+    let Some(release) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
     let dir = tempfile::tempdir().unwrap();
     let (_, dump) = write_anvil_state(dir.path());
     let mut net = Devnet::start_program(&release, 3, &dir.path().join("net"), &["-b", "0"], &[]);
