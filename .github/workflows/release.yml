@@ -1,4 +1,4 @@
-# Makes a draft release from a tag; a manual run on a branch only builds and tries the programs. See docs/releasing.md.
+# Makes a draft release from a tag; a manual run on a branch only runs the checks, and builds and tries the programs. See docs/releasing.md.
 # This workflow has never run.
 name: release
 
@@ -37,6 +37,10 @@ jobs:
             [ "$(jq -r .info.version "$file")" = "$VERSION" ] || fail "set the version to $VERSION in $file"
           done
           grep -qE "^## $VERSION, [0-9]{4}-[0-9]{2}-[0-9]{2}$" CHANGELOG.md || fail "give $VERSION a date in CHANGELOG.md"
+
+  checks:
+    needs: version
+    uses: ./.github/workflows/full.yml
 
   build:
     needs: version
@@ -79,7 +83,7 @@ jobs:
 
   image:
     if: github.ref_type == 'tag'
-    needs: [version, build]
+    needs: [version, checks, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:

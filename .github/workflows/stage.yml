@@ -1,0 +1,51 @@
+# Runs one stage of .ci/run, for ci.yml and full.yml.
+name: stage
+
+on:
+  workflow_call:
+    inputs:
+      stage:
+        type: string
+        required: true
+      all-releases:
+        description: Build the program of every release first, and not only those of the last three.
+        type: boolean
+        default: false
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    # Without a cache, a stage also builds the earlier releases that it needs.
+    timeout-minutes: ${{ inputs.all-releases && 300 || 150 }}
+    # A bare Debian machine. The tests mount file systems and create network namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    env:
+      STAGE: ${{ inputs.stage }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      # Debian 12's Node is too old for the client tests.
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/cache@v5
+        with:
+          path: ~/.cache/blockraft
+          key: ci-${{ inputs.stage }}-${{ hashFiles('Cargo.lock', 'tests/suites/manifest.toml') }}
+      - run: |
+          git config --global --add safe.directory "$PWD"
+          rustup component add clippy rustfmt
+      # The image has no micromamba, and the stage would skip the manual.
+      - if: inputs.stage == 'lint'
+        run: |
+          cargo install --locked --root "$HOME/.cache/blockraft/mdbook" mdbook@0.5.2
+          echo "$HOME/.cache/blockraft/mdbook/bin" >>"$GITHUB_PATH"
+      - if: inputs.all-releases
+        run: tests/compat/build-release.sh
+      - run: .ci/run "$STAGE"
