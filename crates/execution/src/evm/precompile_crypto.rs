@@ -15,8 +15,9 @@ impl Crypto for PrecompileCrypto {
         digest(&SHA256, input).as_ref().try_into().expect("a SHA-256 digest has 32 bytes")
     }
 
-    /// Verifies a point evaluation (EIP-4844) with blst, which needs one point of the trusted setup.
-    /// The default, c-kzg, loads all of it at the first call: that takes seconds, within a block.
+    /// Verifies a point evaluation (EIP-4844) with blst, which needs one point of the trusted
+    /// setup. The default, c-kzg, loads all of it at the first call, which stalls that block for
+    /// seconds.
     fn verify_kzg_proof(
         &self,
         z: &[u8; 32],

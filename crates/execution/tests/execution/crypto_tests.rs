@@ -9,5 +9,5 @@ use blockraft_primitives::ClusterGenesis;
 fn precompiles_use_the_provider_that_loads_no_kzg_setup() {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json")).unwrap();
     evm_env(&genesis.spec, &genesis.header);
-    assert_eq!(format!("{:?}", revm::precompile::crypto()), "WithoutSetup");
+    assert_eq!(format!("{:?}", revm::precompile::crypto()), "PrecompileCrypto");
 }
