@@ -76,6 +76,17 @@ def until(what: str, probe: Callable[[], T | None], seconds: float = TIMEOUT_SEC
     raise TimeoutError(f"timed out waiting for {what}") from failure
 
 
+def is_left_to_full_run(part: str) -> bool:
+    """Returns whether a test must leave out `part`, and reports that. With BLOCKRAFT_TESTS=full, nothing is left out."""
+    if os.environ.get("BLOCKRAFT_TESTS") == "full":
+        return False
+    line = f"LEFT TO BLOCKRAFT_TESTS=full: {part}"
+    print(line, flush=True)
+    with open(os.environ.get("BLOCKRAFT_SKIP_LOG", os.devnull), "a") as log:
+        print(line, file=log)
+    return True
+
+
 def rpc_request(method: str, *params: Json) -> Json:
     """Returns a JSON-RPC request object."""
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}

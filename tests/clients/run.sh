@@ -9,6 +9,7 @@
 # UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said; ANVIL_SEEDS="FIRST COUNT"
 # runs other seeds of the differential test, and PROVIDER_SEEDS those of the test with faulty providers. FOLLOW_TESTS names tests
 # or measurements of follow/follow.py, such as `lag` and `catch_up`. OVERLOAD=full overloads each kind of chain for a minute.
+# BLOCKRAFT_TESTS=full adds the longest tests of the steps follow and overload.
 # `run.sh --packages` only installs the packages, and prints their folder.
 set -euo pipefail
 

@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
 from chains import BINARY, GWEI, KEYS, PAYEE, Chain, genesis, run, running, sign
-from support import until
+from support import is_left_to_full_run, until
 
 CAST = sys.argv[2]
 IS_FULL = os.environ.get("OVERLOAD") == "full"
@@ -127,5 +127,6 @@ def full_pool_refuses_and_counts_evictions(kind: str) -> None:
 if __name__ == "__main__":
     with ProcessPoolExecutor(2) as chains:
         list(chains.map(overload_only_delays, KINDS))
-    for name in KINDS if IS_FULL else ["dev"]:
-        full_pool_refuses_and_counts_evictions(name)
+    if IS_FULL or not is_left_to_full_run("overload: filling a pool of 256 MiB"):
+        for name in KINDS if IS_FULL else ["dev"]:
+            full_pool_refuses_and_counts_evictions(name)

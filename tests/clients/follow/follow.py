@@ -37,6 +37,7 @@ from harness import (
     until,
     without_debug,
 )
+from support import is_left_to_full_run
 
 ALICE, BOB = SIGNERS[:2]
 NO_UPSTREAM = (
@@ -435,9 +436,14 @@ def catch_up(test):
     print(f"speed against import: {import_s / follow_s:.2f}; peak memory {int(peak.split()[1]) >> 10} MiB")
 
 
+LONGEST_TESTS = {"test_the_leader_is_killed_ten_times", "test_the_leader_is_killed_at_each_step_of_a_take_over"}
+
+
 def main(binary, tools, *names):
     failed, known = [], globals() | vars(safety) | vars(migration)
     for name in names or [name for name in known if name.startswith("test_")]:
+        if not names and name in LONGEST_TESTS and is_left_to_full_run(f"follow: {name}"):
+            continue
         began = time.monotonic()
         with tempfile.TemporaryDirectory(prefix="blockraft-follow-") as folder, ExitStack() as stack:
             try:

@@ -1,6 +1,7 @@
 //! Real clients against real nodes. The steps of `tests/clients/run.sh` are divided among tests so
 //! that they run concurrently.
 
+use blockraft_test_support::is_left_to_full_run;
 use std::{
     fs,
     io::{self, Write as _},
@@ -18,7 +19,8 @@ pub(crate) fn client_script_command(steps: &[&str]) -> Command {
 }
 
 /// Runs the client script and asserts that it succeeds. Its output contains errors that the steps
-/// expect, so it is shown only after a failure or with `--nocapture`. Skips are always shown.
+/// expect, so it is shown only after a failure or with `--nocapture`. Skips, and the parts
+/// that are left to a full run, are always shown.
 pub(crate) fn assert_client_script_succeeds(command: &mut Command) {
     // Reading a pipe would block for as long as any process outlives the script.
     let log = NamedTempFile::new().unwrap();
@@ -27,7 +29,7 @@ pub(crate) fn assert_client_script_succeeds(command: &mut Command) {
 
     let output = fs::read(&log).unwrap();
     for line in String::from_utf8_lossy(&output).lines() {
-        if line.starts_with("SKIPPED: ") {
+        if line.starts_with("SKIPPED: ") || line.starts_with("LEFT TO ") {
             // Writing to the handle bypasses the test harness's capture.
             io::stderr().write_all(format!("{line}\n").as_bytes()).unwrap();
         } else {
@@ -43,9 +45,20 @@ fn run_client_test_steps(steps: &[&str]) {
 
 #[test]
 fn ethereum_client_libraries_work_against_any_member() {
-    run_client_test_steps(&[
-        "foundry", "viem", "ethers", "web3py", "examples", "page", "failover", "suite",
-    ]);
+    run_client_test_steps(&["foundry", "viem", "ethers", "web3py", "examples", "page"]);
+}
+
+#[test]
+fn clients_continue_through_a_failover() {
+    run_client_test_steps(&["failover"]);
+}
+
+#[test]
+fn provider_suite_of_web3py_passes() {
+    if is_left_to_full_run("the published suite") {
+        return;
+    }
+    run_client_test_steps(&["suite"]);
 }
 
 #[test]
@@ -75,7 +88,16 @@ fn overload_only_delays_acknowledged_transactions() {
 
 #[test]
 fn responses_match_anvil_on_local_and_forked_chains() {
-    run_client_test_steps(&["anvil", "providers"]);
+    let mut command = client_script_command(&["anvil", "providers"]);
+    if is_left_to_full_run("all but the first seeds") {
+        // Six seeds include each scenario of the differential test.
+        for (variable, seeds) in [("ANVIL_SEEDS", "0 6"), ("PROVIDER_SEEDS", "0 2")] {
+            if std::env::var_os(variable).is_none() {
+                command.env(variable, seeds);
+            }
+        }
+    }
+    assert_client_script_succeeds(&mut command);
 }
 
 #[test]

@@ -1,13 +1,13 @@
-//! Runs the public suites through `blockraft statetest` and `blocktest`: every test of each pack
-//! except [`SLOW_FIXTURES`]. The tests are skipped with a message if the packs are not on this
-//! machine. Expected failures are listed in `docs/conformance.md`.
+//! Runs the public suites through `blockraft statetest` and `blocktest`. The longest are left to a
+//! full run, and the tests are skipped with a message if the packs are not on this machine.
+//! Expected failures are listed in `docs/conformance.md`.
 
-use blockraft_test_support::test_suite_archives;
+use blockraft_test_support::{is_left_to_full_run, test_suite_archives};
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 use tempfile::TempDir;
 
 /// Files that each take longer than most packs: loops and rounds that burn billions of gas. They
-/// pass, see `docs/conformance.md`.
+/// have a test of their own.
 const SLOW_FIXTURES: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
 
 /// A folder of test fixtures, unpacked from a pack into a temporary directory.
@@ -17,13 +17,17 @@ struct UnpackedSuite {
 }
 
 impl UnpackedSuite {
-    /// Unpacks a folder of a pack. Returns `None` if the pack is not on this machine.
+    /// Unpacks a folder of a pack, without [`SLOW_FIXTURES`]. Returns `None` if the pack is not on
+    /// this machine.
     fn unpack(pack: &str, folder: &str) -> Option<Self> {
+        Self::unpack_selected(pack, folder, |name| !is_slow_fixture(name))
+    }
+
+    fn unpack_selected(pack: &str, folder: &str, is_selected: fn(&str) -> bool) -> Option<Self> {
         let target = tempfile::tempdir().unwrap();
         let within = format!("/{folder}/");
-        let is_slow = |name: &str| SLOW_FIXTURES.iter().any(|slow| name.ends_with(slow));
         let is_wanted =
-            |name: &str| name.contains(&within) && name.ends_with(".json") && !is_slow(name);
+            |name: &str| name.contains(&within) && name.ends_with(".json") && is_selected(name);
         test_suite_archives::unpack_suite_files(pack, target.path(), is_wanted)?;
         Some(Self { name: format!("{folder} of {pack}"), folder: target })
     }
@@ -70,6 +74,10 @@ impl UnpackedSuite {
     }
 }
 
+fn is_slow_fixture(name: &str) -> bool {
+    SLOW_FIXTURES.iter().any(|slow| name.ends_with(slow))
+}
+
 /// Returns the name fragments of the tests that are expected to fail, as they do in other clients.
 fn expected_failures() -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/conformance.md");
@@ -83,6 +91,11 @@ fn expected_failures() -> BTreeSet<String> {
 fn check_suite(command: &str, pack: &str, folder: &str, passed_count_min: usize) {
     let Some(suite) = UnpackedSuite::unpack(pack, folder) else { return };
     let serial = suite.run_and_verify(command, &[], passed_count_min);
+
+    // A state test has one transaction, so further executors have little to do.
+    if command == "statetest" && is_left_to_full_run("the second pass, with four executors") {
+        return;
+    }
     let parallel = suite.run_and_verify(command, &["--executors", "4"], passed_count_min);
     assert!(serial == parallel, "{}: four executors print something else", suite.name);
 }
@@ -93,9 +106,29 @@ fn state_tests_of_every_fork_pass() {
 }
 
 #[test]
-fn legacy_state_tests_pass() {
-    check_suite("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_047);
+fn general_state_tests_pass() {
     check_suite("statetest", "ethereum-tests.tar.zst", "GeneralStateTests", 21_423);
+}
+
+#[test]
+fn legacy_state_tests_pass() {
+    if is_left_to_full_run("the general state tests on earlier hardforks") {
+        return;
+    }
+    check_suite("statetest", "legacytests-state.tar.zst", "GeneralStateTests", 101_047);
+}
+
+#[test]
+fn slowest_state_tests_pass() {
+    if is_left_to_full_run("the files that burn billions of gas") {
+        return;
+    }
+    for (pack, count) in [("ethereum-tests.tar.zst", 19), ("legacytests-state.tar.zst", 114)] {
+        let suite = UnpackedSuite::unpack_selected(pack, "GeneralStateTests", is_slow_fixture);
+        if let Some(suite) = suite {
+            suite.run_and_verify("statetest", &[], count);
+        }
+    }
 }
 
 #[test]
@@ -116,6 +149,9 @@ fn block_tests_with_uncles_side_chains_and_invalid_blocks_pass() {
 
 #[test]
 fn full_block_benchmark_fixtures_pass() {
+    if is_left_to_full_run("the block tests of the benchmark suite") {
+        return;
+    }
     check_suite("blocktest", "eest-benchmark.tar.zst", "blockchain_tests", 322);
 }
 

@@ -10,7 +10,7 @@ use crate::cluster::{
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::RETIRED_GENERATION_COUNT_MAX;
-use blockraft_test_support::http_get;
+use blockraft_test_support::{http_get, is_left_to_full_run};
 use serde_json::{Value, json};
 use std::{fs, path::Path, time::Duration};
 
@@ -107,7 +107,7 @@ async fn member_whose_head_was_reverted_during_its_absence_saves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pruning_replica_that_returns_ten_times_after_its_head_was_pruned_retires_nothing() {
+async fn pruning_replica_that_returns_repeatedly_after_its_head_was_pruned_retires_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let pruning = [("BLOCKRAFT_BLOCKS", "2"), ("BLOCKRAFT_HISTORY", "2")];
     let settings = [&SHORT_LOG_ENV[..], &pruning].concat();
@@ -125,7 +125,8 @@ async fn pruning_replica_that_returns_ten_times_after_its_head_was_pruned_retire
     call_with_retries(voter, "anvil_mine", vec![json!(2)]).await;
     wait_for_same_head(replica, voter).await;
 
-    for round in 1..=10 {
+    let round_count = if is_left_to_full_run("all but three of ten returns") { 3 } else { 10 };
+    for round in 1..=round_count {
         let transfer_count = read_node_log(replica).matches("needs a state transfer").count();
         let old_head = call_with_retries(replica, "eth_blockNumber", vec![]).await;
         replica.stop().await;
