@@ -5,7 +5,7 @@ use crate::{
     cli::RpcForwarderArgs,
     system::{
         logging::start_logging,
-        ports::{explain_bind_error, locally_reachable_address},
+        ports::{explain_bind_error, locally_reachable_address, with_ipv4_fallback},
         runtimes::create_forwarder_runtime,
         signals,
         tls_certificate::certificate_source_from_files,
@@ -19,7 +19,7 @@ use tokio::{net::TcpListener, sync::oneshot};
 
 pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
     start_logging();
-    let address = SocketAddr::new(args.host, args.cluster_port);
+    let address = with_ipv4_fallback(SocketAddr::new(args.host, args.cluster_port));
     let local_addresses =
         [locally_reachable_address(address).to_string(), format!("localhost:{}", address.port())];
     ensure!(
