@@ -1,7 +1,7 @@
 {{- if and .Release.IsInstall (gt (int .Values.founders) (int .Values.replicas)) }}
 {{- fail "founders is at most replicas: a cluster is founded when all its founders run" }}
 {{- end }}
-{{- $scheme := ternary "HTTPS" "HTTP" (hasKey .Values.env "BLOCKRAFT_HTTP_TLS_CERT") }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty (.Values.env).BLOCKRAFT_HTTP_TLS_CERT) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
