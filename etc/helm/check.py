@@ -1,6 +1,7 @@
 """See check.sh, which runs this."""
 
 import pathlib
+from typing import Any
 
 import helm_python as helm
 import kubernetes_validate
@@ -8,6 +9,7 @@ import yaml
 
 HERE = pathlib.Path(__file__).parent
 VERSIONS = ("1.28", "1.37")
+Json = Any
 
 
 def render(values, name="test"):
@@ -22,8 +24,8 @@ def render(values, name="test"):
     return {(resource["kind"], resource["metadata"]["name"]): resource for resource in resources}
 
 
-def environment(resources, name="test"):
-    container = resources["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]
+def environment(resources, workload=("StatefulSet", "test")):
+    container = resources[workload]["spec"]["template"]["spec"]["containers"][0]
     values = {entry["name"]: entry.get("value", entry.get("valueFrom")) for entry in container["env"]}
     assert len(values) == len(container["env"]), "a variable is named twice"
     return values
@@ -32,6 +34,32 @@ def environment(resources, name="test"):
 def secrets(resources):
     volumes = resources["StatefulSet", "test"]["spec"]["template"]["spec"]["volumes"]
     return [volume["secret"]["secretName"] for volume in volumes if "secret" in volume]
+
+
+def expect_refusal(values: Json, reason: str) -> None:
+    try:
+        render(values)
+    except helm.HelmError as error:
+        assert reason in str(error), error
+    else:
+        raise AssertionError(f"{values} was accepted")
+
+
+def with_forwarders(forwarders: Json, **others: Json) -> Json:
+    return {"forwarders": {"enabled": True, **forwarders}, **others}
+
+
+def selected_pods(resources: Json, selector: Json) -> set[str]:
+    """Returns the names of the members' pods, and of the other workloads, whose labels match a selector."""
+    pods = {}
+    for (kind, name), resource in resources.items():
+        labels = resource.get("spec", {}).get("template", {}).get("metadata", {}).get("labels", {})
+        if kind == "StatefulSet":
+            for ordinal in range(1, resource["spec"]["replicas"] + 1):
+                pods[f"{name}-{ordinal}"] = labels | {"statefulset.kubernetes.io/pod-name": f"{name}-{ordinal}"}
+        elif kind in ("Deployment", "Job"):
+            pods[name] = labels
+    return {name for name, labels in pods.items() if selector.get("matchLabels", selector).items() <= labels.items()}
 
 
 findings = helm.lint(str(HERE / "blockraft"))
@@ -101,10 +129,93 @@ for pod in pods:
 assert pods[0]["containers"][0]["envFrom"] == [{"secretRef": {"name": "options"}}]
 assert (pods[2]["containers"][0]["args"], pods[2]["volumes"][0]["persistentVolumeClaim"]["claimName"]) == (["db", "check"], "data-test-2")
 
-try:
-    render({"replicas": 1})
-except helm.HelmError as error:
-    assert "founders is at most replicas" in str(error), error
-else:
-    raise AssertionError("fewer replicas than founders")
+expect_refusal({"replicas": 1}, "founders is at most replicas")
+
+# Forwarders add objects, and change nothing of the members but their host names.
+FORWARDERS = ("Deployment", "test-forwarders")
+front = render(with_forwarders({}))
+assert set(front) - set(plain) == {
+    FORWARDERS, ("Service", "test-forwarders"), ("PodDisruptionBudget", "test-forwarders"),
+    *(("Service", f"test-member-{i}") for i in (1, 2, 3)),
+}, set(front)
+assert [key for key in plain if key[0] != "Secret" and plain[key] != front[key]] == [("StatefulSet", "test")]
+before, after = environment(plain), environment(front)
+added = set(after.pop("BLOCKRAFT_HTTP_VHOSTS").split(",")) ^ set(before.pop("BLOCKRAFT_HTTP_VHOSTS").split(","))
+assert added == {f"test-forwarders.chain{suffix}" for suffix in ("", ".svc", ".svc.cluster.local")}, added
+assert before == after
+assert set(render({"forwarders": None})) == set(plain), "the values of a chart without forwarders"
+
+selected = {key: selected_pods(front, value["spec"]["selector"]) for key, value in front.items() if "selector" in value.get("spec", {})}
+assert selected == {
+    **{(kind, "test"): {"test-1", "test-2", "test-3"} for kind in ("StatefulSet", "Service", "PodDisruptionBudget")},
+    ("Service", "test-members"): {"test-1", "test-2", "test-3"},
+    **{(kind, "test-forwarders"): {"test-forwarders"} for kind in ("Deployment", "Service", "PodDisruptionBudget")},
+    **{("Service", f"test-member-{i}"): {f"test-{i}"} for i in (1, 2, 3)},
+}, selected
+assert front["Service", "test-member-1"]["spec"]["publishNotReadyAddresses"], "forwarders judge readiness themselves"
+assert front["Service", "test-forwarders"]["spec"]["sessionAffinity"] == "ClientIP"
+assert environment(front, FORWARDERS) == {
+    "BLOCKRAFT_FORWARD_MEMBERS": "test-member-1:8545,test-member-2:8545,test-member-3:8545",
+    "BLOCKRAFT_HOST": "::",
+    "BLOCKRAFT_DRAIN": "10",
+}
+assert front[FORWARDERS]["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+template = front[FORWARDERS]["spec"]["template"]
+container = template["spec"]["containers"][0]
+assert container["readinessProbe"]["httpGet"]["httpHeaders"] == [{"name": "x-blockraft-own-readiness", "value": "1"}]
+assert container["securityContext"] == stateful["template"]["spec"]["containers"][0]["securityContext"]
+assert template["spec"]["securityContext"] | {"fsGroupChangePolicy": "OnRootMismatch"} == stateful["template"]["spec"]["securityContext"]
+assert template["metadata"]["annotations"]["prometheus.io/path"] == "/forwarder/metrics"
+assert "volumes" not in template["spec"], "forwarders get no member's key"
+
+long_name = "n" * 53
+custom = render(with_forwarders(
+    {"tlsSecret": "rpc", "drainSeconds": 600, "env": {"BLOCKRAFT_HOST": "0.0.0.0", "BLOCKRAFT_NO_BALANCE": True}},
+    replicas=5, founders=1, image={"tag": 20261227}, imagePullSecrets=["registry"], nodeSelector={"pool": 1}, tolerations=[{"operator": "Exists"}],
+    env={"BLOCKRAFT_ADMIN_KEY": secret, "BLOCKRAFT_DRAIN": 1, "BLOCKRAFT_LOG_JSON": True}, envFrom=[{"secretRef": {"name": "options"}}],
+), name=long_name)
+assert all(len(name) <= 63 for _, name in custom), set(custom)
+workload = ("Deployment", f"{long_name[:50]}-forwarders")
+addresses = [f"{long_name[:50]}-member-{i}" for i in range(1, 6)]
+assert all(("Service", address) in custom for address in addresses)
+assert environment(custom, workload) == {
+    "BLOCKRAFT_FORWARD_MEMBERS": ",".join(f"{address}:8545" for address in addresses),
+    "BLOCKRAFT_HOST": "0.0.0.0",
+    "BLOCKRAFT_DRAIN": "600",
+    "BLOCKRAFT_LOG_JSON": "true",
+    "BLOCKRAFT_NO_BALANCE": "true",
+    "BLOCKRAFT_HTTP_TLS_CERT": "/tls/tls.crt",
+    "BLOCKRAFT_HTTP_TLS_KEY": "/tls/tls.key",
+}
+pod = custom[workload]["spec"]["template"]["spec"]
+member = custom["StatefulSet", long_name[:50]]["spec"]["template"]["spec"]
+for field in ("imagePullSecrets", "nodeSelector", "tolerations", "automountServiceAccountToken", "enableServiceLinks"):
+    assert pod[field] == member[field], field
+assert pod["containers"][0]["image"] == "blockraft:20261227"
+assert "envFrom" not in pod["containers"][0], "forwarders get no member's key"
+assert pod["volumes"] == [{"name": "tls", "secret": {"secretName": "rpc"}}]
+assert pod["terminationGracePeriodSeconds"] > 600 + 2 * 30, "the drain and the running requests end before the pod is killed"
+assert {pod["containers"][0][probe]["httpGet"]["scheme"] for probe in ("livenessProbe", "readinessProbe")} == {"HTTPS"}
+assert custom[workload]["spec"]["template"]["metadata"]["annotations"]["prometheus.io/scheme"] == "https"
+
+# A release that moves HTTPS to the forwarders empties the members' variable.
+balancer = {"type": "LoadBalancer", "port": 443, "sessionAffinity": "None", "annotations": {"sticky": True}}
+public = render(with_forwarders({"service": balancer}, env={"BLOCKRAFT_HTTP_TLS_CERT": "", "BLOCKRAFT_CLUSTER_NAME": "second"}))
+assert public["StatefulSet", "test"]["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["httpGet"]["scheme"] == "HTTP"
+assert public["Service", "test"] == plain["Service", "test"]
+service = public["Service", "test-forwarders"]
+assert service["metadata"]["annotations"] == {"sticky": "true"}
+assert service["spec"]["ports"] == [{"name": "rpc", "port": 443, "targetPort": "rpc"}]
+assert "sessionAffinityConfig" not in service["spec"], "Kubernetes refuses it without an affinity"
+assert public[FORWARDERS]["spec"]["template"] != template, "a recovery restarts the forwarders"
+assert render(with_forwarders({}, replicas=0, founders=0))[FORWARDERS]["spec"]["replicas"] == 0
+
+expect_refusal(with_forwarders({}, env={"BLOCKRAFT_HTTP_TLS_CERT": "/certificates/rpc.pem"}), "set forwarders.tlsSecret")
+expect_refusal(with_forwarders({"service": {"type": "LoadBalancer"}}), "needs forwarders.service.sessionAffinity")
+expect_refusal(with_forwarders({"service": None}), "use --reset-then-reuse-values")
+for drain in (-1, 601, 1.5, "10s", "010", ""):
+    expect_refusal(with_forwarders({"drainSeconds": drain}), "a whole number from 0 to 600")
+for variable in ("BLOCKRAFT_CLUSTER_PORT", "BLOCKRAFT_DRAIN", "BLOCKRAFT_HTTP_TLS_CERT", "BLOCKRAFT_HTTP_TLS_KEY"):
+    expect_refusal(with_forwarders({"env": {variable: 0}}), f"forwarders.env.{variable} cannot be set")
+
 print("helm: the chart renders, and all resources are valid")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Renders the chart as Helm does, with several values, and checks what comes out: every resource against Kubernetes' schemas, and
-# what members need of each other. Helm's own code and the schemas are PyPI packages, kept in the user's cache.
+# what members and forwarders need of each other. Helm's own code and the schemas are PyPI packages, kept in the user's cache.
 set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"
 packages="${XDG_CACHE_HOME:-$HOME/.cache}/blockraft/helm/$(sha256sum "$here/requirements.txt" | cut -c1-16)"

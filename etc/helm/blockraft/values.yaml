@@ -59,5 +59,33 @@ podAnnotations:
   prometheus.io/scrape: "true"
   prometheus.io/port: "8545"
 
+# Pods of `blockraft forward` behind the Service RELEASE-forwarders. They hide the failure of a member from clients.
+forwarders:
+  # A change restarts the members one at a time, because they must accept the names of that Service.
+  enabled: false
+  replicas: 2
+  # How long a stopping forwarder keeps serving, while Kubernetes and load balancers move its clients.
+  drainSeconds: 10
+  # A Secret with tls.crt and tls.key, for HTTPS and WSS. A renewal needs no restart.
+  tlsSecret: ""
+  # Options of `blockraft forward`, in the form of `env`. Of the members' variables, forwarders get only BLOCKRAFT_LOG_JSON.
+  env: {}
+  #  BLOCKRAFT_ALLOW_STALE_READS: true
+  service:
+    type: ClusterIP
+    port: 8544
+    # ClientIP, the default, keeps a client at one forwarder, so its reads do not go back. A LoadBalancer has no default: the cloud
+    # provider for AWS refuses ClientIP, and with None the load balancer must keep each client at one forwarder.
+    sessionAffinity: ""
+    annotations: {}
+  resources:
+    requests: { cpu: 250m, memory: 256Mi }
+    limits: { memory: 2Gi }
+  podAnnotations:
+    prometheus.io/scrape: "true"
+    prometheus.io/port: "8544"
+    prometheus.io/path: /forwarder/metrics
+
+# Both apply to all pods.
 nodeSelector: {}
 tolerations: []

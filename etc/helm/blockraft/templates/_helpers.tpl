@@ -13,6 +13,11 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
+{{/* The labels of another part than the members. Its `name` differs, so that the members' selector never matches it. */}}
+{{- define "blockraft.partLabels" -}}
+{{- merge (dict "app.kubernetes.io/name" .name) (include "blockraft.labels" .root | fromYaml) | toYaml -}}
+{{- end -}}
+
 {{/* id=host:port/host:port of the pods from 1 to `count`. */}}
 {{- define "blockraft.members" -}}
 {{- $name := include "blockraft.name" .root -}}
@@ -22,13 +27,14 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 {{- end -}}
 
-{{/* The names of the client service and of the pods, and those that values.yaml adds. */}}
+{{/* The names of the client services and of the pods, and those that values.yaml adds. */}}
 {{- define "blockraft.hosts" -}}
 {{- $name := include "blockraft.name" . -}}
 {{- $names := list (printf "*.%s-members" $name) -}}
 {{- range $suffix := list "" ".svc" (print ".svc." .Values.clusterDomain) -}}
 {{- $domain := print $.Release.Namespace $suffix -}}
 {{- $names = concat $names (list (printf "%s.%s" $name $domain) (printf "*.%s-members.%s" $name $domain)) -}}
+{{- if ($.Values.forwarders).enabled }}{{ $names = append $names (printf "%s-forwarders.%s" $name $domain) }}{{ end -}}
 {{- end -}}
 {{- concat $names .Values.hosts | join "," -}}
 {{- end -}}
@@ -71,7 +77,12 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- range $name, $value := .Values.env }}{{ $_ := set $env $name $value }}{{ end -}}
 - name: BLOCKRAFT_NODE_ID
   valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
-{{- range $name, $value := $env }}
+{{- include "blockraft.variables" $env }}
+{{- end -}}
+
+{{/* A map as the entries of a container's `env`. */}}
+{{- define "blockraft.variables" -}}
+{{- range $name, $value := . }}
 {{- if kindIs "map" $value }}
 - name: {{ quote $name }}
   valueFrom: {{ toJson ($value.valueFrom | default $value) }}
@@ -83,7 +94,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 {{- end -}}
 
-{{/* The fields that the pods of members and of the upgrade check share. */}}
+{{/* The fields that all pods share. */}}
 {{- define "blockraft.placement" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
