@@ -1,26 +1,30 @@
 #!/usr/bin/env python3
-"""Tests the Helm chart on the cluster that KUBECONFIG names. Usage: run.py IMAGE:TAG"""
+"""Tests the Helm chart on the cluster that KUBECONFIG names. Usage: run.py IMAGE:TAG [members|forwarders]"""
 
 import json
+import re
 import secrets
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
-from http.client import HTTPException
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
-from support import Process, RpcClient, free_ports, rpc_request, until
+from support import Json, Process, RpcClient, free_ports, rpc_request, until
 
 CHART = ROOT / "etc/helm/blockraft"
 NAMESPACE = f"blockraft-test-{secrets.token_hex(4)}"
 WAIT_SECONDS = 300
 TRANSFER_COUNT_MAX = 5000
+TEST_COUNTS = {"members": 3, "forwarders": 1}
 
 
 def run(program, *args, stdin=b""):
@@ -133,14 +137,116 @@ class Release:
             sender.join()
         wait_for("a transfer", self.pay)
         wait_for(f"the voters {pods}", lambda: [it["id"] for it in self.call(1, "blockraft_status")["members"] if it["voter"]] == pods)
+        self.check_receipts(pods)
+
+    def check_receipts(self, pods: list[int]) -> None:
         for pod in pods:
             wait_for("the last receipt", lambda pod=pod: self.call(pod, "eth_getTransactionReceipt", self.receipts[-1]))
             lost = [tx for tx in self.receipts if not self.call(pod, "eth_getTransactionReceipt", tx)]
             assert not lost, f"pod {pod} lacks {lost}"
-        print(f"kubernetes: all {voter_count} pods have all {len(self.receipts)} receipts", flush=True)
+        print(f"kubernetes: all {len(pods)} pods have all {len(self.receipts)} receipts", flush=True)
 
     def uninstall(self):
         run("helm", "uninstall", self.name)
+
+
+class ForwarderClient:
+    """A wallet at the forwarders' Service. It repeats no request, and fails at an error or at a read that goes back.
+
+    It uses a node port, because the API server's proxy ignores a Service's affinity.
+    """
+
+    def __init__(self, release: Release, sender: str, *, keep_alive: bool) -> None:
+        addresses = get("nodes")["items"][0]["status"]["addresses"]
+        node = next(address["address"] for address in addresses if address["type"] == "InternalIP")
+        port = get("service", f"{release.name}-forwarders")["spec"]["ports"][0]["nodePort"]
+        self.connection = HTTPConnection(node, port, timeout=WAIT_SECONDS)
+        self.headers = {
+            "Host": f"{release.name}-forwarders.{NAMESPACE}",
+            "Content-Type": "application/json",
+            "Connection": "keep-alive" if keep_alive else "close",
+        }
+        self.release = release
+        self.sender = sender
+        self.nonce = 0
+        self.may_move = False
+        # The highest block number and nonce that the current forwarder has shown.
+        self.shown = {"block": 0, "nonce": 0}
+        self.transfer_seconds: list[float] = []
+
+    def call(self, method: str, *params: Json) -> Json:
+        if self.may_move and self.connection.sock is None:
+            # The new connection may lead to another forwarder.
+            self.shown = {"block": 0, "nonce": 0}
+        self.connection.request("POST", "/", json.dumps(rpc_request(method, *params)), self.headers)
+        response = self.connection.getresponse()
+        text = response.read().decode()
+        assert response.status == 200, f"{method}: {response.status} {text}"
+        assert "result" in json.loads(text), f"{method}: {text}"
+        return json.loads(text)["result"]
+
+    def record(self, name: str, value: int) -> None:
+        assert value >= self.shown[name], f"the {name} went back from {self.shown[name]} to {value}"
+        self.shown[name] = value
+
+    def pay_and_read(self) -> None:
+        transfer = {"from": self.sender, "to": "0x" + "c0" * 20, "value": "0x1", "gas": hex(21_000), "nonce": hex(self.nonce)}
+        receipt = self.call("eth_sendRawTransactionSync", self.call("eth_signTransaction", transfer)["raw"])
+        self.release.receipts.append(receipt["transactionHash"])
+        self.nonce += 1
+        self.record("block", int(receipt["blockNumber"], 16))
+        self.record("nonce", self.nonce)
+
+        self.record("nonce", int(self.call("eth_getTransactionCount", self.sender, "latest"), 16))
+        self.record("block", int(self.call("eth_blockNumber"), 16))
+
+    def pay_until(self, stop: threading.Event) -> None:
+        """Pays until `stop` is set, and once more afterwards."""
+        self.transfer_seconds = []
+        with closing(self.connection):
+            for _ in range(TRANSFER_COUNT_MAX):
+                is_last = stop.wait(0.1)
+                started_at = time.monotonic()
+                self.pay_and_read()
+                self.transfer_seconds.append(time.monotonic() - started_at)
+                if is_last:
+                    return
+        raise AssertionError(f"the step outlasted {TRANSFER_COUNT_MAX} transfers")
+
+
+@contextmanager
+def served_without_errors(step: str, clients: list[ForwarderClient], *, may_move: bool = False) -> Iterator[None]:
+    """Runs the clients during a step. With `may_move`, their reads are compared only within one connection."""
+    print(f"kubernetes: {step}", flush=True)
+    for client in clients:
+        client.may_move = may_move
+        client.pay_and_read()
+
+    stop = threading.Event()
+    with ThreadPoolExecutor(len(clients)) as pool:
+        runs = [pool.submit(client.pay_until, stop) for client in clients]
+        try:
+            yield
+        finally:
+            stop.set()
+    for finished in runs:
+        finished.result()
+
+    seconds = [duration for client in clients for duration in client.transfer_seconds]
+    print(f"kubernetes: {len(seconds)} transfers and no error; the slowest took {max(seconds):.1f} s", flush=True)
+
+
+def count_requests_by_forwarder(release: Release) -> dict[str, int]:
+    """Returns the number of requests that each forwarder's pod has served."""
+    selector = f"app.kubernetes.io/name=blockraft-forwarder,app.kubernetes.io/instance={release.name}"
+    counts = {}
+    for pod in get("pods", "--selector", selector)["items"]:
+        name = pod["metadata"]["name"]
+        status, text = release.proxy.request(f"/api/v1/namespaces/{NAMESPACE}/pods/{name}:8544/proxy/forwarder/metrics")
+        if status != 200:
+            raise OSError(f"the metrics of {name}: {status} {text}")
+        counts[name] = sum(map(int, re.findall(r"^blockraft_forwarder_requests_total\S* (\d+)$", text, re.MULTILINE)))
+    return counts
 
 
 def test_life_cycle(chain):
@@ -205,13 +311,42 @@ def test_sole_founder(grown):
         run("kubectl", "scale", "statefulset", grown.name, "--replicas=3")
 
 
+def test_forwarders(front: Release) -> None:
+    deployment = f"deployment/{front.name}-forwarders"
+    with front.under_load("install without forwarders"):
+        front.install("founders=3")
+    with front.under_load("adding forwarders"):
+        front.upgrade("forwarders.enabled=true,forwarders.service.type=NodePort")
+        run("kubectl", "rollout", "status", deployment, f"--timeout={WAIT_SECONDS}s")
+
+    senders = front.call(None, "eth_accounts")
+    clients = [ForwarderClient(front, senders[1], keep_alive=True), ForwarderClient(front, senders[2], keep_alive=False)]
+    with served_without_errors("failover of the leader", clients):
+        before = front.call(1, "blockraft_status")
+        run("kubectl", "delete", "pod", f"{front.name}-{before['leader']}", "--now")
+        front.wait_until_ready(1, 2, 3)
+        assert front.call(1, "blockraft_status")["term"] > before["term"]
+    with served_without_errors("rolling restart of the members", clients):
+        front.upgrade("podAnnotations.revision=second")
+
+    # Both clients have this machine's address.
+    counts = count_requests_by_forwarder(front)
+    assert sorted(count > 0 for count in counts.values()) == [False, True], f"not exactly one of two forwarders has served: {counts}"
+
+    with served_without_errors("rolling restart of the forwarders", clients, may_move=True):
+        run("kubectl", "rollout", "restart", deployment)
+        run("kubectl", "rollout", "status", deployment, f"--timeout={WAIT_SECONDS}s")
+        wait_for("the end of the former forwarders", lambda: counts.keys().isdisjoint(count_requests_by_forwarder(front)))
+    front.check_receipts([1, 2, 3])
+
+
 def print_logs():
     for pod in run("kubectl", "get", "pods", "--output", "name").decode().split():
         with suppress(OSError):
             print(f"{pod}:\n{run('kubectl', 'logs', pod, '--tail', 10).decode()}")
 
 
-def main(image):
+def main(image: str, groups: list[str]) -> None:
     repository, tag = image.rsplit(":", 1)
     genesis = json.loads((ROOT / "genesis/devnet-3.json").read_text())
     values = {
@@ -227,23 +362,27 @@ def main(image):
         with tempfile.NamedTemporaryFile("w") as file, Process(["kubectl", "proxy", "--port", proxy.port], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
             json.dump(values, file)
             file.flush()
-            chain, restored, grown = (Release(name, file.name, proxy) for name in ("chain", "restored", "grown"))
-            test_life_cycle(chain)
-            backup = chain.execute(1, "snapshot", "save", "-")
-            chain.uninstall()
-            restored.receipts = chain.receipts
-            test_restore(restored, backup)
-            restored.uninstall()
-            test_sole_founder(grown)
+            chain, restored, grown, front = (Release(name, file.name, proxy) for name in ("chain", "restored", "grown", "front"))
+            if "members" in groups:
+                test_life_cycle(chain)
+                backup = chain.execute(1, "snapshot", "save", "-")
+                chain.uninstall()
+                restored.receipts = chain.receipts
+                test_restore(restored, backup)
+                restored.uninstall()
+                test_sole_founder(grown)
+                grown.uninstall()
+            if "forwarders" in groups:
+                test_forwarders(front)
     except Exception:
         print_logs()
         raise
     finally:
         run("kubectl", "delete", "namespace", NAMESPACE)
-    print("3 passed, 0 failed")
+    print(f"{sum(TEST_COUNTS[group] for group in groups)} passed, 0 failed")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
+    if len(sys.argv) not in (2, 3) or not TEST_COUNTS.keys() >= set(sys.argv[2:]):
         sys.exit(__doc__)
-    main(sys.argv[1])
+    main(sys.argv[1], sys.argv[2:] or list(TEST_COUNTS))
