@@ -5,7 +5,9 @@ use crate::{
     ExecutionEvidence, HeadHistory, MinPosition, PositionMiss, RpcBackendError, TxSubmission,
     TxTimeline, VisibleLogPosition, async_trait,
 };
+use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
     AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateReadError, Transaction,
 };
@@ -55,6 +57,10 @@ pub trait RpcBackend: Send + Sync {
     /// Returns the cluster's block-building options, such as the gas limit, that apply to the next
     /// block.
     fn next_block_options(&self) -> ClusterOptions;
+
+    /// Returns the attributes with which the leader would build a block on `parent` at `now_ms`.
+    /// `parent` is the head or the pending block. A value that the node cannot know has a stand-in.
+    fn next_block_attributes(&self, parent: &Sealed<Header>, now_ms: u64) -> BlockAttributes;
 
     /// Returns the lowest fee cap that a development chain admits, in wei per gas. `None` on other
     /// chains, which queue any cap above zero, and before London.

@@ -57,8 +57,9 @@ pub use evm::{
     opcode_overrides::with_block_execution_opcodes,
     oversized_fee::transact_as_in_block,
     pre_post_execution::{
-        PostExecutionRules, apply_post_execution_changes, apply_pre_execution_changes,
-        execution_request_contracts,
+        PostExecutionRules, RING_BUFFER_CONTRACTS, apply_post_execution_changes,
+        apply_pre_execution_changes, execution_request_contracts, has_custom_ring_buffer_code,
+        has_irregular_state_changes,
     },
 };
 pub use parallel::{

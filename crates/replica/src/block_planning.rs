@@ -10,15 +10,16 @@ use crate::{
     BlockProposer, ChainView, DevChainTip, LocalBlockOptions, NextBlockOptions, ReplicaError,
     TxPoolLockStage, UnappliedBlock,
     chain_view::{applied_index_or_zero, to_stored_diff},
-    cluster_block_attributes, unapplied_blocks_above_head,
+    next_block_attributes::{BlockBuildTime, HeaderOverrides, next_block_attributes},
+    unapplied_blocks_above_head,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip1559::{DEFAULT_ELASTICITY_MULTIPLIER, MIN_PROTOCOL_BASE_FEE};
 use alloy_primitives::{B256, Bytes};
 use blockraft_execution::{BlockAttributes, BlockBuildInput, BuiltBlock, next_block_header};
 use blockraft_primitives::{
-    BlockLogEntry, DevelopmentControls, DroppedTransaction, PoolAdmissionId, ReplicatedSettings,
-    StateDiff, StateReadError, StateReader, Transaction, TransactionDropReason, encode_state_diff,
+    BlockLogEntry, DroppedTransaction, PoolAdmissionId, ReplicatedSettings, StateDiff,
+    StateReadError, StateReader, Transaction, TransactionDropReason, encode_state_diff,
     limits::{
         BLOCK_ENTRY_BYTES_MAX, BLOCK_EVENT_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX,
         RPC_BLOCK_RESPONSE_BYTES_MAX,
@@ -139,7 +140,9 @@ pub struct BlockBuildPlan<'a> {
     settings: Arc<ReplicatedSettings>,
     parent: Sealed<Header>,
     attributes: BlockAttributes,
-    overrides: DevelopmentBlockOverrides,
+    overrides: HeaderOverrides,
+    /// The account edits of test RPC methods, which precede the block's transactions.
+    edits: Option<Arc<StateDiff>>,
     /// The pool's sequence number of each candidate transaction.
     admission_ids: Vec<PoolAdmissionId>,
     candidates: Vec<Transaction>,
@@ -164,8 +167,22 @@ impl<'a> BlockBuildPlan<'a> {
         let unapplied_blocks =
             unapplied_blocks_above_head(&request.unapplied_blocks, &head, request.parent_hash)?;
         let parent = unapplied_blocks.last().map_or(&*head, |block| &block.header).clone();
-        let overrides = DevelopmentBlockOverrides::new(chain, head.number, unapplied_blocks.len());
-        let attributes = overrides.attributes(chain, request, &parent);
+
+        let overrides = HeaderOverrides::new(chain, head.number, unapplied_blocks.len());
+        let attributes = next_block_attributes(
+            chain,
+            &request.local_options,
+            &parent,
+            &overrides,
+            BlockBuildTime { timestamp: request.timestamp, now_ms: request.now_ms },
+            request.proposer.to_extra_data(),
+        );
+        let edits = chain
+            .development_state()
+            .account_edits_at_block(head.number)
+            .filter(|_| unapplied_blocks.is_empty())
+            .map(|edits| edits.merged_diff());
+
         let spec = settings.spec();
         let in_flight = &*request.in_flight_nonces;
         let base_fee =
@@ -178,7 +195,7 @@ impl<'a> BlockBuildPlan<'a> {
                     .map(|tx| (id, tx.clone(), TransactionDropReason::Poison)),
             ),
         };
-        let priority = CandidateTxOrder::for_chain(spec, &overrides.controls);
+        let priority = CandidateTxOrder::for_chain(spec, overrides.controls());
         let gas_max = attributes.gas_limit.max(parent.gas_limit);
         let selected =
             pool.candidates_after_in_flight(in_flight, priority, base_fee, count_max, gas_max);
@@ -202,6 +219,7 @@ impl<'a> BlockBuildPlan<'a> {
             parent,
             attributes,
             overrides,
+            edits,
             admission_ids,
             candidates,
             dropped: too_large.into_iter().chain(outdated).collect(),
@@ -223,9 +241,7 @@ impl<'a> BlockBuildPlan<'a> {
     /// Returns whether test RPC methods have overridden anything in the block but its timestamp.
     /// Other members cannot execute such a block.
     pub fn has_overrides(&self) -> bool {
-        self.overrides.edits.is_some()
-            || self.overrides.has_exact_gas_limit
-            || !self.overrides.controls.has_no_header_overrides()
+        self.edits.is_some() || self.overrides.has_any()
     }
 
     /// Removes candidate transactions from the planned block before execution. With a `reason` the
@@ -252,7 +268,7 @@ impl<'a> BlockBuildPlan<'a> {
         if self.settings.spec().rules().keeps_empty_accounts {
             undo_empty_account_clearing(&mut executed, state)?;
         }
-        let diff = match &self.overrides.edits {
+        let diff = match &self.edits {
             Some(edits) => edits.merged_with_later(&executed),
             None => executed,
         };
@@ -322,65 +338,6 @@ impl<'a> BlockBuildPlan<'a> {
                 || (next.gas_limit > header.gas_limit && tx.gas_limit() > header.gas_limit)
         };
         (base_fee_falls && self.waits_for_base_fee) || self.candidates.iter().any(is_helped)
-    }
-}
-
-/// The overrides that test RPC methods (such as `anvil_*`) have set for one block.
-#[derive(Debug)]
-struct DevelopmentBlockOverrides {
-    controls: DevelopmentControls,
-    /// Account edits, which precede the block's transactions.
-    edits: Option<Arc<StateDiff>>,
-    has_exact_gas_limit: bool,
-}
-
-impl DevelopmentBlockOverrides {
-    /// Returns the overrides that remain after `unapplied_count` blocks on top of the head have
-    /// consumed theirs.
-    fn new(chain: &impl ChainView, head: u64, unapplied_count: usize) -> Self {
-        let development = chain.development_state();
-        let after = |controls: DevelopmentControls, _| controls.after_block();
-        let edits = development.account_edits_at_block(head).filter(|_| unapplied_count == 0);
-        Self {
-            controls: (0..unapplied_count).fold(development.controls.clone(), after),
-            edits: edits.map(|edits| edits.merged_diff()),
-            has_exact_gas_limit: development
-                .has_exact_gas_limit_after(head + unapplied_count as u64),
-        }
-    }
-
-    /// Returns the attributes of the requested block, with the overrides applied.
-    fn attributes(
-        &self,
-        chain: &impl ChainView,
-        request: &BlockBuildRequest,
-        parent: &Sealed<Header>,
-    ) -> BlockAttributes {
-        let mut timestamp = request.timestamp;
-        if chain.settings().is_development_in_replicated_state() || chain.is_forked_chain() {
-            let block_time_ms =
-                NextBlockOptions::read(chain, &request.local_options).cluster_options.block_time_ms;
-            let earliest = parent.timestamp + u64::from(block_time_ms >= 1000);
-            timestamp = self.controls.next_block_timestamp(request.now_ms, parent, earliest);
-        }
-        let timestamp =
-            timestamp.max(chain.settings().earliest_upgrade_timestamp(parent.number + 1));
-        let defaults = cluster_block_attributes(
-            chain,
-            &request.local_options,
-            parent,
-            timestamp,
-            request.proposer,
-        );
-        let next = &self.controls.next;
-        let beacon_root = |root| next.beacon_root.unwrap_or(root);
-        BlockAttributes {
-            base_fee: next.base_fee,
-            use_exact_gas_limit: self.has_exact_gas_limit,
-            prev_randao: next.prev_randao.unwrap_or(defaults.prev_randao),
-            parent_beacon_block_root: defaults.parent_beacon_block_root.map(beacon_root),
-            ..defaults
-        }
     }
 }
 

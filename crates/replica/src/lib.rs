@@ -14,7 +14,8 @@
 //!   before they are in the log.
 //! - Producing blocks: [`BlockProducer`] decides what a leader proposes. It drives
 //!   [`LeaderStateMachine`], the state machine for admission and block timing. [`BlockBuildPlan`]
-//!   selects and seals the content of a block.
+//!   selects and seals the content of a block. [`forecast_block_attributes`] gives the RPC server
+//!   the attributes that it would have.
 //! - Auditing blocks: [`BlockAudit`] compares a committed block with serial execution.
 //! - The Engine API: [`SubmittedPayloadStore`] holds the payloads that consensus clients have
 //!   submitted, and [`PayloadTree`] those that this member has validated. [`plan_forkchoice`] finds
@@ -54,6 +55,7 @@ mod instant_block_log_entry;
 mod leader;
 mod log_entry_application;
 mod log_entry_result;
+mod next_block_attributes;
 mod next_block_options;
 mod peer_message;
 mod settings_log_entry;
@@ -97,6 +99,7 @@ pub use leader::{
 };
 pub use log_entry_application::PendingLogEntrySteps;
 pub use log_entry_result::{AppliedEntryResult, ChainEvent, InvalidBlockReason, LogEntryRejection};
+pub use next_block_attributes::forecast_block_attributes;
 pub use next_block_options::{
     BlockProposer, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
     current_tx_admission_rules,

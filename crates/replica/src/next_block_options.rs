@@ -170,7 +170,7 @@ pub fn cluster_block_attributes(
     local: &LocalBlockOptions,
     parent: &Sealed<Header>,
     timestamp: u64,
-    origin: BlockProposer,
+    extra_data: Bytes,
 ) -> BlockAttributes {
     let settings = chain.settings();
     let genesis = chain.genesis();
@@ -187,7 +187,7 @@ pub fn cluster_block_attributes(
         prev_randao: fixed_randao.unwrap_or_else(|| {
             keccak256([parent.hash().as_slice(), &number.to_be_bytes()].concat())
         }),
-        extra_data: origin.to_extra_data(),
+        extra_data,
         parent_beacon_block_root: has_beacon_root.then_some(B256::ZERO),
         gasless: options.gasless,
         ..BlockAttributes::default()

@@ -20,6 +20,7 @@ pub(crate) mod rpc_rules;
 pub(crate) mod sender_recovery;
 pub(crate) mod shared_state;
 pub(crate) mod subscription_events;
+pub(crate) mod system_calls;
 pub(crate) mod transaction_search;
 mod upstream_creations;
 pub(crate) mod websocket_session;

@@ -467,7 +467,7 @@ fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>,
             &LocalBlockOptions::default(),
             &parent,
             work.timestamp,
-            origin,
+            origin.to_extra_data(),
         )
     };
     let settings = chain.settings();

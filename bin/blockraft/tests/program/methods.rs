@@ -3,6 +3,7 @@
 
 mod block_params;
 mod calls;
+mod forecasts;
 mod harness;
 mod list_limits;
 #[cfg(target_os = "linux")]

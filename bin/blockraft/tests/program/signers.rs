@@ -2,9 +2,9 @@
 //! take-over.
 
 mod client_differences;
-mod cluster;
+pub(crate) mod cluster;
 mod follow;
-mod generator;
+pub(crate) mod generator;
 mod genesis;
 mod import;
 mod take_over;

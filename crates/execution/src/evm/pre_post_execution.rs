@@ -25,8 +25,8 @@ use alloy_evm::{
     eth::{dao_fork, eip6110},
 };
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
-use alloy_primitives::{Address, Bytes, map::AddressMap};
-use blockraft_primitives::{ChainSpec, PoaClientDeviation, Receipt};
+use alloy_primitives::{Address, B256, Bytes, keccak256, map::AddressMap};
+use blockraft_primitives::{ChainSpec, PoaClientDeviation, Receipt, StateReadError, StateReader};
 use revm::{
     DatabaseCommit,
     context::BlockEnv,
@@ -34,6 +34,16 @@ use revm::{
     database_interface::{Database, DatabaseCommitExt},
     state::{Account as EvmAccount, Bytecode},
 };
+use std::sync::LazyLock;
+
+/// The contracts that are called before a block's transactions (EIP-4788, EIP-2935). Their standard
+/// code writes only to a ring buffer in its own storage.
+pub const RING_BUFFER_CONTRACTS: [Address; 2] =
+    [eip4788::BEACON_ROOTS_ADDRESS, eip2935::HISTORY_STORAGE_ADDRESS];
+
+/// The hashes of the standard code of the [`RING_BUFFER_CONTRACTS`].
+static RING_BUFFER_CODE_HASHES: LazyLock<[B256; 2]> =
+    LazyLock::new(|| [&eip4788::BEACON_ROOTS_CODE, &eip2935::HISTORY_STORAGE_CODE].map(keccak256));
 
 /// Maximum execution gas of a system call (EIP-7002, EIP-7251, EIP-8282).
 const SYSTEM_CALL_GAS_MAX: u64 = 30_000_000;
@@ -86,6 +96,24 @@ where
         return SystemCaller::new(spec).apply_blockhashes_contract_call(header.parent_hash, evm);
     }
     SystemCaller::new(spec).apply_pre_execution_changes(header, evm)
+}
+
+/// Returns whether [`apply_pre_execution_changes`] may do more than system calls in block `number`.
+pub fn has_irregular_state_changes(spec: &ChainSpec, number: u64) -> bool {
+    spec.ethereum_fork_activation(EthereumHardfork::Dao).transitions_at_block(number)
+        || spec.installs_system_contracts_at(number)
+}
+
+/// Returns whether one of the [`RING_BUFFER_CONTRACTS`] has other code than the standard one.
+pub fn has_custom_ring_buffer_code(state: &impl StateReader) -> Result<bool, StateReadError> {
+    for (address, standard_hash) in RING_BUFFER_CONTRACTS.into_iter().zip(*RING_BUFFER_CODE_HASHES)
+    {
+        let account = state.account(address)?.unwrap_or_default();
+        if account.has_code() && account.code_hash != standard_hash {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Applies a block's post-execution changes: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282),

@@ -133,7 +133,13 @@ impl BlockBuilder {
         BlockAttributes {
             fee_recipient: work.fee_recipient,
             gas_limit: work.gas_limit,
-            ..cluster_block_attributes(chain, &chain.local_options, parent, work.timestamp, origin)
+            ..cluster_block_attributes(
+                chain,
+                &chain.local_options,
+                parent,
+                work.timestamp,
+                origin.to_extra_data(),
+            )
         }
     }
 

@@ -3,22 +3,25 @@
 use super::background_tasks::NodeTaskHandles;
 use crate::{
     admin::cluster_report::ClusterReporter,
-    chain::{BlockBuilder, ReplicatedChain},
+    chain::{BlockBuilder, BlockSourceMode, ReplicatedChain},
     development::DevCommandService,
     error::NodeError,
     follow::FollowService,
     peers::{LeaderRequestError, PeerClient},
 };
+use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
     ExecutionEvidence, ExecutionWitness, ForkOpener, MinPosition, PositionMiss, ProofError,
     RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
+use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
     NodeId, SealedBlock, StateDiff, StateReadError, node_number_from_raft_id,
 };
+use blockraft_replica::forecast_block_attributes;
 use blockraft_storage::StorageError;
 use blockraft_upstream::ForkBackend;
 use std::{sync::Arc, time::Duration};
@@ -63,6 +66,7 @@ pub(super) fn build_rpc_context(
             reporter: tasks.reporter.clone(),
             peers: tasks.peers.clone(),
             follow: tasks.follow.clone(),
+            mode: tasks.mode,
             catch_up_barrier: AsyncMutex::default(),
         }),
         dev_chain_backend: tasks.development.clone().map(development),
@@ -76,6 +80,7 @@ struct NodeRpcBackend {
     reporter: Arc<ClusterReporter>,
     peers: PeerClient,
     follow: Arc<FollowService>,
+    mode: BlockSourceMode,
     /// The start time of the last read barrier that `catch_up_to` has passed. The lock is held
     /// during a barrier, so that waiting requests share the next one.
     catch_up_barrier: AsyncMutex<Option<Instant>>,
@@ -110,6 +115,12 @@ impl NodeRpcBackend {
 impl RpcBackend for NodeRpcBackend {
     fn next_block_options(&self) -> ClusterOptions {
         self.chain.next_block_context().cluster_options
+    }
+
+    fn next_block_attributes(&self, parent: &Sealed<Header>, now_ms: u64) -> BlockAttributes {
+        let chain = &*self.chain;
+        let has_consensus_client = self.mode == BlockSourceMode::ConsensusClient;
+        forecast_block_attributes(chain, &chain.local_options, parent, now_ms, has_consensus_client)
     }
 
     fn minimum_admission_fee(&self) -> Option<u64> {

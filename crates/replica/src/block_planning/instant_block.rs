@@ -30,7 +30,7 @@ impl BlockBuildPlan<'_> {
             let pool = chain.pool();
             batch.iter().all(|tx| pool.next_nonce(tx.signer()).is_none())
         };
-        let priority = CandidateTxOrder::for_chain(self.settings.spec(), &self.overrides.controls);
+        let priority = CandidateTxOrder::for_chain(self.settings.spec(), self.overrides.controls());
         // The settings may have changed since the batch was prechecked. A change after `pool_index`
         // makes the block stale.
         let is_includable = is_independent_of_pool

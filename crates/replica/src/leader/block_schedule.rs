@@ -1,6 +1,7 @@
 //! The block schedule: when the next block is due, and its timestamp.
 
 use super::{ClockReading, ParentBlockRef};
+use crate::next_block_attributes::earliest_block_timestamp;
 use blockraft_primitives::{BlockTiming, MonotonicMillis};
 
 /// The delay of a block that became due while the node was down, in milliseconds. It counts from
@@ -184,7 +185,6 @@ impl BlockProductionSchedule {
     /// Returns the next block's timestamp in seconds. It is never below the parent's, and is above
     /// it if the block time is at least a second.
     pub(super) fn next_block_timestamp(&self, now: ClockReading, head: ParentBlockRef) -> u64 {
-        let floor = head.timestamp + u64::from(self.timing.block_time_ms >= 1000);
-        floor.max(now.unix_ms / 1000)
+        earliest_block_timestamp(head.timestamp, self.timing.block_time_ms).max(now.unix_ms / 1000)
     }
 }

@@ -1,12 +1,12 @@
-//! The database that calls and traces read: the state after a block, and optionally the first
-//! transactions of the next one.
+//! The database that calls and traces read: the state after a block, and optionally the system
+//! calls or the first transactions of the next one.
 
-use super::shared_state::RpcApi;
+use super::{shared_state::RpcApi, system_calls::DeferredSystemCalls};
 use alloy_primitives::{
     Address, B256, U256,
     map::{AddressMap, B256Map, U256Map},
 };
-use blockraft_execution::{CodeCache, DatabaseError, StateDatabase};
+use blockraft_execution::{CodeCache, DatabaseError, RING_BUFFER_CONTRACTS, StateDatabase};
 use blockraft_storage::StateView;
 use parking_lot::RwLock;
 use revm::{
@@ -25,6 +25,8 @@ pub struct CallDatabase {
     /// The writes of the block that is being re-executed on this state, and the number of its
     /// transactions that are visible.
     block_writes: Option<(Arc<RwLock<BlockWrites>>, usize)>,
+    /// The system calls of the next block, if this is the state of a forecast.
+    pub(crate) system_calls: Option<Arc<DeferredSystemCalls>>,
 }
 
 impl CallDatabase {
@@ -36,6 +38,7 @@ impl CallDatabase {
             state: StateDatabase::new(view.with_shared_reads(), spec_id),
             code_cache,
             block_writes: None,
+            system_calls: None,
         }
     }
 
@@ -49,11 +52,22 @@ impl CallDatabase {
         self.block_writes = Some((writes, tx_count));
     }
 
+    /// Looks up a value in the writes of the block after the stored state. `is_ring_buffer_slot`
+    /// marks a value that the standard system calls may write.
     fn read_block_writes<T>(
         &self,
+        is_ring_buffer_slot: bool,
         read: impl FnOnce(&BlockWrites, usize) -> Option<T>,
-    ) -> Option<T> {
-        self.block_writes.as_ref().and_then(|(writes, tx_count)| read(&writes.read(), *tx_count))
+    ) -> Result<Option<T>, DatabaseError> {
+        if let Some((writes, tx_count)) = &self.block_writes {
+            return Ok(read(&writes.read(), *tx_count));
+        }
+        match &self.system_calls {
+            Some(calls) if is_ring_buffer_slot || calls.may_change_any_account() => {
+                Ok(read(calls.writes(|| Self { system_calls: None, ..self.clone() })?, 0))
+            }
+            _ => Ok(None),
+        }
     }
 }
 
@@ -61,17 +75,16 @@ impl DatabaseRef for CallDatabase {
     type Error = DatabaseError;
 
     fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, DatabaseError> {
-        let written = self.read_block_writes(|writes, tx_count| {
+        let written = self.read_block_writes(false, |writes, tx_count| {
             Some(writes.accounts.get(&address)?.info.visible_after(tx_count)?.1.clone())
-        });
+        })?;
         written.map_or_else(|| self.state.basic_ref(address), Ok)
     }
 
     fn code_by_hash_ref(&self, hash: B256) -> Result<Bytecode, DatabaseError> {
-        match (
-            self.read_block_writes(|writes, _| writes.codes.get(&hash).cloned()),
-            &self.code_cache,
-        ) {
+        let written =
+            self.read_block_writes(false, |writes, _| writes.codes.get(&hash).cloned())?;
+        match (written, &self.code_cache) {
             (Some(code), _) => Ok(code),
             (None, Some(cache)) => cache.get_or_load(self.reader(), hash),
             (None, None) => self.state.code_by_hash_ref(hash),
@@ -79,9 +92,10 @@ impl DatabaseRef for CallDatabase {
     }
 
     fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
-        let written = self.read_block_writes(|writes, tx_count| {
+        let is_ring_buffer_slot = RING_BUFFER_CONTRACTS.contains(&address);
+        let written = self.read_block_writes(is_ring_buffer_slot, |writes, tx_count| {
             writes.accounts.get(&address)?.slot_after(&slot, tx_count)
-        });
+        })?;
         written.map_or_else(|| self.state.storage_ref(address, slot), Ok)
     }
 

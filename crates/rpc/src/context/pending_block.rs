@@ -89,7 +89,7 @@ impl RpcApi {
         catch_up: impl FnOnce(&mut PendingBlock, LogAndPoolWatermark) -> bool,
     ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
         let watermark = self.applied_watermark();
-        let timestamp = self.next_block_timestamp(&self.store.head());
+        let timestamp = self.next_block_attributes(&self.store.head_arc()).timestamp;
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
         let current = cached.take().filter(|pending| pending.block.header.timestamp >= timestamp);
@@ -103,6 +103,13 @@ impl RpcApi {
     /// transactions.
     pub(crate) fn next_header(&self, head: &Sealed<Header>) -> Header {
         next_block_header(&self.chain_spec(), head, &self.next_block_attributes(head))
+    }
+
+    /// Returns the header of the block after the pending one, at least a second later.
+    pub(crate) fn header_after_pending(&self, pending: &Sealed<Header>) -> Header {
+        let mut attributes = self.next_block_attributes(pending);
+        attributes.timestamp = attributes.timestamp.max(pending.timestamp.saturating_add(1));
+        next_block_header(&self.chain_spec(), pending, &attributes)
     }
 
     /// Builds the pending block. If `trial` is given, a fork's upstream values are read through it.
@@ -191,36 +198,12 @@ impl RpcApi {
         (applied, self.pool.read().next_admission_id())
     }
 
-    fn next_block_attributes(&self, head: &Header) -> BlockAttributes {
-        let options = self.next_block_options();
-        let development = self.store.development_state();
-        let controls = &development.controls;
-        BlockAttributes {
-            timestamp: self.next_block_timestamp(head),
-            base_fee: controls.next.base_fee,
-            use_exact_gas_limit: development.has_exact_gas_limit_after(head.number),
-            difficulty: None,
-            prev_randao: controls.next.prev_randao.unwrap_or_default(),
-            fee_recipient: options.fee_recipient,
-            gas_limit: options.gas_limit.unwrap_or(head.gas_limit),
-            gasless: options.gasless,
-            ..Default::default()
-        }
-    }
-
-    /// Returns the time that a block built now would have. On a development chain clients set the
-    /// clock.
-    fn next_block_timestamp(&self, head: &Header) -> u64 {
-        let earliest = head
-            .timestamp
-            .saturating_add(u64::from(self.next_block_options().block_time_ms >= 1000));
-        match &self.dev_chain_backend {
-            Some(development) => self.store.development_state().controls.next_block_timestamp(
-                development.now_ms(),
-                head,
-                earliest,
-            ),
-            None => earliest.max(self.backend.unix_seconds()),
-        }
+    /// Returns the attributes of a block that is built on `parent` now.
+    fn next_block_attributes(&self, parent: &Sealed<Header>) -> BlockAttributes {
+        let now_ms = match &self.dev_chain_backend {
+            Some(development) => development.now_ms(),
+            None => self.backend.unix_seconds().saturating_mul(1000),
+        };
+        self.backend.next_block_attributes(parent, now_ms)
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::http_client::RawHttpClient;
 use alloy_consensus::{
-    SignableTransaction, Transaction as _, TxEip1559, TxEip4844, TxEip4844Variant, TxEnvelope,
-    transaction::Recovered,
+    Header, Sealed, SignableTransaction, Transaction as _, TxEip1559, TxEip4844, TxEip4844Variant,
+    TxEnvelope, transaction::Recovered,
 };
 use alloy_eips::{
     eip2718::Encodable2718,
@@ -188,6 +188,17 @@ struct StubBackend {
 impl RpcBackend for StubBackend {
     fn next_block_options(&self) -> ClusterOptions {
         self.store.settings().options_at(self.store.head_number() + 1)
+    }
+
+    fn next_block_attributes(&self, parent: &Sealed<Header>, now_ms: u64) -> BlockAttributes {
+        let options = self.next_block_options();
+        BlockAttributes {
+            timestamp: parent.timestamp.max(now_ms / 1000),
+            fee_recipient: options.fee_recipient,
+            gas_limit: options.gas_limit.unwrap_or(parent.gas_limit),
+            gasless: options.gasless,
+            ..BlockAttributes::default()
+        }
     }
 
     fn unix_seconds(&self) -> u64 {

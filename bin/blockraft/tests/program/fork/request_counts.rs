@@ -1,6 +1,7 @@
 //! Tests that batching, prefetching and caching minimise a fork's upstream requests.
 
 use super::harness::{BOB, DevNode, ProxiedUpstream, STORE_CODE, replace_with_method_not_found};
+use alloy_eips::eip2935::HISTORY_STORAGE_ADDRESS;
 use serde_json::json;
 use std::{fs, thread};
 
@@ -100,4 +101,28 @@ fn forking_works_with_basic_http_and_websocket_endpoints() {
     let basic_methods =
         ["eth_getBalance", "eth_getCode", "eth_getStorageAt", "eth_getTransactionCount"];
     assert_eq!(methods, basic_methods, "what the endpoint lacks is learnt once");
+}
+
+#[test]
+fn forecasts_do_not_fetch_the_slots_that_system_calls_overwrite() {
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    let dev = format!("dev --no-storage-caching --fork-url {}", upstream.url);
+
+    for fork in [upstream.start_fork(""), DevNode::start(&upstream.folder, &dev)] {
+        let write = json!({ "from": BOB, "to": store, "data": format!("0x{:064x}{:064x}", 1, 1) });
+        fork.call("eth_call", json!([write, "latest"]));
+        upstream.take_requests();
+
+        for _ in 0..2 {
+            fork.call("evm_mine", json!([]));
+            let parent = format!("0x{:064x}", fork.head_number());
+            let lookup = json!({ "from": BOB, "to": HISTORY_STORAGE_ADDRESS, "data": parent });
+            for tag in ["latest", "pending"] {
+                fork.call("eth_estimateGas", json!([write, tag]));
+                fork.call("eth_estimateGas", json!([lookup, tag]));
+            }
+        }
+        assert_eq!(upstream.take_requests(), [[""; 0]; 0]);
+    }
 }

@@ -1,11 +1,18 @@
 //! Development nodes and the contract that these tests share.
 
 use crate::cluster::harness::{blockraft_command, parse_quantity, reserve_ports};
+use alloy_consensus::{SignableTransaction, TxEnvelope, TxLegacy};
+use alloy_eips::Encodable2718;
+use alloy_primitives::Bytes;
+use alloy_signer::SignerSync;
+use alloy_signer_local::PrivateKeySigner;
 use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
 use serde_json::{Value, json};
 use std::{ops::Deref, path::Path};
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
+pub(super) const ALICE_KEY: &str =
+    "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
 pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
 /// Bytecode that increments slot 0, and logs and returns its new value.
 pub(super) const COUNTER_CODE: &str = "6000546001018060005560005260206000a060206000f3";
@@ -76,6 +83,13 @@ impl RunningNode {
     pub(super) fn deploy(&self, code: &str) -> Value {
         self.transact(&json!({ "data": init_code(code) }))["contractAddress"].take()
     }
+}
+
+/// Signs a transaction with a gas price that every test chain accepts, and returns its bytes.
+pub(super) fn sign_legacy(key: &PrivateKeySigner, tx: TxLegacy) -> Bytes {
+    let tx = TxLegacy { gas_price: 10_000_000_000, ..tx };
+    let signature = key.sign_hash_sync(&tx.signature_hash()).unwrap();
+    TxEnvelope::from(tx.into_signed(signature)).encoded_2718().into()
 }
 
 /// Returns init code that deploys `code` as runtime code.

@@ -27,12 +27,12 @@ use std::{
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `blockraft node`, which is killed when dropped.
-pub(super) struct MemberProcess {
+pub(crate) struct MemberProcess {
     process: NodeProcess,
     datadir: PathBuf,
     /// The member's id and addresses, in the format of `--members`.
     member_spec: String,
-    pub(super) url: String,
+    pub(crate) url: String,
     pub(super) client: HttpClient,
 }
 
@@ -44,7 +44,7 @@ impl MemberProcess {
     }
 
     /// Starts a single-member cluster with additional flags.
-    pub(super) fn start_single_member(datadir: &Path, flags: &[&str]) -> Self {
+    pub(crate) fn start_single_member(datadir: &Path, flags: &[&str]) -> Self {
         Self::start_with_flags(1, datadir, None, &[&["--node-id", "1"], flags].concat())
     }
 

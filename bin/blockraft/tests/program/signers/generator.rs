@@ -28,13 +28,13 @@ const BASE_FEE: u64 = 7;
 const GAS_PRICE: u64 = 1_000_000_000;
 
 /// Returns a test key. Key 1 sends the transactions; keys 2 and 3 sign blocks in turn.
-pub(super) fn test_signer(number: u8) -> PrivateKeySigner {
+pub(crate) fn test_signer(number: u8) -> PrivateKeySigner {
     PrivateKeySigner::from_bytes(&B256::with_last_byte(number)).unwrap()
 }
 
 /// A generated proof-of-authority chain at London, with one call of the recorder in each block.
 #[derive(Clone)]
-pub(super) struct PoaChain {
+pub(crate) struct PoaChain {
     pub(super) genesis: Value,
     pub(super) blocks: Vec<Block<TxEnvelope>>,
     /// The hash of each block, from block 0 on.
@@ -55,7 +55,7 @@ pub(super) struct PoaChain {
 impl PoaChain {
     /// Creates block 0 of a chain whose genesis config is `config`, with the chain id and London
     /// added.
-    pub(super) fn new(mut config: Value) -> Self {
+    pub(crate) fn new(mut config: Value) -> Self {
         let user = GenesisAccount::default().with_balance(U256::from(10_u128.pow(21)));
         let recorder = GenesisAccount::default().with_code(Some(RECORDER_CODE.into()));
         let accounts =
@@ -115,7 +115,7 @@ impl PoaChain {
 
     /// Appends `count` blocks sealed by `engine`. Each Clique block has a vote, and the round of
     /// each BFT block is its number modulo 2.
-    pub(super) fn extend(mut self, engine: PoaEngine, count: usize) -> Self {
+    pub(crate) fn extend(mut self, engine: PoaEngine, count: usize) -> Self {
         for _ in 0..count {
             self.push_block(engine, CHAIN_ID);
         }
@@ -194,7 +194,7 @@ impl PoaChain {
     }
 
     /// Imports the blocks into `datadir`.
-    pub(super) fn import(&self, datadir: &Path) -> Result<Value, String> {
+    pub(crate) fn import(&self, datadir: &Path) -> Result<Value, String> {
         self.import_bytes(&self.encode_blocks(), datadir)
     }
 
@@ -208,7 +208,7 @@ impl PoaChain {
 
 /// Runs a command on a data directory. Returns its JSON output, or its whole standard error if it
 /// fails.
-pub(super) fn run_json_command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
+pub(crate) fn run_json_command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     let mut command = blockraft_command(args);
     let output = command.args(["-o", "json", "--datadir"]).arg(datadir).output().unwrap();
     if output.status.success() {

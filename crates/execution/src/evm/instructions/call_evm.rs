@@ -14,6 +14,7 @@ use crate::evm::{
     database::DatabaseError,
     opcode_overrides::install_block_execution_opcodes,
     oversized_fee::{OversizedFeeTransfer, is_fee_overflow},
+    pre_post_execution::RING_BUFFER_CONTRACTS,
 };
 use alloy_evm::{EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, B256, U256};
@@ -52,7 +53,7 @@ struct CancellableDatabase<DB, F> {
     /// The account whose first read cancels the call.
     breakpoint: Option<Address>,
     has_reached_breakpoint: bool,
-    has_read_time_or_number: bool,
+    has_read_block_context: bool,
 }
 
 impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
@@ -64,7 +65,7 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
         let table = instruction.instruction_table_mut();
         install_stack_loop(table);
         install_cancellation_checks(table);
-        install_time_and_number_tracking::<DB, F>(table);
+        install_block_context_tracking::<DB, F>(table);
         install_block_execution_opcodes(table, &cfg_env, &block_env);
         table[usize::from(opcode::EXTCODEHASH)] = Instruction::new(checked_extcodehash);
 
@@ -73,7 +74,7 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
             should_stop,
             breakpoint: None,
             has_reached_breakpoint: false,
-            has_read_time_or_number: false,
+            has_read_block_context: false,
         };
         Self(RevmEvm {
             ctx: EthEvmContext::new(database, spec).with_block(block_env).with_cfg(cfg_env),
@@ -102,10 +103,10 @@ impl<DB: Database<Error = DatabaseError>, F: Fn() -> bool> CallEvm<DB, F> {
         self.0.ctx.journaled_state.database.has_reached_breakpoint
     }
 
-    /// Returns whether any transaction has run an instruction whose result depends on the block's
-    /// timestamp, number or slot.
-    pub fn has_read_time_or_number(&self) -> bool {
-        self.0.ctx.journaled_state.database.has_read_time_or_number
+    /// Returns whether any transaction has read a value that changes from block to block, with an
+    /// instruction or from the storage of a system contract.
+    pub fn has_read_block_context(&self) -> bool {
+        self.0.ctx.journaled_state.database.has_read_block_context
     }
 
     /// Runs a transaction like [`transact_as_in_block`](crate::transact_as_in_block).
@@ -188,9 +189,9 @@ fn install_cancellation_checks<DB: InterruptibleDatabase>(
     table[usize::from(opcode::KECCAK256)] = Instruction::new(checked_keccak);
 }
 
-/// Installs the instructions that [`CallEvm::has_read_time_or_number`] reports. They also check for
+/// Installs the instructions that [`CallEvm::has_read_block_context`] reports. They also check for
 /// cancellation, because `BLOCKHASH` may read the disk.
-fn install_time_and_number_tracking<DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
+fn install_block_context_tracking<DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
     table: &mut InstructionTable<EthInterpreter, EthEvmContext<CancellableDatabase<DB, F>>>,
 ) {
     macro_rules! track {
@@ -198,13 +199,13 @@ fn install_time_and_number_tracking<DB: Database<Error = DatabaseError>, F: Fn()
             $(table[usize::from(opcode::$name)] = Instruction::new(tracked::<{ opcode::$name }, DB, F>);)*
         };
     }
-    track!(TIMESTAMP NUMBER SLOTNUM BLOCKHASH);
+    track!(TIMESTAMP NUMBER SLOTNUM BLOCKHASH DIFFICULTY GASLIMIT BASEFEE BLOBBASEFEE GASPRICE);
 }
 
 fn tracked<const OPCODE: u8, DB: Database<Error = DatabaseError>, F: Fn() -> bool>(
     context: BlockInstructionContext<'_, CancellableDatabase<DB, F>>,
 ) -> InstructionExecResult {
-    context.host.journaled_state.database.has_read_time_or_number = true;
+    context.host.journaled_state.database.has_read_block_context = true;
     checked::<OPCODE, _>(context)
 }
 
@@ -257,6 +258,7 @@ impl<DB: Database<Error = DatabaseError>, F> Database for CancellableDatabase<DB
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, DB::Error> {
+        self.has_read_block_context |= RING_BUFFER_CONTRACTS.contains(&address);
         self.inner.storage(address, slot)
     }
 

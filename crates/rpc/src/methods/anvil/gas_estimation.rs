@@ -41,8 +41,8 @@ pub(super) fn estimate_gas(
     let (request, block, state, block_overrides) = params;
     let request = request.into_call_request()?;
     let block = block.unwrap_or(BlockId::pending());
-    let mut simulation =
-        CallSimulation::at_block(api, block, (state.clone(), block_overrides.clone()), cancel)?;
+    let overrides = (state.clone(), block_overrides.clone());
+    let mut simulation = CallSimulation::for_transaction(api, block, &request, overrides, cancel)?;
     if simulation.env.cfg_env.spec >= SpecId::AMSTERDAM {
         // From Amsterdam on, even a value transfer has no fixed gas cost.
         drop(simulation);

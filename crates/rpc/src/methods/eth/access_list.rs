@@ -39,9 +39,9 @@ fn create_access_list(
     cancel: &CancelToken,
 ) -> RpcResult<AccessListResult> {
     let overrides = (state_overrides, block_overrides);
-    let mut simulation =
-        CallSimulation::at_block(api, block.unwrap_or_default(), overrides, cancel)?;
     let request = request.into_call_request()?;
+    let block = block.unwrap_or_default();
+    let mut simulation = CallSimulation::for_transaction(api, block, &request, overrides, cancel)?;
     let mut tx = simulation.build_tx_env(request.clone())?;
     if request.nonce.is_none() {
         // The address of a created contract depends on the nonce.

@@ -1,5 +1,9 @@
 //! Executes calls on a cached copy of the state, for `eth_call`, gas estimation and tracing.
 
+mod forecast;
+
+pub(crate) use forecast::BlockAdvance;
+
 use crate::{
     context::{
         call_database::CallDatabase,
@@ -60,8 +64,13 @@ pub struct CallSimulation<'a> {
     /// The accounts with state overrides, each with the address to which its precompile is moved,
     /// if any.
     pub(crate) overridden_accounts: Vec<(Address, Option<Address>)>,
-    /// Whether a run of the last [`Self::search_gas_limit`] has read the block's time or number.
-    pub(crate) search_read_time_or_number: bool,
+    /// Whether a run of the last [`Self::search_gas_limit`] has read a value that changes from
+    /// block to block.
+    pub(crate) search_read_block_context: bool,
+    /// Whether the block is not mined yet.
+    pub(crate) is_forecast: bool,
+    /// The step to a later environment that an estimate must also cover.
+    pub(crate) advance: Option<BlockAdvance>,
     spec: Arc<ChainSpec>,
     /// The header from which `env` was derived, without overrides.
     header: Header,
@@ -102,28 +111,12 @@ impl<'a> CallSimulation<'a> {
         overrides: (Option<StateOverrides>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        if let Some((view, header)) = api.pending_state_for_call(id, cancel)? {
-            return Self::with_overrides(api, view, &header, overrides, cancel);
-        }
-        let block_state = api.state_at(id)?;
-        let header = if id.is_pending() {
-            api.next_header(&block_state.header)
+        let mut simulation = if id.is_pending() {
+            Self::in_next_block(api, id, cancel)?
         } else {
-            block_state.header.into_inner()
+            let state = api.state_at(id)?;
+            Self::new(api, state.view, &state.header, cancel)
         };
-        Self::with_overrides(api, block_state.view, &header, overrides, cancel)
-    }
-
-    /// Creates a simulation for calls on `view` in the environment of `header`, with state and
-    /// block overrides.
-    pub(crate) fn with_overrides(
-        api: &RpcApi,
-        view: StateView,
-        header: &Header,
-        overrides: (Option<StateOverrides>, Option<BlockOverrides>),
-        cancel: &'a CancelToken,
-    ) -> RpcResult<Self> {
-        let mut simulation = Self::new(api, view, header, cancel);
         simulation.prepare_for_calls(overrides.0, overrides.1)?;
         Ok(simulation)
     }
@@ -162,7 +155,9 @@ impl<'a> CallSimulation<'a> {
             state,
             env,
             overridden_accounts: Vec::new(),
-            search_read_time_or_number: false,
+            search_read_block_context: false,
+            is_forecast: false,
+            advance: None,
             spec,
             header: header.clone(),
             unknown_opcode: None,
@@ -280,7 +275,7 @@ impl<'a> CallSimulation<'a> {
 
     /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
     /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
-    /// blobs.
+    /// blobs. In a forecast, such a request sees the block's fees.
     pub fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
         if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
@@ -319,6 +314,9 @@ impl<'a> CallSimulation<'a> {
         }
         tx.gas_price = cap_below_base_fee.unwrap_or(tx.gas_price);
         tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
+        if self.is_forecast && !self.call_rules.waives_base_fee {
+            self.waive_fees_if_unpriced(&mut tx)?;
+        }
         self.waive_blob_fee_if_unpriced(&tx);
         if tx.kind.is_create() && self.env.cfg_env.spec >= SpecId::AMSTERDAM {
             // The contract's address follows from the sender's nonce in the state, but revm uses
@@ -418,10 +416,10 @@ impl<'a> CallSimulation<'a> {
             Ok(ExecutionResult::Halt { reason, .. }) => Err(CallFailure::Halt(reason.clone())),
             Err(invalid) => Err(CallFailure::Invalid(invalid.clone())),
         };
-        let has_read_time_or_number = evm.has_read_time_or_number();
+        let has_read_block_context = evm.has_read_block_context();
         drop(evm);
 
-        self.search_read_time_or_number = has_read_time_or_number;
+        self.search_read_block_context = has_read_block_context;
         let _same_outcome = self.record_unknown_opcode(tx.clone(), outcome)?;
         Ok(limit)
     }
@@ -488,7 +486,19 @@ impl<'a> CallSimulation<'a> {
         {
             evm.ctx_mut().journaled_state.warm_precompiles(&warm);
         }
-        classify_outcome(blockraft_execution::transact_as_in_block(&mut evm, tx), self.cancel)
+        let outcome = blockraft_execution::transact_as_in_block(&mut evm, tx);
+        drop(evm);
+
+        let mut outcome = classify_outcome(outcome, self.cancel)?;
+        if let Ok(executed) = &mut outcome
+            && self.env.cfg_env.disable_fee_charge
+        {
+            // revm has not loaded the fee recipient, which every `prestateTracer` result lists.
+            let recipient = self.env.block_env.beneficiary;
+            let account = self.account(recipient)?;
+            executed.state.entry(recipient).or_insert_with(|| account.into());
+        }
+        Ok(outcome)
     }
 
     /// Returns geth's text for the reason why the last EVM execution halted.

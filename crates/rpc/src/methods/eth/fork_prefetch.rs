@@ -55,7 +55,7 @@ impl RpcApi {
         base.wait_until_replicated().await
     }
 
-    /// Executes a transaction on the head's state to find and fetch the fork's upstream values that
+    /// Executes a transaction in the next block to find and fetch the fork's upstream values that
     /// it reads. Fails only if the client's fetch budget is exhausted, because the builder would
     /// otherwise fetch on that client's behalf.
     async fn prefetch_transaction_reads(
@@ -78,8 +78,13 @@ impl RpcApi {
             let request = request.clone();
             self.workers.run_call(move |cancel| {
                 let _scope = ForkPrefetchScope::enter(trial);
-                let mut simulation =
-                    CallSimulation::at_block(&api, BlockId::latest(), (None, None), cancel)?;
+                let mut simulation = CallSimulation::for_transaction(
+                    &api,
+                    BlockId::latest(),
+                    &request,
+                    (None, None),
+                    cancel,
+                )?;
                 simulation.build_tx_env(request).map(|tx| drop(simulation.run(tx)))
             })
         };

@@ -15,22 +15,20 @@ use crate::{
         eth::{
             call::EVM_CALL_OR_TRANSFER,
             call_simulation::{
-                AMSTERDAM_TX_GAS_LIMIT_MAX, CallFailure, CallSimulation, EthCallParams,
-                request_fee_cap,
+                AMSTERDAM_TX_GAS_LIMIT_MAX, BlockAdvance, CallFailure, CallSimulation,
+                EthCallParams, request_fee_cap,
             },
         },
         method_metadata::state_read_at_param,
         registry::MethodRegistry,
     },
 };
-use alloy_consensus::Header;
-use alloy_eips::{BlockId, eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
-use alloy_primitives::{B256, U64, U256};
-use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest};
+use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
+use alloy_primitives::{U64, U256};
+use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::DevConsoleLineKind;
-use blockraft_storage::StateView;
 use revm::{
-    context::{BlockEnv, TxEnv, result::ResultGas},
+    context::{TxEnv, result::ResultGas},
     primitives::hardfork::SpecId,
 };
 
@@ -40,8 +38,6 @@ const VALUE_TRANSFER_GAS: u64 = 21_000;
 const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 /// Gas that a call with value gives its callee for free (EIP-150).
 const CALL_STIPEND_GAS: u64 = 2_300;
-/// A stand-in for the pending block's hash. It is not zero, which would be cheaper to store.
-const PENDING_BLOCK_HASH: B256 = B256::repeat_byte(0xff);
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     module.add_cancellable(
@@ -84,21 +80,8 @@ pub(crate) fn find_gas_limit(
 ) -> RpcResult<U64> {
     let request = request.into_call_request()?;
     let block = block.unwrap_or_default();
-    let is_for_next_block = (block.is_latest() || block.is_pending())
-        && block_overrides.as_ref().is_none_or(BlockOverrides::is_empty);
-    let (view, header, advance) = state_for_estimate(api, block, &request, cancel)?;
-    let advance = advance.filter(|_| is_for_next_block);
     let overrides = (state_overrides, block_overrides);
-    let mut simulation = CallSimulation::with_overrides(api, view, &header, overrides, cancel)?;
-
-    // A development chain queues a fee cap that load has overtaken, until the base fee is that low.
-    let fee_cap: u64 = request_fee_cap(&request).saturating_to();
-    if is_for_next_block
-        && (1..simulation.env.block_env.basefee).contains(&fee_cap)
-        && api.backend.minimum_admission_fee().is_some_and(|minimum| fee_cap >= minimum)
-    {
-        simulation.env.block_env.basefee = fee_cap;
-    }
+    let mut simulation = CallSimulation::for_transaction(api, block, &request, overrides, cancel)?;
 
     let is_amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
     let gas_min = if is_amsterdam { TX_GAS_MIN_AMSTERDAM } else { VALUE_TRANSFER_GAS };
@@ -125,7 +108,7 @@ pub(crate) fn find_gas_limit(
     {
         return Ok(U64::from(gas));
     }
-    let estimate = search.estimate(high, advance);
+    let estimate = search.estimate(api, high);
     if api.activity_sender.is_some()
         && let Err(error) = &estimate
         && let RpcErrorKind::Revert(output) = error.kind()
@@ -133,43 +116,6 @@ pub(crate) fn find_gas_limit(
         search.print_revert(api, high, output);
     }
     estimate.map(U64::from)
-}
-
-/// The step that takes a block's environment past the last block in the state of an estimate.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BlockAdvance {
-    /// The state is the head's, and the clock has not passed the head's timestamp.
-    OneSecond,
-    /// The state includes the pending block.
-    OneSecondAndBlock,
-}
-
-/// Returns the state and the header for an estimate at a block, and the advance that a limit must
-/// also cover. `latest` has the head's state, but the number and time of the next block.
-fn state_for_estimate(
-    api: &RpcApi,
-    block: BlockId,
-    request: &TransactionRequest,
-    cancel: &CancelToken,
-) -> RpcResult<(StateView, Header, Option<BlockAdvance>)> {
-    if let Some((view, header)) = api.pending_state_for_call(block, cancel)? {
-        return Ok((view, header, Some(BlockAdvance::OneSecondAndBlock)));
-    }
-    let state = api.state_at(block)?;
-    if !block.is_latest() && !block.is_pending() {
-        return Ok((state.view, state.header.into_inner(), None));
-    }
-
-    let mut next = api.next_header(&state.header);
-    let is_below_base_fee =
-        next.base_fee_per_gas.is_some_and(|fee| request_fee_cap(request) < U256::from(fee));
-    if block.is_latest() && is_below_base_fee && !api.has_test_methods() {
-        // A transaction may wait for the base fee to fall. geth checks against the head's base fee.
-        next.base_fee_per_gas = state.header.base_fee_per_gas.or(next.base_fee_per_gas);
-    }
-
-    let advance = (next.timestamp <= state.header.timestamp).then_some(BlockAdvance::OneSecond);
-    Ok((state.view, next, advance))
 }
 
 /// Returns the highest gas limit that the sender can pay for.
@@ -220,11 +166,11 @@ impl GasLimitSearch<'_> {
     }
 
     /// Returns a sufficient limit up to `high`, or the error for the transaction's failure.
-    fn estimate(&mut self, high: u64, advance: Option<BlockAdvance>) -> RpcResult<u64> {
+    fn estimate(&mut self, api: &RpcApi, high: u64) -> RpcResult<u64> {
         let tx = TxEnv { gas_limit: high, ..self.tx.clone() };
-        let outcome = match advance {
-            Some(advance) => self.search_now_and_later(&tx, advance)?,
-            None => self.search(&tx)?,
+        let outcome = match self.simulation.advance {
+            Some(advance) => self.search_now_and_later(api, &tx, advance)?,
+            None => search(&mut self.simulation, &tx)?,
         };
 
         match outcome {
@@ -239,45 +185,24 @@ impl GasLimitSearch<'_> {
         }
     }
 
-    /// Searches in the simulation's current environment, up to the gas limit of `tx`.
-    fn search(&mut self, tx: &TxEnv) -> RpcResult<Result<u64, CallFailure>> {
-        self.simulation.search_gas_limit(tx, |gas, succeeds| bisect(gas, tx.gas_limit, succeeds))
-    }
-
     /// Searches for a limit that suffices now, and also after `advance` unless the transaction then
     /// fails. The later limit is usually the higher one, so one run in the present confirms it.
     fn search_now_and_later(
         &mut self,
+        api: &RpcApi,
         tx: &TxEnv,
         advance: BlockAdvance,
     ) -> RpcResult<Result<u64, CallFailure>> {
-        let present_env = self.advance_block_env(advance);
-        let later = self.search(tx);
-        self.simulation.env.block_env = present_env;
-        if !self.simulation.search_read_time_or_number {
+        let later = self.simulation.run_later(api, advance, tx, search)?;
+        if !self.simulation.search_read_block_context {
             return later;
         }
 
-        let Ok(later_limit) = later? else { return self.search(tx) };
+        let Ok(later_limit) = later? else { return search(&mut self.simulation, tx) };
         if self.peak_gas_within(later_limit)?.is_some() {
             return Ok(Ok(later_limit));
         }
-        Ok(self.search(tx)?.map(|present_limit| present_limit.max(later_limit)))
-    }
-
-    /// Advances the simulation's block environment, and returns the previous one. The hardfork and
-    /// the fees stay, so only a transaction that reads the time or the number runs differently.
-    fn advance_block_env(&mut self, advance: BlockAdvance) -> BlockEnv {
-        let block = &mut self.simulation.env.block_env;
-        let previous = block.clone();
-
-        block.timestamp += U256::ONE;
-        if advance == BlockAdvance::OneSecondAndBlock {
-            self.simulation.state.cache.block_hashes.insert(block.number, PENDING_BLOCK_HASH);
-            block.number += U256::ONE;
-            block.slot_num = block.slot_num.saturating_add(1);
-        }
-        previous
+        Ok(search(&mut self.simulation, tx)?.map(|present_limit| present_limit.max(later_limit)))
     }
 
     /// Returns the error for a transaction that runs out of gas during estimation even with the
@@ -315,6 +240,11 @@ impl GasLimitSearch<'_> {
 /// Returns the highest use of gas during a transaction, which is before its refund.
 pub(crate) fn peak_gas(gas: &ResultGas) -> u64 {
     gas.total_gas_spent().max(gas.floor_gas())
+}
+
+/// Searches in the simulation's current environment, up to the gas limit of `tx`.
+fn search(simulation: &mut CallSimulation<'_>, tx: &TxEnv) -> RpcResult<Result<u64, CallFailure>> {
+    simulation.search_gas_limit(tx, |gas, succeeds| bisect(gas, tx.gas_limit, succeeds))
 }
 
 /// Runs geth's search for a transaction that has succeeded with the limit `high`, and used `gas`.

@@ -3,18 +3,16 @@
 use super::call_simulation::CallSimulation;
 use crate::{
     context::{
-        call_database::BlockWrites, shared_state::RpcApi, transaction_search::LocatedTransaction,
-        workers::CancelToken,
+        call_database::BlockWrites, shared_state::RpcApi, system_calls::apply_system_calls,
+        transaction_search::LocatedTransaction, workers::CancelToken,
     },
     error::{RpcError, RpcResult},
     methods::eth::state_overrides::StateOverrides,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::BlockId;
-use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
-use alloy_primitives::U256;
+use alloy_evm::ToTxEnv;
 use alloy_rpc_types_eth::BlockOverrides;
-use blockraft_execution::{apply_pre_execution_changes, slots_overwritten_by_system_calls};
 use blockraft_primitives::{Transaction, limits::RPC_TRACE_STATE_CACHE_BYTES_MAX};
 use blockraft_storage::{IncludedTransaction, TransactionSelector};
 use parking_lot::RwLock;
@@ -34,21 +32,9 @@ pub(crate) fn state_before_block<'a>(
     let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
     api.ensure_block_has_changes(header.number)?;
     let mut simulation = CallSimulation::at_block(api, parent.into(), (None, None), cancel)?;
-    if api.fork_backend().is_some() {
-        // As when the block was built: the old values of these slots are not fetched.
-        let view = api.state_at(parent.into())?.view;
-        for (address, slot) in
-            slots_overwritten_by_system_calls(&view, &api.chain_spec(), parent, header.timestamp)
-        {
-            let inserted = simulation.state.insert_account_storage(address, slot, U256::MAX);
-            inserted.map_err(RpcError::server)?;
-        }
-    }
     simulation.set_block_env(header);
-    let env = simulation.env.clone();
-    let mut evm = EthEvmFactory::default().create_evm(&mut simulation.state, env);
-    apply_pre_execution_changes(&api.chain_spec(), &mut evm, header).map_err(RpcError::server)?;
-    drop(evm);
+    apply_system_calls(&api.chain_spec(), &mut simulation.state, header)
+        .map_err(RpcError::server)?;
     Ok(simulation)
 }
 
@@ -144,6 +130,7 @@ pub(crate) fn state_inside_block<'a>(
     for earlier in &block.transactions[..index] {
         simulation.run_and_commit(tx_env_of(earlier))?.map_err(RpcError::server)?;
     }
+    simulation.is_forecast = id.is_pending();
     let (state_overrides, block_overrides) = overrides;
     simulation.prepare_for_calls(state_overrides, block_overrides)?;
     Ok(simulation)

@@ -1,0 +1,137 @@
+//! The header attributes of the next block. The leader builds with them, and every forecast of the
+//! RPC server runs in them.
+
+use crate::{
+    BlockProposer, ChainView, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
+};
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{Address, B256, Bytes};
+use blockraft_execution::BlockAttributes;
+use blockraft_primitives::{DevelopmentChainState, DevelopmentControls};
+use std::sync::Arc;
+
+/// A stand-in for the fee recipient that another block producer will choose. Like a real one, it is
+/// not zero, which would be cheaper to store. It has no key, so no call gains from its being warm.
+const FEE_RECIPIENT_STAND_IN: Address = Address::repeat_byte(0xfe);
+/// A stand-in for the beacon root that a consensus client will supply.
+const BEACON_ROOT_STAND_IN: B256 = B256::repeat_byte(0xfe);
+
+/// Returns the attributes that a block on `parent` would have if it were built at `now_ms`, without
+/// the extra data that names its leader. `parent` is the head or the pending block.
+///
+/// If a consensus client or another chain supplies the blocks, each value that this node cannot
+/// know has a stand-in that costs the same gas.
+pub fn forecast_block_attributes(
+    chain: &impl ChainView,
+    local: &LocalBlockOptions,
+    parent: &Sealed<Header>,
+    now_ms: u64,
+    has_consensus_client: bool,
+) -> BlockAttributes {
+    let head = chain.head();
+    let overrides =
+        HeaderOverrides::new(chain, head.number, usize::from(parent.number > head.number));
+    let block_time_ms = NextBlockOptions::read(chain, local).cluster_options.block_time_ms;
+    // The Engine API never repeats a timestamp.
+    let earliest = earliest_block_timestamp(parent.timestamp, block_time_ms)
+        .max(parent.timestamp.saturating_add(has_consensus_client.into()));
+    let time = BlockBuildTime { timestamp: earliest.max(now_ms / 1000), now_ms };
+    let mut attributes =
+        next_block_attributes(chain, local, parent, &overrides, time, Bytes::new());
+
+    let is_following = chain.settings().is_following_upstream();
+    if is_following && BlockProposer::from_header(&head).is_some() {
+        // The upstream is a cluster, whose leader chooses all other values as this one would.
+        attributes.fee_recipient = head.beneficiary;
+    } else if is_following || has_consensus_client {
+        if attributes.fee_recipient.is_zero() {
+            attributes.fee_recipient = FEE_RECIPIENT_STAND_IN;
+        }
+        if let Some(root) = &mut attributes.parent_beacon_block_root {
+            *root = BEACON_ROOT_STAND_IN;
+        }
+    }
+    attributes
+}
+
+/// Returns the attributes of the block on `parent`.
+pub(crate) fn next_block_attributes(
+    chain: &impl ChainView,
+    local: &LocalBlockOptions,
+    parent: &Sealed<Header>,
+    overrides: &HeaderOverrides,
+    time: BlockBuildTime,
+    extra_data: Bytes,
+) -> BlockAttributes {
+    let settings = chain.settings();
+    let controls = overrides.controls();
+
+    let mut timestamp = time.timestamp;
+    if settings.is_development_in_replicated_state() || chain.is_forked_chain() {
+        let block_time_ms = NextBlockOptions::read(chain, local).cluster_options.block_time_ms;
+        let earliest = earliest_block_timestamp(parent.timestamp, block_time_ms);
+        timestamp = controls.next_block_timestamp(time.now_ms, parent, earliest);
+    }
+    let timestamp = timestamp.max(settings.earliest_upgrade_timestamp(parent.number + 1));
+
+    let defaults = cluster_block_attributes(chain, local, parent, timestamp, extra_data);
+    let next = &controls.next;
+    BlockAttributes {
+        base_fee: next.base_fee,
+        use_exact_gas_limit: overrides.has_exact_gas_limit,
+        prev_randao: next.prev_randao.unwrap_or(defaults.prev_randao),
+        parent_beacon_block_root: defaults
+            .parent_beacon_block_root
+            .map(|root| next.beacon_root.unwrap_or(root)),
+        ..defaults
+    }
+}
+
+/// Returns the lowest timestamp of a block. It is above the parent's if the block time is at least
+/// a second.
+pub(crate) fn earliest_block_timestamp(parent_timestamp: u64, block_time_ms: u64) -> u64 {
+    parent_timestamp.saturating_add(u64::from(block_time_ms >= 1000))
+}
+
+/// The time at which a block is built.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BlockBuildTime {
+    /// The block's timestamp, unless test RPC methods control the chain's clock.
+    pub(crate) timestamp: u64,
+    /// This member's clock, in milliseconds since 1970.
+    pub(crate) now_ms: u64,
+}
+
+/// The overrides that test RPC methods (such as `anvil_*`) have set for the header of one block.
+#[derive(Debug)]
+pub(crate) struct HeaderOverrides {
+    development: Arc<DevelopmentChainState>,
+    /// The controls that remain after the unapplied blocks; `None` if there are no such blocks.
+    remaining_controls: Option<DevelopmentControls>,
+    has_exact_gas_limit: bool,
+}
+
+impl HeaderOverrides {
+    /// Returns the overrides that remain after `unapplied_count` blocks on top of the head have
+    /// consumed theirs.
+    pub(crate) fn new(chain: &impl ChainView, head: u64, unapplied_count: usize) -> Self {
+        let development = chain.development_state();
+        let has_exact_gas_limit =
+            development.has_exact_gas_limit_after(head + unapplied_count as u64);
+        let mut overrides = Self { development, remaining_controls: None, has_exact_gas_limit };
+        for _ in 0..unapplied_count {
+            overrides.remaining_controls = Some(overrides.controls().after_block());
+        }
+        overrides
+    }
+
+    /// Returns the mining and time settings that apply to the block.
+    pub(crate) fn controls(&self) -> &DevelopmentControls {
+        self.remaining_controls.as_ref().unwrap_or(&self.development.controls)
+    }
+
+    /// Returns whether anything but the timestamp is overridden.
+    pub(crate) fn has_any(&self) -> bool {
+        self.has_exact_gas_limit || !self.controls().has_no_header_overrides()
+    }
+}
