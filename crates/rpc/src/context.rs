@@ -16,6 +16,7 @@ pub(crate) mod key_label;
 pub(crate) mod member_profile;
 pub(crate) mod pending_block;
 pub(crate) mod proxy_retry;
+pub(crate) mod receipt_waits;
 pub(crate) mod rpc_rules;
 pub(crate) mod sender_recovery;
 pub(crate) mod shared_state;

@@ -9,6 +9,7 @@
 //! No layer matches on the name of a method: each reads the method's declaration.
 
 mod batch_requests;
+mod batch_submissions;
 mod fork_routing;
 mod method_routes;
 mod method_service;
@@ -84,7 +85,13 @@ impl RpcDispatcher {
         );
         let service =
             MetricsLayer::new(ReadConcurrencyLimitLayer::new(service, routes.clone()), &routes);
-        let service = BatchLayer::new(service, routes.clone(), response_bytes_max, batch_timeout);
+        let service = BatchLayer::new(
+            service,
+            api.clone(),
+            routes.clone(),
+            response_bytes_max,
+            batch_timeout,
+        );
         Self { service, api, routes }
     }
 

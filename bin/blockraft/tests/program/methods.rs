@@ -1,6 +1,7 @@
 //! Tests that enumerate the declared RPC methods, in combination with blocks, fields and lists.
 //! A new method fails each test that applies to it until that test has parameters for it.
 
+mod batches;
 mod block_params;
 mod calls;
 mod forecasts;

@@ -1,13 +1,13 @@
 //! Middleware that runs a batch in its order, within its limits of time and size.
 
-use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
+use super::{
+    InnerRpcService, batch_submissions::BatchSubmissions, method_routes::MethodRoutes,
+    notification_to_call,
+};
 use crate::{
-    context::workers::read_timeout_error,
+    context::{shared_state::RpcApi, workers::read_timeout_error},
     error::{RESPONSE_TOO_LARGE_CODE, RpcError, RpcResult},
-    methods::{
-        eth::send_transaction::SEND_RAW_TRANSACTION_METHOD,
-        method_metadata::{RpcMethodCredential, RpcMethodSideEffect},
-    },
+    methods::method_metadata::{RpcMethodCredential, RpcMethodSideEffect},
 };
 use blockraft_primitives::limits::RPC_BUFFERED_BYTES_MAX;
 use blockraft_rpc_transport::{
@@ -22,7 +22,13 @@ use jsonrpsee::{
     core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
     types::{ErrorObjectOwned, Id, Request},
 };
-use std::{iter, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem::take,
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum number of reads of one batch that run concurrently. More would only hold more
@@ -32,6 +38,7 @@ const BATCH_CONCURRENT_READS_MAX: usize = 4;
 /// The outermost middleware layer, which executes JSON-RPC batches.
 pub(super) struct BatchLayer<S> {
     inner: S,
+    api: Arc<RpcApi>,
     routes: Arc<MethodRoutes>,
     response_bytes_max: usize,
     timeout: Duration,
@@ -40,11 +47,12 @@ pub(super) struct BatchLayer<S> {
 impl<S> BatchLayer<S> {
     pub(super) fn new(
         inner: S,
+        api: Arc<RpcApi>,
         routes: Arc<MethodRoutes>,
         response_bytes_max: usize,
         timeout: Duration,
     ) -> Self {
-        Self { inner, routes, response_bytes_max, timeout }
+        Self { inner, api, routes, response_bytes_max, timeout }
     }
 }
 
@@ -69,16 +77,20 @@ impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
     /// calls are not run, and each gets an error.
     fn batch<'a>(&self, mut batch: Batch<'a>) -> impl Future<Output = Option<String>> + Send + 'a {
         let connection = batch.extensions().get::<Arc<ClientConnection>>().cloned();
-        let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
+        let (ids, entries): (_, Vec<_>) = batch.into_iter().map(with_response_id).unzip();
         let mut responses = BatchResponseWriter::new(ids, self.response_bytes_max, connection);
         let inner = self.inner.clone();
+        let api = self.api.clone();
         let routes = self.routes.clone();
         let batch_timeout = self.timeout;
         async move {
             let deadline = Instant::now() + batch_timeout;
-            if let Err(error) = run_batch(&inner, &routes, entries, &mut responses, deadline).await
-            {
-                responses.fail_remaining(&error.into());
+            let mut submissions = BatchSubmissions::new(&api, entries.len());
+            let groups = BatchGroup::split(entries, &routes);
+            let result =
+                run_batch(&inner, groups, &mut submissions, &mut responses, deadline).await;
+            if let Err(error) = result {
+                responses.fail_remaining(&error.into(), submissions.finish().await);
             }
             responses.finish()
         }
@@ -98,7 +110,7 @@ fn with_response_id(entry: JsonRpcRequestEntry<'_>) -> (Option<Id<'_>>, JsonRpcR
 }
 
 /// How an entry of a JSON-RPC batch is ordered against its neighbours. Entries of different kinds
-/// never overlap.
+/// overlap only behind a nonce gap: see [`run_batch`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchEntryKind {
     /// Runs concurrently with neighbouring reads.
@@ -125,55 +137,109 @@ impl BatchEntryKind {
     }
 }
 
+/// Neighbouring entries of one kind.
+struct BatchGroup<'a> {
+    kind: BatchEntryKind,
+    /// The positions of the entries in their batch.
+    indices: Range<usize>,
+    /// The entries; empty once they have started.
+    entries: Vec<JsonRpcRequestEntry<'a>>,
+}
+
+impl<'a> BatchGroup<'a> {
+    fn split(entries: Vec<JsonRpcRequestEntry<'a>>, routes: &MethodRoutes) -> VecDeque<Self> {
+        let mut groups = VecDeque::<Self>::new();
+        for (index, entry) in entries.into_iter().enumerate() {
+            let kind = BatchEntryKind::classify(&entry, routes);
+            match groups.back_mut().filter(|group| group.kind == kind) {
+                Some(group) => {
+                    group.indices.end += 1;
+                    group.entries.push(entry);
+                }
+                None => {
+                    groups.push_back(Self { kind, indices: index..index + 1, entries: vec![entry] })
+                }
+            }
+        }
+        groups
+    }
+
+    fn has_unstarted_submissions(&self) -> bool {
+        self.kind == BatchEntryKind::Submission && !self.entries.is_empty()
+    }
+}
+
 /// Runs a JSON-RPC batch's entries until the response is full. A call sees the effects of the calls
 /// before it. The deadline does not cancel submissions: each has its own timeout, and its response
 /// says whether the transaction is pooled.
-async fn run_batch(
-    inner: &impl InnerRpcService,
-    routes: &MethodRoutes,
-    entries: Vec<JsonRpcRequestEntry<'_>>,
+///
+/// While a synchronous send waits behind a nonce gap, later submissions start ahead of the reads
+/// before them, because one may close the gap. Nothing starts ahead of an exclusive call.
+async fn run_batch<'a>(
+    inner: &'a impl InnerRpcService,
+    mut groups: VecDeque<BatchGroup<'a>>,
+    submissions: &mut BatchSubmissions<'a>,
     responses: &mut BatchResponseWriter<'_>,
     deadline: Instant,
 ) -> RpcResult<()> {
-    let mut entries = entries.into_iter().peekable();
-    while let Some(kind) = entries.peek().map(|entry| BatchEntryKind::classify(entry, routes)) {
+    while let Some(BatchGroup { kind, indices, entries }) = groups.pop_front() {
         if Instant::now() >= deadline {
             return Err(read_timeout_error());
         }
 
-        let group: Vec<_> = iter::from_fn(|| {
-            entries.next_if(|entry| BatchEntryKind::classify(entry, routes) == kind)
-        })
-        .collect();
-        let run = run_group(inner, kind, group, responses);
-        if kind == BatchEntryKind::Submission {
-            run.await?;
-        } else {
-            timeout_at(deadline, run).await.map_err(|_| read_timeout_error())??;
+        if kind != BatchEntryKind::Submission {
+            let run = timeout_at(deadline, run_group(inner, kind, entries, responses));
+            submissions.run_beside(run).await.map_err(|_| read_timeout_error())??;
+            continue;
+        }
+
+        if !entries.is_empty() {
+            submissions.start(inner, indices.start, entries);
+        }
+        for index in indices {
+            let response = wait_for_submission(inner, index, &mut groups, submissions, deadline);
+            responses.push(response.await)?;
         }
     }
     Ok(())
 }
 
-/// Runs neighbouring entries of one kind.
+/// Waits for the response to the submission at position `index`, and starts those of `later_groups`
+/// that a nonce gap calls for.
+async fn wait_for_submission<'a>(
+    inner: &'a impl InnerRpcService,
+    index: usize,
+    later_groups: &mut VecDeque<BatchGroup<'a>>,
+    submissions: &mut BatchSubmissions<'a>,
+    deadline: Instant,
+) -> MethodResponse {
+    loop {
+        if let Some(response) = submissions.take_response(index) {
+            return response;
+        }
+
+        let next_group = later_groups
+            .iter_mut()
+            .take_while(|group| group.kind != BatchEntryKind::Exclusive)
+            .find(|group| group.has_unstarted_submissions());
+        if let Some(group) = next_group
+            && Instant::now() < deadline
+            && submissions.waits_behind_nonce_gap()
+        {
+            submissions.start(inner, group.indices.start, take(&mut group.entries));
+        }
+        submissions.advance().await;
+    }
+}
+
+/// Runs neighbouring reads, or neighbouring exclusive calls.
 async fn run_group(
     inner: &impl InnerRpcService,
     kind: BatchEntryKind,
     group: Vec<JsonRpcRequestEntry<'_>>,
     responses: &mut BatchResponseWriter<'_>,
 ) -> RpcResult<()> {
-    if group.iter().all(|entry| entry_method_name(entry) == SEND_RAW_TRANSACTION_METHOD) {
-        for response in inner.batch(Batch::from(group)).await {
-            responses.push(response)?;
-        }
-        return Ok(());
-    }
-
-    let concurrency = match kind {
-        BatchEntryKind::Read => BATCH_CONCURRENT_READS_MAX,
-        BatchEntryKind::Submission => group.len(),
-        BatchEntryKind::Exclusive => 1,
-    };
+    let concurrency = if kind == BatchEntryKind::Read { BATCH_CONCURRENT_READS_MAX } else { 1 };
     let calls: Vec<_> = group.into_iter().map(|entry| run_batch_entry(inner, entry)).collect();
     let mut calls = stream::iter(calls).buffered(concurrency);
     while let Some(response) = calls.next().await {
@@ -203,6 +269,7 @@ pub(super) fn entry_method_name<'a>(entry: &'a JsonRpcRequestEntry<'_>) -> &'a s
 /// Builds the JSON text of a batch's response, within the size limit and the memory budget.
 struct BatchResponseWriter<'a> {
     text: String,
+    entry_count: usize,
     /// Ids of the batch entries that have no response yet; `None` for a notification.
     remaining_ids: std::vec::IntoIter<Option<Id<'a>>>,
     bytes_max: usize,
@@ -219,6 +286,7 @@ impl<'a> BatchResponseWriter<'a> {
     ) -> Self {
         Self {
             text: String::new(),
+            entry_count: ids.len(),
             remaining_ids: ids.into_iter(),
             bytes_max,
             connection,
@@ -254,10 +322,22 @@ impl<'a> BatchResponseWriter<'a> {
         self.text += &into_response_text(response);
     }
 
-    /// Responds with `error` to all calls that have no response yet.
-    fn fail_remaining(&mut self, error: &ErrorObjectOwned) {
-        for id in std::mem::take(&mut self.remaining_ids).flatten() {
-            self.append(MethodResponse::error(id, error.borrow()));
+    /// Responds with `error` to all calls that have no response yet. A submission that has started
+    /// gets its own response from `submitted`, by position, if that fits.
+    fn fail_remaining(
+        &mut self,
+        error: &ErrorObjectOwned,
+        mut submitted: BTreeMap<usize, MethodResponse>,
+    ) {
+        for index in self.entry_count - self.remaining_ids.len()..self.entry_count {
+            if let Some(response) = submitted.remove(&index)
+                && self.push(response).is_ok()
+            {
+                continue;
+            }
+            if let Some(Some(id)) = self.remaining_ids.next() {
+                self.append(MethodResponse::error(id, error.borrow()));
+            }
         }
     }
 

@@ -108,7 +108,7 @@ impl RpcApi {
 
 /// Decodes a transaction and recovers its sender. Returns `None` for invalid bytes, for which the
 /// gateway reports the error.
-fn decode_with_sender(raw: &Bytes) -> Option<(Address, TxEnvelope)> {
+pub(crate) fn decode_with_sender(raw: &Bytes) -> Option<(Address, TxEnvelope)> {
     let tx = TxEnvelope::decode_2718_exact(raw).ok()?;
     Some((impersonated_sender(tx.signature()).or_else(|| tx.recover_signer().ok())?, tx))
 }

@@ -4,7 +4,7 @@
 use crate::{
     context::{
         head_event::HeadEvent, json_conversion, proxy_retry::is_retried_request,
-        shared_state::RpcApi, workers::ReadCostClass,
+        receipt_waits::report_receipt_wait, shared_state::RpcApi, workers::ReadCostClass,
     },
     error::{RpcError, RpcResult, SEND_SYNC_NOT_READY_CODE, SEND_SYNC_TIMEOUT_CODE},
     methods::{method_metadata::TX_SUBMISSION, registry::MethodRegistry},
@@ -61,8 +61,12 @@ impl RpcApi {
     /// Submits a transaction like [`Self::submit_transaction`], but never waits for its block. The
     /// caller does that, within the client's timeout.
     pub(crate) async fn submit_for_receipt(self: &Arc<Self>, raw: Bytes) -> TxSubmitResult {
-        let mut verdicts = self.admit_client_transactions(vec![raw]).await;
-        verdicts.pop().unwrap_or(Err(TxSubmitError::ShuttingDown))
+        let mut verdicts = self.admit_client_transactions(vec![raw.clone()]).await;
+        let verdict = verdicts.pop().unwrap_or(Err(TxSubmitError::ShuttingDown));
+        if verdict.is_ok() {
+            report_receipt_wait(raw);
+        }
+        verdict
     }
 
     /// Returns the admission results of transactions that a client has signed.
@@ -146,7 +150,7 @@ impl RpcApi {
     }
 
     /// Returns a transaction's status as far as the pool knows it.
-    fn tx_status_in_pool(&self, hash: &B256) -> TxStatus {
+    pub(crate) fn tx_status_in_pool(&self, hash: &B256) -> TxStatus {
         let fees = self.next_base_fees();
         let pool = self.pool.read();
         pooled_tx_status(&pool, hash, fees)

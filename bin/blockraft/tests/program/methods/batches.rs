@@ -1,0 +1,142 @@
+//! Tests the order of a batch with synchronous sends.
+
+use super::harness::{ALICE, ALICE_KEY, BOB, RunningNode, sign_legacy};
+use crate::cluster::harness::parse_quantity;
+use alloy_consensus::TxLegacy;
+use alloy_primitives::TxKind;
+use blockraft_test_support::wait_until;
+use serde_json::{Value, json};
+
+const SYNC_SEND: &str = "eth_sendRawTransactionSync";
+const PLAIN_SEND: &str = "eth_sendRawTransaction";
+
+/// A method with its parameters.
+type Call = (&'static str, Value);
+
+/// Returns a call that sends Alice's payment with this nonce.
+fn send(node: &RunningNode, method: &'static str, nonce: u64) -> Call {
+    let tx = TxLegacy {
+        chain_id: Some(parse_quantity(&node.call("eth_chainId", json!([])))),
+        nonce,
+        gas_limit: 21_000,
+        to: TxKind::Call(BOB.parse().unwrap()),
+        ..TxLegacy::default()
+    };
+    (method, json!([sign_legacy(&ALICE_KEY.parse().unwrap(), tx)]))
+}
+
+fn read_nonce() -> Call {
+    ("eth_getTransactionCount", json!([ALICE, "latest"]))
+}
+
+fn next_nonce(node: &RunningNode) -> u64 {
+    let (method, params) = read_nonce();
+    parse_quantity(&node.call(method, params))
+}
+
+/// Sends a batch, and returns its responses, which must be in the order of the calls.
+fn run_batch(node: &RunningNode, calls: &[Call]) -> Vec<Value> {
+    let mut batch = Vec::new();
+    for (id, (method, params)) in calls.iter().enumerate() {
+        batch.push(json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params }));
+    }
+    let responses = node.post(&json!(batch).to_string()).unwrap().as_array().unwrap().clone();
+    assert!(
+        responses.iter().map(|response| &response["id"]).eq(batch.iter().map(|call| &call["id"]))
+    );
+    responses
+}
+
+/// Sends three payments in every order, with and without reads between them.
+fn check_every_order(node: &RunningNode, name: &str) {
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        for (lowest_method, read_count) in [(SYNC_SEND, 0), (SYNC_SEND, 2), (PLAIN_SEND, 1)] {
+            let case = format!("{name}, {order:?}, {lowest_method}, {read_count} reads");
+            let first = next_nonce(node);
+            let mut calls = Vec::new();
+            // The lowest nonce that the read at each position must see.
+            let mut nonce_minimums = Vec::new();
+            let mut mined = first;
+            for offset in order {
+                let method = if offset == 0 { lowest_method } else { SYNC_SEND };
+                calls.push(send(node, method, first + offset));
+                if method == SYNC_SEND {
+                    mined = mined.max(first + offset + 1);
+                }
+                for _ in 0..read_count {
+                    nonce_minimums.push((calls.len(), mined));
+                    calls.push(read_nonce());
+                }
+            }
+
+            let responses = run_batch(node, &calls);
+            for response in &responses {
+                assert!(response["error"].is_null(), "{case}: {response}");
+            }
+            for (index, minimum) in nonce_minimums {
+                let seen = parse_quantity(&responses[index]["result"]);
+                assert!(seen >= minimum, "{case}: call {index} misses an earlier payment");
+                if order == [0, 1, 2] && lowest_method == SYNC_SEND {
+                    assert_eq!(seen, minimum, "{case}: call {index} sees a later payment");
+                }
+            }
+            assert_eq!(next_nonce(node), first + 3, "{case}");
+        }
+    }
+}
+
+#[test]
+fn batch_of_synchronous_sends_never_waits_for_its_own_nonces() {
+    let home = tempfile::tempdir().unwrap();
+    for command in ["dev --block-time 0.02", "anvil"] {
+        check_every_order(&RunningNode::start(home.path(), command), command);
+    }
+
+    let upstream = RunningNode::start(home.path(), "dev --datadir data");
+    check_every_order(&upstream, "dev");
+    let command =
+        format!("node --datadir copy --genesis data/genesis.json --follow {}", upstream.url);
+    let follower = RunningNode::start(home.path(), &command);
+    wait_until("the upstream's head", || {
+        (follower.head_number() == upstream.head_number()).then_some(())
+    });
+    check_every_order(&follower, "follower");
+}
+
+#[test]
+fn submission_passes_a_read_only_until_the_gap_is_closed() {
+    let home = tempfile::tempdir().unwrap();
+    let node = RunningNode::start(home.path(), "dev --block-time 0.02");
+    let [first, second, third] = [0, 1, 2].map(|nonce| send(&node, SYNC_SEND, nonce));
+
+    let responses = run_batch(&node, &[second, read_nonce(), first, read_nonce(), third]);
+    assert_eq!(responses[1]["result"], "0x2");
+    assert_eq!(responses[3]["result"], "0x2");
+    assert_eq!(responses[4]["result"]["status"], "0x1");
+}
+
+#[test]
+fn submission_never_passes_an_exclusive_call() {
+    let home = tempfile::tempdir().unwrap();
+    for command in ["dev", "anvil"] {
+        let node = RunningNode::start(home.path(), command);
+        for exclusive in [
+            ("evm_snapshot", json!([])),
+            ("eth_sendTransaction", json!([{ "from": BOB, "to": BOB }])),
+            ("no_suchMethod", json!([])),
+        ] {
+            let case = format!("{command}, {}", exclusive.0);
+            let first = next_nonce(&node);
+            let (method, params) = send(&node, SYNC_SEND, first + 1);
+            let impatient = (method, json!([params[0], 200]));
+            let closing = send(&node, SYNC_SEND, first);
+
+            let calls = [impatient, read_nonce(), exclusive, read_nonce(), closing];
+            let responses = run_batch(&node, &calls);
+            assert_eq!(responses[0]["error"]["code"], 4, "{case}");
+            assert_eq!(parse_quantity(&responses[3]["result"]), first, "{case}");
+            assert_eq!(responses[4]["result"]["status"], "0x1", "{case}");
+            wait_until("both payments", || (next_nonce(&node) == first + 2).then_some(()));
+        }
+    }
+}
