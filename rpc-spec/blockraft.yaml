@@ -285,7 +285,7 @@ methods:
       - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
     result: {name: Traces, schema: {type: array, items: {title: As in OpenEthereum, type: object}}}
   - name: trace_filter
-    summary: Returns the calls that match in a range of blocks, by default the latest block. Time and the number of calls are limited.
+    summary: Returns the calls that match in a range of blocks, by default the latest block, or all blocks on `blockraft anvil`. Time and the number of calls are limited.
     params:
       - {name: Filter, required: true, schema: {title: 'fromBlock, toBlock, fromAddress, toAddress, mode, after, count', type: object}}
     result: {name: Calls, schema: {type: array, items: {title: As in OpenEthereum, type: object}}}

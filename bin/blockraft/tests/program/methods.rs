@@ -11,3 +11,4 @@ mod list_limits;
 mod memory_limits;
 mod request_fields;
 mod synchronous_sends;
+mod trace_ranges;

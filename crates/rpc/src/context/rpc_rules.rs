@@ -46,6 +46,8 @@ pub struct RpcRules {
     /// The block range of a log query may have any length, and is clamped to the head. `pending`
     /// resolves to the head.
     pub(crate) clamps_log_ranges: bool,
+    /// `trace_filter` without `fromBlock` begins at the first block instead of the head.
+    pub(crate) traces_from_first_block: bool,
     /// The first poll of a filter includes the past logs from its `fromBlock` on.
     pub(crate) first_poll_has_past_logs: bool,
     /// A state dump includes the blocks since the genesis, instead of only the head.
@@ -106,6 +108,7 @@ impl RpcRules {
         seals_pending_block: false,
         new_heads_are_blocks: false,
         clamps_log_ranges: false,
+        traces_from_first_block: false,
         first_poll_has_past_logs: false,
         saves_all_blocks: false,
         load_state_preserves_nonces: false,

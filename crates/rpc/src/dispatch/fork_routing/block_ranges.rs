@@ -35,6 +35,15 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             BlockRangeQuery::FilterChanges => self.route_first_poll(base, call).await,
             // Only for logs may `pending` name the head.
             BlockRangeQuery::Traces if first_param["fromBlock"] == "pending" => Ok(None),
+            BlockRangeQuery::Traces
+                if self.api.rules.traces_from_first_block
+                    && first_param.is_object()
+                    && first_param["fromBlock"].is_null() =>
+            {
+                let mut filter = first_param;
+                filter["fromBlock"] = json!("earliest");
+                self.join_upstream_and_local(base, &call.method, filter).await
+            }
             BlockRangeQuery::Logs | BlockRangeQuery::Traces => {
                 self.join_upstream_and_local(base, &call.method, first_param).await
             }

@@ -33,6 +33,7 @@ const ANVIL_RPC_RULES: RpcRules = RpcRules {
     seals_pending_block: true,
     new_heads_are_blocks: true,
     clamps_log_ranges: true,
+    traces_from_first_block: true,
     first_poll_has_past_logs: true,
     saves_all_blocks: true,
     load_state_preserves_nonces: true,

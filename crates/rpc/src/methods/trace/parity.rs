@@ -177,7 +177,12 @@ fn trace_filter(
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let TraceFilterParam { from_block, to_block, rest: filter } = filter;
     let head = api.store.head_number();
-    let from = resolve_block_number(api, from_block, head);
+    let from = match from_block {
+        None if api.rules.traces_from_first_block => {
+            api.resolve_block_tag(BlockNumberOrTag::Earliest, head)
+        }
+        block => resolve_block_number(api, block, head),
+    };
     let to = resolve_block_number(api, to_block, head);
     check_block_range(from, to, head)?;
     let matcher = filter.matcher();
