@@ -9,6 +9,7 @@ mod harness;
 mod list_limits;
 #[cfg(target_os = "linux")]
 mod memory_limits;
+mod proofs;
 mod request_fields;
 mod synchronous_sends;
 mod trace_ranges;

@@ -18,9 +18,7 @@ use alloy_consensus::TrieAccount;
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
-use blockraft_primitives::{
-    Account, AccountProof, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX,
-};
+use blockraft_primitives::{Account, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX};
 use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
 use std::collections::BTreeMap;
@@ -151,12 +149,11 @@ fn get_account(
     cancel: &CancelToken,
 ) -> RpcResult<Option<TrieAccount>> {
     let state = api.state_at(block.unwrap_or_default())?;
-    if state.view.account(address)?.is_none() {
+    let Some(Account { nonce, balance, code_hash }) = state.view.account(address)? else {
         return Ok(api.rules.absent_account_is_empty.then(TrieAccount::default));
-    }
-    let AccountProof { account, storage_root, .. } =
-        api.backend.account_proof(state.header.number, address, &[], &|| cancel.should_stop())?;
-    let Account { nonce, balance, code_hash } = account.unwrap_or_default();
+    };
+    let storage_root =
+        api.backend.storage_root(state.header.number, address, &|| cancel.should_stop())?;
     Ok(Some(TrieAccount { nonce, balance, code_hash, storage_root }))
 }
 
