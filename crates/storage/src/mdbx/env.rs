@@ -17,7 +17,7 @@ use crate::{
 };
 use blockraft_primitives::limits::MDBX_MAP_BYTES_MIN;
 use nix::libc::{EACCES, EDQUOT, EIO, ENOMEM, ENOSPC};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, ReentrantMutex, ReentrantMutexGuard};
 use signet_libmdbx::{
     Database, DatabaseFlags, Environment, EnvironmentFlags, Geometry, MdbxError, Mode, ReadError,
     Ro, Rw, SyncMode, TransactionKind, TxUnsync, WriteFlags,
@@ -68,10 +68,15 @@ pub(crate) struct MdbxEnv {
     databases: Vec<Database>,
     sync_mode: SyncMode,
     read_tx_pool: Mutex<ReadTxPool>,
-    /// The lock that a write transaction holds until it is dropped. MDBX has one object for all
-    /// write transactions and unlocks it when a commit fails; the binding aborts it after that,
-    /// when the next writer could own it.
-    write_lock: Mutex<()>,
+    /// The lock that a write transaction holds until it is dropped, and a sync until it returns.
+    /// MDBX's own lock is not enough for either:
+    ///
+    /// - MDBX has one object for all write transactions and unlocks it when a commit fails; the
+    ///   binding aborts it after that, when the next writer could own it.
+    /// - A sync takes any thread's write transaction for the caller's own, and then skips the lock.
+    ///
+    /// The flag is set while the lock is held, so a thread that would wait for itself panics.
+    write_lock: ReentrantMutex<Cell<bool>>,
     /// The MDBX environment. It is declared after the pooled transactions, so that it is dropped
     /// after them.
     environment: Environment,
@@ -82,6 +87,9 @@ pub(crate) struct MdbxEnv {
     /// environment.
     drive_flush_file: Option<fs::File>,
 }
+
+/// The exclusive right to write to an environment or to sync it.
+struct WriterGuard<'e>(ReentrantMutexGuard<'e, Cell<bool>>);
 
 /// The idle read transactions of an environment.
 #[derive(Default)]
@@ -104,7 +112,7 @@ pub(crate) struct MdbxTx<'e, K: TransactionKind<Access = PtrUnsync>> {
     env: &'e MdbxEnv,
     tx: TxUnsync<K>,
     /// The writer lock. It is declared after the transaction, so that it is released after it.
-    _writer: MutexGuard<'e, ()>,
+    writer: WriterGuard<'e>,
 }
 
 /// An MDBX read transaction, which returns to the environment's pool when it is dropped.
@@ -178,12 +186,12 @@ impl MdbxEnv {
             databases,
             sync_mode,
             read_tx_pool: Mutex::default(),
-            write_lock: Mutex::default(),
+            write_lock: ReentrantMutex::default(),
             environment,
             data_file: OnceLock::new(),
             drive_flush_file: drive_flush_file.transpose().map_err(io_error)?,
         };
-        env.flush_commit()?;
+        env.flush_commit(&env.lock_writer())?;
         Ok(env)
     }
 
@@ -210,31 +218,45 @@ impl MdbxEnv {
 
     /// Begins a write transaction, after waiting for the current one to end.
     pub(crate) fn begin_write(&self) -> Result<MdbxWriteTx<'_>, StorageError> {
-        let writer = self.write_lock.lock();
+        let writer = self.lock_writer();
         let tx = self.environment.begin_rw_unsync().map_err(|e| self.error("begin write", e))?;
-        Ok(MdbxTx { env: self, tx, _writer: writer })
+        Ok(MdbxTx { env: self, tx, writer })
     }
 
-    /// Flushes all MDBX commits to disk, unless the environment was opened as non-durable.
+    /// Flushes all MDBX commits to disk, unless the environment was opened as non-durable. Waits
+    /// for the current write transaction to end.
+    ///
+    /// # Panics
+    /// If this thread holds that transaction.
     pub(crate) fn sync(&self) -> Result<(), StorageError> {
         if self.sync_mode == SyncMode::UtterlyNoSync {
             return Ok(());
         }
-        // A commit on another thread must reach the drive before MDBX marks it as synced.
-        let _writer = self.drive_flush_file.is_some().then(|| self.write_lock.lock());
-        self.environment.sync(true).map(drop).map_err(|e| self.error("sync", e))
+        self.sync_exclusively(&self.lock_writer()).map_err(|e| self.error("sync", e))
+    }
+
+    fn lock_writer(&self) -> WriterGuard<'_> {
+        let is_held = self.write_lock.lock();
+        assert!(!is_held.replace(true), "this thread already holds the write transaction");
+        WriterGuard(is_held)
+    }
+
+    /// Asks MDBX to sync. Beside another thread's commit, MDBX could mark that commit as synced
+    /// before its pages have reached the drive.
+    fn sync_exclusively(&self, _writer: &WriterGuard<'_>) -> Result<(), MdbxError> {
+        self.environment.sync(true).map(drop)
     }
 
     /// Empties the drive's cache after a commit, where MDBX does not. A meta page that marks the
     /// commit as synced then cannot reach the drive before the commit's other pages.
-    fn flush_commit(&self) -> Result<(), StorageError> {
+    fn flush_commit(&self, writer: &WriterGuard<'_>) -> Result<(), StorageError> {
         let Some(file) = &self.drive_flush_file else { return Ok(()) };
         // Never `DiskFull`, which makes the caller repeat a commit that is already visible.
         file.sync_all().map_err(|source| StorageError::Io { path: self.path.clone(), source })?;
         if self.sync_mode == SyncMode::Durable {
             let error =
                 |source| StorageError::Mdbx { path: self.path.clone(), action: "sync", source };
-            self.environment.sync(true).map_err(error)?;
+            self.sync_exclusively(writer).map_err(error)?;
         }
         Ok(())
     }
@@ -261,6 +283,12 @@ impl MdbxEnv {
 impl fmt::Debug for MdbxEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MdbxEnv").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl Drop for WriterGuard<'_> {
+    fn drop(&mut self) {
+        self.0.set(false);
     }
 }
 
@@ -389,7 +417,7 @@ impl MdbxTx<'_, Rw> {
             std::mem::take(&mut pool.idle)
         };
         drop(idle);
-        env.flush_commit()
+        env.flush_commit(&self.writer)
     }
 }
 
@@ -580,6 +608,61 @@ mod tests {
     use super::*;
     use crate::tables::LOG_TABLES;
     use blockraft_primitives::limits::MDBX_MAP_BYTES_MAX;
+    use std::{
+        panic::{AssertUnwindSafe, catch_unwind},
+        sync::mpsc,
+        thread,
+        time::Duration,
+    };
+
+    /// Runs `test` on a new environment of each kind that syncs.
+    fn for_each_syncing_env(test: impl Fn(&MdbxEnv, &str)) {
+        for mode in [SyncMode::SafeNoSync, SyncMode::Durable] {
+            for flushes_drive in [false, true] {
+                let dir = tempfile::tempdir().unwrap();
+                let path = dir.path();
+                let env =
+                    MdbxEnv::open_with_drive_flush(path, LOG_TABLES, mode, 1 << 30, flushes_drive);
+                test(&env.unwrap(), &format!("{mode:?}, flushes_drive: {flushes_drive}"));
+            }
+        }
+    }
+
+    #[test]
+    fn sync_waits_for_another_threads_write_transaction_and_covers_its_commit() {
+        for_each_syncing_env(|env, kind| {
+            thread::scope(|scope| {
+                let tx = env.begin_write().unwrap();
+                tx.put(LOG_TABLES[0], b"key", b"value").unwrap();
+                let (sender, synced) = mpsc::channel();
+                scope.spawn(move || sender.send(env.sync()));
+                // A sync that excludes the writer cannot return, however long this waits.
+                assert!(synced.recv_timeout(Duration::from_millis(100)).is_err(), "{kind}");
+                tx.commit().unwrap();
+                synced.recv().unwrap().unwrap();
+            });
+
+            // Opening a copy rolls its unsynced commits back.
+            let copy = tempfile::tempdir().unwrap();
+            fs::copy(env.path.join(MDBX_DATA_FILE), copy.path().join(MDBX_DATA_FILE)).unwrap();
+            let copy = MdbxEnv::open(copy.path(), LOG_TABLES, SyncMode::SafeNoSync, 1 << 30);
+            let copy = copy.unwrap();
+            let tx = copy.begin_read().unwrap();
+            assert!(tx.get(LOG_TABLES[0], b"key").unwrap().is_some(), "{kind}");
+        });
+    }
+
+    /// This also shows, without a second thread, that every sync takes the writer's lock.
+    #[test]
+    fn sync_within_the_callers_write_transaction_panics_instead_of_hanging() {
+        for_each_syncing_env(|env, kind| {
+            let tx = env.begin_write().unwrap();
+            tx.put(LOG_TABLES[0], b"key", b"value").unwrap();
+            assert!(catch_unwind(AssertUnwindSafe(|| env.sync())).is_err(), "{kind}");
+            tx.commit().unwrap();
+            env.sync().unwrap();
+        });
+    }
 
     #[test]
     fn missing_permission_is_not_reported_as_damage() {
