@@ -353,6 +353,26 @@ fn shards_are_repaired_from_a_peer() {
 }
 
 #[test]
+fn shard_with_damaged_meta_pages_is_reported_and_rebuilt() {
+    let closed = ClosedDataDir::new(41, 3, None);
+    // The commit number, the signature, and the copy of the commit number.
+    for offset in [28, 188, 196] {
+        let file = closed.shard_file(1);
+        let mut bytes = fs::read(&file).unwrap();
+        for page in 0..3 {
+            bytes[page * 4096 + offset] ^= 1;
+        }
+        write_file(&file, &bytes);
+
+        let error = Store::open(&closed.path()).unwrap_err().to_string();
+        assert!(error.contains("meta pages are damaged"), "{error}");
+        assert!(error.contains("blockraft db repair"), "{error}");
+        assert_eq!(closed.repair(), (vec![1], Some(ShardRebuildSource::Genesis)));
+        closed.assert_state_is_intact();
+    }
+}
+
+#[test]
 fn maintenance_rejects_a_data_directory_in_use() {
     let closed = ClosedDataDir::new(18, 1, None);
     let _chain = open_test_chain(&closed.path());

@@ -5,7 +5,7 @@
 //! costs as much as a lookup; an MDBX commit of this process empties the pool, so none pins old
 //! pages for long.
 
-use super::{PAGE_BYTES, meta_pages::force_rollback_of_unsynced_commits};
+use super::{PAGE_BYTES, meta_pages::MetaPages};
 use crate::{
     StorageError,
     datadir::{
@@ -162,8 +162,14 @@ impl MdbxEnv {
         let file = path.join(MDBX_DATA_FILE);
         let io_error = |error| StorageError::io(&file, error);
         let mdbx_mode = if flushes_drive { SyncMode::SafeNoSync } else { sync_mode };
-        if mdbx_mode == SyncMode::SafeNoSync {
-            force_rollback_of_unsynced_commits(&file).map_err(io_error)?;
+        if let Some(pages) = MetaPages::read(&file).map_err(io_error)? {
+            if pages.are_unusable() {
+                let place = file.display().to_string();
+                return Err(StorageError::corrupt(place, "its meta pages are damaged"));
+            }
+            if mdbx_mode == SyncMode::SafeNoSync {
+                pages.force_rollback_of_unsynced_commits().map_err(io_error)?;
+            }
         }
         let error = |source| mdbx_error(&file, "open", source);
         let map_bytes = map_bytes_for_disk(disk_space(path)?.total_bytes).min(map_bytes_max);
