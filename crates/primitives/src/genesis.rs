@@ -4,6 +4,7 @@ mod account_parser;
 mod allocation;
 mod allocation_builder;
 mod allowlists;
+mod balance_lookup;
 mod besu_leniency;
 mod external_sort;
 mod genesis_diff;

@@ -44,6 +44,7 @@ mod node_identity;
 pub(crate) mod open_file_limit;
 pub(crate) mod resource_budget;
 pub(crate) mod retired_generations;
+mod scratch_space;
 pub(crate) mod system_resources;
 pub(crate) mod unflushed_directory;
 
@@ -56,15 +57,17 @@ pub(crate) use layout::DataFolderKind;
 pub(crate) use unflushed_directory::is_unflushed;
 
 use crate::{AtomicFileWriter, StorageError};
-use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, GenesisError};
+use alloy_primitives::{Address, B256, U256};
+use blockraft_primitives::{ClusterGenesis, GenesisError, GenesisWorkspace};
 use file_digest::{COPY_BUFFER_BYTES, DigestingStream, FileDigest};
 use genesis_config_reader::read_text_without_allocation;
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, TryLockError},
     io::{self, BufWriter, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// The name of the lock file.
@@ -180,7 +183,7 @@ impl DataDir {
     /// Reads the genesis with its accounts, or returns `None` if the directory was never
     /// initialised.
     pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
-        Ok(self.read_genesis_and_digest(&self.root)?.0)
+        Ok(self.read_genesis_and_digest(self.workspace())?.0)
     }
 
     /// Reads the whole genesis, which must have the recorded rules and the hash of the stored
@@ -189,23 +192,35 @@ impl DataDir {
         &self,
         hash: B256,
     ) -> Result<(ClusterGenesis, FileDigest), StorageError> {
-        let (genesis, digest) = self.read_genesis_and_digest(&self.root)?;
+        let (genesis, digest) = self.read_genesis_and_digest(self.workspace())?;
         let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
         self.verify_genesis(&genesis, hash)?;
         Ok((genesis, digest))
     }
 
+    /// Returns the first balances of those `addresses` that the genesis has.
+    pub(crate) fn read_genesis_balances(
+        &self,
+        addresses: &BTreeSet<Address>,
+    ) -> Result<BTreeMap<Address, U256>, StorageError> {
+        let path = self.genesis_path();
+        let mut file = File::open(&path).map_err(|error| StorageError::io(&path, error))?;
+        ClusterGenesis::read_stored_balances(&mut file, addresses)
+            .map_err(|source| StorageError::InvalidGenesis { path, source })
+    }
+
+    fn workspace(&self) -> Arc<dyn GenesisWorkspace> {
+        crate::genesis_workspace(&self.root)
+    }
+
     fn read_genesis_and_digest(
         &self,
-        workspace: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
     ) -> Result<(Option<ClusterGenesis>, FileDigest), StorageError> {
         let mut digest = FileDigest::default();
         let genesis = self.read_genesis_with(|file| {
             let mut input = DigestingStream::new(file);
-            let genesis = ClusterGenesis::from_stored_json_in(
-                &mut input,
-                crate::genesis_workspace(workspace),
-            );
+            let genesis = ClusterGenesis::from_stored_json_in(&mut input, workspace);
             digest = input.digest;
             genesis
         })?;
@@ -263,7 +278,7 @@ impl DataDir {
     /// place. The caller holds the lock.
     pub(crate) fn install_staged_genesis(&self) -> Result<(), StorageError> {
         let Some(path) = self.staged_genesis_path() else { return Ok(()) };
-        let (genesis, digest) = self.read_genesis_and_digest(&self.root)?;
+        let (genesis, digest) = self.read_genesis_and_digest(self.workspace())?;
         let genesis = genesis.ok_or_else(|| self.not_initialised_error())?;
         self.write_identity_and_rules(&self.read_identity()?, &genesis, digest)?;
         rename_durably(&path, &self.root.join(GENESIS_FILE))

@@ -55,7 +55,7 @@ pub use datadir::durable_write::{
 };
 pub use datadir::file_removal::remove_file_if_exists;
 pub use datadir::genesis_summary::GivenGenesisFile;
-pub use datadir::genesis_workspace::{genesis_workspace, place_with_most_space};
+pub use datadir::genesis_workspace::{backup_check_workspace, genesis_workspace};
 pub use datadir::marker_file::MarkerFile;
 pub use datadir::open_file_limit::raise_open_file_limit;
 pub use datadir::resource_budget::{ResourceBudget, budgeted_cache_bytes};
@@ -80,7 +80,7 @@ pub use store::state_view::StateView;
 pub use store::trie_store::{TrieStore, TrieTableLock};
 pub use store::{
     Store, datadir_has_chain, init_datadir, read_datadir_identity, read_genesis_without_accounts,
-    read_stored_genesis, read_stored_rules, state_transfer,
+    read_stored_balances, read_stored_genesis, read_stored_rules, state_transfer,
 };
 pub use tables::TableStats;
 pub use types::{

@@ -43,14 +43,18 @@ use crate::{
     },
 };
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{Address, B256, Bytes};
+use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
     AppliedLogPosition, ClusterGenesis, DevelopmentChainState, FinalityHashes, MemoryState, NodeId,
     PoolTransactionRecord, ReplicatedSettings, SealedBlock, StateDiff, StateDiffIndex,
     StateReadError, StoredClusterSettings, node_number_from_raft_id,
 };
 use parking_lot::RwLock;
-use std::{path::Path, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
 
 /// Creates a data directory with block 0 and its state. Does nothing if one exists with the same
 /// genesis and node id.
@@ -115,6 +119,15 @@ pub fn datadir_has_chain(datadir: &Path) -> bool {
 /// Does not lock the directory.
 pub fn read_stored_rules(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageError> {
     DataDir::new(datadir).read_rules()
+}
+
+/// Returns the first balances of those `addresses` that a data directory's genesis has. Reads the
+/// file once, and needs no temporary space. Does not lock the directory.
+pub fn read_stored_balances(
+    datadir: &Path,
+    addresses: &BTreeSet<Address>,
+) -> Result<BTreeMap<Address, U256>, StorageError> {
+    DataDir::new(datadir).read_genesis_balances(addresses)
 }
 
 /// Like [`read_stored_rules`], but also parses and sorts all accounts.

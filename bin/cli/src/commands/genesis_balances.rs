@@ -4,8 +4,12 @@
 use crate::accounts::DevAccount;
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::ClusterGenesis;
+use blockraft_storage::{StorageError, read_stored_balances};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 /// The balances of some addresses in the state with one root.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +36,22 @@ impl GenesisBalances {
                 .or_insert_with(|| Some(genesis.accounts.get(address)?.balance));
         }
         true
+    }
+
+    /// Looks up the accounts that [`Self::look_up`] has left unknown, in the genesis of `datadir`.
+    pub(crate) fn read_unknown(
+        &mut self,
+        datadir: &Path,
+        accounts: &[DevAccount],
+    ) -> Result<(), StorageError> {
+        let addresses = accounts.iter().map(|account| account.address);
+        let unknown: BTreeSet<_> =
+            addresses.filter(|address| !self.balances.contains_key(address)).collect();
+        let found = read_stored_balances(datadir, &unknown)?;
+        for address in unknown {
+            self.balances.insert(address, found.get(&address).copied());
+        }
+        Ok(())
     }
 
     pub(crate) fn get(&self, address: Address) -> Option<U256> {

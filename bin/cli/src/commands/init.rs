@@ -14,8 +14,8 @@ use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
 use blockraft_primitives::{
-    ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, GenesisError, Hardfork, NodeId,
-    PoaGenesisTransition,
+    ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, GenesisError, GenesisWorkspace,
+    Hardfork, NodeId, PoaGenesisTransition,
 };
 use blockraft_storage::{
     GivenGenesisFile, NodeIdentity, StorageError, datadir_has_chain, genesis_workspace,
@@ -25,6 +25,7 @@ use std::{
     net::SocketAddr,
     path::Path,
     process::ExitCode,
+    sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -47,7 +48,7 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
         None => prepare_datadir_from_genesis_file(&datadir, &file, Ok, node_id, &cluster_name)?,
         Some((dump, header)) => {
             let genesis = super::state_dump::read_genesis_from_state_dump(
-                read_genesis(&file, &datadir)?.without_accounts(),
+                read_genesis(&file, genesis_workspace(&datadir))?.without_accounts(),
                 &dump,
                 &header,
                 &datadir,
@@ -101,11 +102,13 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads and checks a genesis file with its accounts, which are sorted on the disk of `workspace`.
-pub(crate) fn read_genesis(path: &Path, workspace: &Path) -> anyhow::Result<ClusterGenesis> {
-    let (genesis, _) =
-        ClusterGenesis::from_file_in(&mut open_genesis(path)?, genesis_workspace(workspace))
-            .with_context(|| path.display().to_string())?;
+/// Reads and checks a genesis file with its accounts, which are sorted in `workspace`.
+pub(crate) fn read_genesis(
+    path: &Path,
+    workspace: Arc<dyn GenesisWorkspace>,
+) -> anyhow::Result<ClusterGenesis> {
+    let (genesis, _) = ClusterGenesis::from_file_in(&mut open_genesis(path)?, workspace)
+        .with_context(|| path.display().to_string())?;
     print_genesis_findings(path, &genesis);
     Ok(genesis)
 }

@@ -13,13 +13,14 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_node::{MemberAddresses, backup::LiveBackupSource, offline};
-use blockraft_primitives::{ClusterGenesis, node_number_from_raft_id};
+use blockraft_primitives::{ClusterGenesis, GenesisWorkspace, node_number_from_raft_id};
 use blockraft_storage::state_transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
 use serde_json::{Value, json};
 use std::{
     io::{self, BufWriter, IsTerminal},
     path::Path,
     process::ExitCode,
+    sync::Arc,
 };
 
 const STANDARD_INPUT: &str = "standard input";
@@ -120,10 +121,10 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
 }
 
 fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
-    let workspace = blockraft_storage::place_with_most_space(file);
-    let (backup, name) = open_backup(file, &workspace)?;
+    let workspace = blockraft_storage::backup_check_workspace(file);
+    let (backup, name) = open_backup(file, workspace.clone())?;
     let has_genesis = backup.genesis().is_some();
-    let genesis = choose_genesis(&backup, genesis, &workspace)?;
+    let genesis = choose_genesis(&backup, genesis, workspace)?;
     let verified = backup.verify(genesis.as_ref(), &mut copy_progress_printer("verified"));
     let VerifiedBackup {
         genesis_hash,
@@ -164,8 +165,9 @@ fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, Str
 
 fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let SnapshotRestoreArgs { file, genesis, datadir, member, cluster_name } = args;
-    let (backup, name) = open_backup(&file, &datadir)?;
-    let genesis = choose_genesis(&backup, genesis.as_deref(), &datadir)?.with_context(|| {
+    let workspace = blockraft_storage::genesis_workspace(&datadir);
+    let (backup, name) = open_backup(&file, workspace.clone())?;
+    let genesis = choose_genesis(&backup, genesis.as_deref(), workspace)?.with_context(|| {
         let name = name.display();
         format!(
             "cannot restore {name}: the backup has no genesis, because the release that saved it did not include \
@@ -203,7 +205,10 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
 }
 
 /// Opens a backup, and returns it with its name for messages.
-fn open_backup<'a>(file: &'a Path, workspace: &Path) -> anyhow::Result<(BackupReader, &'a Path)> {
+fn open_backup(
+    file: &Path,
+    workspace: Arc<dyn GenesisWorkspace>,
+) -> anyhow::Result<(BackupReader, &Path)> {
     if !is_standard_input(file) {
         return Ok((BackupReader::open_in(file, workspace)?, file));
     }
@@ -220,7 +225,7 @@ fn open_backup<'a>(file: &'a Path, workspace: &Path) -> anyhow::Result<(BackupRe
 fn choose_genesis(
     backup: &BackupReader,
     file: Option<&Path>,
-    workspace: &Path,
+    workspace: Arc<dyn GenesisWorkspace>,
 ) -> anyhow::Result<Option<ClusterGenesis>> {
     let Some(file) = file.filter(|file| !backup.has_genesis_file(file)) else {
         return Ok(backup.genesis().cloned());

@@ -58,10 +58,13 @@ pub(super) fn open_or_create_chain(
     });
     let genesis = match stored {
         None => create(file, &accounts)?,
-        Some(mut stored) => {
-            if !last_run.genesis_balances.look_up(&stored, &accounts) {
-                stored = blockraft_storage::read_stored_genesis(datadir)?.unwrap_or(stored);
-                last_run.genesis_balances.look_up(&stored, &accounts);
+        Some(stored) => {
+            if !last_run.genesis_balances.look_up(&stored, &accounts)
+                && let Err(error) = last_run.genesis_balances.read_unknown(datadir, &accounts)
+            {
+                terminal_output::print_warning(&format!(
+                    "cannot read the first balances of the accounts: {error}"
+                ));
             }
             if args.genesis.is_none() {
                 drop_unknown_accounts(args, &last_run, &mut accounts);

@@ -144,7 +144,7 @@ fn restore_members(
 
     let mut previous = None;
     for SeededMember { id, datadir, .. } in members {
-        let reader = BackupReader::open_in(backup, datadir)?;
+        let reader = BackupReader::open_in(backup, blockraft_storage::genesis_workspace(datadir))?;
         let mut progress = copy_progress_printer("restored");
         let (staging, position) =
             cluster.stage_member(*id, datadir, genesis, reader, &mut progress)?;

@@ -55,6 +55,7 @@ impl GenesisSummary {
 
 impl GivenGenesisFile {
     /// Reads a genesis file. If `datadir` knows it by its checksum, the accounts are skipped.
+    /// They are also skipped, with a warning, if its chain exists and they cannot be sorted.
     pub fn read(mut file: File, datadir: &Path) -> Result<Self, GenesisError> {
         let dir = DataDir::new(datadir);
         if file.metadata().is_ok_and(|found| found.is_file() && found.len() > LARGE_GENESIS_BYTES)
@@ -80,9 +81,18 @@ impl GivenGenesisFile {
             }
         }
 
-        let mut input = DigestingStream::new(file);
-        let (genesis, rules) =
-            ClusterGenesis::from_file_in(&mut input, genesis_workspace(datadir))?;
+        let mut input = DigestingStream::new(&file);
+        let parsed = ClusterGenesis::from_file_in(&mut input, genesis_workspace(datadir));
+        if let Err(error @ GenesisError::Workspace(_)) = &parsed
+            && let Some(mut genesis) = read_rules_for_existing_chain(&file, &dir)
+        {
+            genesis.warnings.push(format!(
+                "its accounts were not compared with those of the existing chain: {error}"
+            ));
+            return Ok(Self { genesis, new_summary: None });
+        }
+
+        let (genesis, rules) = parsed?;
         let summary =
             GenesisSummary { digest: input.digest, state_root: genesis.header.state_root, rules };
         Ok(Self {
@@ -100,6 +110,13 @@ impl GivenGenesisFile {
             tracing::warn!(%error, "failed to record the checksum of the genesis file; it will be parsed again");
         }
     }
+}
+
+/// Reads a file again from its start, and assumes that it has the accounts of the chain in `dir`.
+fn read_rules_for_existing_chain(mut file: &File, dir: &DataDir) -> Option<ClusterGenesis> {
+    let (_, state_root) = dir.recorded_digest_and_root().filter(|_| dir.has_genesis())?;
+    file.rewind().ok()?;
+    ClusterGenesis::from_file_without_accounts(&mut file, state_root).ok()
 }
 
 /// Returns a genesis in the stored format, on one line and without its accounts.

@@ -1,68 +1,94 @@
-//! Temporary files and hashing for a genesis that may be larger than memory.
+//! Temporary space and hashing for a genesis that may be larger than memory.
 
+use super::{
+    DataDir,
+    scratch_space::{ScratchSpace, SpillingFile, nearest_folder},
+};
 use crate::{ResourceBudget, disk_space};
 use alloy_primitives::B256;
-use blockraft_primitives::{
-    GenesisAllocation, GenesisEntry, GenesisWorkspace, ScratchFile,
-    limits::LEADER_FREE_DISK_BYTES_MIN,
-};
+use blockraft_primitives::{GenesisAllocation, GenesisEntry, GenesisWorkspace, ScratchFile};
 use blockraft_trie::{StreamingSubtrieHasher, assemble_state_root};
 use std::{
-    env,
-    fs::File,
-    io::{self, ErrorKind, Write},
+    cmp::Reverse,
+    env, io,
     mem::replace,
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 /// The largest sort buffer. All runs are merged in one pass, so a larger one saves no I/O.
 const SORT_BUFFER_BYTES_MAX: u64 = 32 << 20;
-/// The disk space that temporary files leave to a running member.
-const RESERVED_DISK_BYTES: u64 = 2 * LEADER_FREE_DISK_BYTES_MIN;
+/// The most memory in which a check keeps sorted accounts, also if the budget is not known.
+const CHECK_MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// Beyond this number of keys, progress is logged only at its multiples.
 const SPARSE_PROGRESS_KEY_COUNT: u64 = 5_000_000;
 
 #[derive(Debug)]
-struct DiskWorkspace {
-    path: PathBuf,
+struct SortWorkspace {
+    space: Arc<ScratchSpace>,
     sort_buffer_bytes: usize,
 }
 
-/// A file without a name, so that even a killed process leaves nothing behind.
-struct UnnamedFile {
-    file: File,
-    folder: PathBuf,
+/// Returns the workspace for a data directory, which need not exist yet.
+///
+/// A new chain is sorted on the disk that its state needs anyway, or in the system's temporary
+/// folder if that place is read-only. An existing chain must work on a nearly full disk, so its
+/// accounts use memory first, and the temporary folder last.
+pub fn genesis_workspace(datadir: &Path) -> Arc<dyn GenesisWorkspace> {
+    let folders = vec![nearest_folder(datadir).to_owned(), env::temp_dir()];
+    if DataDir::new(datadir).has_genesis() {
+        return check_workspace(folders, Some(datadir));
+    }
+    workspace_in(ScratchSpace {
+        folders,
+        datadir: Some(datadir.to_owned()),
+        ..ScratchSpace::default()
+    })
 }
 
-/// Returns a workspace on the disk of `path`, which need not exist yet. If that place is read-only,
-/// the system's temporary folder is used.
-pub fn genesis_workspace(path: &Path) -> Arc<dyn GenesisWorkspace> {
+/// Returns the workspace for checking a backup: memory first, and then the system's temporary
+/// folder and the backup's disk, beginning with the one that has more space.
+pub fn backup_check_workspace(backup: &Path) -> Arc<dyn GenesisWorkspace> {
+    let mut folders = vec![env::temp_dir(), nearest_folder(backup).to_owned()];
+    folders.sort_by_cached_key(|folder| {
+        Reverse(disk_space(folder).map_or(0, |space| space.free_bytes))
+    });
+    check_workspace(folders, None)
+}
+
+/// Returns the workspace for checking a member's genesis file before it is saved to `destination`,
+/// which is `None` for a stream.
+pub(crate) fn backup_source_workspace(
+    datadir: &Path,
+    destination: Option<&Path>,
+) -> Arc<dyn GenesisWorkspace> {
+    let mut folders = Vec::from_iter(destination.map(|path| nearest_folder(path).to_owned()));
+    folders.extend([datadir.to_owned(), env::temp_dir()]);
+    check_workspace(folders, Some(datadir))
+}
+
+fn check_workspace(folders: Vec<PathBuf>, datadir: Option<&Path>) -> Arc<dyn GenesisWorkspace> {
+    workspace_in(ScratchSpace {
+        memory_bytes_max: (ResourceBudget::current().memory_bytes / 4).min(CHECK_MEMORY_BYTES_MAX),
+        folders,
+        leaves_full_disk: true,
+        datadir: datadir.map(Path::to_owned),
+        ..ScratchSpace::default()
+    })
+}
+
+fn workspace_in(space: ScratchSpace) -> Arc<dyn GenesisWorkspace> {
     let bytes = (ResourceBudget::current().memory_bytes / 16).min(SORT_BUFFER_BYTES_MAX);
-    Arc::new(DiskWorkspace { path: path.to_owned(), sort_buffer_bytes: bytes as usize })
+    Arc::new(SortWorkspace { space: Arc::new(space), sort_buffer_bytes: bytes as usize })
 }
 
-/// Returns `path`, or the system's temporary folder if its disk has more free space.
-pub fn place_with_most_space(path: &Path) -> PathBuf {
-    let free_bytes = |path: &Path| disk_space(path).map_or(0, |space| space.free_bytes);
-    let temporary = env::temp_dir();
-    if free_bytes(&temporary) > free_bytes(path) { temporary } else { path.to_owned() }
-}
-
-impl GenesisWorkspace for DiskWorkspace {
+impl GenesisWorkspace for SortWorkspace {
     fn sort_buffer_bytes(&self) -> usize {
         self.sort_buffer_bytes
     }
 
     fn create_file(&self) -> io::Result<Box<dyn ScratchFile>> {
-        let folder = self.path.ancestors().find(|folder| folder.is_dir());
-        match create_unnamed_file(folder.unwrap_or_else(|| Path::new("."))) {
-            Err(error) if error.kind() != ErrorKind::StorageFull => {
-                create_unnamed_file(&env::temp_dir())
-            }
-            created => created,
-        }
+        Ok(Box::new(SpillingFile::new(self.space.clone())))
     }
 
     fn state_root(&self, accounts: &GenesisAllocation) -> io::Result<B256> {
@@ -100,34 +126,4 @@ impl GenesisWorkspace for DiskWorkspace {
             tracing::info!(target: "blockraft_storage::genesis", "{stage} {done}{total} accounts and slots");
         }
     }
-}
-
-impl ScratchFile for UnnamedFile {
-    fn append_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let needed = RESERVED_DISK_BYTES + bytes.len() as u64;
-        if disk_space(&self.folder).is_ok_and(|space| space.free_bytes < needed) {
-            let problem = format!(
-                "no space left on device, apart from a reserve of {} MiB",
-                RESERVED_DISK_BYTES >> 20
-            );
-            return Err(with_folder(
-                &self.folder,
-                &io::Error::new(ErrorKind::StorageFull, problem),
-            ));
-        }
-        self.file.write_all(bytes).map_err(|error| with_folder(&self.folder, &error))
-    }
-
-    fn read_bytes(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset).map_err(|error| with_folder(&self.folder, &error))
-    }
-}
-
-fn create_unnamed_file(folder: &Path) -> io::Result<Box<dyn ScratchFile>> {
-    let file = tempfile::tempfile_in(folder).map_err(|error| with_folder(folder, &error))?;
-    Ok(Box::new(UnnamedFile { file, folder: folder.to_owned() }))
-}
-
-fn with_folder(folder: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("a temporary file in {}: {error}", folder.display()))
 }

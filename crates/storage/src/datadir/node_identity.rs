@@ -11,9 +11,9 @@ use super::{
 };
 use crate::{NodeIdentity, StorageError};
 use alloy_primitives::B256;
-use blockraft_primitives::ClusterGenesis;
+use blockraft_primitives::{ClusterGenesis, GenesisWorkspace};
 use serde::{Deserialize, Serialize};
-use std::{fs::File, os::unix::fs::MetadataExt, path::Path};
+use std::{fs::File, os::unix::fs::MetadataExt, sync::Arc};
 
 /// The maximum number of changed genesis keys that an error message lists.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
@@ -114,7 +114,7 @@ impl DataDir {
     pub(crate) fn read_genesis_for_backup(
         &self,
         hash: B256,
-        workspace: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
     ) -> Result<(ClusterGenesis, Option<FileDigest>), StorageError> {
         if let Some((Some(digest), state_root)) = self.recorded_digest_and_root()
             && self.genesis_digest().ok() == Some(digest)

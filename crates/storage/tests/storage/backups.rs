@@ -4,7 +4,7 @@ use crate::common::{ModelChain, options, stage_backup_at};
 use alloy_primitives::B256;
 use blockraft_primitives::{FinalityHashes, StateDiff};
 use blockraft_storage::{
-    SegmentSealPolicy, StorageError, Store, StoreOptions,
+    SegmentSealPolicy, StorageError, Store, StoreOptions, genesis_workspace,
     state_transfer::{
         StateTransferDonor, StateTransferError, StateTransferPart, StateTransferRequest,
         StateTransferSource,
@@ -123,8 +123,10 @@ fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     save_backup_to_stream(&mut donor, &mut bytes, name, &mut |_| {}).unwrap();
     assert!(bytes == fs::read(&file).unwrap());
 
-    let stream =
-        || BackupReader::from_stream(Cursor::new(bytes.clone()), name, dir.path()).unwrap();
+    let stream = || {
+        BackupReader::from_stream(Cursor::new(bytes.clone()), name, genesis_workspace(dir.path()))
+            .unwrap()
+    };
     assert_eq!(
         stream().into_overview().unwrap().unwrap().genesis.to_genesis(),
         chain.genesis.to_genesis()
@@ -174,8 +176,12 @@ fn member_with_corrupt_state_writes_no_backup() {
         assert!(is_root, "{error}");
     }
     assert!(contents(&folder) == before);
-    let stream =
-        BackupReader::from_stream(Cursor::new(stream), Path::new("pipe"), dir.path()).unwrap();
+    let stream = BackupReader::from_stream(
+        Cursor::new(stream),
+        Path::new("pipe"),
+        genesis_workspace(dir.path()),
+    )
+    .unwrap();
     assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("is truncated"));
 }
 

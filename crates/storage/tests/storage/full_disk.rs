@@ -4,8 +4,7 @@
 use crate::common::{ModelChain, stage_backup_at};
 use blockraft_storage::{
     MaintenanceStore, MdbxBenchmarkTables, RaftLogRecord, StorageError, Store, StoreOptions,
-    disk_space, genesis_workspace, place_with_most_space,
-    state_transfer::backup::save_backup_to_file,
+    disk_space, genesis_workspace, state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::report_skipped_test;
 use std::{fs, path::Path, process::Command};
@@ -124,7 +123,7 @@ fn state_download_reserves_disk_space_for_the_log() {
 }
 
 #[test]
-fn temporary_files_leave_a_reserve_and_avoid_a_full_or_unwritable_place() {
+fn temporary_files_of_a_new_chain_leave_a_reserve_and_avoid_an_unwritable_place() {
     let Some(disk) = SmallDisk::mount(72) else {
         return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
@@ -132,8 +131,8 @@ fn temporary_files_leave_a_reserve_and_avoid_a_full_or_unwritable_place() {
     let error = (0..72).find_map(|_| file.append_bytes(&vec![1; 1 << 20]).err()).unwrap();
     assert!(error.to_string().contains("a temporary file in"), "{error}");
     assert_eq!(disk_space(disk.path()).unwrap().free_bytes >> 20, 64);
-    assert_eq!(place_with_most_space(disk.path()), std::env::temp_dir());
-    genesis_workspace(Path::new("/dev/fd/999")).create_file().unwrap();
+    let mut file = genesis_workspace(Path::new("/dev/fd/999")).create_file().unwrap();
+    file.append_bytes(&[1]).unwrap();
 }
 
 #[test]

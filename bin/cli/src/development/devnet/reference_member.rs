@@ -1,7 +1,7 @@
 //! Chooses the member from whose directory an existing devnet takes its genesis and its name.
 
 use crate::commands::init::read_cluster_name;
-use blockraft_storage::read_stored_genesis;
+use blockraft_storage::read_stored_rules;
 use std::{
     cmp::Reverse,
     fs::File,
@@ -11,7 +11,7 @@ use std::{
 };
 
 /// Returns the first directory with the genesis and name that most members have, so that a damaged
-/// one is outvoted. If no two agree, a directory with a readable genesis is preferred.
+/// one is outvoted. If no two agree, a directory with readable rules is preferred.
 pub(super) fn reference_datadir(existing: &[(u16, PathBuf)]) -> Option<&PathBuf> {
     let datadirs = existing.iter().map(|(_, datadir)| datadir);
     let first = datadirs.clone().next();
@@ -24,7 +24,7 @@ pub(super) fn reference_datadir(existing: &[(u16, PathBuf)]) -> Option<&PathBuf>
     let votes = |digest: u64| digests.iter().filter(|(_, other)| *other == digest).count();
     match digests.iter().min_by_key(|(_, digest)| Reverse(votes(*digest))) {
         Some(&(datadir, digest)) if votes(digest) > 1 => Some(datadir),
-        _ => datadirs.clone().find(|datadir| read_stored_genesis(datadir).is_ok()).or(first),
+        _ => datadirs.clone().find(|datadir| read_stored_rules(datadir).is_ok()).or(first),
     }
 }
 

@@ -33,8 +33,9 @@ pub(super) fn open(
 ) -> anyhow::Result<(PathBuf, Vec<BackupAttachment>)> {
     terminal_output::print_progress(&format!("restoring {} ...", path.display()));
     let path = spool_if_stream(path, work)?;
+    let workspace = blockraft_storage::genesis_workspace(work.root());
     let BackupOverview { genesis, applied, attachments } =
-        BackupReader::open_in(&path, work.root())?.into_overview()?.context(
+        BackupReader::open_in(&path, workspace)?.into_overview()?.context(
             "an earlier release saved it without its genesis: use `blockraft snapshot restore --genesis`",
         )?;
     ensure!(

@@ -91,7 +91,7 @@ pub fn save_backup_to_file(
     progress: &mut dyn FnMut(StateTransferProgress),
 ) -> Result<SavedBackup, StateTransferError> {
     let mut file = AtomicFileWriter::create_new(path)?;
-    let mut copy = FullBackupCopy::begin(source, path, progress)?;
+    let mut copy = FullBackupCopy::begin(source, Some(path), progress)?;
     let temporary = file.temporary_path().to_owned();
     let mut writer = BackupFileWriter::begin(&mut file, path, Some(&copy.genesis))?;
     let (backup, pass) = thread::scope(|scope| {
@@ -125,8 +125,7 @@ pub fn save_backup_to_stream(
     name: &Path,
     progress: &mut dyn FnMut(StateTransferProgress),
 ) -> Result<SavedBackup, StateTransferError> {
-    let workspace = crate::place_with_most_space(source.datadir());
-    let mut copy = FullBackupCopy::begin(source, &workspace, progress)?;
+    let mut copy = FullBackupCopy::begin(source, None, progress)?;
     let genesis = copy.genesis.clone();
     let plan = copy.plan;
     let head = copy.head;
@@ -169,14 +168,14 @@ struct FullBackupCopy<'a> {
 impl<'a> FullBackupCopy<'a> {
     fn begin(
         source: &mut dyn BackupSource,
-        workspace: &Path,
+        destination: Option<&Path>,
         progress: &'a mut dyn FnMut(StateTransferProgress),
     ) -> Result<Self, StateTransferError> {
         let position = source.fetch_position()?;
         let summary = source.fetch_summary()?;
         let head = position.head;
         let plan = StateTransferPlan::new(&summary, source.fetch_block_id(summary.oldest_state)?);
-        let genesis = SourceGenesis::verify(source.datadir(), plan.genesis, workspace)?;
+        let genesis = SourceGenesis::verify(source.datadir(), plan.genesis, destination)?;
         let blocks = (head.0 + 1).saturating_sub(plan.first_block);
         let meter = BackupProgressMeter::new(2 * plan.keys, blocks, progress);
         Ok(Self { genesis, plan, head, position: StateTransferPart::Position(position), meter })

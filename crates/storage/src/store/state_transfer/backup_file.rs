@@ -17,17 +17,18 @@ use crate::{
         DataDir,
         file_digest::{DigestingStream, FileDigest},
         genesis_summary::{GenesisSummary, stored_rules_text},
+        genesis_workspace::backup_source_workspace,
     },
     error::{attribute_to_backup_file, damaged_backup_error, unreadable_backup_error},
-    genesis_workspace,
 };
 use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, GenesisError};
+use blockraft_primitives::{ClusterGenesis, GenesisError, GenesisWorkspace};
 use std::{
     fmt,
     fs::File,
     io::{self, BufRead, BufReader, Cursor, Read, Write},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 const BACKUP_MAGIC: [u8; 7] = *b"BRSNAP\0";
@@ -53,11 +54,13 @@ pub(crate) struct SourceGenesis {
 
 impl SourceGenesis {
     /// Checks that a data directory's genesis file describes the block with this hash.
+    /// `destination` is the backup's path, unless it is a stream.
     pub(crate) fn verify(
         datadir: &Path,
         hash: B256,
-        workspace: &Path,
+        destination: Option<&Path>,
     ) -> Result<Self, StorageError> {
+        let workspace = backup_source_workspace(datadir, destination);
         let dir = DataDir::new(datadir);
         let (rules, digest) = dir.read_genesis_for_backup(hash, workspace)?;
         if let Some(digest) = digest {
@@ -243,17 +246,34 @@ impl BackupFileReader {
     }
 
     /// Returns the genesis; `None` if the file has none. Must be called before [`Self::read_part`].
-    /// Without a summary, the accounts are parsed, and sorted on the disk of `workspace`.
+    /// Without a summary, the accounts are parsed, and sorted in `workspace`.
     pub(crate) fn read_genesis(
         &mut self,
-        workspace: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
+    ) -> Result<Option<ClusterGenesis>, StorageError> {
+        self.read_summary_or_else(|text| ClusterGenesis::from_stored_json_in(text, workspace))
+    }
+
+    /// Like [`Self::read_genesis`], but skips the accounts, which are known to have `state_root`.
+    pub(crate) fn read_genesis_rules(
+        &mut self,
+        state_root: B256,
+    ) -> Result<Option<ClusterGenesis>, StorageError> {
+        self.read_summary_or_else(|text| {
+            ClusterGenesis::from_stored_json_without_accounts(text, state_root)
+        })
+    }
+
+    fn read_summary_or_else(
+        &mut self,
+        parse: impl FnOnce(&mut dyn Read) -> Result<ClusterGenesis, GenesisError>,
     ) -> Result<Option<ClusterGenesis>, StorageError> {
         if !self.is_in_genesis {
             return Ok(None);
         }
         self.first_piece = self.read_genesis_piece()?;
         let Some(GenesisSummary { state_root, rules, .. }) = self.unread_genesis() else {
-            return self.parse_genesis(workspace).map(Some);
+            return self.parse_genesis_with(parse).map(Some);
         };
         let rules = ClusterGenesis::from_stored_json_without_accounts(rules.as_bytes(), state_root);
         rules.map(Some).map_err(|error| damaged_backup_error(&self.path, error))
@@ -269,11 +289,18 @@ impl BackupFileReader {
     /// Parses the unread genesis file with its accounts.
     pub(crate) fn parse_genesis(
         &mut self,
-        workspace: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
+    ) -> Result<ClusterGenesis, StorageError> {
+        self.parse_genesis_with(|text| ClusterGenesis::from_stored_json_in(text, workspace))
+    }
+
+    fn parse_genesis_with(
+        &mut self,
+        parse: impl FnOnce(&mut dyn Read) -> Result<ClusterGenesis, GenesisError>,
     ) -> Result<ClusterGenesis, StorageError> {
         let mut pieces =
             CompressedGenesisReader { file: self, piece: Cursor::default(), failure: None };
-        let parsed = ClusterGenesis::from_stored_json_in(&mut pieces, genesis_workspace(workspace));
+        let parsed = parse(&mut pieces);
         match (pieces.failure, parsed) {
             (Some(failure), _) => Err(failure),
             (None, Err(GenesisError::Workspace(error))) => Err(StorageError::TemporaryFile(error)),
@@ -405,7 +432,8 @@ mod tests {
         .unwrap();
         let opened = BackupFileReader::from_input(Box::new(Cursor::new(file)), Path::new("test"));
         let Ok(OpenedBackupFile::Parts(mut reader)) = opened else { panic!("not a file of parts") };
-        assert_eq!(reader.read_genesis(Path::new(".")).unwrap().unwrap().spec.chain_id, 7);
+        let workspace = crate::backup_check_workspace(Path::new("."));
+        assert_eq!(reader.read_genesis(workspace).unwrap().unwrap().spec.chain_id, 7);
         assert_eq!(reader.read_part().unwrap(), Some(StateTransferPart::Hash(None)));
         assert_eq!(reader.read_part().unwrap(), None);
     }

@@ -48,7 +48,7 @@ pub fn save_backup_to_folder(
     let position = source.fetch_position()?;
     let summary = source.fetch_summary()?;
     let head = position.head;
-    let genesis = SourceGenesis::verify(source.datadir(), summary.genesis, folder)?;
+    let genesis = SourceGenesis::verify(source.datadir(), summary.genesis, Some(folder))?;
     let cluster_id = DataDir::new(source.datadir()).read_identity()?.cluster_id;
 
     let existing = BackupManifest::read(folder)?;
@@ -211,7 +211,7 @@ impl BackupManifest {
         }
 
         let mut file = self.checked_file_list(|name| folder.join(name))?.open(0)?;
-        if let Some(stored) = file.read_genesis(folder)? {
+        if let Some(stored) = file.read_genesis_rules(genesis.rules.header.state_root)? {
             ensure_same_chain_rules(&stored, &genesis.rules)?;
         }
         if file.unread_genesis().is_none() && genesis.digest.size_bytes > LARGE_GENESIS_BYTES {

@@ -30,7 +30,7 @@ impl BackupPartSequence {
     /// Opens the files of the backup at `path`.
     pub(super) fn from_files(files: BackupFileList, path: &Path) -> Result<Self, StorageError> {
         let mut file = files.open(0)?;
-        let genesis = file.read_genesis(path)?;
+        let genesis = file.read_genesis(crate::backup_check_workspace(path))?;
         Self::from_first_file(file, Some(files), genesis)
     }
 

@@ -7,7 +7,7 @@ use super::{
     verify::{verify_backup_files, verify_backup_stream},
 };
 use crate::{
-    AtomicFileWriter, StorageError, Store,
+    AtomicFileWriter, StorageError, Store, backup_check_workspace,
     datadir::file_digest::FileDigest,
     error::damaged_backup_error,
     migrate::snapshot,
@@ -17,18 +17,19 @@ use crate::{
         backup_file::{BackupFileReader, OpenedBackupFile},
     },
 };
-use blockraft_primitives::{AppliedLogPosition, ClusterGenesis};
+use blockraft_primitives::{AppliedLogPosition, ClusterGenesis, GenesisWorkspace};
 use std::{
     fmt,
     io::{self, Read, Write},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// An opened backup of this or an earlier release.
 pub struct BackupReader {
     path: PathBuf,
-    /// A path on the disk for temporary files.
-    workspace: PathBuf,
+    /// The space in which the accounts of the genesis are sorted.
+    workspace: Arc<dyn GenesisWorkspace>,
     /// The first file, which has been read at most up to the end of the genesis.
     content: OpenedBackupFile,
     /// The backup's files, or `None` for a stream.
@@ -50,11 +51,14 @@ pub struct BackupOverview {
 impl BackupReader {
     /// Opens a backup file or folder.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
-        Self::open_in(path, path)
+        Self::open_in(path, backup_check_workspace(path))
     }
 
-    /// Like [`Self::open`], with temporary files on the disk of `workspace`.
-    pub fn open_in(path: &Path, workspace: &Path) -> Result<Self, StorageError> {
+    /// Like [`Self::open`], but sorts the accounts of the genesis in `workspace`.
+    pub fn open_in(
+        path: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
+    ) -> Result<Self, StorageError> {
         let (content, files) = open_first_file(path)?;
         Self::new(content, path, files, workspace)
     }
@@ -63,7 +67,7 @@ impl BackupReader {
     pub fn from_stream(
         input: impl Read + Send + 'static,
         name: &Path,
-        workspace: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
     ) -> Result<Self, StorageError> {
         Self::new(BackupFileReader::from_input(Box::new(input), name)?, name, None, workspace)
     }
@@ -72,13 +76,13 @@ impl BackupReader {
         mut content: OpenedBackupFile,
         path: &Path,
         files: Option<BackupFileList>,
-        workspace: &Path,
+        workspace: Arc<dyn GenesisWorkspace>,
     ) -> Result<Self, StorageError> {
         let genesis = match &mut content {
-            OpenedBackupFile::Parts(file) => file.read_genesis(workspace)?,
+            OpenedBackupFile::Parts(file) => file.read_genesis(workspace.clone())?,
             OpenedBackupFile::LegacySnapshot(_) => None,
         };
-        Ok(Self { path: path.to_owned(), workspace: workspace.to_owned(), content, files, genesis })
+        Ok(Self { path: path.to_owned(), workspace, content, files, genesis })
     }
 
     /// The genesis of the chain, which may lack its accounts; `None` in a backup of an earlier
@@ -117,7 +121,7 @@ impl BackupReader {
         let OpenedBackupFile::Parts(mut file) = self.content else { return Ok(None) };
         let Some(mut genesis) = self.genesis else { return Ok(None) };
         if !genesis.has_accounts() {
-            genesis.accounts = file.parse_genesis(&self.workspace)?.accounts;
+            genesis.accounts = file.parse_genesis(self.workspace)?.accounts;
         }
         if !genesis.has_accounts() {
             return Err(damaged_backup_error(
