@@ -56,11 +56,11 @@ pub(crate) use file_removal::{
 pub(crate) use layout::DataFolderKind;
 pub(crate) use unflushed_directory::is_unflushed;
 
-use crate::{AtomicFileWriter, StorageError};
+use crate::{AtomicFileWriter, StorageError, error::GENESIS_ADVICE};
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{ClusterGenesis, GenesisError, GenesisWorkspace};
 use file_digest::{COPY_BUFFER_BYTES, DigestingStream, FileDigest};
-use genesis_config_reader::read_text_without_allocation;
+use genesis_config_reader::{read_text_around_allocation, read_text_without_allocation};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, TryLockError},
@@ -75,7 +75,6 @@ pub(crate) const LOCK_FILE: &str = "LOCK";
 const GENESIS_FILE: &str = "genesis.json";
 /// The size above which a genesis file is not read again while it is unchanged.
 pub(crate) const LARGE_GENESIS_BYTES: u64 = 256 << 10;
-const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
 const IDENTITY_FILE: &str = "identity";
 /// The file that holds the number of the database generation in use. Each state transfer or restore
 /// creates a new generation.
@@ -241,7 +240,15 @@ impl DataDir {
             {
                 return Ok(rules);
             }
-            ClusterGenesis::from_stored_json_without_accounts(file, state_root)
+            ClusterGenesis::from_stored_json_without_accounts(&file, state_root).or_else(|error| {
+                // Damage among the accounts leaves the rules readable.
+                let text = read_text_around_allocation(&file);
+                let rules = text.and_then(|text| {
+                    ClusterGenesis::from_stored_json_without_accounts(text.as_bytes(), state_root)
+                        .ok()
+                });
+                rules.ok_or(error)
+            })
         })?
         .ok_or_else(|| self.not_initialised_error())
     }

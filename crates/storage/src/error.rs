@@ -7,6 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The remedies for a missing or damaged `genesis.json`.
+pub(crate) const GENESIS_ADVICE: &str = "Put the file back, copy it from another member's data \
+    directory, or create a new data directory from the chain's original genesis file and copy it \
+    from there";
+
 /// An error of the store. A failed write means that this node must stop, unless
 /// [`Self::is_out_of_space`] returns `true`.
 #[derive(Debug, thiserror::Error)]
@@ -176,7 +181,7 @@ pub enum StorageError {
         expected: B256,
     },
     /// `genesis.json` cannot be used.
-    #[error("{} (put the file back, or copy it from another member): {source}", path.display())]
+    #[error("{}: {source}. {GENESIS_ADVICE}", path.display())]
     InvalidGenesis {
         /// The path of the genesis file.
         path: PathBuf,

@@ -17,6 +17,7 @@ mod engine_api;
 mod engine_driven_chains;
 mod execution_audit;
 mod failover;
+mod first_state;
 mod full_disk;
 mod hardfork_activation;
 pub(crate) mod harness;

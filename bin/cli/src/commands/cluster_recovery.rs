@@ -12,7 +12,18 @@ use std::{collections::BTreeSet, process::ExitCode};
 
 pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let ClusterRecoveryArgs { datadir, force_new_cluster, accept_log_loss, cluster_name } = args;
-    let mut maintenance = MaintenanceStore::open(datadir, StoreOptions::default())?;
+    let (mut maintenance, first_state_damage) =
+        MaintenanceStore::open_for_recovery(datadir, StoreOptions::default())?;
+    if let Some(damage) = first_state_damage {
+        terminal_output::print_warning(&format!(
+            "the accounts in genesis.json are damaged. A recovery needs only its rules, which are intact, but \
+             backups fail until the file is replaced: {damage}"
+        ));
+        if *force_new_cluster || *accept_log_loss {
+            maintenance.accept_damaged_first_state()?;
+        }
+    }
+
     let survivor = offline::read_raft_log_summary(&maintenance)?;
     let id = node_number_from_raft_id(maintenance.identity().node_id);
     let is_only_voter = survivor.voters.iter().copied().map(node_number_from_raft_id).eq([id]);

@@ -50,11 +50,16 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
 }
 
 fn open_for_maintenance(args: &DbArgs) -> anyhow::Result<MaintenanceStore> {
+    build_thread_pool(args)?;
+    MaintenanceStore::open(&args.datadir, StoreOptions::default()).map_err(explain_locked_datadir)
+}
+
+fn build_thread_pool(args: &DbArgs) -> anyhow::Result<()> {
     if let Some(threads) = args.threads {
         // The global pool can be built only once, and a process runs only one command.
         rayon::ThreadPoolBuilder::new().num_threads(threads).build_global()?;
     }
-    MaintenanceStore::open(&args.datadir, StoreOptions::default()).map_err(explain_locked_datadir)
+    Ok(())
 }
 
 fn explain_locked_datadir(error: StorageError) -> anyhow::Error {
@@ -180,9 +185,9 @@ fn scrub_blocks(maintenance: &MaintenanceStore) -> anyhow::Result<Vec<DataCorrup
 /// Repairs stored blocks and their index. Returns the open data directory, the damage found, and
 /// the damage that remains.
 fn repair_blocks(
+    maintenance: MaintenanceStore,
     args: &DbRepairArgs,
 ) -> anyhow::Result<(MaintenanceStore, Vec<DataCorruptionReport>, Vec<DataCorruptionReport>)> {
-    let maintenance = open_for_maintenance(&args.db)?;
     let found = scrub_blocks(&maintenance)?;
     if found.is_empty() {
         return Ok((maintenance, found, Vec::new()));
@@ -225,7 +230,12 @@ fn scrub_state_and_locate_damage(
 }
 
 fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let (mut maintenance, mut found, mut remaining) = repair_blocks(args)?;
+    build_thread_pool(&args.db)?;
+    let (maintenance, first_state_damage) =
+        MaintenanceStore::open_for_recovery(&args.db.datadir, StoreOptions::default())
+            .map_err(explain_locked_datadir)?;
+
+    let (mut maintenance, mut found, mut remaining) = repair_blocks(maintenance, args)?;
     let report = scrub_state_and_locate_damage(&mut maintenance)?;
     for damage in &report.damage {
         terminal_output::print_progress(&damage.to_string());
@@ -275,6 +285,9 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
         OutputFormat::Text => {
             terminal_output::print_result(&format_repair_report(&repaired, found.is_empty()))
         }
+    }
+    if let Some(damage) = first_state_damage {
+        return Err(anyhow::Error::new(damage).context("the genesis file is still damaged"));
     }
     Ok(repaired.report.is_clean())
 }

@@ -97,7 +97,13 @@ fn progress_logger(work: &'static str) -> impl FnMut(state_transfer::StateTransf
 }
 
 fn open_for_repair(datadir: &Path) -> Result<MaintenanceStore, NodeError> {
-    Ok(retry_while_locked(|| MaintenanceStore::open(datadir, StoreOptions::default()))?)
+    let (maintenance, damage) = retry_while_locked(|| {
+        MaintenanceStore::open_for_recovery(datadir, StoreOptions::default())
+    })?;
+    if let Some(error) = damage {
+        tracing::warn!(%error, "the state cannot be rebuilt from the genesis");
+    }
+    Ok(maintenance)
 }
 
 /// Opens a directory once the node that has just stopped has released its lock.

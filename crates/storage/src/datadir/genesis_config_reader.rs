@@ -13,19 +13,28 @@ const ALLOCATION_END: &str = "\n  }";
 
 /// Returns a large genesis file's text with an empty `alloc`, or `None` if it has another layout.
 pub(super) fn read_text_without_allocation(file: &File) -> Option<String> {
-    let tail_start =
-        file.metadata().ok()?.len().checked_sub(2 * SEARCH_WINDOW_BYTES)? + SEARCH_WINDOW_BYTES;
-    let read = |offset| {
-        let mut bytes = vec![0; SEARCH_WINDOW_BYTES as usize];
+    if file.metadata().ok()?.len() < 2 * SEARCH_WINDOW_BYTES {
+        return None;
+    }
+    read_text_around_allocation(file)
+}
+
+/// Like [`read_text_without_allocation`], for a file of any size. The accounts may be damaged.
+pub(super) fn read_text_around_allocation(file: &File) -> Option<String> {
+    let file_bytes = file.metadata().ok()?.len();
+    let read = |offset: u64| {
+        let mut bytes = vec![0; file_bytes.checked_sub(offset)?.min(SEARCH_WINDOW_BYTES) as usize];
         file.read_exact_at(&mut bytes, offset).ok()?;
-        String::from_utf8(bytes).ok()
+        Some(String::from_utf8_lossy(&bytes).into_owned())
     };
+
     let head = read(0)?;
-    let tail = read(tail_start)?;
     let (before, _) =
         head.split_once(ALLOCATION_START).filter(|(before, _)| before.contains(CONFIG_START))?;
+    let tail = read(file_bytes.saturating_sub(SEARCH_WINDOW_BYTES).max(before.len() as u64))?;
     let (_, after) = tail.split_once(ALLOCATION_END)?;
-    Some(format!("{before}{ALLOCATION_START}}}{after}"))
+    let text = format!("{before}{ALLOCATION_START}}}{after}");
+    (!text.contains(char::REPLACEMENT_CHARACTER)).then_some(text)
 }
 
 #[cfg(test)]

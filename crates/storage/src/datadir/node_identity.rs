@@ -5,11 +5,10 @@
 //! without its accounts. Earlier releases ignore that key.
 
 use super::{
-    DataDir, GENESIS_ADVICE, GENESIS_FILE, IDENTITY_FILE, LARGE_GENESIS_BYTES,
-    file_digest::FileDigest, genesis_summary::stored_rules_text, read_text_if_exists,
-    write_file_durably,
+    DataDir, GENESIS_FILE, IDENTITY_FILE, LARGE_GENESIS_BYTES, file_digest::FileDigest,
+    genesis_summary::stored_rules_text, read_text_if_exists, write_file_durably,
 };
-use crate::{NodeIdentity, StorageError};
+use crate::{NodeIdentity, StorageError, error::GENESIS_ADVICE};
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisWorkspace};
 use serde::{Deserialize, Serialize};
@@ -41,8 +40,8 @@ struct StoredGenesisConfig {
     /// The digest of the genesis file when its accounts were checked. Release 0.6.0 recorded none.
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<FileDigest>,
-    /// Whether the accounts in `genesis.json` had already been edited under an earlier release.
-    /// Such a directory still starts.
+    /// Whether the accounts in `genesis.json` had already been edited under an earlier release, or
+    /// a recovery has found them damaged. Such a directory still starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_edited_accounts: bool,
 }
@@ -146,7 +145,8 @@ impl DataDir {
     }
 
     /// Checks the accounts of the genesis file, unless it has the recorded version or digest.
-    /// Edited accounts are tolerated if an earlier release has accepted them. Without
+    /// Edited accounts are tolerated if an earlier release or a recovery has accepted them.
+    /// Without
     /// `trusts_version`, the file is always checksummed, which also finds damage.
     pub(crate) fn verify_accounts_or_record_rules(
         &self,
@@ -194,6 +194,23 @@ impl DataDir {
             return Ok(());
         }
         self.write_identity_file(&IdentityFile { identity, rules: Some(current) })
+    }
+
+    /// Records that the genesis file has these rules but wrong accounts, so that the member starts.
+    pub(crate) fn accept_damaged_accounts(
+        &self,
+        rules: &ClusterGenesis,
+    ) -> Result<(), StorageError> {
+        // A start skips an unreadable part of the file for as long as the record is unchanged.
+        let Ok(digest) = self.genesis_digest() else { return Ok(()) };
+        let record = StoredGenesisConfig {
+            has_edited_accounts: true,
+            ..StoredGenesisConfig::new(rules, self.large_genesis_version(), digest)
+        };
+        self.write_identity_file(&IdentityFile {
+            identity: self.read_identity()?,
+            rules: Some(record),
+        })
     }
 
     /// Returns the digest of the verified genesis file, if there is one, and the first state root.

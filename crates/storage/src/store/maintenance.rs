@@ -89,9 +89,37 @@ impl MaintenanceStore {
     ///
     /// # Errors
     /// [`StorageError::DataDirLocked`] while a node runs over it; any error of the log or the
-    /// chain, without which the shards cannot be checked.
+    /// chain, without which the shards cannot be checked; any damage of the genesis file.
     pub fn open(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
-        Self::open_environments(datadir, options).map_err(StorageError::into_inaccessible)
+        match Self::open_for_recovery(datadir, options)? {
+            (maintenance, None) => Ok(maintenance),
+            (_, Some(damage)) => Err(damage),
+        }
+    }
+
+    /// Like [`Self::open`], but needs only the rules of the genesis file to be intact. Also returns
+    /// the damage of its accounts, if there is any.
+    pub fn open_for_recovery(
+        datadir: &Path,
+        options: StoreOptions,
+    ) -> Result<(Self, Option<StorageError>), StorageError> {
+        let maintenance =
+            Self::open_environments(datadir, options).map_err(StorageError::into_inaccessible)?;
+        let Self { dir, genesis, .. } = &maintenance;
+        match dir.verify_accounts_or_record_rules(genesis, false) {
+            Ok(()) => Ok((maintenance, None)),
+            Err(error) if matches!(&error, StorageError::Io { path, .. } if *path != dir.genesis_path()) => {
+                Err(error.into_inaccessible())
+            }
+            Err(error) if error.is_out_of_space() => Err(error),
+            Err(damage) => Ok((maintenance, Some(damage.into_inaccessible()))),
+        }
+    }
+
+    /// Lets the member start although the accounts in its genesis file are damaged. Its backups
+    /// fail until that file is replaced.
+    pub fn accept_damaged_first_state(&self) -> Result<(), StorageError> {
+        self.dir.accept_damaged_accounts(&self.genesis)
     }
 
     fn open_environments(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
@@ -115,7 +143,6 @@ impl MaintenanceStore {
             .read_meta()?
             .ok_or_else(|| StorageError::unrepairable(place(), "the chain is empty"))?;
         dir.verify_genesis(&genesis, meta.genesis)?;
-        dir.verify_accounts_or_record_rules(&genesis, false)?;
         ensure_chain_not_outdated(&dir, &generation, &chain, &log, options)?;
         migrate::blocks::register_legacy_blocks(&chain)?;
         migrate::blocks::convert_legacy_blocks(&chain)?;

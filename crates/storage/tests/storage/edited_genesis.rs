@@ -137,3 +137,55 @@ fn large_genesis_alloc_is_verified_again_only_when_the_file_mtime_changes() {
         assert_eq!(MaintenanceStore::open(dir.path(), options(8)).is_err(), *text == edited);
     }
 }
+
+#[test]
+fn recovery_needs_intact_rules_and_lets_a_member_with_damaged_accounts_start() {
+    let save = |store: &Store, path: &Path| {
+        save_backup_to_file(&mut store.state_transfer_donor(), path, &mut |_| {})
+    };
+    // A small file is parsed as a whole, and a large one only at its ends.
+    for code_bytes in [1, 200_000] {
+        let account =
+            json!({ "balance": "0x1234", "code": format!("0x{}", "5b".repeat(code_bytes)) });
+        let alloc = json!({ format!("{:040x}", 1): account });
+        let file = json!({ "config": { "chainId": 4711 }, "gasLimit": "0x100000", "alloc": alloc });
+        let genesis = ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap();
+        // The bits give another digit, a control character, and invalid UTF-8.
+        for (word, bit) in
+            ["1234", "4711"].into_iter().flat_map(|word| [1, 0x20, 0x80].map(|bit| (word, bit)))
+        {
+            let case = format!("{code_bytes} {word} {bit}");
+            let dir = TempDir::new().unwrap();
+            let datadir = dir.path().join("data");
+            init_datadir(&datadir, &genesis, &IDENTITY).unwrap();
+            let path = datadir.join("genesis.json");
+            let original = fs::read_to_string(&path).unwrap();
+            let mut bytes = original.clone().into_bytes();
+            bytes[original.find(word).unwrap() + 1] ^= bit;
+            fs::write(&path, bytes).unwrap();
+            let modified = path.metadata().unwrap().modified().unwrap() + Duration::from_secs(2);
+            fs::File::open(&path).unwrap().set_modified(modified).unwrap();
+
+            assert!(MaintenanceStore::open(&datadir, options(8)).is_err(), "{case}");
+            let opened = MaintenanceStore::open_for_recovery(&datadir, options(8));
+            if word == "4711" {
+                assert!(opened.unwrap_err().to_string().contains("genesis.json"), "{case}");
+                continue;
+            }
+            let (maintenance, damage) = opened.expect(&case);
+            assert!(damage.unwrap().to_string().contains("original genesis file"), "{case}");
+            assert_eq!(maintenance.genesis().hash(), genesis.hash());
+            maintenance.accept_damaged_first_state().unwrap();
+            drop(maintenance);
+
+            let store = Store::open_with_options(&datadir, options(8)).expect(&case);
+            let backup = dir.path().join("backup");
+            let error = save(&store, &backup).unwrap_err().to_string();
+            assert!(error.contains("original genesis file"), "{case}: {error}");
+            fs::write(&path, original).unwrap();
+            save(&store, &backup).expect(&case);
+            drop(store);
+            MaintenanceStore::open(&datadir, options(8)).expect(&case);
+        }
+    }
+}
