@@ -448,3 +448,36 @@ fn forecast_without_a_price_offers_the_base_fee_and_pays_nothing() {
     let accounts = node.call("debug_traceCall", json!([call, "pending", tracer]));
     assert!(accounts[ALICE].is_object(), "{accounts}");
 }
+
+#[test]
+fn forecast_keeps_a_price_of_zero_that_its_request_names() {
+    let home = tempfile::tempdir().unwrap();
+    let node = start_manual_node(home.path(), "dev");
+    // The contract reverts unless `GASPRICE` and `BASEFEE` are zero.
+    set_code(&node, CONTRACT, "3a4817600757005b60006000fd");
+    let call = json!({ "from": ALICE, "to": CONTRACT });
+
+    for has_pool in [false, true] {
+        if has_pool {
+            node.call("eth_sendTransaction", json!([{ "from": ALICE, "to": ALICE }]));
+        }
+        for (fees, is_zero) in [
+            (json!({}), false),
+            (json!({ "gasPrice": "0x0" }), true),
+            (json!({ "maxFeePerGas": "0x0" }), true),
+            (json!({ "maxFeePerGas": "0x0", "maxPriorityFeePerGas": "0x0" }), true),
+        ] {
+            for (method, tag) in [
+                ("eth_call", "pending"),
+                ("eth_estimateGas", "latest"),
+                ("eth_estimateGas", "pending"),
+                ("eth_createAccessList", "latest"),
+                ("eth_createAccessList", "pending"),
+            ] {
+                let result = node.try_call(method, json!([merge_objects(&call, &fees), tag]));
+                let has_succeeded = result.is_ok_and(|result| result["error"].is_null());
+                assert_eq!(has_succeeded, is_zero, "{method} at {tag}, {fees}, pool: {has_pool}");
+            }
+        }
+    }
+}

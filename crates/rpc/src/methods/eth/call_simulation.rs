@@ -275,7 +275,7 @@ impl<'a> CallSimulation<'a> {
 
     /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
     /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
-    /// blobs. In a forecast, such a request sees the block's fees.
+    /// blobs. In a forecast, a request sees the block's fees unless it names a price of zero.
     pub fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
         if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
@@ -295,6 +295,7 @@ impl<'a> CallSimulation<'a> {
         }
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
         let base_fee = u128::from(self.env.block_env.basefee);
+        let names_price = request.max_fee_per_gas.or(request.gas_price).is_some();
         let cap = request.max_fee_per_gas;
         let tip = request.max_priority_fee_per_gas;
         let cap_below_base_fee = cap.filter(|fee| (1..base_fee).contains(fee));
@@ -315,7 +316,7 @@ impl<'a> CallSimulation<'a> {
         tx.gas_price = cap_below_base_fee.unwrap_or(tx.gas_price);
         tx.max_fee_per_blob_gas = blob_fee_cap.unwrap_or(0);
         if self.is_forecast && !self.call_rules.waives_base_fee {
-            self.waive_fees_if_unpriced(&mut tx)?;
+            self.waive_fees_if_unpriced(&mut tx, names_price)?;
         }
         self.waive_blob_fee_if_unpriced(&tx);
         if tx.kind.is_create() && self.env.cfg_env.spec >= SpecId::AMSTERDAM {

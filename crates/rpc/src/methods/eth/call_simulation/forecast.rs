@@ -94,9 +94,15 @@ impl<'a> CallSimulation<'a> {
     }
 
     /// Lets a transaction without a gas price offer the block's fees, and not pay them. It then
-    /// sees the real base fee, and a gas price that is not below it.
-    pub(super) fn waive_fees_if_unpriced(&mut self, tx: &mut TxEnv) -> RpcResult<()> {
-        let is_unpriced = tx.gas_price == 0 && tx.gas_priority_fee.unwrap_or(0) == 0;
+    /// sees the real base fee, and a gas price that is not below it. A price that the request names
+    /// stays, even if it is zero.
+    pub(super) fn waive_fees_if_unpriced(
+        &mut self,
+        tx: &mut TxEnv,
+        names_price: bool,
+    ) -> RpcResult<()> {
+        let is_unpriced =
+            !names_price && tx.gas_price == 0 && tx.gas_priority_fee.unwrap_or(0) == 0;
         // A waiver also skips the check of the value, whose error must stay geth's.
         let is_waived = is_unpriced
             && self.env.block_env.basefee > 0
