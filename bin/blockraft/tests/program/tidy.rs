@@ -414,7 +414,9 @@ fn documentation_links_and_paths_exist() {
     for file in ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"] {
         for word in read(file).split('`').skip(1).step_by(2) {
             let named = PLACES.iter().any(|place| word.starts_with(place));
-            if named && !root().join(word).exists() {
+            // A script may be followed by its arguments.
+            let path = word.split_once(' ').map_or(word, |(script, _)| script);
+            if named && !root().join(path).exists() {
                 violations.push(format!("{file}: `{word}`"));
             }
         }
