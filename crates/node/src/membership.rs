@@ -1,6 +1,7 @@
 //! Bootstrapping a cluster, joining it, and changing its members.
 
 pub(crate) mod bootstrap;
+mod change_probes;
 pub(crate) mod changes;
 pub(crate) mod discovery_handshake;
 pub(crate) mod leader_discovery;

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     follow::FollowService,
+    health::peer_monitor::PeerMonitor,
     membership::changes::{self, MembershipCommand, MembershipCommandResponse},
-    peers::PeerClient,
     settings::{self, ClusterSettings, SettingsService},
 };
 use alloy_primitives::B256;
@@ -40,7 +40,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles the requests on the operator's socket, with the services that they need.
 pub(crate) struct OperatorRequestHandler {
-    pub(crate) peers: PeerClient,
+    pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) backups: BackupService,
     pub(crate) settings: SettingsService,
     pub(crate) follow: Arc<FollowService>,
@@ -177,8 +177,7 @@ impl OperatorRequestHandler {
         // Decoding bytes reuses the decoders of the peers' messages.
         let response = match serde_json::from_slice(request.as_bytes())? {
             OperatorRequest::Members(command) => encode_json_line(
-                &changes::execute_membership_command(&self.peers, &self.backups.store, &command)
-                    .await,
+                &changes::execute_membership_command(&self.monitor, &command).await,
             ),
             OperatorRequest::Backup => return self.backups.serve_backup(stream).await,
             OperatorRequest::Settings(command) => {

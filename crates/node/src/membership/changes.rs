@@ -3,8 +3,12 @@
 //! numbers ([`node_number_from_raft_id`]); while a machine that lost its log catches up, two Raft
 //! ids have its number.
 
+use super::change_probes::probe_members;
 use crate::{
-    health::cluster_status::{cluster_status_from_raft, members_not_dialled},
+    health::{
+        cluster_status::{cluster_status_from_raft, members_not_dialled},
+        peer_monitor::PeerMonitor,
+    },
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, wire_messages,
@@ -74,7 +78,10 @@ pub(crate) enum MembershipCommandResponse {
 pub(crate) const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long adding a member waits for a moved cluster to record its addresses.
 const RELOCATION_WAIT_MAX: Duration = Duration::from_secs(4);
-const RELOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long removing a voter waits for a majority of the others to respond.
+const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The interval between the checks of a command that waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TypedPeerRequest for MembershipCommand {
     const KIND: PeerMessageKind = PeerMessageKind::Membership;
@@ -103,13 +110,13 @@ impl LeaderRequest for MembershipCommand {
 
 /// Executes a membership command on the leader, forwarding it if necessary.
 pub(crate) async fn execute_membership_command(
-    peers: &PeerClient,
-    store: &Store,
+    monitor: &PeerMonitor,
     command: &MembershipCommand,
 ) -> MembershipCommandResponse {
     let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
-    match peers
-        .request_from_leader(command, || execute_as_leader(peers, store, command), deadline)
+    match monitor
+        .peers
+        .request_from_leader(command, || execute_as_leader(monitor, command), deadline)
         .await
     {
         Ok(response) => response,
@@ -122,21 +129,20 @@ pub(crate) async fn execute_membership_command(
 
 /// Responds to a membership command that an operator gave another member.
 pub(crate) async fn respond_to_membership_command(
-    peers: &PeerClient,
-    store: &Store,
+    monitor: &PeerMonitor,
     request: &[u8],
 ) -> Result<Bytes, PeerHandlerError> {
     Ok(wire_messages::to_json(
-        &execute_as_leader(peers, store, &wire_messages::from_json(request)?).await,
+        &execute_as_leader(monitor, &wire_messages::from_json(request)?).await,
     ))
 }
 
 /// Executes a membership command, if this node leads.
 async fn execute_as_leader(
-    peers: &PeerClient,
-    store: &Store,
+    monitor: &PeerMonitor,
     command: &MembershipCommand,
 ) -> MembershipCommandResponse {
+    let peers = &monitor.peers;
     if matches!(command, MembershipCommand::Add { .. }) && !wait_for_relocation(peers).await {
         return MembershipCommandResponse::Refused(
             "the cluster's addresses have changed, and the new ones are not recorded yet: try again"
@@ -145,12 +151,14 @@ async fn execute_as_leader(
     }
 
     let raft = &peers.raft;
-    let status = raft.status().borrow().clone();
+    let (status, verdict) = check_command(monitor, command).await;
     if !status.is_leader() {
         return MembershipCommandResponse::NotLeader;
     }
-    if let Err(reason) = validate_command(command, &status) {
-        if is_in_effect(command, &status) && !removes_unknown_node(command, store).await {
+    if let Err(reason) = verdict {
+        if is_in_effect(command, &status)
+            && !removes_unknown_node(command, &monitor.chain.store).await
+        {
             return confirm_already_in_effect(raft, command, &status, &reason).await;
         }
         return MembershipCommandResponse::Refused(reason.to_string());
@@ -175,12 +183,48 @@ async fn execute_as_leader(
     }
 }
 
+/// Validates a command against new probes, until it is valid or its wait has ended. Returns the
+/// last verdict, and the status to which it applies.
+async fn check_command(
+    monitor: &PeerMonitor,
+    command: &MembershipCommand,
+) -> (RaftStatus, Result<(), MembershipCommandRefusal>) {
+    let started_at = Instant::now();
+    loop {
+        let ids = members_to_probe(command, &monitor.raft.borrow());
+        let responses = probe_members(monitor, ids).await;
+
+        let status = monitor.raft.borrow().clone();
+        let verdict = validate_command(command, &status, &responses);
+        let may_wait =
+            verdict.as_ref().is_err_and(|reason| started_at.elapsed() < reason.wait_max(command));
+        if !may_wait || !status.is_leader() {
+            return (status, verdict);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the other members on whose responses a command depends.
+fn members_to_probe(command: &MembershipCommand, status: &RaftStatus) -> Vec<NodeId> {
+    let is_needed = |member: &&RaftMemberStatus| match *command {
+        MembershipCommand::Remove { id } => {
+            member.is_voter
+                && node_number_from_raft_id(member.id) != id
+                && members_with_number(status, id).any(|removed| removed.is_voter)
+        }
+        _ => false,
+    };
+    let needed = status.members.iter().filter(is_needed).map(|member| member.id);
+    needed.filter(|id| *id != status.id).collect()
+}
+
 /// Waits until the membership of a moved cluster has its new addresses, and returns whether it has.
 /// The address of a node that is added earlier would count as a former one, and never be dialled.
 async fn wait_for_relocation(peers: &PeerClient) -> bool {
     let recorded = async {
         while peers.transport.dial_policy().only.is_some() {
-            sleep(RELOCATION_POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout(RELOCATION_WAIT_MAX, recorded).await.is_ok()
@@ -347,11 +391,22 @@ enum MembershipCommandRefusal {
     NoQuorum { voter_count: usize, answering: usize },
 }
 
+impl MembershipCommandRefusal {
+    /// Returns how long a command waits for this reason to end.
+    fn wait_max(&self, command: &MembershipCommand) -> Duration {
+        match (self, command) {
+            (Self::NoQuorum { .. }, _) => REMOVAL_WAIT_MAX,
+            _ => Duration::ZERO,
+        }
+    }
+}
+
 /// Validates a membership command on the leader. Refuses one that is meaningless or would leave the
-/// cluster unable to commit.
+/// cluster unable to commit. `responses` are those to probes that were sent for this command.
 fn validate_command(
     command: &MembershipCommand,
     status: &RaftStatus,
+    responses: &BTreeSet<NodeId>,
 ) -> Result<(), MembershipCommandRefusal> {
     let members = &status.members;
     let member = |number: &u64| {
@@ -392,7 +447,11 @@ fn validate_command(
                 let is_remaining =
                     |m: &&RaftMemberStatus| m.is_voter && node_number_from_raft_id(m.id) != *id;
                 let remaining: Vec<_> = members.iter().filter(is_remaining).collect();
-                let answering = remaining.iter().filter(|m| m.is_responsive == Some(true)).count();
+                let answering = remaining
+                    .iter()
+                    .filter(|member| member.is_responsive == Some(true))
+                    .filter(|member| member.id == status.id || responses.contains(&member.id))
+                    .count();
                 refuse_if(remaining.is_empty(), MembershipCommandRefusal::LastVoter(*id))?;
                 refuse_if(
                     2 * answering <= remaining.len(),
@@ -443,139 +502,4 @@ impl From<LeadershipTransferError> for MembershipCommandResponse {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use blockraft_raft::{RaftMemberStatus, RaftRole};
-
-    /// Node 1 leads; 2 and 3 vote, but 3 does not respond; 4 does not vote yet and has half of the
-    /// log.
-    fn leader_status() -> RaftStatus {
-        let member = |id: NodeId, is_voter, matched_index, answers| RaftMemberStatus {
-            id,
-            addresses: MemberAddresses {
-                raft_addr: format!("r{id}:1"),
-                rpc_addr: format!("r{id}:2"),
-            },
-            is_voter,
-            matched_index: Some(matched_index),
-            is_responsive: Some(answers),
-        };
-        RaftStatus {
-            id: 1,
-            role: RaftRole::Leader,
-            leader: Some(1),
-            last_log_index: Some(10_000),
-            members: vec![
-                member(1, true, 10_000, true),
-                member(2, true, 9_999, true),
-                member(3, true, 20, false),
-                member(4, false, 5_000, true),
-            ],
-            ..RaftStatus::default()
-        }
-    }
-
-    fn add_command(id: NodeId, raft_addr: &str) -> MembershipCommand {
-        MembershipCommand::Add { id, raft_addr: raft_addr.to_owned(), rpc_addr: "new:2".to_owned() }
-    }
-
-    #[test]
-    fn safe_membership_changes_are_accepted() {
-        let mut caught_up = leader_status();
-        caught_up.members[3].matched_index = Some(9_990);
-        for command in [
-            MembershipCommand::List,
-            add_command(5, "new:1"),
-            MembershipCommand::Promote { id: 4 },
-            MembershipCommand::Remove { id: 3 },
-            MembershipCommand::Remove { id: 4 },
-            MembershipCommand::MoveLeader { to: None },
-            MembershipCommand::MoveLeader { to: Some(2) },
-        ] {
-            assert_eq!(validate_command(&command, &caught_up), Ok(()), "{command:?}");
-        }
-    }
-
-    #[test]
-    fn unsafe_membership_changes_are_rejected_with_a_reason() {
-        for (command, reason) in [
-            (add_command(0, "new:1"), "a node id must be 1 or more"),
-            (add_command(4, "new:1"), "node 4 is already a member"),
-            (add_command(5, "r2:1"), "the address r2:1 is already used by node 2"),
-            (MembershipCommand::Promote { id: 5 }, "node 5 is not a member"),
-            (MembershipCommand::Promote { id: 2 }, "node 2 is already a voter"),
-            (
-                MembershipCommand::Promote { id: 4 },
-                "node 4 is still 5000 log entries behind the leader: retry when it has caught up",
-            ),
-            (MembershipCommand::Remove { id: 5 }, "node 5 is not a member"),
-            (
-                MembershipCommand::Remove { id: 2 },
-                "only 1 of the 2 remaining voters are reachable, so the cluster would lose its \
-                 quorum: start the others first",
-            ),
-            (MembershipCommand::MoveLeader { to: Some(1) }, "node 1 is already the leader"),
-            (
-                MembershipCommand::MoveLeader { to: Some(3) },
-                "node 3 does not answer: check that it is running and reachable",
-            ),
-            (
-                MembershipCommand::MoveLeader { to: Some(4) },
-                "node 4 is not a voter: promote it first with `blockraft member promote`",
-            ),
-        ] {
-            assert_eq!(
-                validate_command(&command, &leader_status()).unwrap_err().to_string(),
-                reason
-            );
-        }
-        let mut never_started = leader_status();
-        never_started.members[3].matched_index = None;
-        let refused = validate_command(&MembershipCommand::Promote { id: 4 }, &never_started);
-        assert_eq!(refused, Err(MembershipCommandRefusal::Unresponsive(4)));
-        let mut single_member = leader_status();
-        single_member.members.truncate(1);
-        let refused = validate_command(&MembershipCommand::Remove { id: 1 }, &single_member);
-        assert_eq!(refused, Err(MembershipCommandRefusal::LastVoter(1)));
-    }
-
-    #[test]
-    fn command_is_in_effect_only_if_the_membership_matches_all_its_arguments() {
-        let add_fourth = |raft_addr: &str, rpc_addr: &str| MembershipCommand::Add {
-            id: 4,
-            raft_addr: raft_addr.to_owned(),
-            rpc_addr: rpc_addr.to_owned(),
-        };
-        for (command, expected) in [
-            (add_fourth("r4:1", "r4:2"), true),
-            (add_fourth("r4:1", "new:2"), false),
-            (add_fourth("new:1", "r4:2"), false),
-            (MembershipCommand::Promote { id: 2 }, true),
-            (MembershipCommand::Promote { id: 4 }, false),
-            (MembershipCommand::Promote { id: 5 }, false),
-            (MembershipCommand::Remove { id: 5 }, true),
-            (MembershipCommand::Remove { id: 2 }, false),
-            (MembershipCommand::MoveLeader { to: Some(1) }, true),
-            (MembershipCommand::MoveLeader { to: Some(3) }, false),
-            (MembershipCommand::MoveLeader { to: None }, false),
-        ] {
-            assert_eq!(is_in_effect(&command, &leader_status()), expected, "{command:?}");
-        }
-    }
-
-    #[test]
-    fn membership_wire_format_is_stable() {
-        wire_messages::assert_golden_bytes(
-            PeerMessageKind::Membership,
-            "request",
-            &add_command(5, "new:1").encode(),
-        );
-        let response =
-            MembershipCommandResponse::Done(Box::new(cluster_status_from_raft(&leader_status())));
-        wire_messages::assert_golden_bytes(
-            PeerMessageKind::Membership,
-            "response",
-            &wire_messages::to_json(&response),
-        );
-    }
-}
+mod tests;

@@ -159,7 +159,7 @@ impl NodeTaskHandles {
 
         let forwarded_call_handler = Arc::<OnceLock<ForwardedCallHandler>>::default();
         consensus.serve(
-            launcher.monitor,
+            launcher.monitor.clone(),
             Arc::new(PeerRequestRouter(Arc::new(PeerServices {
                 chain: chain.clone(),
                 builder: builder.clone(),
@@ -171,6 +171,7 @@ impl NodeTaskHandles {
                 development: development.clone(),
                 follow: follow.clone(),
                 introducer,
+                monitor: launcher.monitor,
                 fitness,
                 reporter: reporter.clone(),
                 forwarded_call_handler: forwarded_call_handler.clone(),
@@ -550,7 +551,7 @@ impl TaskLauncher<'_> {
         cluster: &watch::Receiver<ClusterStatus>,
     ) {
         let context = OperatorRequestHandler {
-            peers: self.peers.clone(),
+            monitor: self.monitor.clone(),
             backups: BackupService {
                 store: self.chain.store.clone(),
                 mode: self.mode,

@@ -7,7 +7,7 @@ use crate::{
     compat::unsupported_release,
     development::{DevCommandService, block_replay, fork_base},
     follow::FollowService,
-    health::leader_fitness::LeaderFitness,
+    health::{leader_fitness::LeaderFitness, peer_monitor::PeerMonitor},
     maintenance::block_storage,
     membership::{changes, discovery_handshake::PeerAddressAnnouncer},
     observe::remote_work_totals::WorkForPeersTotals,
@@ -58,6 +58,7 @@ pub(super) struct PeerServices {
     pub(super) development: DevCommandService,
     pub(super) follow: Arc<FollowService>,
     pub(super) introducer: Arc<PeerAddressAnnouncer>,
+    pub(super) monitor: Arc<PeerMonitor>,
     pub(super) fitness: Arc<LeaderFitness>,
     pub(super) reporter: Arc<ClusterReporter>,
     /// The handler of forwarded JSON-RPC calls; set once the RPC server runs.
@@ -98,11 +99,10 @@ impl PeerServices {
                 spawn_blocking(read).await.map_err(handler_error)?
             }
             .boxed(),
-            PeerMessageKind::Membership => async move {
-                changes::respond_to_membership_command(&self.peers, &self.chain.store, &payload)
-                    .await
+            PeerMessageKind::Membership => {
+                async move { changes::respond_to_membership_command(&self.monitor, &payload).await }
+                    .boxed()
             }
-            .boxed(),
             PeerMessageKind::Introduction => {
                 async move { self.introducer.respond(&payload) }.boxed()
             }

@@ -5,7 +5,7 @@ use crate::cluster::{
     distributed_execution::wait_for_agreed_leader,
     harness::{
         Devnet, DevnetNode, assert_same_chain, blockraft_command, eventually, latest_block_number,
-        rpc_call, run_on_datadir, signed_transfer, wait_for_receipt,
+        rpc_call, run_on_datadir, send_signal, signed_transfer, wait_for_receipt,
     },
 };
 use alloy_primitives::{Address, B256};
@@ -331,4 +331,27 @@ async fn two_wiped_members_do_not_bootstrap_a_second_chain() {
         Err(OperatorRequestError::NoLeader.to_string()),
         "a majority without a log elected one"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_directly_after_a_crash_or_a_hang_does_not_cost_the_majority() {
+    for signal in ["KILL", "STOP"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+        let leader = wait_for_agreed_leader(&net).await;
+        let failed = leader % 3 + 1;
+        let healthy = failed % 3 + 1;
+        let datadir = net.node(healthy).datadir.clone();
+
+        send_signal(net.node(failed).pid, signal);
+        for id in [healthy, leader] {
+            let refusal = run_member_command(&datadir, &["remove", &id.to_string()]).unwrap_err();
+            assert!(refusal.starts_with("only 1 of the 2 remaining voters"), "{refusal}");
+        }
+        let cluster = run_member_command(&datadir, &["remove", &failed.to_string()]).unwrap();
+        assert_eq!(voter_and_learner_ids(&cluster)[0].len(), 2);
+        if signal == "STOP" {
+            net.node(failed).kill();
+        }
+    }
 }
