@@ -210,6 +210,9 @@ pub const OPERATOR_REQUEST_BYTES_MAX: u64 = 20 * 1024 * 1024;
 /// Maximum number of log entries that a member may lack when it is promoted to voter, because
 /// commits may have to wait for them.
 pub const LEARNER_PROMOTION_LAG_ENTRIES_MAX: u64 = 256;
+/// How long `member promote` waits for a node to catch up and to dial the leader, in milliseconds.
+/// At the limit: refuses.
+pub const LEARNER_PROMOTION_WAIT_MS_MAX: u64 = 20_000;
 
 // Storage.
 

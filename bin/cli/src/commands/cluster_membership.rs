@@ -17,8 +17,12 @@ use crate::{
 use anyhow::Context;
 use blockraft_api::ClusterStatus;
 use blockraft_node::{membership::MembershipCommand, operator_api::change_members};
-use blockraft_primitives::NodeId;
-use std::{collections::BTreeSet, path::Path, process::ExitCode};
+use blockraft_primitives::{NodeId, limits::LEARNER_PROMOTION_WAIT_MS_MAX};
+use std::{collections::BTreeSet, path::Path, pin::pin, process::ExitCode, time::Duration};
+use tokio::time::timeout;
+
+/// How long a promotion runs before the command says what it waits for.
+const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (command, RunningNodeArgs { datadir }) = match command {
@@ -33,8 +37,8 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
             let last = ids.pop().context("specify at least one node id to promote")?;
             // Raft changes its voters one at a time.
             for id in ids {
-                let promotion = change_members(&node.datadir, MembershipCommand::Promote { id });
-                let cluster = create_runtime()?.block_on(promotion)?;
+                let cluster =
+                    send_command(&node.datadir, &MembershipCommand::Promote { id }, format)?;
                 if format == OutputFormat::Text
                     && let Some(warning) = cluster.warning
                 {
@@ -46,7 +50,7 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
         MemberCommand::Remove { id, node } => (MembershipCommand::Remove { id }, node),
         MemberCommand::MoveLeader { id, node } => (MembershipCommand::MoveLeader { to: id }, node),
     };
-    let cluster = create_runtime()?.block_on(change_members(&datadir, command.clone()))?;
+    let cluster = send_command(&datadir, &command, format)?;
     match format {
         OutputFormat::Json => terminal_output::print_json(&cluster),
         OutputFormat::Text => terminal_output::print_result(&format_member_command_result(
@@ -54,6 +58,27 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
         )?),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Sends a command to the running node, and explains a promotion that takes long.
+fn send_command(
+    datadir: &Path,
+    command: &MembershipCommand,
+    format: OutputFormat,
+) -> anyhow::Result<ClusterStatus> {
+    Ok(create_runtime()?.block_on(async {
+        let mut response = pin!(change_members(datadir, command.clone()));
+        if let (MembershipCommand::Promote { id }, OutputFormat::Text) = (command, format) {
+            if let Ok(response) = timeout(PROGRESS_DELAY, &mut response).await {
+                return response;
+            }
+            terminal_output::print_progress(&format!(
+                "waiting up to {} s until node {id} has caught up and can dial the leader",
+                LEARNER_PROMOTION_WAIT_MS_MAX / 1000
+            ));
+        }
+        response.await
+    })?)
 }
 
 /// Selects the only devnet that runs on this machine, if no directory is named and the packaged
@@ -109,7 +134,7 @@ fn format_member_command_result(
                 out += &start_instructions(*id, &genesis, &joining_flags);
             }
             out += &format!(
-                "\nthen, when `blockraft member list` shows no lag:\n  \
+                "\nthen, when `blockraft member list` shows it as ready:\n  \
                  blockraft member promote {id} --datadir {}",
                 shell_quote(datadir)
             );

@@ -240,9 +240,17 @@ pub(crate) fn write_member_table(out: &mut String, cluster: &ClusterStatus) -> s
             Some(false) => style_for_terminal(", no answer, has no vote", error_style),
             Some(true) | None => String::new(),
         };
+        let readiness = match member.ready {
+            Some(true) => "  ready".to_owned(),
+            Some(false) if unreachable_note.is_empty() => {
+                let reasons = escape_for_terminal(&member.unready_reasons.join("; "));
+                style_for_terminal(&format!("  not ready: {reasons}"), error_style)
+            }
+            Some(false) | None => String::new(),
+        };
         writeln!(
             out,
-            "{:>4}  {role}  {:<21}  {:<21}  {lag}{unreachable_note}{transfer}",
+            "{:>4}  {role}  {:<21}  {:<21}  {lag}{unreachable_note}{transfer}{readiness}",
             member.id,
             escape_for_terminal(&member.raft_addr),
             escape_for_terminal(&member.rpc_addr)

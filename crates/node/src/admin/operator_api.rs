@@ -177,7 +177,12 @@ impl OperatorRequestHandler {
         // Decoding bytes reuses the decoders of the peers' messages.
         let response = match serde_json::from_slice(request.as_bytes())? {
             OperatorRequest::Members(command) => encode_json_line(
-                &changes::execute_membership_command(&self.monitor, &command).await,
+                &changes::execute_membership_command(
+                    &self.monitor,
+                    &self.backups.cluster_status,
+                    &command,
+                )
+                .await,
             ),
             OperatorRequest::Backup => return self.backups.serve_backup(stream).await,
             OperatorRequest::Settings(command) => {

@@ -307,6 +307,7 @@ pub(crate) fn cluster_status_from_raft(raft: &RaftStatus) -> ClusterStatus {
                 voter: m.is_voter,
                 matched: m.matched_index,
                 answers: m.is_responsive,
+                ..MemberStatus::default()
             })
             .collect(),
         fault: None,

@@ -8,7 +8,10 @@
 use super::{
     build_failures::BuildFailures,
     peer_monitor::PeerMonitor,
-    probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
+    probe::{
+        HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness,
+        ReadinessReport,
+    },
     readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     retained_state_range::StateHistoryRange,
     supported_features::ReleaseCapabilities,
@@ -270,7 +273,12 @@ impl LeaderFitness {
 
     /// Responds to another member's probe. It never refuses one, because a refusal identifies an
     /// unsupported release.
-    pub(crate) fn respond_to_probe(&self, request: &[u8], cluster: &ClusterStatus) -> Bytes {
+    pub(crate) fn respond_to_probe(
+        &self,
+        sender: NodeId,
+        request: &[u8],
+        cluster: &ClusterStatus,
+    ) -> Bytes {
         let probe: HealthProbe = wire_messages::from_json(request).unwrap_or_default();
         let store = &self.chain.store;
         let point = self.monitor.local_chain_point();
@@ -281,13 +289,23 @@ impl LeaderFitness {
         let follow =
             self.monitor.follow_status().filter(|_| store.settings().is_following_upstream());
         let impediments = self.monitor.lock_table().local_impediments;
+        let cluster = cluster.still_valid_at(Instant::now(), point.number);
+        let readiness = probe.wants_readiness.then(|| {
+            let reached_at =
+                self.monitor.lock_table().rows.get(&sender).and_then(|row| row.probed_at);
+            ReadinessReport {
+                unready_reasons: cluster.unready_reasons(),
+                applied_index: raft.applied_index.unwrap_or(0),
+                reached_sender_ms_ago: reached_at.map(|at| at.elapsed().as_millis() as u64),
+            }
+        });
+
         let details = HealthProbeDetails {
             capabilities: ReleaseCapabilities::local().clone(),
             point,
             last_log_index,
             is_confirmed,
-            leads: cluster.still_valid_at(Instant::now(), point.number).leader
-                == Some(cluster.node_id),
+            leads: cluster.leader == Some(cluster.node_id),
             history: StateHistoryRange::from_store(store),
             leaderships: self.monitor.leadership_digest(),
             has_upstream: self.monitor.has_upstream,
@@ -298,6 +316,7 @@ impl LeaderFitness {
                 .and_then(|index| self.chain.head_journal.lock().head_at_index(index)),
             can_unwind: self.monitor.can_unwind(),
             impediments,
+            readiness,
         };
         let is_fit = self.unfit_reason.borrow().is_none();
         let unix_ms = BlockTimestampClock::wall_clock_ms();

@@ -25,6 +25,9 @@ pub(crate) struct HealthProbe {
     /// A log index at which the member's head block is also requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) index: Option<u64>,
+    /// Whether a [`ReadinessReport`] is also requested.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) wants_readiness: bool,
     /// Whether the sender's readiness depends on the response. The timeout is then doubled.
     #[serde(skip)]
     pub(crate) is_for_readiness: bool,
@@ -33,7 +36,7 @@ pub(crate) struct HealthProbe {
 impl HealthProbe {
     /// Creates a probe that queries the member's chain at the height and the log index of `point`.
     pub(super) fn for_chain_point(point: &HeadAtLogIndex) -> Self {
-        Self { block: Some(point.number), index: Some(point.index), is_for_readiness: false }
+        Self { block: Some(point.number), index: Some(point.index), ..Self::default() }
     }
 }
 
@@ -86,6 +89,21 @@ pub(crate) struct HealthProbeDetails {
     /// The parts of a write that the member cannot perform.
     #[serde(default, skip_serializing_if = "WriteImpediments::is_empty")]
     pub(crate) impediments: WriteImpediments,
+    /// The report that [`HealthProbe::wants_readiness`] requests; `None` before release 0.8.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) readiness: Option<ReadinessReport>,
+}
+
+/// A member's readiness, and whether it can dial the sender of a probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ReadinessReport {
+    /// The reasons why the member is not ready; empty if it is.
+    pub(crate) unready_reasons: Vec<String>,
+    /// The index of the last entry that the member has applied.
+    pub(crate) applied_index: u64,
+    /// The age of the member's last successful probe of the sender, in milliseconds.
+    pub(crate) reached_sender_ms_ago: Option<u64>,
 }
 
 impl HealthProbeDetails {
@@ -168,7 +186,8 @@ mod tests {
         wire_messages::assert_golden_bytes(
             PeerMessageKind::Fitness,
             "request",
-            &HealthProbe { block: Some(7), index: None, is_for_readiness: true }.encode(),
+            &HealthProbe { block: Some(7), is_for_readiness: true, ..HealthProbe::default() }
+                .encode(),
         );
         let unsupported = MemberHealthResponse { condition: CONDITION, details: None };
         let details = HealthProbeDetails {
@@ -185,6 +204,7 @@ mod tests {
             has_upstream: false,
             follow: None,
             impediments: WriteImpediments::default(),
+            readiness: None,
         };
         let supported = MemberHealthResponse { condition: CONDITION, details: Some(details) };
         for (name, response) in [("response", unsupported), ("response_with_details", supported)] {

@@ -1,17 +1,96 @@
 //! The probes with which the leader checks a membership command. Raft counts a member as responsive
 //! for three seconds after its last message, which is too long ago to stake the majority on.
 
-use crate::health::{peer_monitor::PeerMonitor, probe::HealthProbe};
-use blockraft_primitives::NodeId;
+use crate::health::{
+    peer_monitor::PeerMonitor,
+    probe::{HealthProbe, ReadinessReport},
+};
+use blockraft_api::ClusterStatus;
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_raft::RaftStatus;
 use futures::future::join_all;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use tokio::time::Instant;
 
-/// Probes members, and returns those that respond.
-pub(super) async fn probe_members(monitor: &PeerMonitor, ids: Vec<NodeId>) -> BTreeSet<NodeId> {
-    let probe = HealthProbe { is_for_readiness: true, ..HealthProbe::default() };
+/// How long a member may have failed to reach the leader before the list of members says so, in
+/// milliseconds. It probes the leader twice a second.
+const UNREACHED_LEADER_MS_MIN: u64 = 3_000;
+
+/// The members that have responded to a probe, each with its report unless its release has none.
+pub(super) type ProbeResponses = BTreeMap<NodeId, Option<ReadinessReport>>;
+
+/// Probes members, and returns their responses.
+pub(super) async fn probe_members(monitor: &PeerMonitor, ids: Vec<NodeId>) -> ProbeResponses {
+    let probe =
+        HealthProbe { wants_readiness: true, is_for_readiness: true, ..HealthProbe::default() };
     let probes = ids.into_iter().map(|id| async move {
-        monitor.probe(id, probe).await.ok()?;
-        Some(id)
+        let (_, details) = monitor.probe(id, probe).await.ok()?;
+        Some((id, details.readiness))
     });
     join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// Adds each member's readiness to the leader's `cluster`, which was built from `raft`.
+pub(super) async fn add_readiness(
+    monitor: &PeerMonitor,
+    own: &ClusterStatus,
+    raft: &RaftStatus,
+    cluster: &mut ClusterStatus,
+) {
+    let own = own.still_valid_at(Instant::now(), monitor.chain.store.head_number());
+    let responses = probe_members(monitor, monitor.peers.other_member_ids()).await;
+
+    let mut ids: Vec<_> = raft.members.iter().map(|member| member.id).collect();
+    ids.sort_by_key(|id| node_number_from_raft_id(*id));
+    for (member, id) in cluster.members.iter_mut().zip(ids) {
+        let reasons = if id == raft.id {
+            Some(own.unready_reasons())
+        } else {
+            unready_reasons(&responses, id)
+        };
+        member.ready = reasons.as_ref().map(Vec::is_empty);
+        member.unready_reasons = reasons.unwrap_or_default();
+    }
+}
+
+/// Returns why another member is not ready; `None` if its release does not report that.
+fn unready_reasons(responses: &ProbeResponses, id: NodeId) -> Option<Vec<String>> {
+    let Some(report) = responses.get(&id) else {
+        return Some(vec!["it does not respond".to_owned()]);
+    };
+    let report = report.as_ref()?;
+
+    let mut reasons = report.unready_reasons.clone();
+    if !reasons.is_empty()
+        && report.reached_sender_ms_ago.is_none_or(|age_ms| age_ms >= UNREACHED_LEADER_MS_MIN)
+    {
+        reasons.insert(0, "it cannot dial the leader".to_owned());
+    }
+    Some(reasons)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_blames_dialling_only_for_an_unready_member_that_has_not_reached_the_leader() {
+        let report = |reasons: &[&str], reached_sender_ms_ago| ReadinessReport {
+            unready_reasons: reasons.iter().map(ToString::to_string).collect(),
+            applied_index: 0,
+            reached_sender_ms_ago,
+        };
+        for (response, expected) in [
+            (None, Some("it does not respond")),
+            (Some(None), None),
+            (Some(Some(report(&[], None))), Some("")),
+            (Some(Some(report(&["full"], Some(400)))), Some("full")),
+            (Some(Some(report(&["full"], Some(9_000)))), Some("it cannot dial the leader; full")),
+            (Some(Some(report(&["full"], None))), Some("it cannot dial the leader; full")),
+        ] {
+            let responses = response.into_iter().map(|report| (2, report)).collect();
+            let reasons = unready_reasons(&responses, 2).map(|reasons| reasons.join("; "));
+            assert_eq!(reasons.as_deref(), expected);
+        }
+    }
 }

@@ -3,7 +3,7 @@
 //! numbers ([`node_number_from_raft_id`]); while a machine that lost its log catches up, two Raft
 //! ids have its number.
 
-use super::change_probes::probe_members;
+use super::change_probes::{ProbeResponses, add_readiness, probe_members};
 use crate::{
     health::{
         cluster_status::{cluster_status_from_raft, members_not_dialled},
@@ -17,7 +17,9 @@ use crate::{
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{
     NodeId,
-    limits::{LEARNER_PROMOTION_LAG_ENTRIES_MAX, NO_LEADER_TIMEOUT_MS},
+    limits::{
+        LEARNER_PROMOTION_LAG_ENTRIES_MAX, LEARNER_PROMOTION_WAIT_MS_MAX, NO_LEADER_TIMEOUT_MS,
+    },
     node_number_from_raft_id,
 };
 use blockraft_raft::{
@@ -28,7 +30,10 @@ use blockraft_storage::Store;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 
 /// An operator's command to list or change the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +85,7 @@ pub(crate) const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const RELOCATION_WAIT_MAX: Duration = Duration::from_secs(4);
 /// How long removing a voter waits for a majority of the others to respond.
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(1);
+const PROMOTION_WAIT_MAX: Duration = Duration::from_millis(LEARNER_PROMOTION_WAIT_MS_MAX);
 /// The interval between the checks of a command that waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -88,7 +94,10 @@ impl TypedPeerRequest for MembershipCommand {
     type Response = MembershipCommandResponse;
 
     fn timeout(&self) -> Duration {
-        2 * CHANGE_COMMIT_TIMEOUT
+        match self {
+            Self::Promote { .. } => PROMOTION_WAIT_MAX + 2 * CHANGE_COMMIT_TIMEOUT,
+            _ => 2 * CHANGE_COMMIT_TIMEOUT,
+        }
     }
 
     fn encode(&self) -> Bytes {
@@ -111,12 +120,13 @@ impl LeaderRequest for MembershipCommand {
 /// Executes a membership command on the leader, forwarding it if necessary.
 pub(crate) async fn execute_membership_command(
     monitor: &PeerMonitor,
+    own_status: &watch::Receiver<ClusterStatus>,
     command: &MembershipCommand,
 ) -> MembershipCommandResponse {
     let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
     match monitor
         .peers
-        .request_from_leader(command, || execute_as_leader(monitor, command), deadline)
+        .request_from_leader(command, || execute_as_leader(monitor, own_status, command), deadline)
         .await
     {
         Ok(response) => response,
@@ -130,16 +140,18 @@ pub(crate) async fn execute_membership_command(
 /// Responds to a membership command that an operator gave another member.
 pub(crate) async fn respond_to_membership_command(
     monitor: &PeerMonitor,
+    own_status: &watch::Receiver<ClusterStatus>,
     request: &[u8],
 ) -> Result<Bytes, PeerHandlerError> {
     Ok(wire_messages::to_json(
-        &execute_as_leader(monitor, &wire_messages::from_json(request)?).await,
+        &execute_as_leader(monitor, own_status, &wire_messages::from_json(request)?).await,
     ))
 }
 
 /// Executes a membership command, if this node leads.
 async fn execute_as_leader(
     monitor: &PeerMonitor,
+    own_status: &watch::Receiver<ClusterStatus>,
     command: &MembershipCommand,
 ) -> MembershipCommandResponse {
     let peers = &monitor.peers;
@@ -169,10 +181,15 @@ async fn execute_as_leader(
                 tracing::info!(?command, "applied an operator's membership command");
             }
             let status = raft.status().borrow().clone();
-            MembershipCommandResponse::Done(Box::new(ClusterStatus {
+            let mut cluster = ClusterStatus {
                 not_dialled: members_not_dialled(&status, &peers.transport),
                 ..cluster_status_from_raft(&status)
-            }))
+            };
+            if *command == MembershipCommand::List {
+                let own = own_status.borrow().clone();
+                add_readiness(monitor, &own, &status, &mut cluster).await;
+            }
+            MembershipCommandResponse::Done(Box::new(cluster))
         }
         Ok(Err(response)) => response,
         Err(_) => MembershipCommandResponse::Refused(format!(
@@ -192,10 +209,11 @@ async fn check_command(
     let started_at = Instant::now();
     loop {
         let ids = members_to_probe(command, &monitor.raft.borrow());
+        let age = started_at.elapsed();
         let responses = probe_members(monitor, ids).await;
 
         let status = monitor.raft.borrow().clone();
-        let verdict = validate_command(command, &status, &responses);
+        let verdict = validate_command(command, &status, &responses, age);
         let may_wait =
             verdict.as_ref().is_err_and(|reason| started_at.elapsed() < reason.wait_max(command));
         if !may_wait || !status.is_leader() {
@@ -208,6 +226,9 @@ async fn check_command(
 /// Returns the other members on whose responses a command depends.
 fn members_to_probe(command: &MembershipCommand, status: &RaftStatus) -> Vec<NodeId> {
     let is_needed = |member: &&RaftMemberStatus| match *command {
+        MembershipCommand::Promote { id } => {
+            !member.is_voter && node_number_from_raft_id(member.id) == id
+        }
         MembershipCommand::Remove { id } => {
             member.is_voter
                 && node_number_from_raft_id(member.id) != id
@@ -385,6 +406,11 @@ enum MembershipCommandRefusal {
     #[error("node {id} is still {lag} log entries behind the leader: retry when it has caught up")]
     Lagging { id: u64, lag: u64 },
     #[error(
+        "node {id} cannot dial the leader at {leader_address}, so it would never be ready or lead: \
+         open the Raft port of every member to it, and check that it resolves their names"
+    )]
+    CannotDial { id: u64, leader_address: String },
+    #[error(
         "only {answering} of the {voter_count} remaining voters are reachable, so the cluster \
          would lose its quorum: start the others first"
     )]
@@ -396,17 +422,23 @@ impl MembershipCommandRefusal {
     fn wait_max(&self, command: &MembershipCommand) -> Duration {
         match (self, command) {
             (Self::NoQuorum { .. }, _) => REMOVAL_WAIT_MAX,
+            (
+                Self::Unresponsive(_) | Self::Lagging { .. } | Self::CannotDial { .. },
+                MembershipCommand::Promote { .. },
+            ) => PROMOTION_WAIT_MAX,
             _ => Duration::ZERO,
         }
     }
 }
 
 /// Validates a membership command on the leader. Refuses one that is meaningless or would leave the
-/// cluster unable to commit. `responses` are those to probes that were sent for this command.
+/// cluster unable to commit. `responses` are those to probes that were sent when the
+/// command had this `age`.
 fn validate_command(
     command: &MembershipCommand,
     status: &RaftStatus,
-    responses: &BTreeSet<NodeId>,
+    responses: &ProbeResponses,
+    age: Duration,
 ) -> Result<(), MembershipCommandRefusal> {
     let members = &status.members;
     let member = |number: &u64| {
@@ -431,15 +463,7 @@ fn validate_command(
         MembershipCommand::Promote { id } => {
             let member = member(id)?;
             refuse_if(member.is_voter, MembershipCommandRefusal::AlreadyVoter(*id))?;
-            // A new leader assumes that all members respond, so this one must also have
-            // acknowledged entries.
-            let matched = member.matched_index.filter(|_| member.is_responsive == Some(true));
-            let matched = matched.ok_or(MembershipCommandRefusal::Unresponsive(*id))?;
-            let lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
-            refuse_if(
-                lag > LEARNER_PROMOTION_LAG_ENTRIES_MAX,
-                MembershipCommandRefusal::Lagging { id: *id, lag },
-            )?;
+            validate_promotion(member, status, responses, age)?;
         }
         MembershipCommand::Remove { id } => {
             member(id)?;
@@ -450,7 +474,7 @@ fn validate_command(
                 let answering = remaining
                     .iter()
                     .filter(|member| member.is_responsive == Some(true))
-                    .filter(|member| member.id == status.id || responses.contains(&member.id))
+                    .filter(|member| member.id == status.id || responses.contains_key(&member.id))
                     .count();
                 refuse_if(remaining.is_empty(), MembershipCommandRefusal::LastVoter(*id))?;
                 refuse_if(
@@ -474,6 +498,40 @@ fn validate_command(
         }
     }
     Ok(())
+}
+
+/// Checks that a learner has caught up, and has dialled the leader since the command began. Only
+/// the lag of its log is known of a release before 0.8.0.
+fn validate_promotion(
+    learner: &RaftMemberStatus,
+    status: &RaftStatus,
+    responses: &ProbeResponses,
+    age: Duration,
+) -> Result<(), MembershipCommandRefusal> {
+    let id = node_number_from_raft_id(learner.id);
+    let report = responses.get(&learner.id).ok_or(MembershipCommandRefusal::Unresponsive(id))?;
+    // This comes first, because such a node cannot pull the state either.
+    if let Some(report) = report
+        && report.reached_sender_ms_ago.is_none_or(|ms| Duration::from_millis(ms) >= age)
+    {
+        let leader = status.members.iter().find(|member| member.id == status.id);
+        let leader_address =
+            leader.map(|leader| leader.addresses.raft_addr.clone()).unwrap_or_default();
+        return Err(MembershipCommandRefusal::CannotDial { id, leader_address });
+    }
+
+    // A new leader assumes that all members respond, so this one must also have acknowledged
+    // entries.
+    let matched = learner.matched_index.filter(|_| learner.is_responsive == Some(true));
+    let matched = matched.ok_or(MembershipCommandRefusal::Unresponsive(id))?;
+    let mut lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
+    if let Some(report) = report {
+        lag = lag.max(status.applied_index.unwrap_or(0).saturating_sub(report.applied_index));
+    }
+    refuse_if(
+        lag > LEARNER_PROMOTION_LAG_ENTRIES_MAX,
+        MembershipCommandRefusal::Lagging { id, lag },
+    )
 }
 
 fn refuse_if(

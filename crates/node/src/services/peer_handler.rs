@@ -99,20 +99,20 @@ impl PeerServices {
                 spawn_blocking(read).await.map_err(handler_error)?
             }
             .boxed(),
-            PeerMessageKind::Membership => {
-                async move { changes::respond_to_membership_command(&self.monitor, &payload).await }
-                    .boxed()
+            PeerMessageKind::Membership => async move {
+                changes::respond_to_membership_command(&self.monitor, &self.cluster, &payload).await
             }
+            .boxed(),
             PeerMessageKind::Introduction => {
                 async move { self.introducer.respond(&payload) }.boxed()
             }
             PeerMessageKind::Settings => {
                 async move { self.settings.respond(&payload).await }.boxed()
             }
-            PeerMessageKind::Fitness => {
-                async move { Ok(self.fitness.respond_to_probe(&payload, &self.cluster_status())) }
-                    .boxed()
+            PeerMessageKind::Fitness => async move {
+                Ok(self.fitness.respond_to_probe(peer, &payload, &self.cluster_status()))
             }
+            .boxed(),
             PeerMessageKind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
             PeerMessageKind::Call => {
                 async move { self.serve_forwarded_call(&payload).await }.boxed()

@@ -356,6 +356,7 @@ fn stub_cluster_status() -> ClusterStatus {
         voter: true,
         matched: Some(9),
         answers: Some(true),
+        ..MemberStatus::default()
     };
     ClusterStatus {
         node_id: 1,

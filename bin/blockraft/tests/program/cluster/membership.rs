@@ -16,6 +16,7 @@ use std::{
     io::{BufRead, BufReader, Write},
     os::unix::net::UnixStream,
     path::Path,
+    process::Stdio,
     time::Duration,
 };
 
@@ -354,4 +355,39 @@ async fn removal_directly_after_a_crash_or_a_hang_does_not_cost_the_majority() {
             net.node(failed).kill();
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promotion_waits_for_its_node_and_the_list_shows_readiness() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_nodes(1, dir.path(), &["--block-time", "0"], &[]);
+    let datadir = net.nodes[0].datadir.clone();
+    let new = net.start_non_member(2, dir.path().join("node-2"));
+    let pid = new.pid;
+    let address = format!("2={}/{}", new.raft_addr, new.url.trim_start_matches("http://"));
+    send_signal(pid, "STOP");
+    run_member_command(&datadir, &["add", &address]).unwrap();
+
+    let listed = run_member_command(&datadir, &["list"]).unwrap();
+    assert_eq!(listed["members"][0]["ready"], true);
+    assert_eq!(listed["members"][1]["unreadyReasons"], json!(["it does not respond"]));
+
+    let mut command = blockraft_command(&["member", "promote", "2", "--datadir"]);
+    command.arg(&datadir).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut promotion = command.spawn().unwrap();
+    let mut progress = String::new();
+    let mut errors = BufReader::new(promotion.stderr.take().unwrap());
+    errors.read_line(&mut progress).unwrap();
+    send_signal(pid, "CONT");
+    let exit = promotion.wait().unwrap();
+    assert!(progress.starts_with("waiting up to 20 s until node 2"), "{progress}");
+    assert!(exit.success());
+
+    eventually("both voters are listed as ready", WAIT_TIMEOUT, async || {
+        let output = blockraft_command(&["member", "list", "--datadir"]).arg(&datadir).output();
+        let table = String::from_utf8(output.unwrap().stdout).unwrap();
+        let is_ready_voter = |line: &&str| line.ends_with("  ready") && !line.contains("learner");
+        (table.lines().filter(is_ready_voter).count() == 2).then_some(())
+    })
+    .await;
 }

@@ -1,5 +1,5 @@
-
 use super::*;
+use crate::health::probe::ReadinessReport;
 use blockraft_raft::{RaftMemberStatus, RaftRole};
 
 /// Node 1 leads; 2 and 3 vote, but 3 does not respond; 4 does not vote yet and has half of the
@@ -31,8 +31,48 @@ fn validate_with_all_responses(
     command: &MembershipCommand,
     status: &RaftStatus,
 ) -> Result<(), MembershipCommandRefusal> {
-    let responses = members_to_probe(command, status).into_iter().collect();
-    validate_command(command, status, &responses)
+    let responses = members_to_probe(command, status).into_iter().map(|id| (id, None)).collect();
+    validate_command(command, status, &responses, Duration::ZERO)
+}
+
+#[test]
+fn promotion_waits_for_a_learner_that_has_caught_up_and_dials_the_leader() {
+    let command = MembershipCommand::Promote { id: 4 };
+    let mut status = RaftStatus { applied_index: Some(10_000), ..leader_status() };
+    assert_eq!(members_to_probe(&command, &status), [4]);
+
+    for (matched, applied) in [(9_990, 9_990), (9_990, 5_000), (5_000, 5_000)] {
+        status.members[3].matched_index = Some(matched);
+        let lag = |index: u64| {
+            (index == 5_000).then_some(MembershipCommandRefusal::Lagging { id: 4, lag: 5_000 })
+        };
+        let cannot_dial =
+            || Some(MembershipCommandRefusal::CannotDial { id: 4, leader_address: "r1:1".into() });
+
+        for unready_reasons in [vec![], vec!["its disk is full".to_owned()]] {
+            let report = |reached_sender_ms_ago| ReadinessReport {
+                unready_reasons: unready_reasons.clone(),
+                applied_index: applied,
+                reached_sender_ms_ago,
+            };
+            for (claim, response, expected) in [
+                ("silent", None, Some(MembershipCommandRefusal::Unresponsive(4))),
+                ("an older release", Some(None), lag(matched)),
+                ("never dialled", Some(Some(report(None))), cannot_dial()),
+                ("dialled before the command", Some(Some(report(Some(1_500)))), cannot_dial()),
+                ("dialled since", Some(Some(report(Some(500)))), lag(applied)),
+            ] {
+                let responses = response.into_iter().map(|report| (4, report)).collect();
+                let refusal =
+                    validate_command(&command, &status, &responses, Duration::from_secs(1)).err();
+                assert_eq!(refusal, expected, "{claim}: {matched}, {applied}");
+                assert!(
+                    refusal.is_none_or(|reason| reason.wait_max(&command) == PROMOTION_WAIT_MAX)
+                );
+            }
+        }
+    }
+    assert_eq!(MembershipCommandRefusal::NotMember(4).wait_max(&command), Duration::ZERO);
 }
 
 #[test]
@@ -47,12 +87,15 @@ fn voter_is_removed_only_if_a_majority_of_the_others_responds_to_the_command() {
             for crashed_bits in 0..1_u64 << (voter_count - 1) {
                 let is_running = |id: &NodeId| *id == 1 || crashed_bits & (1 << (id - 2)) == 0;
                 let command = MembershipCommand::Remove { id: removed };
-                let responses =
-                    members_to_probe(&command, &status).into_iter().filter(is_running).collect();
+                let responses = members_to_probe(&command, &status)
+                    .into_iter()
+                    .filter(is_running)
+                    .map(|id| (id, None))
+                    .collect();
 
                 let running = (1..=voter_count).filter(is_running).filter(|id| *id != removed);
                 assert_eq!(
-                    validate_command(&command, &status, &responses).is_ok(),
+                    validate_command(&command, &status, &responses, Duration::ZERO).is_ok(),
                     2 * running.count() as u64 > voter_count - 1,
                     "{removed} of {voter_count}, crashed: {crashed_bits:b}"
                 );
