@@ -148,15 +148,22 @@ impl RaftHealthTask {
         }
     }
 
-    /// Whether this member leads, a majority responds to it, and no majority can dial it.
+    /// Whether this member leads, a majority responds to it, and no majority can dial it. If only
+    /// one voter fails to dial it while another succeeds, the fault is that voter's.
     fn is_unreachable_leader(&self, status: &RaftStatus) -> bool {
-        let others = peer_voter_ids(status);
-        let reports: Vec<_> =
-            others.iter().filter_map(|id| self.node.prober.last_response(*id)).collect();
-        let reaching = reports.iter().filter(|report| !report.unreached.contains(&status.id));
+        let (reaching_count, failing_count) = self.count_diallers(status, status.id);
         status.is_leader()
-            && forms_majority_with(reports.len(), status)
-            && !forms_majority_with(reaching.count(), status)
+            && forms_majority_with(reaching_count + failing_count, status)
+            && !forms_majority_with(reaching_count, status)
+            && (reaching_count == 0 || failing_count > 1)
+    }
+
+    /// Returns how many of the other responding voters can dial `target`, and how many cannot.
+    fn count_diallers(&self, status: &RaftStatus, target: NodeId) -> (usize, usize) {
+        let others = peer_voter_ids(status).into_iter().filter(|id| *id != target);
+        let reports: Vec<_> = others.filter_map(|id| self.node.prober.last_response(id)).collect();
+        let failing = reports.iter().filter(|report| report.unreached.contains(&target)).count();
+        (reports.len() - failing, failing)
     }
 
     /// Returns an electable member that does not share the fault. If there is none, this member
@@ -175,10 +182,14 @@ impl RaftHealthTask {
             let reached = others.filter(can_vote).filter(|id| !report.unreached.contains(id));
             // Entries that take long on every member are no reason to change the leader.
             let is_ahead = report.applied_index > status.applied_index;
+            // This member dials the target too. Without a majority, the target would hand back.
+            let (reaching_count, _) = self.count_diallers(status, target);
+            let is_reachable = forms_majority_with(reaching_count + 1, status);
             forms_majority_with(reached.count(), status)
+                && (fault != LeaderHealthFault::Unreachable || is_reachable)
                 && (fault != LeaderHealthFault::Stall(StalledRaftWorker::StateMachine) || is_ahead)
         };
-        self.node.choose_successor(status, is_better).await
+        self.node.choose_successor(status, is_better, |_, _| true).await
     }
 }
 
@@ -216,6 +227,6 @@ fn peer_voter_ids(status: &RaftStatus) -> Vec<NodeId> {
 }
 
 /// Returns whether one voter and `others` further voters form a majority.
-fn forms_majority_with(others: usize, status: &RaftStatus) -> bool {
+pub(super) fn forms_majority_with(others: usize, status: &RaftStatus) -> bool {
     2 * (others + 1) > status.members.iter().filter(|member| member.is_voter).count()
 }

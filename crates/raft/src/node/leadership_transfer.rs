@@ -1,6 +1,6 @@
 //! Leadership transfer.
 
-use super::RaftNode;
+use super::{RaftNode, health::forms_majority_with};
 use crate::{
     LeadershipTransferError, RaftStatus, network::HealthProbeResponse, runtime_abstraction::timeout,
 };
@@ -27,7 +27,16 @@ impl RaftNode {
         if let Some(to) = to.filter(|_| status.members.is_empty()) {
             return Err(LeadershipTransferError::NotVoter(to));
         }
-        match self.choose_successor(&status, |_, _| true).await {
+
+        // A voter that cannot dial a majority would not be elected. Its report may be outdated, so
+        // it remains the last choice.
+        let all = self.status.borrow().clone();
+        let can_campaign = |target: NodeId, report: &HealthProbeResponse| {
+            let others = all.members.iter().filter(|member| member.is_voter && member.id != target);
+            let reached = others.filter(|member| !report.unreached.contains(&member.id));
+            forms_majority_with(reached.count(), &all)
+        };
+        match self.choose_successor(&status, |_, _| true, can_campaign).await {
             Some(target) => self.transfer_leadership_to(target).await,
             None => Err(
                 to.map_or(LeadershipTransferError::NoTarget, LeadershipTransferError::Unresponsive)
@@ -36,11 +45,13 @@ impl RaftNode {
     }
 
     /// Probes the other voters. Returns the first suitable one to respond that has all committed
-    /// entries, or else the suitable one with the longest log. A stalled member is never suitable.
+    /// entries, or else the suitable one with the longest log. A stalled member is never suitable,
+    /// and one that is not preferred is chosen only if no other is suitable.
     pub(super) async fn choose_successor(
         &self,
         status: &RaftStatus,
         is_suitable: impl Fn(NodeId, &HealthProbeResponse) -> bool,
+        is_preferred: impl Fn(NodeId, &HealthProbeResponse) -> bool,
     ) -> Option<NodeId> {
         let probe_timeout = self.config.append_timeout();
         let voters =
@@ -52,14 +63,18 @@ impl RaftNode {
         }
         let mut best = None;
         while let Some((voter, report)) = responses.next().await {
-            if report.is_some_and(|report| !report.is_stalled && is_suitable(voter.id, &report)) {
-                best = best.max(Some((voter.matched_index, voter.id)));
-                if voter.matched_index >= status.committed_index {
+            if let Some(report) = report
+                && !report.is_stalled
+                && is_suitable(voter.id, &report)
+            {
+                let is_preferred = is_preferred(voter.id, &report);
+                best = best.max(Some((is_preferred, voter.matched_index, voter.id)));
+                if is_preferred && voter.matched_index >= status.committed_index {
                     break;
                 }
             }
         }
-        best.map(|(_, id)| id)
+        best.map(|(_, _, id)| id)
     }
 
     pub(super) async fn transfer_leadership_to(

@@ -115,6 +115,59 @@ fn unreachable_leader_keeps_leadership_if_no_successor_is_electable() {
 }
 
 #[test]
+fn members_that_cannot_dial_do_not_unseat_a_leader_that_the_others_reach() {
+    // The numbers of voters, of dead ones, and of those that cannot dial.
+    for (voter_count, dead_count, mute_count) in
+        [(3, 0, 1), (3, 1, 1), (4, 0, 1), (4, 1, 1), (4, 0, 2), (5, 1, 1), (5, 2, 1), (5, 1, 2)]
+    {
+        for dials_followers in [false, true] {
+            if dials_followers && mute_count > 1 {
+                continue;
+            }
+            let outcome = run_simulation(0, || async move {
+                network::set_latency(2);
+                let cluster =
+                    RaftSimCluster::bootstrap(voter_count, RaftConfig::default(), None).await;
+                sleep(Duration::from_secs(1)).await;
+                let leader = cluster.leader();
+                let before = history::last_leader();
+
+                let mut followers = cluster.hosts().into_iter().filter(|host| *host != leader);
+                for dead in followers.by_ref().take(dead_count) {
+                    cluster.restart(dead, LONG_FAULT_DURATION);
+                }
+                for mute in followers.take(mute_count) {
+                    for host in cluster.hosts() {
+                        if host == leader || (!dials_followers && host != mute) {
+                            network::forbid_dialling(mute, host, LONG_FAULT_DURATION);
+                        }
+                    }
+                }
+                sleep(Duration::from_secs(8)).await;
+                check_writes_continue().await;
+                assert_eq!(history::last_leader(), before);
+            });
+            let case = format!("{voter_count}, {dead_count}, {mute_count}, {dials_followers}");
+            assert_eq!(outcome.violation, None, "{case}");
+        }
+    }
+}
+
+#[test]
+fn leadership_transfer_skips_a_member_that_cannot_dial() {
+    check(|cluster, leader, follower| async move {
+        for host in cluster.hosts().into_iter().filter(|host| *host != follower) {
+            network::forbid_dialling(follower, host, LONG_FAULT_DURATION);
+        }
+        sleep(Duration::from_secs(4)).await;
+        let raft = cluster.raft(leader).unwrap();
+        let started_at = super::executor::now();
+        assert!(raft.transfer_leadership(None).await.is_ok());
+        assert!(super::executor::now() - started_at < Duration::from_millis(150));
+    });
+}
+
+#[test]
 fn leadership_transfer_skips_a_member_that_just_crashed() {
     check(|cluster, leader, follower| async move {
         cluster.cut_power(follower, LONG_FAULT_DURATION);

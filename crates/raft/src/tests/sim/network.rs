@@ -104,13 +104,18 @@ pub(super) fn add_latency(one_way: Duration, duration: Duration) {
 /// Resets the connections that `host` has accepted and refuses new ones. Those that it dials work.
 pub(super) fn refuse_inbound_connections(host: SimHostId, duration: Duration) {
     for other in HOSTS {
-        with_route(other, host, |route| route.dial_ban_end = now() + duration);
-        for_each_pipe_from(other, |pipe| {
-            if pipe.acceptor == host {
-                pipe.push(now(), Bytes::new());
-            }
-        });
+        forbid_dialling(other, host, duration);
     }
+}
+
+/// Resets the connections that `from` has opened to `to`, and refuses new ones.
+pub(super) fn forbid_dialling(from: SimHostId, to: SimHostId, duration: Duration) {
+    with_route(from, to, |route| route.dial_ban_end = now() + duration);
+    for_each_pipe_from(from, |pipe| {
+        if pipe.acceptor == to {
+            pipe.push(now(), Bytes::new());
+        }
+    });
 }
 
 /// Makes `host` forget its connections without closing them.
