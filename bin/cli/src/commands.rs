@@ -19,6 +19,7 @@ pub(crate) mod devnet_rpc_fallback;
 pub(crate) mod engine_api;
 pub(crate) mod export;
 pub(crate) mod forwarder;
+mod forwarder_outage;
 pub(crate) mod genesis;
 pub(crate) mod genesis_balances;
 pub(crate) mod genesis_check_cache;

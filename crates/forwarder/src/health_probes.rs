@@ -92,6 +92,7 @@ impl RpcForwarderBackends {
             health,
             number: report["nodeId"].as_u64(),
             is_leader: report["role"] == "leader",
+            has_leader: report["leader"].is_u64(),
             block: report["block"].as_u64().unwrap_or(0),
             voters: serde_json::from_value(report["voters"].clone()).unwrap_or_default(),
             membership: headers.get(MEMBERSHIP_HEADER).and_then(MembershipReport::from_header),

@@ -21,7 +21,7 @@ use blockraft_rpc_transport::{
     http_response::{
         HttpResponse, HttpResponseBody, JSON_CONTENT_TYPE, new_http_response, with_connection_close,
     },
-    idempotent_requests::RequestClass,
+    idempotent_requests::{ReadScope, RequestClass, fail_all_calls},
     protocol::{
         CONSISTENCY_HEADER, CURSORS_HEADER, FORWARDER_STATUS_PATH, MIN_BLOCK_HEADER,
         MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, PositionMiss, RESUMABLE_HEADER,
@@ -49,7 +49,7 @@ use std::{
     pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 /// Forwards the HTTP requests of one client connection to the members.
 pub(super) struct HttpRelay {
@@ -161,7 +161,7 @@ impl HttpRelay {
         let permit = attempts.filters.as_mut().and_then(|filters| filters.permit.take());
         let mut release = pin!(self.release_on_disconnect(permit));
 
-        while Instant::now() < attempts.gives_up_at() {
+        while !attempts.is_overdue(&routing.borrow()) {
             if attempts.is_held(issuer) {
                 sleep(FAILOVER_BACKOFF).await;
                 continue;
@@ -223,8 +223,13 @@ impl HttpRelay {
         }
 
         let message = if is_call { attempts.give_up(&self.members) } else { NO_MEMBER_MESSAGE };
-        let error = error_object(UNAVAILABLE_CODE, message);
-        allow_any_origin(http_error_response(StatusCode::SERVICE_UNAVAILABLE, error))
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let errors = if is_call { fail_all_calls(request.body(), message) } else { String::new() };
+        allow_any_origin(if errors.is_empty() {
+            http_error_response(status, error_object(UNAVAILABLE_CODE, message))
+        } else {
+            new_http_response(status, JSON_CONTENT_TYPE, errors)
+        })
     }
 
     /// Holds a poll's permit until its client leaves. The client's next poll would otherwise be
@@ -245,9 +250,14 @@ impl HttpRelay {
         let _in_flight = self.members.telemetry.start_attempt(member);
         let may_repeat = attempts.may_repeat();
         let gives_up_at = attempts.gives_up_at();
+        // Without a scope of the chain or the pool, no outage ends the wait.
+        let scope = attempts.read_scope().unwrap_or(ReadScope::Member);
         let mut silent = pin!(async {
             if request.method() == Method::POST {
-                return self.members.wait_until_silent(member).await;
+                return tokio::select! {
+                    () = self.members.wait_until_silent(member) => {}
+                    () = self.members.wait_until_down_in_outage(member, scope) => {}
+                };
             }
             // Health checks and pages wait only as long as a probe does.
             sleep(PROBE_TIMEOUT).await;

@@ -1,7 +1,7 @@
 //! The forwarder's connections to the members.
 
 use super::{
-    FAILOVER_TIMEOUT, RpcForwarderConfig,
+    FAILOVER_BACKOFF, FAILOVER_TIMEOUT, RpcForwarderConfig,
     filter_cursors::FilterCursors,
     idempotency_keys::RequestIdDeadlineIssuer,
     member_dialler::MemberDialler,
@@ -41,7 +41,7 @@ use std::{
 use tokio::{
     net::TcpStream,
     sync::{Notify, watch},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::task::TaskTracker;
 
@@ -191,6 +191,17 @@ impl RpcForwarderBackends {
             if timeout(FAILOVER_TIMEOUT, recovered).await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Completes when a member is down, and reads of this scope no longer wait.
+    pub(super) async fn wait_until_down_in_outage(&self, member: usize, scope: ReadScope) {
+        loop {
+            self.wait_for_routing(|routing| routing.is_down(member)).await;
+            if self.routing.borrow().is_outage_overdue(scope, Instant::now()) {
+                return;
+            }
+            sleep(FAILOVER_BACKOFF).await;
         }
     }
 

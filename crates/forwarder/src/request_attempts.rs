@@ -8,7 +8,8 @@
 //!   late copy of a transaction could return after `evm_revert`.
 //! - Once a write was abandoned, no error says that nothing happened.
 //! - Every attempt of a filter poll starts from the same cursor.
-//! - A request that finds no member with its position ends after [`FAILOVER_TIMEOUT`].
+//! - A request that finds no member with its position ends after [`FAILOVER_TIMEOUT`], and a
+//!   read also once the outage has lasted that long.
 
 use super::{
     FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
@@ -139,6 +140,18 @@ impl RequestAttempts {
         self.waiting_since + FAILOVER_TIMEOUT
     }
 
+    /// Returns the request's scope if it only reads. An outage does not shorten a write's wait.
+    pub(super) fn read_scope(&self) -> Option<ReadScope> {
+        (!self.is_write()).then_some(self.scope)
+    }
+
+    /// Returns whether the request gets no further attempt.
+    pub(super) fn is_overdue(&self, routing: &ForwarderRouting) -> bool {
+        let now = Instant::now();
+        now >= self.gives_up_at()
+            || (!self.is_write() && routing.refuses_read(self.scope, self.overdue_member, now))
+    }
+
     /// Restarts the timeout, after the request has waited for an earlier one and not for a member.
     pub(super) fn restart_timeout(&mut self) {
         self.waiting_since = Instant::now();
@@ -151,8 +164,12 @@ impl RequestAttempts {
         routing: &ForwarderRouting,
         generation: Option<u64>,
     ) -> Option<MinPosition> {
-        let requirement =
-            routing.requirement(self.scope, self.placement.position_wait_ms(), Instant::now());
+        let now = Instant::now();
+        let wait_max = self.read_scope().and_then(|scope| routing.read_wait_max(scope, now));
+        let requirement = routing
+            .requirement(self.scope, self.placement.position_wait_ms(), now)
+            .map(|requirement| requirement.with_wait_max(wait_max));
+
         self.generation = generation;
         self.requirement = requirement.filter(|requirement| {
             if self.scope == ReadScope::Member {

@@ -3,17 +3,20 @@
 
 mod balancing;
 mod discovery;
+mod outages;
 mod positions;
 mod primary;
 #[cfg(test)]
 mod tests;
 
 pub(super) use balancing::{Placement, Route};
+pub(super) use outages::ReadKind;
 pub(super) use positions::ReadRequirement;
 
 use super::{RpcForwarderConfig, cluster_identity::ClusterIdentity};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_rpc_transport::protocol::{MemberProfile, MembershipReport, VisibleLogPosition};
+use outages::OutageTimer;
 use positions::{Coverage, ShownPosition};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -40,6 +43,7 @@ pub(super) struct ProbeResult {
     pub(super) health: ProbedMemberHealth,
     pub(super) number: Option<u64>,
     pub(super) is_leader: bool,
+    pub(super) has_leader: bool,
     pub(super) block: u64,
     /// The node numbers of the voters.
     pub(super) voters: Vec<u64>,
@@ -55,6 +59,7 @@ impl ProbeResult {
         health: ProbedMemberHealth::Down,
         number: None,
         is_leader: false,
+        has_leader: false,
         block: 0,
         voters: Vec::new(),
         membership: None,
@@ -115,6 +120,8 @@ pub(super) struct ForwarderRouting {
     /// The profile that discovered members must match; `None` unless the given members agree.
     given_profile: Option<MemberProfile>,
     shown: ShownPosition,
+    /// The timer of each [`ReadKind`].
+    outages: [OutageTimer; 2],
     /// The time since which another member has ranked higher than the primary.
     outranked_since: Option<Instant>,
 }
@@ -170,6 +177,7 @@ impl ForwarderRouting {
             given_count: config.members.len(),
             given_profile: None,
             shown: ShownPosition::default(),
+            outages: Default::default(),
             outranked_since: None,
         }
     }
@@ -200,6 +208,7 @@ impl ForwarderRouting {
         self.discover_from(member);
         self.choose_primary(now);
         self.update_load_sharing(now);
+        self.update_outages(now);
         before != awaited(self)
     }
 
@@ -309,8 +318,13 @@ impl RoutedMember {
         self.is_ready() || self.last_ready_at.is_some_and(|at| now - at < UNREADY_GRACE_PERIOD)
     }
 
-    fn is_running(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.health > ProbedMemberHealth::Stopping
+    }
+
+    /// Returns the head block in the last probe, if the member is running.
+    pub(super) fn block(&self) -> Option<u64> {
+        self.probe.as_ref().filter(|_| self.is_running()).map(|probe| probe.block)
     }
 
     fn is_quarantined(&self) -> bool {

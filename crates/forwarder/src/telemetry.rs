@@ -1,6 +1,6 @@
 //! The forwarder's own metrics, status page and log messages.
 
-use super::routing::{Exclusion, ForwarderRouting, RoutedMember, RoutingEvent};
+use super::routing::{Exclusion, ForwarderRouting, ReadKind, RoutedMember, RoutingEvent};
 use blockraft_rpc_transport::tls::ReloadingTlsAcceptor;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -190,6 +190,8 @@ impl ForwarderTelemetry {
                 "id": member.number,
                 "url": format!("http://{}", member.address),
                 "primary": index == routing.primary,
+                "running": member.is_running(),
+                "block": member.block(),
                 "ready": member.is_ready(),
                 "sharesLoad": member.shares_load,
                 "excluded": member.exclusion.as_ref().map(Exclusion::to_string),
@@ -197,9 +199,12 @@ impl ForwarderTelemetry {
             })
         };
         let members: Vec<_> = listed_members(routing).map(describe).collect();
+        let seconds = |kind| routing.outage_since(kind).map(|since| since.elapsed().as_secs());
         json!({
             "balancing": routing.balances,
             "allowsStaleReads": routing.allows_stale_reads,
+            "chainOutageSeconds": seconds(ReadKind::Chain),
+            "poolOutageSeconds": seconds(ReadKind::Pool),
             "members": members,
         })
         .to_string()

@@ -345,8 +345,9 @@ impl WebSocketBridge {
         if !self.finishing.is_empty() {
             self.held_writes.iter_mut().for_each(|write| write.attempts.restart_timeout());
         }
-        let now = Instant::now();
-        let is_overdue = |request: &InFlightRequest| now >= request.attempts.gives_up_at();
+        let members = self.members.clone();
+        let is_overdue =
+            |request: &InFlightRequest| request.attempts.is_overdue(&members.routing.borrow());
         if self.held_writes.front().is_some_and(|write| is_overdue(write) || !self.must_hold(write))
         {
             self.release_held_writes();

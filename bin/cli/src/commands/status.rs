@@ -1,5 +1,6 @@
 //! `blockraft status`: prints members, leader, term, heights and lag, as one node sees them.
 
+use super::forwarder_outage::ForwarderOutage;
 use crate::{
     cli::ClusterStatusArgs,
     system::{
@@ -12,6 +13,7 @@ use crate::{
     },
 };
 use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus, WriteStopCause};
+use serde_json::json;
 use std::{fmt::Write as _, process::ExitCode};
 use tokio::time::timeout;
 
@@ -50,6 +52,17 @@ async fn print_node_status(
     } else {
         timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?
     };
+
+    let is_ready = readiness.as_ref().is_some_and(|readiness| readiness.ready);
+    let outage = if is_ready { None } else { ForwarderOutage::fetch(&node).await };
+    if let Some(outage) = outage.as_ref().filter(|outage| !outage.has_running_member()) {
+        match format {
+            OutputFormat::Json => terminal_output::print_json(&json!({ "forwarder": outage })),
+            OutputFormat::Text => terminal_output::print_result(&outage.format()),
+        }
+        return Ok(false);
+    }
+
     let mut status = match (request_node_status(&node).await, &readiness) {
         (Ok(status), _) => status,
         (Err(error), None) => return Err(error),
@@ -72,6 +85,21 @@ async fn print_node_status(
     if !args.ready {
         add_member_liveness(&node, &mut status.cluster).await;
     }
+    if let Some(outage) = outage {
+        match format {
+            OutputFormat::Json => {
+                let mut report = json!(status);
+                report["forwarder"] = json!(outage);
+                terminal_output::print_json(&report);
+            }
+            OutputFormat::Text => {
+                let table = format_status_table(&status);
+                terminal_output::print_result(&format!("{}\n\n{table}", outage.format()));
+            }
+        }
+        return Ok(false);
+    }
+
     match format {
         OutputFormat::Json => terminal_output::print_json(&status),
         OutputFormat::Text => terminal_output::print_result(&format_status_table(&status)),

@@ -11,7 +11,7 @@ use jsonrpsee::{
 };
 use reqwest::redirect::Policy;
 use rustls_platform_verifier::ConfigVerifierExt;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -114,7 +114,7 @@ impl RpcEndpoint {
     /// the request.
     pub(crate) async fn probe_readiness(&mut self) -> anyhow::Result<Option<ReadinessResponse>> {
         self.is_tls = timeout(RESPONSE_TIMEOUT, self.speaks_tls()).await??;
-        match timeout(RESPONSE_TIMEOUT, self.request_readiness()).await? {
+        match timeout(RESPONSE_TIMEOUT, self.request_page("/readyz")).await? {
             // The URL's path may hold a key.
             Err(error) if error.is_connect() || error.is_builder() => {
                 Err(error.without_url().into())
@@ -155,9 +155,12 @@ impl RpcEndpoint {
         Ok(stream.read_u8().await.is_ok_and(|byte| byte == TLS_ALERT_RECORD_TYPE))
     }
 
-    /// Requests `/readyz` as the JSON-RPC client would: with the same trust, and without proxies or
-    /// redirects.
-    async fn request_readiness(&self) -> reqwest::Result<Option<ReadinessResponse>> {
+    /// Requests a JSON page as the JSON-RPC client would: with the same trust, and without proxies
+    /// or redirects. Returns `None` if the response is another page.
+    pub(crate) async fn request_page<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> reqwest::Result<Option<T>> {
         let trust = self.tls_config.clone().unwrap_or_else(ClientConfig::with_platform_verifier);
         let client = reqwest::Client::builder()
             .use_preconfigured_tls(trust)
@@ -165,7 +168,7 @@ impl RpcEndpoint {
             .redirect(Policy::none())
             .build()?;
         let url =
-            format!("{}://{}{}/readyz", self.scheme(), self.host_and_port(), self.path_prefix());
+            format!("{}://{}{}{path}", self.scheme(), self.host_and_port(), self.path_prefix());
         let mut response = client.get(url).send().await?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await? {

@@ -3,11 +3,12 @@
 //! The position only rises. The exceptions are a new cluster, and a log that has provably lost the
 //! position. Both begin a new generation, which closes sockets and ends filters.
 
-use super::{ForwarderRouting, RoutedMember, RoutingEvent};
+use super::{ForwarderRouting, ReadKind, RoutedMember, RoutingEvent};
 use blockraft_rpc_transport::{
     idempotent_requests::ReadScope,
     protocol::{MinPosition, POSITION_WAIT_MS_MAX, PositionMiss, VisibleLogPosition},
 };
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The last entries that responses and notifications may have shown.
@@ -44,23 +45,42 @@ pub(crate) struct ReadRequirement {
     /// The time after which the member must pass a read barrier, if one is needed.
     barrier_after: Option<Instant>,
     wait_ms: u64,
+    /// The limit that an outage puts on the wait.
+    wait_ms_max: Option<u64>,
+    /// The position that `entry` is; `None` if meeting the requirement says nothing of an outage.
+    kind: Option<ReadKind>,
 }
 
 impl ReadRequirement {
     pub(crate) fn min_position(self) -> MinPosition {
-        if self.barrier_after.is_some() {
-            return MinPosition::READ_BARRIER;
-        }
         let ShownEntry { index, leadership } = self.entry;
-        MinPosition { index, leadership, wait_ms: self.wait_ms }
+        let mut position = if self.barrier_after.is_some() {
+            MinPosition::READ_BARRIER
+        } else {
+            MinPosition { index, leadership, wait_ms: self.wait_ms }
+        };
+        position.wait_ms = position.wait_ms.min(self.wait_ms_max.unwrap_or(u64::MAX));
+        position
+    }
+
+    /// Returns the requirement with a limit on its wait. A miss counts as it would without one.
+    pub(crate) fn with_wait_max(self, wait_max: Option<Duration>) -> Self {
+        Self { wait_ms_max: wait_max.map(|wait| wait.as_micros().div_ceil(1000) as u64), ..self }
     }
 
     pub(crate) fn has_longest_wait(self) -> bool {
-        self.min_position().wait_ms == POSITION_WAIT_MS_MAX
+        self.barrier_after.is_some() || self.wait_ms == POSITION_WAIT_MS_MAX
     }
 }
 
 impl ShownPosition {
+    pub(super) fn entry(&self, kind: ReadKind) -> ShownEntry {
+        match kind {
+            ReadKind::Chain => self.chain,
+            ReadKind::Pool => self.pool,
+        }
+    }
+
     fn raise_to(&mut self, position: VisibleLogPosition) {
         let leadership = position.leadership;
         for (entry, index) in [(&mut self.chain, position.chain), (&mut self.pool, position.pool)] {
@@ -80,17 +100,28 @@ impl ForwarderRouting {
         wait_ms: u64,
         now: Instant,
     ) -> Option<ReadRequirement> {
+        if scope == ReadScope::Member && !self.members[self.primary].is_ready() {
+            return None;
+        }
+        let kind = self.read_kind(scope);
+        Some(ReadRequirement {
+            entry: self.shown.entry(kind),
+            barrier_after: (self.shown.coverage != Coverage::Complete).then_some(now),
+            wait_ms,
+            wait_ms_max: None,
+            kind: Some(kind),
+        })
+    }
+
+    pub(super) fn read_kind(&self, scope: ReadScope) -> ReadKind {
         let profile = self.members[self.primary].profile();
-        let entry = match scope {
-            ReadScope::Member if !self.members[self.primary].is_ready() => return None,
+        match scope {
             ReadScope::GasEstimate if profile.is_none_or(|profile| profile.defaults_to_pending) => {
-                self.shown.pool
+                ReadKind::Pool
             }
-            ReadScope::Member | ReadScope::Chain | ReadScope::GasEstimate => self.shown.chain,
-            ReadScope::Pool => self.shown.pool,
-        };
-        let barrier_after = (self.shown.coverage != Coverage::Complete).then_some(now);
-        Some(ReadRequirement { entry, barrier_after, wait_ms })
+            ReadScope::Member | ReadScope::Chain | ReadScope::GasEstimate => ReadKind::Chain,
+            ReadScope::Pool => ReadKind::Pool,
+        }
     }
 
     /// Returns whether a read gets a last attempt without its requirement. The primary must have
@@ -116,6 +147,10 @@ impl ForwarderRouting {
         met: Option<ReadRequirement>,
         now: Instant,
     ) {
+        if let Some(kind) = met.and_then(|met| met.kind) {
+            self.end_outage(kind);
+        }
+
         let Some(position) = position.filter(|_| generation == Some(self.identity.generation))
         else {
             if met.is_some() {
@@ -176,6 +211,10 @@ impl ForwarderRouting {
 
         self.members[member].missed_index = index;
         if member == self.primary && missed.has_longest_wait() {
+            if let Some(kind) = missed.kind {
+                let waited = Duration::from_millis(missed.min_position().wait_ms);
+                self.begin_outage(kind, now.checked_sub(waited).unwrap_or(now));
+            }
             for candidate in &mut self.members {
                 candidate.overdue_index = index;
                 candidate.overdue_since = Some(now);
@@ -188,6 +227,7 @@ impl ForwarderRouting {
     /// Forgets all indexes of the former generation.
     pub(super) fn reset_position(&mut self, coverage: Coverage) {
         self.shown = ShownPosition { coverage, ..ShownPosition::default() };
+        self.outages = Default::default();
         for member in &mut self.members {
             member.missed_index = 0;
             member.overdue_index = 0;

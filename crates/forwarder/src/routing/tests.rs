@@ -1,3 +1,5 @@
+mod outages;
+
 use super::{ProbedMemberHealth::*, *};
 use alloy_primitives::B256;
 use blockraft_rpc_transport::{
@@ -22,6 +24,7 @@ fn ready(member: usize) -> ProbeResult {
         health: Ready,
         number: Some(member as u64 + 1),
         is_leader: member == 0,
+        has_leader: false,
         block: 1000,
         voters: Vec::new(),
         membership: membership(1),

@@ -10,11 +10,12 @@ use super::{
     websockets::WebSocketClient,
 };
 use crate::cluster::harness::{
-    Devnet, eventually, http_client_with_timeout, latest_block_number, parse_quantity,
-    signed_transfer,
+    Devnet, blockraft_command, eventually, http_client_with_timeout, latest_block_number,
+    parse_quantity, signed_transfer,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{RPC_FILTER_ITEM_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
+use blockraft_test_support::http_get;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::{fs, process::Command, time::Duration};
@@ -23,6 +24,9 @@ use tokio::{
     net::TcpStream,
     time::Instant,
 };
+
+/// A time that is well below the forwarder's wait, and that a busy machine still meets.
+const PROMPT_RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Returns a call's result, or else its error message.
 async fn outcome(url: &str, uses_socket: bool, method: &str, params: Value) -> Value {
@@ -35,6 +39,24 @@ async fn outcome(url: &str, uses_socket: bool, method: &str, params: Value) -> V
         post_json(url, "", &request).await
     };
     response.get("result").unwrap_or_else(|| &response["error"]["message"]).clone()
+}
+
+/// Asserts that a read, alone and in a batch, is refused with its id and without a wait.
+async fn assert_refused_at_once(url: &str, tag: &str, message_end: &str) {
+    let read = json_rpc_request("eth_getTransactionCount", json!([ALICE, tag]));
+    let started_at = Instant::now();
+    let single = post_json(url, "", &read).await;
+    let batch = post_json(url, "", &json!([read, read])).await;
+    assert!(started_at.elapsed() < PROMPT_RESPONSE_TIME_MAX);
+    assert_eq!(single["id"], 1);
+    assert!(single["error"]["message"].as_str().unwrap().ends_with(message_end), "{single}");
+    assert_eq!(batch, json!([single, single]));
+}
+
+fn assert_status_says(url: &str, expected: &str) {
+    let output = blockraft_command(&["status", "--rpc", url]).output().unwrap();
+    assert_eq!(output.status.code(), Some(5), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,6 +130,31 @@ async fn last_member_serves_exactly_the_reads_that_do_not_go_back() {
         }
     }
     join_all(reads).await;
+
+    // The outages have now lasted for the whole wait.
+    for (url, tag) in [(&saw_block, "latest"), (&saw_admission, "pending")] {
+        assert_refused_at_once(url, tag, "--allow-stale-reads").await;
+        let started_at = Instant::now();
+        let message = outcome(url, true, "eth_getTransactionCount", json!([ALICE, tag])).await;
+        assert!(message.as_str().unwrap().ends_with("--allow-stale-reads"), "{message}");
+        assert!(started_at.elapsed() < PROMPT_RESPONSE_TIME_MAX);
+    }
+    assert_status_says(&saw_admission, "reads of the pool have failed for");
+
+    net.node(last).kill();
+    eventually("the member is down", OPERATION_TIMEOUT, async || {
+        let (_, page) = http_get(&format!("{saw_block}/forwarder/status")).ok()?;
+        (!page.contains(r#""running":true"#)).then_some(())
+    })
+    .await;
+    assert_refused_at_once(&saw_block, "latest", "is available").await;
+    assert_status_says(&saw_block, "reads of the chain have failed for");
+
+    let leader = net.leader;
+    net.node(leader).restart();
+    net.node(last).restart();
+    wait_until_ready(&saw_block).await;
+    assert_eq!(outcome(&saw_block, false, "eth_blockNumber", json!([])).await, "0x2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
