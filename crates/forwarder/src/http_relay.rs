@@ -4,6 +4,7 @@ use super::{
     FAILOVER_BACKOFF, NO_MEMBER_MESSAGE,
     filter_cursors::PollPermit,
     health_probes::PROBE_TIMEOUT,
+    history_reads::HistoryRead,
     member_connections::{
         MemberHttpConnection, RpcForwarderBackends, has_connection_close, position_miss,
     },
@@ -15,7 +16,9 @@ use super::{
     websocket_bridge,
 };
 use blockraft_rpc_transport::{
-    connections::{ABANDONMENT_CHECK_INTERVAL, ClientConnection, LARGE_BUFFER_BYTES},
+    connections::{
+        ABANDONMENT_CHECK_INTERVAL, ClientConnection, LARGE_BUFFER_BYTES, MemoryReservation,
+    },
     error_objects::{UNAVAILABLE_CODE, error_object},
     error_responses::{body_error_response, http_error_response, response_dropped_error},
     http_response::{
@@ -27,6 +30,7 @@ use blockraft_rpc_transport::{
         MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, PositionMiss, RESUMABLE_HEADER,
         RETRY_HEADER, STAMP_HEADER, from_json_header, to_json_header,
     },
+    pruned_history::may_have_gap_in_large_response,
     request_body::{HttpRequest, RequestBuffer},
     timeouts::RpcTimeouts,
 };
@@ -35,6 +39,7 @@ use futures::{StreamExt, future::ready};
 use http::{
     HeaderValue, Method, Request, Response, StatusCode,
     header::{ACCEPT_ENCODING, ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_LENGTH},
+    response::Parts,
 };
 use http_body_util::{BodyExt, Full};
 use hyper::{
@@ -65,6 +70,22 @@ struct AcceptedWebSocketHandshake {
     generation: Option<u64>,
     upgrade: OnUpgrade,
     knows_positions: bool,
+}
+
+/// A member's response to an attempt.
+enum MemberResponse {
+    /// A response that the client gets unchanged.
+    Final(HttpResponse),
+    /// The response to calls that have run, which may lack pruned history.
+    Calls(BufferedResponse),
+}
+
+/// A response whose whole body is in memory.
+struct BufferedResponse {
+    head: Parts,
+    body: Bytes,
+    /// The reservation of a large body.
+    reservation: Option<MemoryReservation>,
 }
 
 impl HttpRelay {
@@ -147,8 +168,11 @@ impl HttpRelay {
         if request.headers().contains_key(RETRY_HEADER) {
             self.members.cursors.forget(&class.filters.polled);
         }
-        // The forwarder reads the ids of new filters from the response.
-        if class.filters.installs {
+        // The forwarder reads the ids of new filters, and gaps in the history, from the response.
+        let has_history_source = is_call && routing.borrow().has_history_source();
+        if class.filters.installs
+            || (has_history_source && may_have_gap_in_large_response(request.body()))
+        {
             request.headers_mut().remove(ACCEPT_ENCODING);
         }
 
@@ -176,7 +200,14 @@ impl HttpRelay {
                 never = &mut release, if is_poll => match never {},
             };
             let failure = match outcome {
-                Ok(response) => {
+                Ok(MemberResponse::Calls(response)) => {
+                    return tokio::select! {
+                        biased;
+                        response = self.deliver_calls(member, &request, &mut attempts, response) => response,
+                        never = &mut release, if is_poll => match never {},
+                    };
+                }
+                Ok(MemberResponse::Final(response)) => {
                     attempts.finish(issuer, member);
                     // The refusal of a retry says nothing about the earlier attempt.
                     if response.status() != StatusCode::OK
@@ -245,7 +276,7 @@ impl HttpRelay {
         route: Route,
         request: &Request<Bytes>,
         attempts: &mut RequestAttempts,
-    ) -> Result<HttpResponse, AttemptFailure> {
+    ) -> Result<MemberResponse, AttemptFailure> {
         let member = route.member;
         let _in_flight = self.members.telemetry.start_attempt(member);
         let may_repeat = attempts.may_repeat();
@@ -317,7 +348,7 @@ impl HttpRelay {
         mut connection: MemberHttpConnection,
         request: &Request<Bytes>,
         attempts: &mut RequestAttempts,
-    ) -> Result<HttpResponse, AttemptFailure> {
+    ) -> Result<MemberResponse, AttemptFailure> {
         let is_call = request.method() == Method::POST;
         let mut stamped = request.clone().map(Full::new);
         if is_call {
@@ -328,11 +359,12 @@ impl HttpRelay {
             }
         }
         let response = connection.send(stamped, self.wait_for_input_closed(request.body())).await;
-        let response = response.ok_or(AttemptFailure::Lost)?;
+        let mut response = response.ok_or(AttemptFailure::Lost)?;
 
         let status = response.status();
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(self.accept_handshake(member, &connection, request, response));
+            let accepted = self.accept_handshake(member, &connection, request, response);
+            return Ok(MemberResponse::Final(accepted));
         }
         if let Some(miss) = position_miss(response.headers()) {
             if !has_connection_close(response.headers()) {
@@ -360,9 +392,9 @@ impl HttpRelay {
 
         let generation = connection.generation;
         let position = from_json_header(response.headers(), POSITION_HEADER);
-        let response = self.read_response(member, connection, request, attempts, response).await;
-        let mut response = response.ok_or(AttemptFailure::Lost)?;
         response.headers_mut().remove(POSITION_HEADER);
+        let response = self.read_response(member, connection, request, response).await;
+        let response = response.ok_or(AttemptFailure::Lost)?;
         if status == StatusCode::OK && is_call {
             attempts.record_response(&self.members, member, position);
         } else if status == StatusCode::OK && position.is_some() {
@@ -417,9 +449,8 @@ impl HttpRelay {
         member: usize,
         connection: MemberHttpConnection,
         request: &Request<Bytes>,
-        attempts: &mut RequestAttempts,
         response: Response<Incoming>,
-    ) -> Option<HttpResponse> {
+    ) -> Option<MemberResponse> {
         let (mut head, body) = response.into_parts();
         let is_reusable = !has_connection_close(&head.headers);
         remove_hop_by_hop_headers(&mut head.headers);
@@ -429,10 +460,8 @@ impl HttpRelay {
             let changed =
                 async move { members.wait_for_routing(|routing| routing.primary != member).await };
             let events = body.into_data_stream().scan(connection, |_, event| ready(event.ok()));
-            return Some(Response::from_parts(
-                head,
-                HttpResponseBody::event_stream(events.take_until(changed)),
-            ));
+            let body = HttpResponseBody::event_stream(events.take_until(changed));
+            return Some(MemberResponse::Final(Response::from_parts(head, body)));
         };
         let is_metrics_page = request.method() == Method::GET
             && request.uri().path() == "/metrics"
@@ -442,7 +471,7 @@ impl HttpRelay {
             reservation = self.client.reserve_response(length as usize).await;
             if reservation.is_none() {
                 let dropped = response_dropped_error(request.body(), self.members.classify_method);
-                return Some(allow_any_origin(dropped));
+                return Some(MemberResponse::Final(allow_any_origin(dropped)));
             }
         }
         let mut body = body.collect().await.ok()?.to_bytes();
@@ -452,21 +481,64 @@ impl HttpRelay {
             body = [&body, own.as_bytes()].concat().into();
         }
 
-        if head.status == StatusCode::OK
-            && let Some(filters) = attempts.filters.take()
-        {
-            let cursors = from_json_header(&head.headers, CURSORS_HEADER).unwrap_or_default();
-            filters.deliver(request.body(), &body, cursors, self.is_client_connected());
-            head.headers.remove(CURSORS_HEADER);
+        if is_reusable {
+            self.members.release_connection(member, connection);
         }
+
+        let has_run_calls = request.method() == Method::POST && head.status == StatusCode::OK;
+        let response = BufferedResponse { head, body, reservation };
+        Some(if has_run_calls {
+            MemberResponse::Calls(response)
+        } else {
+            MemberResponse::Final(response.into())
+        })
+    }
+
+    /// Adds the history that `member` has pruned to its response, and advances the polled filters.
+    async fn deliver_calls(
+        &self,
+        member: usize,
+        request: &Request<Bytes>,
+        attempts: &mut RequestAttempts,
+        mut response: BufferedResponse,
+    ) -> HttpResponse {
+        let members = &*self.members;
+        let mut cursors =
+            from_json_header(&response.head.headers, CURSORS_HEADER).unwrap_or_default();
+        response.head.headers.remove(CURSORS_HEADER);
+
+        if let Some(read) = HistoryRead::plan(members, member, request.body(), &response.body) {
+            let head = request.clone().map(drop);
+            let body =
+                Box::pin(read.run(members, &self.client, &head, attempts, &mut cursors)).await;
+            response.head.headers.remove(CONTENT_LENGTH);
+            response.body = body.into();
+            response.reservation = None;
+            if response.body.len() >= LARGE_BUFFER_BYTES {
+                response.reservation = self.client.reserve_response(response.body.len()).await;
+                if response.reservation.is_none() {
+                    return allow_any_origin(response_dropped_error(
+                        request.body(),
+                        members.classify_method,
+                    ));
+                }
+            }
+        }
+
+        if let Some(filters) = attempts.filters.take() {
+            filters.deliver(request.body(), &response.body, cursors, self.is_client_connected());
+        }
+        response.into()
+    }
+}
+
+impl From<BufferedResponse> for HttpResponse {
+    fn from(BufferedResponse { head, body, reservation }: BufferedResponse) -> Self {
         let body = match reservation {
             Some(reservation) => HttpResponseBody::reserved(body, reservation),
             None => HttpResponseBody::unreserved(body),
         };
-        if is_reusable {
-            self.members.release_connection(member, connection);
-        }
-        Some(Response::from_parts(head, body))
+        Self::from_parts(head, body)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The forwarder: the HTTP and WebSocket proxy behind the cluster address. It sends traffic to one
 //! member, the primary, and fails over when that member fails (decision 0030). Under load it
-//! divides reads and signed transactions among the members (decision 0033).
+//! divides reads and signed transactions among the members (decision 0033). Reads of history that a
+//! member has pruned are repeated at one that retains it.
 //!
 //! Requests keep their path and headers, so the member checks host, origin and keys. The forwarder
 //! buffers requests and responses in order to retry, within the limits of a member's port.
@@ -15,6 +16,7 @@ mod cluster_identity;
 mod config;
 mod filter_cursors;
 mod health_probes;
+mod history_reads;
 mod http_relay;
 mod idempotency_keys;
 mod listener;

@@ -263,7 +263,7 @@ impl RpcForwarderBackends {
     fn idle_count_max(&self, routing: &ForwarderRouting, member: usize) -> usize {
         if member == routing.primary && routing.is_verified(member) {
             IDLE_CONNECTION_COUNT_MAX
-        } else if routing.members[member].shares_load {
+        } else if routing.members[member].shares_load || routing.is_history_source(member) {
             // Together these take one file for each client, and each connection has two.
             IDLE_CONNECTION_COUNT_MAX.min(self.client_count_max / 2 / routing.members.len())
         } else {

@@ -2,12 +2,15 @@
 //! 7.6.1).
 
 use blockraft_rpc_transport::protocol::{
-    DEADLINE_EXTENSION_HEADER, MIN_POSITION_HEADER, PROFILE_HEADER, RESUMABLE_HEADER,
-    RESUMABLE_WITH_POSITIONS, STAMP_HEADER,
+    CONSISTENCY_HEADER, DEADLINE_EXTENSION_HEADER, MIN_BLOCK_HEADER, MIN_POSITION_HEADER,
+    PROFILE_HEADER, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS, STAMP_HEADER,
 };
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Request,
-    header::{CONNECTION, CONTENT_LENGTH, EXPECT, HOST, ORIGIN, TE, TRANSFER_ENCODING, UPGRADE},
+    HeaderMap, HeaderName, HeaderValue, Method, Request,
+    header::{
+        ACCEPT_ENCODING, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, ORIGIN, TE,
+        TRANSFER_ENCODING, UPGRADE,
+    },
 };
 use soketto::handshake::http::is_upgrade_request;
 
@@ -35,6 +38,21 @@ pub(super) fn forwarded_request_head<B>(request: &Request<B>) -> Request<()> {
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         headers.insert(RESUMABLE_HEADER, HeaderValue::from_static(RESUMABLE_WITH_POSITIONS));
     }
+    head
+}
+
+/// Returns the head with which the forwarder posts some of a client's calls to another member.
+/// `original` is the forwarded head of their request, or of their WebSocket's handshake.
+pub(super) fn repeated_calls_head(original: &Request<()>) -> Request<()> {
+    let mut head = original.clone();
+    *head.method_mut() = Method::POST;
+    let headers = head.headers_mut();
+    remove_hop_by_hop_headers(headers);
+    // The first response has met the client's freshness headers, and the position covers it.
+    for name in [ACCEPT_ENCODING, RESUMABLE_HEADER, MIN_BLOCK_HEADER, CONSISTENCY_HEADER] {
+        headers.remove(name);
+    }
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     head
 }
 

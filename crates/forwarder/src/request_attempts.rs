@@ -61,7 +61,7 @@ pub(super) struct RequestAttempts {
     /// The requirement of the running attempt.
     requirement: Option<ReadRequirement>,
     /// The generation of the running attempt's connection.
-    generation: Option<u64>,
+    pub(super) generation: Option<u64>,
     /// The last member that has missed the requirement after the longest wait.
     overdue_member: Option<usize>,
     /// Keeps the deadline of the running attempt extended, if the request writes.

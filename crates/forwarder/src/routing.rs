@@ -3,6 +3,7 @@
 
 mod balancing;
 mod discovery;
+mod history;
 mod outages;
 mod positions;
 mod primary;
@@ -10,6 +11,7 @@ mod primary;
 mod tests;
 
 pub(super) use balancing::{Placement, Route};
+pub(super) use history::HistorySource;
 pub(super) use outages::ReadKind;
 pub(super) use positions::ReadRequirement;
 
@@ -154,6 +156,8 @@ pub(super) struct RoutedMember {
     overdue_index: u64,
     /// The time at which `overdue_index` was set, until a probe shows that the member has it.
     overdue_since: Option<Instant>,
+    /// When the member last failed the longest wait for a position.
+    overdue_at: Option<Instant>,
     /// The last Raft id that a given address has reported.
     raft_id: Option<NodeId>,
 }
@@ -301,6 +305,7 @@ impl RoutedMember {
             missed_index: 0,
             overdue_index: 0,
             overdue_since: None,
+            overdue_at: None,
             raft_id: None,
         }
     }

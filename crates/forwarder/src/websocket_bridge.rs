@@ -12,6 +12,7 @@
 
 use super::{
     FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE, STOP_TIMEOUT,
+    history_reads::HistoryRead,
     member_connections::RpcForwarderBackends,
     member_websocket::{
         MemberHandshakeError, MemberMessageStream, MemberSocketEndReason, MemberWebSocket,
@@ -53,6 +54,7 @@ use std::{
 };
 use tokio::{
     sync::{mpsc, oneshot},
+    task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -87,6 +89,7 @@ pub(super) async fn bridge_websocket(
         writes_held_until: Instant::now(),
         sent: BTreeMap::new(),
         finishing: BTreeMap::new(),
+        history_reads: JoinSet::new(),
         subscriptions: SubscriptionTracker::default(),
     };
     let mut bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(member_socket)));
@@ -145,6 +148,8 @@ struct WebSocketBridge {
     /// The requests that a former member is finishing, by sequence number. No write is sent while
     /// there are any, so they all have the same member.
     finishing: BTreeMap<u64, InFlightRequest>,
+    /// The tasks that complete responses with pruned history, and deliver them.
+    history_reads: JoinSet<()>,
     subscriptions: SubscriptionTracker,
 }
 
@@ -494,14 +499,34 @@ impl WebSocketBridge {
         cursors: ReturnedCursors,
         body: String,
     ) -> Result<(), MemberSocketEndReason> {
+        let has_subscribed = !changes.added.is_empty();
         self.subscriptions.apply(changes);
         self.session.connection.set_has_subscriptions(!self.subscriptions.is_empty());
         request.attempts.record_response(&self.members, member, position);
-        if let Some(filters) = request.attempts.filters.take() {
-            filters.deliver(&request.body, body.as_bytes(), cursors, true);
+
+        if let Some(read) = HistoryRead::plan(&self.members, member, &request.body, body.as_bytes())
+        {
+            let members = self.members.clone();
+            let session = self.session.clone();
+            let head = self.handshake.clone();
+            let delivery = Box::pin(async move {
+                let mut cursors = cursors;
+                let attempts = &mut request.attempts;
+                let body =
+                    read.run(&members, &session.connection, &head, attempts, &mut cursors).await;
+                request.deliver(&session, body, cursors).await;
+            });
+            // The id of a subscription must reach the client before its first notification.
+            if has_subscribed {
+                delivery.await;
+            } else {
+                while self.history_reads.try_join_next().is_some() {}
+                self.history_reads.spawn(delivery);
+            }
+        } else {
+            request.deliver(&self.session, body, cursors).await;
         }
 
-        self.send_to_client(body).await;
         if self.subscriptions.params_bytes > RPC_CONNECTION_BUFFER_BYTES_MAX {
             let reason = "the parameters of this connection's subscriptions are too large: use \
                           fewer or smaller filters";
@@ -583,15 +608,29 @@ impl WebSocketBridge {
         self.send_to_client(fail_all_calls(&request.body, message)).await;
     }
 
-    /// Queues a message once the client's buffer has capacity. The client's WebSocket loop closes
-    /// the socket if the message stays unread.
     async fn send_to_client(&self, text: String) {
-        if text.is_empty() {
-            return;
-        }
-        while !self.session.connection.has_response_capacity() {
-            sleep(CAPACITY_POLL_INTERVAL).await;
-        }
-        self.session.send(text).await;
+        send_when_possible(&self.session, text).await;
     }
+}
+
+impl InFlightRequest {
+    /// Advances the polled filters, and sends the client its response.
+    async fn deliver(mut self, session: &WebSocketSender, body: String, cursors: ReturnedCursors) {
+        if let Some(filters) = self.attempts.filters.take() {
+            filters.deliver(&self.body, body.as_bytes(), cursors, true);
+        }
+        send_when_possible(session, body).await;
+    }
+}
+
+/// Queues a message once the client's buffer has capacity. The client's WebSocket loop closes the
+/// socket if the message stays unread.
+async fn send_when_possible(session: &WebSocketSender, text: String) {
+    if text.is_empty() {
+        return;
+    }
+    while !session.connection.has_response_capacity() {
+        sleep(CAPACITY_POLL_INTERVAL).await;
+    }
+    session.send(text).await;
 }

@@ -16,6 +16,7 @@ pub mod http_connection;
 pub mod http_response;
 pub mod idempotent_requests;
 pub mod protocol;
+pub mod pruned_history;
 pub mod request_body;
 pub mod request_ids;
 pub mod request_parser;

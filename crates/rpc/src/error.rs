@@ -1,7 +1,9 @@
 //! JSON-RPC errors with the codes and texts of geth, which client libraries look for.
 
 pub(crate) use crate::error_kind::RpcErrorKind;
-pub(crate) use blockraft_rpc_transport::error_objects::UNAVAILABLE_CODE;
+pub(crate) use blockraft_rpc_transport::{
+    error_objects::UNAVAILABLE_CODE, pruned_history::PRUNED_HISTORY_CODE,
+};
 
 use crate::context::proxy_retry::idempotency_key::current_unknown_outcome_advice;
 use alloy_primitives::{B256, Bytes, hex};
@@ -25,8 +27,6 @@ pub type RpcResult<T> = Result<T, RpcError>;
 pub(crate) const SERVER_ERROR_CODE: i32 = -32000;
 /// EIP-1474: the requested resource does not exist.
 pub(crate) const RESOURCE_NOT_FOUND_CODE: i32 = -32001;
-/// The requested data has been pruned.
-pub(crate) const PRUNED_HISTORY_CODE: i32 = 4444;
 /// The response would exceed the size limit.
 pub(crate) const RESPONSE_TOO_LARGE_CODE: i32 = -32003;
 /// The connection has reached its subscription limit.

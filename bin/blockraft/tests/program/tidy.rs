@@ -277,9 +277,10 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
 
 /// The files that may inspect the text of an error, because an earlier release or another program
 /// has written it.
-const ERROR_ADAPTERS: [&str; 4] = [
+const ERROR_ADAPTERS: [&str; 5] = [
     "bin/cli/src/commands/load_generator/overload_refusals.rs",
     "crates/node/src/compat",
+    "crates/rpc-transport/src/pruned_history.rs",
     "crates/upstream/src/error.rs",
     "crates/upstream/src/transport/websocket.rs",
 ];

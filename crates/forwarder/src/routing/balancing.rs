@@ -2,7 +2,7 @@
 //! does.
 
 use super::{Exclusion, ForwarderRouting, ProbedMemberHealth, RoutingEvent};
-use blockraft_rpc_transport::protocol::POSITION_WAIT_MS_MAX;
+use blockraft_rpc_transport::protocol::{MemberProfile, POSITION_WAIT_MS_MAX};
 use tokio::time::Instant;
 
 /// The number of requests in flight at the primary from which further ones are divided.
@@ -118,17 +118,24 @@ impl ForwarderRouting {
         }
     }
 
-    /// Checks that a member serves exactly the divided requests that the primary would.
+    /// Checks that a member serves the divided requests as the primary would. Their history may
+    /// differ if both report it, because another member then completes the responses.
     fn compare_with_primary(&self, index: usize) -> Result<(), Exclusion> {
         let profiles = self.members[index].profile().zip(self.members[self.primary].profile());
         let (own, primary) = profiles.ok_or(Exclusion::EarlierRelease)?;
+        let is_history_known = own.retention.is_some() && primary.retention.is_some();
+        let retention = [MemberProfile::STATES_SETTING, MemberProfile::BLOCKS_SETTING];
+        let ignored: &[&str] = if is_history_known { &retention } else { &[] };
+
         let access = own.access.differences(&primary.access);
-        if let Some(names) = access.or_else(|| own.limits.differences(&primary.limits)) {
+        if let Some(names) =
+            access.or_else(|| own.limits.differences_except(&primary.limits, ignored))
+        {
             return Err(Exclusion::OtherSettings(names));
         }
-        if own.lacks_blocks_below > primary.lacks_blocks_below
-            || own.lacks_states_below > primary.lacks_states_below
-        {
+        let lacks_history = own.lacks_blocks_below > primary.lacks_blocks_below
+            || own.lacks_states_below > primary.lacks_states_below;
+        if lacks_history && !is_history_known {
             return Err(Exclusion::LacksHistory);
         }
         Ok(())

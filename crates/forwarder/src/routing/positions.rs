@@ -210,6 +210,9 @@ impl ForwarderRouting {
         }
 
         self.members[member].missed_index = index;
+        if missed.has_longest_wait() {
+            self.members[member].overdue_at = Some(now);
+        }
         if member == self.primary && missed.has_longest_wait() {
             if let Some(kind) = missed.kind {
                 let waited = Duration::from_millis(missed.min_position().wait_ms);

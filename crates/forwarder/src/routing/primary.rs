@@ -4,7 +4,6 @@ use super::{
     ForwarderRouting, ProbedMemberHealth, RoutedMember, RoutingEvent, UNREADY_GRACE_PERIOD,
     positions::Coverage,
 };
-use blockraft_rpc_transport::protocol::HistoryRetention;
 use tokio::time::Instant;
 
 /// A member's fitness as the primary. Earlier fields decide first.
@@ -13,7 +12,7 @@ struct PrimaryRank {
     is_running: bool,
     freshness: Freshness,
     is_ready: bool,
-    history: Option<HistoryRetention>,
+    has_voters_limits: bool,
 }
 
 /// A member's ability to serve the position that clients have seen.
@@ -32,21 +31,31 @@ impl ForwarderRouting {
             .rev()
             .filter(|index| self.members[*index].is_running() && self.may_be_primary(*index))
             .map(|index| (index, self.rank(index, now)))
-            .max_by_key(|(index, rank)| (*rank, self.members[*index].health));
+            .max_by_key(|(index, rank)| {
+                let member = &self.members[*index];
+                (
+                    *rank,
+                    member.health,
+                    member.is_voter(),
+                    self.count_with_same_limits(*index),
+                    self.history(*index),
+                )
+            });
         let Some((next, rank)) = best.filter(|(_, rank)| *rank > current) else {
             self.outranked_since = None;
             return;
         };
 
-        // Members are probed one by one. After an election, one with less history may be the first
-        // that is ready. After a reset, members with equal flags seem to differ in history.
+        // Members are probed one by one. After an election, a replica may be ready first.
         let primary = &self.members[self.primary];
         let (reason, may_be_transient) = match primary.health {
             ProbedMemberHealth::Down => ("down", false),
             ProbedMemberHealth::Stopping => ("stopping", false),
             _ if rank.freshness > current.freshness => ("behind", false),
-            _ if rank.is_ready != current.is_ready => ("unready", rank.history < current.history),
-            _ => ("less history", primary.retention() == self.members[next].retention()),
+            _ if rank.is_ready != current.is_ready => {
+                ("unready", current.has_voters_limits && !rank.has_voters_limits)
+            }
+            _ => ("other limits than the voters", false),
         };
         if may_be_transient
             && self.shown.coverage != Coverage::Starting
@@ -62,7 +71,7 @@ impl ForwarderRouting {
     }
 
     /// Gives a former primary the current position as its next target, if it has reached the last
-    /// one late. One that stays behind would otherwise return for its history again and again.
+    /// one late. One that stays behind would otherwise return for its limits again and again.
     pub(super) fn renew_overdue_index(&mut self, index: usize, now: Instant) {
         let member = &mut self.members[index];
         if member.reported_index >= member.overdue_index
@@ -92,37 +101,31 @@ impl ForwarderRouting {
             is_running: member.is_running(),
             freshness,
             is_ready,
-            history: self.history(index),
+            has_voters_limits: self.has_voters_limits(index),
         }
     }
 
-    /// Returns the amount of history that a member has. An earlier release reports none, which is
-    /// no reason to change the primary.
-    fn history(&self, index: usize) -> Option<HistoryRetention> {
+    fn count_with_same_limits(&self, index: usize) -> usize {
+        let Some(own) = self.members[index].profile() else { return 0 };
         let running = self.members.iter().filter(|member| member.is_running());
-        let head = running.clone().filter_map(|member| Some(member.probe.as_ref()?.block)).max()?;
-        let known = running.filter_map(|member| member.history(head));
-        self.members[index]
-            .history(head)
-            .or_else(|| if index == self.primary { known.max() } else { known.min() })
+        running.filter_map(RoutedMember::profile).filter(|other| own.has_same_limits(other)).count()
+    }
+
+    /// Returns whether a member is a voter, or has the limits of one. A replica with other limits
+    /// would impose them on all clients, and no voter could share its load.
+    fn has_voters_limits(&self, index: usize) -> bool {
+        let member = &self.members[index];
+        let Some(own) = member.profile() else {
+            return member.probe.is_none() || member.is_voter();
+        };
+        let voters = self.members.iter().filter(|member| member.is_running() && member.is_voter());
+        voters.filter_map(RoutedMember::profile).any(|voter| own.has_same_limits(voter))
     }
 }
 
 impl RoutedMember {
-    fn retention(&self) -> Option<HistoryRetention> {
-        self.profile()?.retention
-    }
-
-    /// Returns the configured retention, less the history that the member lacks below `head`.
-    fn history(&self, head: u64) -> Option<HistoryRetention> {
-        let profile = self.profile()?;
-        let retention = profile.retention?;
-        let count = |retained: u64, lacks_below: u64| {
-            if lacks_below == 0 { retained } else { retained.min(head.saturating_sub(lacks_below)) }
-        };
-        Some(HistoryRetention {
-            block_count: count(retention.block_count, profile.lacks_blocks_below),
-            state_count: count(retention.state_count, profile.lacks_states_below),
-        })
+    fn is_voter(&self) -> bool {
+        let Some(probe) = &self.probe else { return false };
+        probe.number.is_some_and(|number| probe.voters.contains(&number))
     }
 }

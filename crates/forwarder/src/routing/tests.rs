@@ -1,3 +1,4 @@
+mod history;
 mod outages;
 
 use super::{ProbedMemberHealth::*, *};
@@ -320,66 +321,6 @@ fn unchecked_response_raises_the_position_only_within_its_leadership() {
         let position = VisibleLogPosition::at(20, Some(leadership));
         routing.record_position(0, Some(0), Some(position), None, Instant::now());
         assert_eq!(demanded(&routing).index, expected);
-    }
-}
-
-#[test]
-fn primary_is_a_ready_member_with_the_most_history() {
-    let full = HistoryRetention { block_count: u64::MAX, state_count: u64::MAX };
-    let unready = Unready { block: 0 };
-    for (retention, lacks_blocks_below) in [
-        (HistoryRetention { block_count: 128, ..full }, 0),
-        (HistoryRetention { state_count: 128, ..full }, 0),
-        (full, 500),
-    ] {
-        let start = Instant::now();
-        let mut routing = started(&config(3));
-        let mut probes =
-            [0, 1, 2].map(|member| with_profile(member, |profile| profile.retention = Some(full)));
-        probes[1].profile = Some(MemberProfile {
-            retention: Some(retention),
-            lacks_blocks_below,
-            ..MemberProfile::default()
-        });
-
-        for (claim, times_ms, health, primary) in [
-            ("the start", [0, 100], [Ready, Ready, Ready], 0),
-            ("a failover", [200, 300], [Down, Ready, Ready], 2),
-            ("an election", [400, 2000], [Down, unready, unready], 2),
-            ("the first ready member", [2100, 2300], [Down, Ready, unready], 2),
-            ("the only ready member", [2400, 3000], [Down, Ready, unready], 1),
-            ("a return", [3100, 3900], [Ready, Ready, unready], 0),
-        ] {
-            for (probe, health) in probes.iter_mut().zip(health) {
-                probe.health = health;
-            }
-            for ms in times_ms {
-                probe_all(&mut routing, &probes, start + Duration::from_millis(ms));
-            }
-            assert_eq!(routing.primary, primary, "{claim}: {retention:?}");
-        }
-    }
-}
-
-#[test]
-fn member_with_more_history_returns_only_once_it_keeps_up() {
-    let start = Instant::now();
-    let probe = |member, block_count, index| ProbeResult {
-        position: Some(at(index)),
-        ..with_profile(member, |profile| {
-            profile.retention = Some(HistoryRetention { block_count, state_count: 0 })
-        })
-    };
-    let mut routing = started(&config(2));
-    probe_all(&mut routing, &[probe(0, u64::MAX, 10), probe(1, 128, 10)], start);
-    serve(&mut routing, 1, Some(at(20)));
-    let missed = require(&routing, ReadScope::Chain);
-    routing.record_miss(0, Some(0), missed, PositionMiss::Behind, start);
-
-    for (ms, shown, reached, primary) in [(3000, 30, 20, 1), (6000, 40, 30, 1), (6200, 41, 40, 0)] {
-        serve(&mut routing, 1, Some(at(shown)));
-        routing.record_probe(0, probe(0, u64::MAX, reached), start + Duration::from_millis(ms));
-        assert_eq!(routing.primary, primary, "{ms}");
     }
 }
 

@@ -60,6 +60,19 @@ pub struct MemberExposure {
 impl MemberProfile {
     /// The name of the keys in [`Self::access`].
     pub const KEYS_SETTING: &str = "the test key or admin key";
+    /// The name of the release in [`Self::limits`].
+    pub const VERSION_SETTING: &str = "the version";
+    /// The name of the retention of states in [`Self::limits`].
+    pub const STATES_SETTING: &str = "--history";
+    /// The name of the retention of blocks in [`Self::limits`].
+    pub const BLOCKS_SETTING: &str = "--blocks";
+
+    /// Returns whether calls meet the same limits at both members, whatever their releases and
+    /// their retention.
+    pub fn has_same_limits(&self, other: &Self) -> bool {
+        let ignored = [Self::VERSION_SETTING, Self::STATES_SETTING, Self::BLOCKS_SETTING];
+        self.limits.differences_except(&other.limits, &ignored).is_none()
+    }
 
     /// Returns whether this member may lack a key of `other`, or serve a further namespace.
     pub fn may_expose_more_than(&self, other: &Self) -> bool {
@@ -91,9 +104,18 @@ impl SettingHashes {
 
     /// Returns a list of the settings that differ from `other`, if any does.
     pub fn differences(&self, other: &Self) -> Option<String> {
+        self.differences_except(other, &[])
+    }
+
+    /// Like [`Self::differences`], without the settings that are named in `ignored`.
+    pub fn differences_except(&self, other: &Self, ignored: &[&str]) -> Option<String> {
         let changed = self.0.keys().filter(|name| self.0.get(*name) != other.0.get(*name));
         let missing = other.0.keys().filter(|name| !self.0.contains_key(*name));
-        let names: Vec<_> = changed.chain(missing).map(String::as_str).collect();
+        let names: Vec<_> = changed
+            .chain(missing)
+            .map(String::as_str)
+            .filter(|name| !ignored.contains(name))
+            .collect();
         (!names.is_empty()).then(|| names.join(", "))
     }
 }

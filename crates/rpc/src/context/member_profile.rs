@@ -11,9 +11,9 @@ pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
     let key_label = api.key_exchange.as_ref().map(KeyLabelExchange::label);
     let keys = [(MemberProfile::KEYS_SETTING, format!("{key_label:?}"))];
     let limits = [
-        ("the version", env!("CARGO_PKG_VERSION").to_owned()),
-        ("--history", store.state_retention_blocks().to_string()),
-        ("--blocks", store.retained_block_count().to_string()),
+        (MemberProfile::VERSION_SETTING, env!("CARGO_PKG_VERSION").to_owned()),
+        (MemberProfile::STATES_SETTING, store.state_retention_blocks().to_string()),
+        (MemberProfile::BLOCKS_SETTING, store.retained_block_count().to_string()),
     ];
     let accounts = [
         ("accounts", format!("{:?}", api.wallet.addresses())),

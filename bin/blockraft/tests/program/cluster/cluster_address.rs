@@ -3,6 +3,7 @@
 mod balancing;
 mod deadlines;
 mod filter_polls;
+mod history;
 mod late_members;
 mod outages;
 mod service;

@@ -31,7 +31,7 @@ async fn burst(url: &str, method: &str, params: Value) -> Vec<Value> {
 }
 
 /// Returns the forwarder's status of a member; null if it does not know the member.
-fn member_status(url: &str, id: u64) -> Value {
+pub(super) fn member_status(url: &str, id: u64) -> Value {
     let (_, body) = http_get(&format!("{url}/forwarder/status")).unwrap();
     let status: Value = serde_json::from_str(&body).unwrap();
     status["members"]

@@ -61,7 +61,7 @@ impl WebSocketClient {
     }
 
     /// Sends a message, and returns its response.
-    async fn send_request(&mut self, request: Value) -> Value {
+    pub(super) async fn send_request(&mut self, request: Value) -> Value {
         self.send(request).await;
         self.next_response().await
     }
