@@ -696,6 +696,12 @@ schemas:
         properties:
           cause: {type: string}
           reason: {type: string}
+      miningPause:
+        type: object
+        required: [node, reason]
+        properties:
+          node: {type: [integer, 'null']}
+          reason: {type: string}
       notDialled: {type: array, items: {type: integer}}
       warning: {type: string}
       follow:

@@ -2,7 +2,7 @@
 
 use crate::{BlockReplayResult, RpcBackendError, async_trait};
 use alloy_primitives::B256;
-use blockraft_primitives::{BlockTiming, DevelopmentCommand, DevelopmentCommandOutcome};
+use blockraft_primitives::{BlockTiming, DevelopmentCommand, DevelopmentCommandOutcome, LoadId};
 use blockraft_upstream::{ForkBackend, UpstreamClient};
 use std::{fmt, sync::Arc};
 use tokio::sync::watch;
@@ -18,6 +18,9 @@ pub trait DevelopmentBackend: Send + Sync {
 
     /// Returns the clock from which block timestamps are taken, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
+
+    /// Returns the id for a load of a saved state that this member is about to serve.
+    fn new_load_id(&self) -> LoadId;
 
     /// Returns the id of this chain instance. All members share it; a new chain from the same
     /// genesis has a different one.

@@ -62,7 +62,8 @@ pub use hex_quantity::Quantity;
 pub use jsonrpsee::core::async_trait;
 pub use node_backend::{ExecutionWitness, ProofError, RpcBackend, RpcContext};
 pub use node_status::{
-    ClusterStatus, MemberStatus, NodeRole, NodeStatus, StateTransferStatus, SyncBlockRange,
+    ClusterStatus, MemberStatus, MiningPause, NodeRole, NodeStatus, StateTransferStatus,
+    SyncBlockRange,
 };
 pub use request_context::{FilterCursorExchange, RequestContext};
 pub use request_deadline::RequestDeadline;

@@ -2,7 +2,7 @@
 
 use crate::{ChainFollowStatus, WriteStop};
 use alloy_primitives::B256;
-use blockraft_primitives::NodeId;
+use blockraft_primitives::{DevelopmentChainState, NodeId, limits::DEVELOPMENT_LOAD_LEASE_SECONDS};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt};
 use tokio::time::Instant;
@@ -67,6 +67,9 @@ pub struct ClusterStatus {
     /// The reason why a write that is sent to this node cannot succeed now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_stop: Option<WriteStop>,
+    /// The pause of timed blocks while a saved state is loaded. It does not affect readiness.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mining_pause: Option<MiningPause>,
     /// The members that this node does not dial, because their addresses are from before the
     /// cluster was moved or copied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -89,6 +92,30 @@ pub struct ClusterStatus {
     /// leader is known and blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
+}
+
+/// A pause of timed blocks on a development chain, for the load of a saved state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MiningPause {
+    /// The member that serves the load; `None` below cluster version 9.
+    pub node: Option<NodeId>,
+    /// The cause of the pause and its end, as text for an operator.
+    pub reason: String,
+}
+
+impl MiningPause {
+    /// Returns the pause that a development chain has, if any.
+    pub fn from_state(state: &DevelopmentChainState) -> Option<Self> {
+        state.controls.load_term?;
+        let node = state.load_lease.map(|lease| lease.owner.member);
+        let subject = node.map_or_else(|| "a member".to_owned(), |node| format!("node {node}"));
+        let reason = format!(
+            "{subject} is loading a saved state: timed blocks resume when the load ends, or has \
+             been silent for {DEVELOPMENT_LOAD_LEASE_SECONDS} s"
+        );
+        Some(Self { node, reason })
+    }
 }
 
 /// The status of a member that is receiving a state transfer, or needs one.

@@ -7,6 +7,8 @@ mod faucet_limit;
 pub(crate) mod fork_base;
 mod unwind_limit;
 
+pub(crate) use abandoned_load::LocalLoadActivity;
+
 use crate::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
@@ -22,12 +24,15 @@ use blockraft_primitives::{
     limits::NO_LEADER_TIMEOUT_MS,
 };
 use blockraft_raft::{PeerHandlerError, ProposeError, StateMachineResponse};
-use blockraft_replica::{AppliedEntryResult, DevChainTip, unwind_refusal_reason};
+use blockraft_replica::{AppliedEntryResult, DevChainTip, is_load_entry, unwind_refusal_reason};
 use blockraft_upstream::UpstreamStateKey;
 use bytes::Bytes;
 use faucet_limit::FaucetRateLimit;
 use serde::{Deserialize, Serialize};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -79,6 +84,7 @@ pub(crate) struct DevCommandService {
     pub(crate) clock: BlockTimestampClock,
     pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) faucet_limit: Arc<FaucetRateLimit>,
+    pub(crate) loads: Arc<LocalLoadActivity>,
 }
 
 impl DevCommandService {
@@ -123,7 +129,10 @@ impl DevCommandService {
         let Some(stop) = self.cluster.borrow().write_stop.clone() else { return Ok(()) };
         let is_refused = match stop.cause {
             WriteStopCause::DiskFull | WriteStopCause::DataDirMissing => true,
-            cause => !cause.is_transient() && matches!(command, DevelopmentCommand::Mine { .. }),
+            cause => {
+                !cause.is_transient()
+                    && matches!(command.without_load_lease(), DevelopmentCommand::Mine { .. })
+            }
         };
         if is_refused { Err(DevelopmentError::WritesStopped(stop)) } else { Ok(()) }
     }
@@ -164,7 +173,13 @@ impl DevCommandService {
             }
         }
         let entry = self.chain.store.development_state().log_entry_for_command(command, now_ms);
-        let entry = LogEntry::Development(Box::new(entry)).encode();
+        let decoded = LogEntry::Development(Box::new(entry));
+        let entry = decoded.encode();
+        if let LogEntry::Development(decoded) = decoded
+            && is_load_entry(&decoded.command, entry.len())
+        {
+            self.loads.entry_count.fetch_add(1, Relaxed);
+        }
         if !can_replicate(&self.peers.raft, entry.len()) {
             return self.refusal_response(format!(
                 "an account or block needs a log entry of {} bytes, which is too large to replicate",
@@ -235,6 +250,14 @@ mod tests {
         wire_messages::assert_golden_bytes(
             PeerMessageKind::Development,
             "response",
+            &wire_messages::to_json(&DevCommandLeaderResponse::Applied(response)),
+        );
+
+        let outcome = DevelopmentCommandOutcome::LoadLeaseNotHeld;
+        let response = DevelopmentCommandResponse { index: 7, outcome };
+        wire_messages::assert_golden_bytes(
+            PeerMessageKind::Development,
+            "lease_response",
             &wire_messages::to_json(&DevCommandLeaderResponse::Applied(response)),
         );
     }

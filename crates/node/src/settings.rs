@@ -251,8 +251,13 @@ impl SettingsService {
     /// Every member that takes part supports version 5.
     fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
         let current = self.chain.store.settings().cluster_version();
-        let versions =
-            [ClusterVersion::V5, ClusterVersion::V6, ClusterVersion::V7, ClusterVersion::V8];
+        let versions = [
+            ClusterVersion::V5,
+            ClusterVersion::V6,
+            ClusterVersion::V7,
+            ClusterVersion::V8,
+            ClusterVersion::V9,
+        ];
         let missing = versions.into_iter().filter(|version| *version > current);
         missing.map(SettingsEntryContent::Version).collect()
     }

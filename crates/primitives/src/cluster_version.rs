@@ -32,11 +32,14 @@ pub enum ClusterVersion {
     /// From this version on, a load marks blocks in the entry that appends them, and puts its
     /// accounts into the last block's state. Large account edits are stored once.
     V8,
+    /// From this version on, a load holds a lease on its pause of interval mining, and its commands
+    /// are refused once it has lost that lease.
+    V9,
 }
 
 impl ClusterVersion {
     /// The newest cluster version that this release supports.
-    pub const LATEST: Self = Self::V8;
+    pub const LATEST: Self = Self::V9;
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

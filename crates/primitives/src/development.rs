@@ -8,12 +8,14 @@
 //! was the head. It also becomes the first part of the next block's diff, so that state roots stay
 //! correct.
 
+mod load_lease;
 mod loaded_blocks;
 mod mining_time_controls;
 mod state_edits;
 mod state_load;
 mod stored_form;
 
+pub use load_lease::{LoadId, LoadLease};
 pub use loaded_blocks::{LoadedAccountsLocation, LoadedBlockRange, LoadedBlockRanges};
 pub use mining_time_controls::{
     DevelopmentControlChange, DevelopmentControlError, DevelopmentControls, NextBlockOverrides,
@@ -113,7 +115,8 @@ pub enum DevelopmentCommand {
     /// version 7, and [`Self::LoadBlocks`] replaces it from version 8 on.
     MarkLoaded(LoadedBlockRange),
     /// Pauses interval mining until [`Self::EndLoad`], the next leader, or a client's own block
-    /// time. It needs cluster version 8.
+    /// time. It needs cluster version 8, and [`Self::AcquireLoadLease`] replaces it from version 9
+    /// on.
     BeginLoad,
     /// Stores account changes that do not fit into the entry of their block. Clients do not see
     /// them, and the next block or unwind discards them. It needs cluster version 8.
@@ -125,8 +128,30 @@ pub enum DevelopmentCommand {
     },
     /// Appends and marks blocks from a saved state. It needs cluster version 8.
     LoadBlocks(Vec<LoadedBlock>),
-    /// Resumes interval mining, and discards staged accounts. It needs cluster version 8.
+    /// Resumes interval mining, and discards staged accounts, unless a load holds the lease. It
+    /// needs cluster version 8.
     EndLoad,
+    /// Gives a load the lease and pauses interval mining, unless another load holds the lease. It
+    /// needs cluster version 9.
+    AcquireLoadLease(LoadId),
+    /// Shows that the holder of the lease is alive. It needs cluster version 9.
+    RenewLoadLease(LoadId),
+    /// Wraps a command of a load, which is applied only if that load holds the lease. It needs
+    /// cluster version 9.
+    WithLoadLease {
+        /// The load that sends the command.
+        load: LoadId,
+        /// The wrapped command, which unwinds no block.
+        command: Box<Self>,
+    },
+    /// Ends the lease at the request of its holder. It needs cluster version 9.
+    ReleaseLoadLease(LoadId),
+    /// Ends the lease at the leader's request, unless a later renewal precedes this entry in the
+    /// log. It needs cluster version 9.
+    ExpireLoadLease {
+        /// The log index of the last renewal that the leader has seen.
+        renewal_index: u64,
+    },
 }
 
 /// A block loaded from a development chain's saved state.
@@ -164,6 +189,7 @@ impl DevelopmentCommand {
                 edits.map(|edit| edit.address).collect()
             }
             Self::TopUp { address, .. } => vec![*address],
+            Self::WithLoadLease { command, .. } => command.edited_addresses(),
             _ => Vec::new(),
         }
     }
@@ -177,6 +203,14 @@ impl DevelopmentCommand {
     pub fn without_history_window(&self) -> &Self {
         match self {
             Self::WithHistory { command, .. } => command.without_history_window(),
+            command => command,
+        }
+    }
+
+    /// Returns the development command without its [`Self::WithLoadLease`] wrapper, if it has one.
+    pub fn without_load_lease(&self) -> &Self {
+        match self {
+            Self::WithLoadLease { command, .. } => command,
             command => command,
         }
     }
@@ -231,6 +265,8 @@ pub enum DevelopmentCommandOutcome {
     /// No block of [`DevelopmentCommand::LoadBlocks`] was appended, because another client has
     /// changed the chain.
     LoadConflict,
+    /// The command changed nothing, because its load does not hold the lease.
+    LoadLeaseNotHeld,
 }
 
 /// The response that the proposer of a development command receives once the command is applied.
@@ -283,6 +319,8 @@ pub struct DevelopmentChainState {
     pub loaded_blocks: LoadedBlockRanges,
     /// Whether large edits are stored as parts of their own, which needs cluster version 8.
     pub stores_parts: bool,
+    /// The lease of the running load, from cluster version 9 on.
+    pub load_lease: Option<LoadLease>,
     /// The highest block that [`DevelopmentCommand::LoadBlocks`] has appended, or the block below
     /// it to which the chain was unwound.
     last_loaded_block: Option<u64>,
@@ -431,6 +469,8 @@ impl DevelopmentChainState {
         let controls = DevelopmentControls {
             next: NextBlockOverrides::default(),
             requested: None,
+            // A reset must not bring back a pause without its lease.
+            load_term: self.controls.load_term.filter(|_| self.load_lease.is_none()),
             ..self.controls.clone()
         };
         let initial =

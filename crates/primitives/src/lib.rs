@@ -60,8 +60,8 @@ pub use development::{
     AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
     DevelopmentCommandOutcome, DevelopmentCommandResponse, DevelopmentControlChange,
     DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, DevelopmentStatePart,
-    DevelopmentStateRecord, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
-    LoadedBlockRanges, NextBlockOverrides, PendingMiningRequest, StateDumpBlock,
+    DevelopmentStateRecord, LoadId, LoadLease, LoadedAccountsLocation, LoadedBlock,
+    LoadedBlockRange, LoadedBlockRanges, NextBlockOverrides, PendingMiningRequest, StateDumpBlock,
     account_edits_to_diff, undo_empty_account_clearing,
 };
 pub use engine_log_entry::{

@@ -310,6 +310,12 @@ pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
 /// Maximum number of ranges of blocks that were loaded without their states; the two oldest are
 /// merged, and the states between them are no longer served. At the limit: evicts.
 pub const DEVELOPMENT_LOADED_RANGE_COUNT_MAX: usize = 1_024;
+/// How long a load of a saved state keeps its pause of interval mining without a renewal, in
+/// seconds. The load then fails. At the limit: refuses.
+pub const DEVELOPMENT_LOAD_LEASE_SECONDS: u64 = 15;
+/// How long a load of a saved state waits for another one to end, in seconds. At the limit:
+/// refuses.
+pub const DEVELOPMENT_LOAD_WAIT_SECONDS_MAX: u64 = 60;
 /// Maximum number of blocks that a client may mine with one request. At the limit: refuses.
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
 /// Maximum number of requested empty blocks that are proposed and not yet applied; they share

@@ -13,8 +13,8 @@ use alloy_primitives::{Address, U256};
 use blockraft_primitives::{
     AccountEdit, ClusterGenesis, ClusterVersion, DevCommandLogEntry, DevelopmentChainState,
     DevelopmentCommand, DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls,
-    RaftLogPosition, SettingsChange, SettingsEntryContent, SettingsLogEntry, StateReadError,
-    StateReader, StoredClusterSettings, Transaction, account_edits_to_diff,
+    LoadId, RaftLogPosition, SettingsChange, SettingsEntryContent, SettingsLogEntry,
+    StateReadError, StateReader, StoredClusterSettings, Transaction, account_edits_to_diff,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
 use std::sync::Arc;
@@ -197,7 +197,21 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             Command::StageAccounts { id, edits } => {
                 self.successful_update(state_before.with_staged_accounts(index, id, edits)).into()
             }
-            Command::EndLoad => self.successful_update(state_before.after_load_ends(index)).into(),
+            Command::EndLoad if state_before.load_lease.is_some() => self.lease_not_held(),
+            Command::AcquireLoadLease(load) => self.acquire_load_lease(load),
+            Command::RenewLoadLease(load)
+            | Command::WithLoadLease { load, .. }
+            | Command::ReleaseLoadLease(load)
+                if !state_before.is_leased_to(load) =>
+            {
+                self.lease_not_held()
+            }
+            Command::RenewLoadLease(load) => {
+                self.successful_update(state_before.with_load_lease(position, load)).into()
+            }
+            Command::WithLoadLease { command, .. } => return self.steps_for_command(*command),
+            Command::EndLoad | Command::ReleaseLoadLease(_) => self.end_load(),
+            Command::ExpireLoadLease { renewal_index } => self.expire_load_lease(renewal_index),
             Command::Edit(edits) => self.edit_accounts(&edits)?,
             Command::TopUp { address, balance } => self.top_up(address, balance)?,
             Command::Set(control) => {
@@ -260,6 +274,30 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             DevelopmentCommandOutcome::Refused(reason.into()),
         )
         .into()
+    }
+
+    fn lease_not_held(&self) -> LogEntryApplyStep {
+        let outcome = DevelopmentCommandOutcome::LoadLeaseNotHeld;
+        NonBlockUpdateStep::for_development_command(self.position, outcome).into()
+    }
+
+    fn acquire_load_lease(&self, load: LoadId) -> LogEntryApplyStep {
+        if self.state_before.load_lease.is_some_and(|lease| lease.owner != load) {
+            return self.lease_not_held();
+        }
+        let paused = self.state_before.after_load_begins(self.position.index, self.position.term);
+        self.successful_update(paused.with_load_lease(self.position, load)).into()
+    }
+
+    fn expire_load_lease(&self, renewal_index: u64) -> LogEntryApplyStep {
+        match self.state_before.load_lease {
+            Some(lease) if lease.renewal_index == renewal_index => self.end_load(),
+            _ => self.refuse("the lease of the load was renewed, or has already ended"),
+        }
+    }
+
+    fn end_load(&self) -> LogEntryApplyStep {
+        self.successful_update(self.state_before.after_load_ends(self.position.index)).into()
     }
 
     /// Changes the pool, and records the entry's index so that blocks which were built earlier are
@@ -357,6 +395,10 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let Some(target) = self.chain.header(target_number)? else {
             return Ok(self.refuse(format!("the chain has no block {target_number}")));
         };
+        if self.state_before.load_lease.is_some() {
+            // The unwind may remove a part of the load, which must then not report success.
+            after = after.after_load_ends(self.position.index);
+        }
         after.oldest_unwindable_block = self.oldest_unwindable_block;
         let mut unwind = UnwindChainStep::new(self.chain, self.position, target)?;
         unwind.restored_state = Some((after, pooled));

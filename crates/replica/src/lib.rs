@@ -16,6 +16,7 @@
 //!   [`LeaderStateMachine`], the state machine for admission and block timing. [`BlockBuildPlan`]
 //!   selects and seals the content of a block. [`forecast_block_attributes`] gives the RPC server
 //!   the attributes that it would have.
+//! - Loading saved states: [`LoadWatchdog`] decides when a leader ends the pause of a dead load.
 //! - Auditing blocks: [`BlockAudit`] compares a committed block with serial execution.
 //! - The Engine API: [`SubmittedPayloadStore`] holds the payloads that consensus clients have
 //!   submitted, and [`PayloadTree`] those that this member has validated. [`plan_forkchoice`] finds
@@ -53,6 +54,7 @@ mod follow_upstream;
 mod forkchoice_entries;
 mod instant_block_log_entry;
 mod leader;
+mod load_watchdog;
 mod log_entry_application;
 mod log_entry_result;
 mod next_block_attributes;
@@ -97,6 +99,7 @@ pub use leader::{
     BlockBuildId, ClockReading, LeaderCommand, LeaderStateMachine, ParentBlockRef, ProposalFailure,
     TxBatchProposalId, TxSubmissionId,
 };
+pub use load_watchdog::{LoadWatchdog, is_load_entry};
 pub use log_entry_application::PendingLogEntrySteps;
 pub use log_entry_result::{AppliedEntryResult, ChainEvent, InvalidBlockReason, LogEntryRejection};
 pub use next_block_attributes::forecast_block_attributes;

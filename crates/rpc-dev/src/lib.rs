@@ -17,6 +17,7 @@ mod dev_console_log;
 mod erc20_tokens;
 mod faucet;
 mod fork_reset;
+mod load_pause;
 mod method_table;
 mod node_metadata;
 mod saved_block_loader;

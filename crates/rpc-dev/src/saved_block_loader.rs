@@ -5,9 +5,8 @@ use super::{
         batched_account_edits, block_size_bytes, edits_fit_next_block, keep_forked_storage,
         split_into_batches, whole_account_edits,
     },
-    chain_commands::{
-        chain_time_seconds, edit_accounts, execute_dev_command, mine_blocks, set_dev_control,
-    },
+    chain_commands::{chain_time_seconds, execute_dev_command},
+    load_pause::lost_lease_error,
     state_dump_index::IndexedStateDump,
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
@@ -16,7 +15,7 @@ use blockraft_api::DevelopmentError;
 use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{
     AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
-    DevelopmentControlChange, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
+    DevelopmentControlChange, LoadId, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
     LoadedBlockRanges, StateDumpBlock, StateReader, encode_stored_receipts,
     encode_stored_transactions,
     limits::{
@@ -47,6 +46,8 @@ pub(super) struct SavedBlockLoader {
     /// Whether the cluster has `LoadBlocks`. Otherwise blocks are marked in advance, and the
     /// accounts are always edits.
     is_version_8: bool,
+    /// The id under which this load holds the lease, if it has one.
+    lease: Option<LoadId>,
     /// The number of the next block to append.
     next: u64,
     /// The blocks that lacked their states in the saved chain. `None` if the file gives no state of
@@ -77,12 +78,14 @@ impl SavedBlockLoader {
         state: IndexedStateDump,
         origin: StateLoadOrigin,
         is_version_8: bool,
+        lease: Option<LoadId>,
     ) -> Self {
         Self {
             api,
             state,
             origin,
             is_version_8,
+            lease,
             next: 0,
             saved_ranges: None,
             replaces_blocks: false,
@@ -233,7 +236,7 @@ impl SavedBlockLoader {
 
         let timestamp = self.state.index.timestamp();
         if timestamp > now || is_clock_moved || api.store.head().timestamp < head_time {
-            set_dev_control(&api, DevelopmentControlChange::Time(timestamp.max(now))).await?;
+            self.execute(Command::Set(DevelopmentControlChange::Time(timestamp.max(now)))).await?;
         }
         Ok(self)
     }
@@ -259,7 +262,7 @@ impl SavedBlockLoader {
         while self.next <= self.state.index.height() && !self.can_load(self.next) {
             self.next += 1;
         }
-        mine_up_to(&self.api, self.next - 1, timestamp).await
+        self.mine_up_to(self.next - 1, timestamp).await
     }
 
     /// Reads the next consecutive blocks, as many as fit into a log entry. Blocking.
@@ -368,7 +371,7 @@ impl SavedBlockLoader {
         let roots: Vec<_> =
             blocks.iter().map(|loaded| loaded.block.header.transactions_root).collect();
         for command in staging {
-            execute_dev_command(&self.api, command).await?;
+            self.execute(command).await?;
         }
 
         let command = if self.is_version_8 {
@@ -376,10 +379,12 @@ impl SavedBlockLoader {
         } else {
             Command::Restore(blocks.into_iter().map(|loaded| loaded.block).collect())
         };
+        let command = self.with_lease(command);
         let outcome = match self.api.development_backend()?.execute_command(command).await {
             Err(DevelopmentError::ForkPreparationFailed(error)) => {
                 Outcome::Refused(error.to_string())
             }
+            Ok(Outcome::LoadLeaseNotHeld) => return Err(lost_lease_error()),
             outcome => outcome?,
         };
 
@@ -438,7 +443,7 @@ impl SavedBlockLoader {
             return self.append_block_with_accounts(&batches).await.map(Some);
         }
         for batch in batches {
-            edit_accounts(&self.api, batch).await?;
+            self.edit_accounts(batch).await?;
         }
         Ok(None)
     }
@@ -452,13 +457,13 @@ impl SavedBlockLoader {
                 keep_forked_storage(&self.api, &mut edits);
                 let id = staging_id(&edits);
                 staged.push(id);
-                execute_dev_command(&self.api, Command::StageAccounts { id, edits }).await?;
+                self.execute(Command::StageAccounts { id, edits }).await?;
             }
 
             let parent = self.api.store.head().into_inner();
             let number = parent.number + 1;
             let block = LoadedBlock { block: self.empty_block(number, parent), mark: None, staged };
-            let outcome = execute_dev_command(&self.api, Command::LoadBlocks(vec![block])).await?;
+            let outcome = self.execute(Command::LoadBlocks(vec![block])).await?;
             if !matches!(outcome, Outcome::LoadConflict) {
                 return Ok(number);
             }
@@ -473,7 +478,7 @@ impl SavedBlockLoader {
         let edits = self.state.index.loaded_edits.remove(&(self.next - 1)).unwrap_or_default();
         self.clear_unless_saved(&edits);
         for batch in split_into_batches(edits) {
-            edit_accounts(&self.api, batch).await?;
+            self.edit_accounts(batch).await?;
         }
         Ok(())
     }
@@ -494,7 +499,7 @@ impl SavedBlockLoader {
         let marked = self.api.store.development_state().loaded_blocks.containing(first);
         if !self.is_version_8 && marked.is_none_or(|range| range.last < last) {
             let range = LoadedBlockRange::with_edits(first, last);
-            execute_dev_command(&self.api, Command::MarkLoaded(range)).await?;
+            self.execute(Command::MarkLoaded(range)).await?;
         }
         Ok(())
     }
@@ -520,9 +525,43 @@ impl SavedBlockLoader {
             && self.saved_ranges.is_none()
         {
             let range = LoadedBlockRange::with_edits(interrupted.first, last);
-            execute_dev_command(&self.api, Command::MarkLoaded(range)).await?;
+            self.execute(Command::MarkLoaded(range)).await?;
         }
         Ok(())
+    }
+
+    /// Mines empty blocks with one timestamp up to a height. Returns whether it mined any, in which
+    /// case it has also set the chain's clock.
+    async fn mine_up_to(&self, height: u64, timestamp: u64) -> RpcResult<bool> {
+        let head = self.api.store.head();
+        if height > head.number {
+            let timestamp = timestamp.max(head.timestamp);
+            self.execute(Command::Set(DevelopmentControlChange::Time(timestamp))).await?;
+            self.execute(Command::Set(DevelopmentControlChange::NextTimestamp(timestamp))).await?;
+            let mine = Command::Mine { blocks: height - head.number, interval: Some(0) };
+            self.api.mine_with_base_values(self.execute(mine)).await?;
+        }
+        Ok(height > head.number)
+    }
+
+    async fn edit_accounts(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
+        keep_forked_storage(&self.api, &mut edits);
+        self.execute(Command::Edit(edits)).await.map(drop)
+    }
+
+    /// Executes a command of this load, and fails if the load has lost its lease.
+    async fn execute(&self, command: Command) -> RpcResult<Outcome> {
+        match execute_dev_command(&self.api, self.with_lease(command)).await? {
+            Outcome::LoadLeaseNotHeld => Err(lost_lease_error()),
+            outcome => Ok(outcome),
+        }
+    }
+
+    fn with_lease(&self, command: Command) -> Command {
+        match self.lease {
+            Some(load) => Command::WithLoadLease { load, command: Box::new(command) },
+            None => command,
+        }
     }
 
     fn warn_of_dropped_history(&mut self, reason: &str) {
@@ -543,19 +582,6 @@ impl SavedBlockLoader {
 /// Returns the id by which a block refers to staged accounts.
 fn staging_id(edits: &[AccountEdit]) -> B256 {
     keccak256(serde_json::to_vec(edits).expect("edits always serialise"))
-}
-
-/// Mines empty blocks with one timestamp up to a height. Returns whether it mined any, in which
-/// case it has also set the chain's clock.
-async fn mine_up_to(api: &RpcApi, height: u64, timestamp: u64) -> RpcResult<bool> {
-    let head = api.store.head();
-    if height > head.number {
-        let timestamp = timestamp.max(head.timestamp);
-        set_dev_control(api, DevelopmentControlChange::Time(timestamp)).await?;
-        set_dev_control(api, DevelopmentControlChange::NextTimestamp(timestamp)).await?;
-        mine_blocks(api, height - head.number, Some(0)).await?;
-    }
-    Ok(height > head.number)
 }
 
 /// Runs work on a blocking thread without a timeout, because its duration grows with the size of

@@ -3,16 +3,15 @@
 
 use super::{
     account_batches::accounts_fit_one_batch,
-    chain_commands::{execute_dev_command, with_interval_mining_paused},
+    chain_commands::with_interval_mining_paused,
+    load_pause::LoadPause,
     saved_block_loader::{SavedBlockLoader, StateLoadOrigin},
     state_dump_format::SavedForkOrigin,
     state_dump_index::IndexedStateDump,
 };
 use alloy_primitives::Bytes;
 use blockraft_api::DevConsoleLineKind;
-use blockraft_primitives::{
-    ClusterVersion, DevelopmentCommand as Command, limits::DEVELOPMENT_STATE_DUMP_BYTES_MAX,
-};
+use blockraft_primitives::{ClusterVersion, limits::DEVELOPMENT_STATE_DUMP_BYTES_MAX};
 use blockraft_rpc::extension::{DeferredParams, RpcApi, RpcError, RpcResult};
 use flate2::read::GzDecoder;
 use std::{
@@ -21,10 +20,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    runtime::Handle,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// How long a load waits for cluster version 7. A leader checks its members every ten seconds.
@@ -109,35 +105,19 @@ pub(super) async fn apply_saved_state(
         wait_for_loaded_block_support(api).await?;
     }
     let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
-    let load = Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8).run());
+    let load = |lease| {
+        Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8, lease).run())
+    };
     let loaded = if needs_pause && is_version_8 {
-        let mut guard = EndLoadGuard(Some(api.clone()));
-        execute_dev_command(api, Command::BeginLoad).await?;
-        let loaded = load.await?;
-        execute_dev_command(api, Command::EndLoad).await?;
-        guard.0 = None;
-        loaded
+        let pause = LoadPause::begin(api).await?;
+        let result = load(pause.lease()).await;
+        pause.end(result).await?
     } else if needs_pause && has_head {
-        with_interval_mining_paused(api, load).await?
+        with_interval_mining_paused(api, load(None)).await?
     } else {
-        load.await?
+        load(None).await?
     };
     Ok(StateLoadReport { is_complete: loaded.is_complete(), warnings: loaded.warnings })
-}
-
-/// Resumes interval mining after a load that has failed, or whose request was dropped.
-struct EndLoadGuard(Option<Arc<RpcApi>>);
-
-impl Drop for EndLoadGuard {
-    fn drop(&mut self) {
-        let Some(api) = self.0.take() else { return };
-        let Ok(runtime) = Handle::try_current() else { return };
-        runtime.spawn(async move {
-            if let Err(error) = execute_dev_command(&api, Command::EndLoad).await {
-                tracing::warn!(%error, "a failed load may have left interval mining paused: repeat the load");
-            }
-        });
-    }
 }
 
 /// Waits until the cluster can record loaded blocks. Without that record, a rollback to one of them

@@ -70,6 +70,9 @@ export function summary(frame) {
   if (silent.includes(leader)) return state("failing", `Node ${leader}, the leader, is unreachable.`, awaitingElection);
   const follow = members.find((member) => member.id === leader)?.node?.follow;
   if (follow?.fault) return state("failing", "The cluster does not keep up with its upstream.", follow.fault);
+  // A leader of an earlier release reports no pause.
+  const pause = members.find(({ node }) => node?.miningPause && !node.syncing)?.node.miningPause;
+  if (pause) return state("degraded", "Timed blocks are paused.", pause.reason);
   const leads = `Node ${leader} is the leader.`;
   const tolerance = spare ? `Writes survive ${plural(spare, "failure")}.` : "One more failure stops writes.";
   if (silent.length) return state("degraded", `${subject(silent)} unreachable.`, `${tolerance} ${leads}`);

@@ -171,6 +171,9 @@ fn write_status_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result
         let reason = style_for_terminal(&escape_for_terminal(&stop.reason), error_style);
         writeln!(out, "Writes     stopped: {reason}")?;
     }
+    if let Some(pause) = &cluster.mining_pause {
+        writeln!(out, "Mining     paused: {}", escape_for_terminal(&pause.reason))?;
+    }
     if let Some(warning) = &cluster.warning {
         writeln!(
             out,

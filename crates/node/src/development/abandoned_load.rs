@@ -1,69 +1,81 @@
-//! Resumes interval mining after a follower has died while it served `anvil_loadState`. If the
-//! leader dies, the next election does that.
+//! Resumes interval mining after a load of a saved state has died, or could not end its pause.
 
 use super::{DevCommandLeaderResponse, DevCommandService};
-use blockraft_primitives::DevelopmentCommand;
-use std::time::Duration;
+use alloy_primitives::B64;
+use blockraft_primitives::{
+    DevelopmentCommand, DevelopmentCommandOutcome, LoadId, NodeId, limits::NO_LEADER_TIMEOUT_MS,
+    node_number_from_raft_id,
+};
+use blockraft_replica::LoadWatchdog;
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::time::{sleep, timeout};
 
-/// A load counts as abandoned if no test method has logged a command for this long.
-const LOAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval that [`LoadWatchdog::check`] expects.
+const LOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// This process's own knowledge of loads, which is not in the log.
+#[derive(Debug)]
+pub(crate) struct LocalLoadActivity {
+    /// The value that marks the loads which this process serves.
+    process: B64,
+    /// The number of entries that this process has proposed for loads without a lease.
+    pub(super) entry_count: AtomicU64,
+}
+
+impl LocalLoadActivity {
+    /// Draws the value that marks this process's loads.
+    pub(crate) fn random() -> Self {
+        Self { process: B64::random(), entry_count: AtomicU64::new(0) }
+    }
+}
 
 impl DevCommandService {
-    /// Ends the loads that make no progress while this member leads others. Never returns.
+    /// Returns the id for a load that this member is about to serve.
+    pub(crate) fn new_load_id(&self) -> LoadId {
+        LoadId { member: self.member_number(), process: self.loads.process, nonce: B64::random() }
+    }
+
+    /// Ends the pauses of silent loads while this member leads. Never returns.
     pub(crate) async fn end_abandoned_loads(self) {
-        let mut progress = LoadProgress::default();
+        let mut watchdog = LoadWatchdog::new(self.member_number(), self.loads.process);
+        let status = self.peers.raft.status();
         loop {
-            tokio::time::sleep(LOAD_CHECK_INTERVAL).await;
-            if progress.is_stalled_at(self.supervised_load_index())
-                && let DevCommandLeaderResponse::Applied(_) =
-                    self.propose(DevelopmentCommand::EndLoad).await
-            {
-                tracing::warn!(
-                    "resumed interval mining because a state load has stalled; repeat the load"
-                );
+            sleep(LOAD_CHECK_INTERVAL).await;
+            let leader_term = {
+                let status = status.borrow();
+                status.is_leader().then_some(status.term)
+            };
+            let entry_count = self.loads.entry_count.load(Relaxed);
+            let command =
+                watchdog.check(leader_term, &self.chain.store.development_state(), entry_count);
+            if let Some(command) = command {
+                self.end_pause(command).await;
             }
         }
     }
 
-    /// Returns the log index of the last command, if a load runs and this member leads others.
-    fn supervised_load_index(&self) -> Option<u64> {
-        let state = self.chain.store.development_state();
-        let status = self.peers.raft.status().borrow().clone();
-        let leads_others = status.is_leader() && status.members.len() > 1;
-        (leads_others && state.controls.load_term.is_some()).then_some(state.last_change_log_index)
-    }
-}
-
-/// The progress of a load at the previous check.
-#[derive(Default)]
-struct LoadProgress {
-    last_index: Option<u64>,
-}
-
-impl LoadProgress {
-    /// Records a check, and returns whether a load has stayed at the same log index.
-    fn is_stalled_at(&mut self, index: Option<u64>) -> bool {
-        let previous = std::mem::replace(&mut self.last_index, index);
-        index.is_some() && index == previous
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn load_is_stalled_only_after_a_whole_interval_without_a_command() {
-        for (first, second, expected) in [
-            (None, None, false),
-            (None, Some(1), false),
-            (Some(1), None, false),
-            (Some(1), Some(2), false),
-            (Some(1), Some(1), true),
-        ] {
-            let mut progress = LoadProgress::default();
-            assert!(!progress.is_stalled_at(first));
-            assert_eq!(progress.is_stalled_at(second), expected, "{first:?}, {second:?}");
+    /// Makes one attempt to log the end of a pause. After a failure, the next check repeats it.
+    async fn end_pause(&self, command: DevelopmentCommand) {
+        if self.check_write_stop(&command).is_err() {
+            return;
         }
+
+        let limit = Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+        let response = timeout(limit, self.propose(command)).await;
+        if let Ok(DevCommandLeaderResponse::Applied(response)) = response
+            && response.outcome == DevelopmentCommandOutcome::Done
+        {
+            metrics::counter!("blockraft_load_leases_expired_total").increment(1);
+            tracing::warn!(
+                "resumed interval mining because a state load has stopped; repeat the load"
+            );
+        }
+    }
+
+    fn member_number(&self) -> NodeId {
+        node_number_from_raft_id(self.peers.local_id())
     }
 }

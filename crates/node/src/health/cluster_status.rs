@@ -18,8 +18,8 @@ use super::{
 };
 use crate::chain::{BlockSourceMode, ReplicatedChain};
 use blockraft_api::{
-    ChainFollowStatus, ClusterStatus, MemberStatus, NodeRole, SyncBlockRange, WriteStop,
-    WriteStopCause,
+    ChainFollowStatus, ClusterStatus, MemberStatus, MiningPause, NodeRole, SyncBlockRange,
+    WriteStop, WriteStopCause,
 };
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTransport, RaftStatus};
@@ -133,6 +133,7 @@ impl ClusterStatusTask {
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
         status.warning = self.warning(&status);
+        status.mining_pause = MiningPause::from_state(&self.chain.store.development_state());
         let awaits_upstream =
             self.chain.store.settings().expects_upstream_blocks(self.monitor.has_upstream);
         if awaits_upstream
@@ -312,6 +313,7 @@ pub(crate) fn cluster_status_from_raft(raft: &RaftStatus) -> ClusterStatus {
             .collect(),
         fault: None,
         write_stop: None,
+        mining_pause: None,
         not_dialled: Vec::new(),
         warning: None,
         syncing: None,

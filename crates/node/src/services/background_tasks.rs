@@ -22,7 +22,7 @@ use crate::{
         BlockBuilder, BlockSourceMode, ReplicatedChain, persister::PersistenceService,
         read_only_mode,
     },
-    development::{DevCommandService, block_replay::BlockReplayService},
+    development::{DevCommandService, LocalLoadActivity, block_replay::BlockReplayService},
     engine::EngineApiTask,
     error::NodeError,
     follow::{FollowService, UpstreamFollowTask, UpstreamSources},
@@ -154,6 +154,7 @@ impl NodeTaskHandles {
             clock: fitness.block_clock(),
             cluster: cluster.clone(),
             faucet_limit: Arc::default(),
+            loads: Arc::new(LocalLoadActivity::random()),
         };
         spawner.spawn_critical("load watchdog", development.clone().end_abandoned_loads());
 

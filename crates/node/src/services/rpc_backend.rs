@@ -19,7 +19,7 @@ use blockraft_api::{
 use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
-    NodeId, SealedBlock, StateDiff, StateReadError, node_number_from_raft_id,
+    LoadId, NodeId, SealedBlock, StateDiff, StateReadError, node_number_from_raft_id,
 };
 use blockraft_replica::forecast_block_attributes;
 use blockraft_storage::StorageError;
@@ -310,6 +310,10 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
 
     fn now_ms(&self) -> u64 {
         self.service.clock.now().unix_ms
+    }
+
+    fn new_load_id(&self) -> LoadId {
+        self.service.new_load_id()
     }
 
     fn chain_instance_id(&self) -> u64 {

@@ -26,17 +26,20 @@ impl DevelopmentChainState {
         after
     }
 
-    /// Returns the state without the pause and the staged accounts of a load.
+    /// Returns the state without the lease, the pause and the staged accounts of a load.
     pub fn after_load_ends(&self, last_change_log_index: u64) -> Self {
-        let mut after = Self { last_change_log_index, ..self.clone() };
+        let mut after = Self { last_change_log_index, load_lease: None, ..self.clone() };
         after.controls.load_term = None;
         after.staged_accounts.clear();
         after
     }
 
-    /// Returns the state under the leader of `term`, or `None` if it is unchanged. The load of an
-    /// earlier term may have died with its member, and must not pause mining for ever.
+    /// Returns the state under the leader of `term`, or `None` if it is unchanged. An election ends
+    /// a pause without a lease, because its load may have died with the previous leader.
     pub fn after_election(&self, log_index: u64, term: u64) -> Option<Self> {
+        if self.load_lease.is_some() {
+            return None;
+        }
         (self.controls.load_term? != term).then(|| self.after_load_ends(log_index))
     }
 

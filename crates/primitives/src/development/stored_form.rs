@@ -5,7 +5,7 @@
 
 use super::{
     AccountEdit, DevChainStateEdits, DevelopmentChainState, DevelopmentControls,
-    DevelopmentSnapshot, InitialDevChainSettings, LoadedBlockRanges,
+    DevelopmentSnapshot, InitialDevChainSettings, LoadLease, LoadedBlockRanges,
 };
 use crate::{
     LogEntryDecodeError, StateDiff, decode_state_diff, decode_stored_transactions,
@@ -107,6 +107,7 @@ impl DevelopmentChainState {
             reset_log_index: stored.reset_index.unwrap_or(0),
             loaded_blocks: stored.loaded_blocks,
             stores_parts: stored.stores_parts,
+            load_lease: stored.load_lease,
             last_loaded_block: stored.last_loaded_block,
             staged_accounts,
         })
@@ -146,6 +147,7 @@ impl DevelopmentChainState {
             reset_index: Some(self.reset_log_index).filter(|index| *index > 0),
             loaded_blocks: self.loaded_blocks.clone(),
             stores_parts: self.stores_parts,
+            load_lease: self.load_lease,
             last_loaded_block: self.last_loaded_block,
             staged: self.staged_accounts.keys().copied().collect(),
             parts: BTreeMap::new(),
@@ -191,6 +193,8 @@ struct StoredDevelopmentChainState {
     loaded_blocks: LoadedBlockRanges,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     stores_parts: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    load_lease: Option<LoadLease>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_loaded_block: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -180,3 +180,14 @@ fn encoding_of_a_load_in_progress_is_stable() {
     );
     assert!(state.to_bytes().ends_with(expected.as_bytes()));
 }
+
+#[test]
+fn encoding_of_a_load_lease_is_stable() {
+    let owner = LoadId { member: 2, process: [3; 8].into(), nonce: [4; 8].into() };
+    let position = crate::RaftLogPosition { term: 5, leader: 1, index: 6 };
+    let state = DevelopmentChainState::default().with_load_lease(position, owner);
+    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap(), state);
+
+    let expected = r#""loadLease":{"owner":{"member":2,"process":"0x0303030303030303","nonce":"0x0404040404040404"},"renewalTerm":5,"renewalIndex":6}}"#;
+    assert!(state.to_bytes().ends_with(expected.as_bytes()));
+}

@@ -18,10 +18,11 @@ use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, BlockLogEntry, ChainSpec, ClusterOptions,
     DevCommandLogEntry, DevelopmentCommand, DroppedTransaction, ExecutedPayloadLogEntry,
-    FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LoadedAccountsLocation, LoadedBlock,
-    LogEntry, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest, PoolAdmissionId,
-    PoolTransactionRecord, Receipt, SlotChange, StateDiff, StateDumpBlock, SubmittedPayload,
-    Transaction, TransactionDropReason, TxAdmissionBatch, is_submitted_payload_entry,
+    FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LoadId, LoadedAccountsLocation,
+    LoadedBlock, LogEntry, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest,
+    PoolAdmissionId, PoolTransactionRecord, Receipt, SlotChange, StateDiff, StateDumpBlock,
+    SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
+    is_submitted_payload_entry,
 };
 use blockraft_replica::{PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse};
 use blockraft_scheduler::{
@@ -338,12 +339,19 @@ fn encoding_of_the_commands_of_a_load_is_stable() {
         mark,
         staged: vec![WORD],
     });
+    let load = LoadId { member: 2, process: [3; 8].into(), nonce: [4; 8].into() };
+    let command = Box::new(DevelopmentCommand::Mine { blocks: 5, interval: Some(0) });
 
     for (name, command) in [
         ("entry_begin_load", DevelopmentCommand::BeginLoad),
         ("entry_stage_accounts", DevelopmentCommand::StageAccounts { id: WORD, edits }),
         ("entry_load_blocks", DevelopmentCommand::LoadBlocks(blocks.to_vec())),
         ("entry_end_load", DevelopmentCommand::EndLoad),
+        ("entry_acquire_load_lease", DevelopmentCommand::AcquireLoadLease(load)),
+        ("entry_renew_load_lease", DevelopmentCommand::RenewLoadLease(load)),
+        ("entry_with_load_lease", DevelopmentCommand::WithLoadLease { load, command }),
+        ("entry_release_load_lease", DevelopmentCommand::ReleaseLoadLease(load)),
+        ("entry_expire_load_lease", DevelopmentCommand::ExpireLoadLease { renewal_index: 9 }),
     ] {
         let entry = LogEntry::Development(Box::new(DevCommandLogEntry { now_ms: 7, command }));
         let bytes = entry.encode();

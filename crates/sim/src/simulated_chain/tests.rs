@@ -1,5 +1,7 @@
 //! One scenario for each [`LogEntryApplyStep`] of the `replica` crate, on the simulated storage.
 
+mod load_leases;
+
 use super::*;
 use crate::{
     rng::SeededRng,

@@ -2,6 +2,7 @@
 
 mod contract_names;
 mod interruptions;
+mod load_leases;
 mod loaded_accounts;
 mod ordinary_files;
 

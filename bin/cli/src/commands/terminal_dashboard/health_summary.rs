@@ -96,6 +96,12 @@ impl HealthSummary {
         if let Some(fault) = follow.and_then(|follow| follow.fault.as_ref()) {
             return Self::new(Failing, "The cluster does not keep up with its upstream.", fault);
         }
+        // A leader of an earlier release reports no pause.
+        let statuses = members.iter().filter_map(|it| Some(&it.node.as_ref()?.status.cluster));
+        let mut in_sync = statuses.filter(|status| status.syncing.is_none());
+        if let Some(pause) = in_sync.find_map(|status| status.mining_pause.as_ref()) {
+            return Self::new(Degraded, "Timed blocks are paused.", &pause.reason);
+        }
         let leader_sentence = format!("Node {leader} is the leader.");
         let tolerance = match spare_voters {
             0 => "One more failure stops writes.".to_owned(),

@@ -1,0 +1,117 @@
+//! Tests of the lease that a load holds on its pause of timed blocks.
+
+use super::*;
+use crate::cluster::{harness::send_signal, upgrade::PREVIOUS_RELEASE};
+use std::thread::{self, JoinHandle};
+
+/// A height that no load reaches before its test interrupts it.
+const DISTANT_HEIGHT: u64 = 900_000;
+
+/// Returns the parameters of a load that gives `holder` 7 wei at `height`.
+fn load_params(height: u64, holder: &str) -> Value {
+    let account = json!({ "nonce": 0, "balance": "0x7", "code": "0x", "storage": {} });
+    let block = json!({ "number": height, "timestamp": 1 });
+    let state = json!({ "block": block, "accounts": { holder: account } });
+    json!([hex::encode_prefixed(state.to_string())])
+}
+
+/// Starts a load for [`PAYEE`] on a thread, and returns once the member reports its pause.
+fn begin_load(url: &str, height: u64) -> JoinHandle<Result<Value, String>> {
+    let loader = RpcClient::new(url);
+    let load =
+        thread::spawn(move || loader.try_call("anvil_loadState", load_params(height, PAYEE)));
+    wait_until("the pause", || mining_pause(&RpcClient::new(url)));
+    load
+}
+
+fn mining_pause(rpc: &RpcClient) -> Option<Value> {
+    rpc.call("blockraft_status", json!([])).get("miningPause").cloned()
+}
+
+fn head(rpc: &RpcClient) -> u64 {
+    parse_quantity(&rpc.call("eth_blockNumber", json!([])))
+}
+
+fn wait_for_timed_block(rpc: &RpcClient) {
+    wait_until("the end of the pause", || mining_pause(rpc).is_none().then_some(()));
+    let resumed_at = head(rpc);
+    wait_until("a timed block", || (head(rpc) > resumed_at).then_some(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_leader_ends_the_lease_of_a_frozen_member_whose_load_then_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["-b", "0.2"]);
+    let leader = net.leader;
+    let frozen = leader % 3 + 1;
+    let url = net.node(frozen % 3 + 1).url.clone();
+    let observer = RpcClient::new(&url);
+    let load = begin_load(&net.node(frozen).url, DISTANT_HEIGHT);
+    send_signal(net.node(frozen).pid, "STOP");
+    let pause = wait_until("the pause on another member", || mining_pause(&observer));
+    assert_eq!(pause["node"], frozen);
+    let status = run(dir.path(), &format!("status --rpc {url}")).unwrap();
+    assert!(status.contains(&format!("paused: node {frozen} is loading")), "{status}");
+
+    net.node(leader).restart_gracefully().await;
+    wait_until("the expiry, despite other test methods", || {
+        observer.try_call("evm_increaseTime", json!([0])).ok()?;
+        mining_pause(&observer).is_none().then_some(())
+    });
+    wait_for_timed_block(&observer);
+
+    send_signal(net.node(frozen).pid, "CONT");
+    let error = load.join().unwrap().unwrap_err();
+    assert!(error.contains("has lost its lease"), "{error}");
+    assert_eq!(observer.call("eth_getBalance", json!([PAYEE, "latest"])), "0x0");
+}
+
+#[test]
+fn revert_during_a_load_fails_it_and_resumes_timed_blocks() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "dev -b 0.2");
+    let snapshot = chain.rpc.call("evm_snapshot", json!([]));
+    let load = begin_load(&format!("http://127.0.0.1:{}", chain.port), DISTANT_HEIGHT);
+    assert_eq!(chain.rpc.call("evm_revert", json!([snapshot])), true);
+
+    let error = load.join().unwrap().unwrap_err();
+    assert!(error.contains("has lost its lease"), "{error}");
+    wait_for_timed_block(&chain.rpc);
+}
+
+#[test]
+fn second_load_waits_for_the_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = Chain::start(dir.path(), "dev -b 0.2");
+    let other = format!("0x{}", "5e".repeat(20));
+    let first = begin_load(&format!("http://127.0.0.1:{}", chain.port), 10_000);
+    chain.rpc.call("anvil_loadState", load_params(11_000, &other));
+    assert_eq!(first.join().unwrap(), Ok(json!(true)));
+
+    for (holder, height) in [(PAYEE, 10_000), (&other, 11_000)] {
+        let balance = chain.rpc.call("eth_getBalance", json!([holder, format!("{height:#x}")]));
+        assert_eq!(balance, "0x7", "block {height}");
+    }
+    wait_for_timed_block(&chain.rpc);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pause_has_no_owner_while_a_member_runs_the_previous_release() {
+    let Some(release) = release_binary(PREVIOUS_RELEASE) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_program(&release, 3, dir.path(), &["-b", "0.2"], &[]);
+    let log = net.node(net.leader).datadir.join("node.log");
+    wait_until("cluster version 8", || {
+        fs::read_to_string(&log).ok()?.contains("version=V8").then_some(())
+    });
+    net.node(1).restart_gracefully().await;
+    let upgraded = RpcClient::new(&net.node(1).url);
+    let load = begin_load(&net.node(1).url, 10_000);
+    assert_eq!(mining_pause(&upgraded).unwrap()["node"], Value::Null);
+    assert_eq!(load.join().unwrap(), Ok(json!(true)));
+
+    wait_for_timed_block(&upgraded);
+    let earlier = RpcClient::new(&net.node(2).url);
+    wait_until("the loaded blocks", || (head(&earlier) > 10_000).then_some(()));
+    assert_eq!(earlier.call("eth_getBalance", json!([PAYEE, "latest"])), "0x7");
+}
