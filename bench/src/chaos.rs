@@ -3,7 +3,8 @@
 //! combined with pruning, replicas and backups (`feature_selection.rs`). Clients at the cluster
 //! address also meet outages and faults of the forwarder (`address_clients.rs`). Afterwards the
 //! chain is compared with the responses that clients received, and every member with the others.
-//! Finally it runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`).
+//! Finally it runs the scenarios that Raft's guarantees do not cover (`data_loss_scenarios.rs`),
+//! and interrupts loads of saved states. A payment must be mined after each (`block_liveness.rs`).
 
 mod address_clients;
 mod address_connection;
@@ -12,6 +13,7 @@ mod address_listeners;
 mod address_readers;
 mod address_report;
 mod backup_checker;
+mod block_liveness;
 mod cluster_address;
 mod cluster_samplers;
 mod cluster_samples;
@@ -53,6 +55,7 @@ use address_clients::AddressClients;
 use alloy_primitives::{B256, Bytes, U64};
 use anyhow::{Context, ensure};
 use backup_checker::{BackupChecker, BackupReport};
+use block_liveness::BlockLivenessReport;
 use clap::Args;
 use cluster_address::ClusterAddress;
 use disk_faults::MemberFileSystems;
@@ -167,7 +170,10 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     scenario.format.print_progress(format_args!("{features}"));
     let (mut injector, upstream) = start_cluster(args, scenario, features.clone()).await?;
     let can_lose_power = injector.disks.as_ref().is_some_and(MemberFileSystems::can_lose_power);
+    // A leader of an earlier release may never end the pause of a dead load.
+    let has_loads = features.has_reverts && !args.stay_mixed;
     let omissions = [
+        (!has_loads, "loads of saved states: they need a seed with reverts, and no --stay-mixed"),
         (
             !can_lose_power,
             "power cuts: they need --power-cuts, root, python3, mkfs.ext4 and a loop device for each member",
@@ -236,6 +242,8 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         injector.address.end(&[RunCondition::Healthy]);
         upstream.take_over_with_leader_crash(&mut injector, seed).await?;
     }
+    let mut liveness = BlockLivenessReport::default();
+    liveness.check_payment(&injector, 1, "the last fault").await;
 
     let nodes = compared_nodes(&injector)?;
     let endpoints: Vec<_> = nodes.iter().map(|node| node.endpoint.clone()).collect();
@@ -271,15 +279,21 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let mistakes = data_loss_scenarios::run(&mut injector, seed, rounds, scenario.format).await?;
     if rounds > 0 {
         begin_healthy_period(&mut injector).await?;
+        liveness.check_payment(&injector, 1, "the last operator mistake").await;
         let height = wait_for_common_height(&mut injector.cluster).await?;
         comparison.compare_nodes(&compared_nodes(&injector)?, height).await?;
     }
     let address = clients.finish(&endpoints[0]).await?;
 
-    let cluster = &mut injector.cluster;
-    let height = wait_for_common_height(cluster).await?;
+    let height = wait_for_common_height(&mut injector.cluster).await?;
     let nonces = nonce_check::check_nonce_sequences(&endpoints, height).await?;
     let archive_has_block_one = has_block_one(endpoints[0].clone()).await;
+    // Loads come last, because subscriptions do not report their blocks.
+    if has_loads {
+        liveness.check_loads(&mut injector, scenario.format).await?;
+    }
+
+    let cluster = &mut injector.cluster;
     wait_for_audits(cluster).await?;
     for id in cluster.running_member_ids() {
         cluster.stop_member(id).await?;
@@ -305,6 +319,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         address,
         audit,
         mistakes,
+        liveness,
         comparison,
         backups,
         end,

@@ -3,6 +3,7 @@
 use super::{
     address_report::{AddressReport, Exemption, ReadOrderReport},
     backup_checker::BackupReport,
+    block_liveness::BlockLivenessReport,
     execution_audit::ExecutionAuditReport,
     fault_plan::FaultPlanStep,
     feature_selection::ChaosClusterFeatures,
@@ -49,6 +50,8 @@ pub(crate) struct ChaosReport {
     pub(crate) audit: ExecutionAuditReport,
     #[serde(flatten)]
     pub(crate) mistakes: DataLossReport,
+    #[serde(flatten)]
+    pub(crate) liveness: BlockLivenessReport,
     #[serde(flatten)]
     pub(crate) comparison: MemberComparisonReport,
     #[serde(flatten)]
@@ -140,7 +143,7 @@ impl InjectedFaultReport {
 
 impl ChaosReport {
     /// Returns one row per guarantee: its description, the observed result, and whether it holds.
-    fn guarantee_rows(&self) -> [(&'static str, String, bool); 17] {
+    fn guarantee_rows(&self) -> [(&'static str, String, bool); 18] {
         let BackgroundTxLoadReport {
             sent,
             acked,
@@ -160,6 +163,7 @@ impl ChaosReport {
         let BackupReport { backups_saved, backups_restored, backups_refused } = self.backups;
         let FinalClusterReport { majority_ready_ms, archive_has_block_one, panics, .. } = self.end;
         let ExecutionAuditReport { audited_blocks, skipped_blocks } = &self.audit;
+        let BlockLivenessReport { checked_payments, longest_inclusion_ms, stalls } = &self.liveness;
         let equal_results: u64 = self.comparison.equal_results.values().sum();
         let taken = acked + known;
         let errors = rejected + failed;
@@ -203,6 +207,14 @@ impl ChaosReport {
                 "the cluster makes blocks again",
                 format!("at most {recovered_ms:.0} ms after a fault"),
                 recovered_ms <= CLUSTER_SETTLE_TIMEOUT.as_secs_f64() * 1e3,
+            ),
+            (
+                "a ready chain includes a payment within 30 s of a fault or a load",
+                format!(
+                    "{} of {checked_payments} stalled; the others took up to {longest_inclusion_ms:.0} ms",
+                    stalls.len()
+                ),
+                stalls.is_empty() && *checked_payments > 0,
             ),
             (
                 "a majority is ready within 15 s of the last fault",
@@ -382,6 +394,9 @@ impl fmt::Display for ChaosReport {
             mistakes.flipped_bits,
             mistakes.ended_by_flip,
         )?;
+        for stall in &self.liveness.stalls {
+            write!(f, "\nstalled: {stall}")?;
+        }
         self.comparison.examples.iter().try_for_each(|text| write!(f, "\ndiffers: {text}"))?;
         let mut examples =
             self.address.examples.texts.iter().chain(&self.address.read_order.examples.texts);
