@@ -1,13 +1,14 @@
 # One static binary on an empty image. Build: docker build --build-arg BLOCKRAFT_COMMIT="$(git rev-parse HEAD)" -t blockraft .
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
-# Only the compiler's inputs, so that a changed genesis or page compiles nothing. dev.json is built into the program.
+# Only the compiler's inputs, so that a changed genesis or page compiles nothing. dev.json and haproxy.cfg are built into the program.
 COPY Cargo.toml Cargo.lock ./
 COPY bench bench
 COPY bin bin
 COPY crates crates
 COPY rpc-spec rpc-spec
 COPY genesis/dev.json genesis/dev.json
+COPY etc/balancers/haproxy.cfg etc/balancers/haproxy.cfg
 # For --version: .git is not among the files that are copied.
 ARG BLOCKRAFT_COMMIT
 # A target is named so that the flags do not reach build scripts and procedural macros. etc/package.sh explains those of each processor.

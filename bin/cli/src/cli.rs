@@ -5,6 +5,7 @@ mod allowlists;
 mod anvil;
 mod chain_take_over;
 mod cluster_admin_args;
+mod cluster_folder_args;
 mod cluster_settings;
 pub(crate) mod config_file;
 mod container_command_args;
@@ -27,9 +28,13 @@ pub(crate) mod transactions;
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
 pub(crate) use chain_take_over::ChainTakeOverArgs;
 pub(crate) use cluster_admin_args::{
-    CertificateAuthorityArgs, CertificateCommand, ClusterRecoveryArgs, ClusterStatusArgs,
+    CertificateAuthorityArgs, ClusterCommand, ClusterRecoveryArgs, ClusterStatusArgs,
     MemberCertificateArgs, MemberCommand, RaftTlsArgs, RunningNodeArgs, SnapshotCommand,
     SnapshotRestoreArgs,
+};
+pub(crate) use cluster_folder_args::{
+    ClusterAddArgs, ClusterInitArgs, ClusterRemoveArgs, ClusterRenewArgs, MEMBER_CERT_DAYS_DEFAULT,
+    MachineArg,
 };
 pub(crate) use cluster_settings::SettingsCommand;
 pub(crate) use container_command_args::{CheckUpgradeArgs, HealthCheckArgs};
@@ -140,9 +145,9 @@ pub(crate) enum CliCommand {
     /// Show or change the members of a running cluster.
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Create TLS certificates for the connections between a cluster's members.
+    /// Write the files of a cluster's machines: configuration, certificates and firewall.
     #[command(subcommand)]
-    Cluster(CertificateCommand),
+    Cluster(ClusterCommand),
     /// Show or change the settings that all members of a running cluster share: gas limit, block
     /// times, fees, forks.
     #[command(subcommand)]

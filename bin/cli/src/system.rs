@@ -6,6 +6,7 @@ pub(crate) mod datadir_owner;
 pub(crate) mod host_address;
 pub(crate) mod huge_pages;
 pub(crate) mod logging;
+pub(crate) mod network_names;
 pub(crate) mod output_file;
 pub(crate) mod ports;
 pub(crate) mod progress_bar;

@@ -5,6 +5,7 @@
 
 mod clients;
 mod cluster;
+mod cluster_folder;
 mod conformance;
 mod db_commands;
 mod fork;

@@ -1,6 +1,9 @@
 //! Arguments of the commands for operators: status, members, snapshots, recovery.
 
-use super::{ClusterMemberArg, DEFAULT_CLUSTER_NAME, parse_member};
+use super::{
+    ClusterAddArgs, ClusterInitArgs, ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs,
+    DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT, parse_member,
+};
 use crate::system::datadir::resolve_running_member_dir;
 use anyhow::{Context, bail};
 use blockraft_node::{PeerTlsOptions, TransportSecurity};
@@ -27,11 +30,25 @@ pub(crate) struct ClusterStatusArgs {
     /// containers that have no shell.
     #[arg(long)]
     pub(crate) ready: bool,
+    /// With `--ready`, wait up to this many seconds for the node to respond and to be ready.
+    /// Without a value, 60.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60")]
+    #[arg(requires = "ready")]
+    pub(crate) wait: Option<u32>,
 }
 
 /// `blockraft cluster`
 #[derive(Debug, Subcommand)]
-pub(crate) enum CertificateCommand {
+pub(crate) enum ClusterCommand {
+    /// Write a folder for each machine of a new cluster, with its configuration, certificate,
+    /// firewall and install script. Repeat the command to change the names or the networks.
+    Init(ClusterInitArgs),
+    /// Add a machine to the cluster's folder: a further member, a replacement, or a balancer.
+    Add(ClusterAddArgs),
+    /// Remove a machine from the cluster's folder, and from the other machines' firewalls.
+    Remove(ClusterRemoveArgs),
+    /// Issue a new key and certificate for every member in the cluster's folder.
+    Renew(ClusterRenewArgs),
     /// Create the certificate authority (CA) that signs the certificates of a cluster's members.
     Ca(CertificateAuthorityArgs),
     /// Issue or renew certificates for members. A running member reloads its certificate when the
@@ -68,7 +85,7 @@ pub(crate) struct MemberCertificateArgs {
     #[arg(long)]
     pub(crate) missing: bool,
     /// Number of days for which the certificates are valid.
-    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = MEMBER_CERT_DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub(crate) days: u32,
 }
 

@@ -4,14 +4,13 @@
 //! certificate from it.
 
 use crate::{
-    cli::{
-        CertificateAuthorityArgs, CertificateCommand, DEFAULT_CLUSTER_NAME, MemberCertificateArgs,
-    },
+    cli::{CertificateAuthorityArgs, DEFAULT_CLUSTER_NAME, MemberCertificateArgs},
     system::{
         terminal_output::{self, OutputFormat},
         text_file,
     },
 };
+use alloy_primitives::{B256, keccak256};
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
 use blockraft_storage::{AtomicFileWriter, create_dirs_durably};
@@ -19,16 +18,18 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use serde::Serialize;
 use std::{
+    collections::BTreeSet,
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    process::ExitCode,
     time::{Duration, SystemTime},
 };
+use x509_parser::pem::Pem;
 
-const CA_CERT_FILE: &str = "ca.pem";
-const CA_KEY_FILE: &str = "ca.key";
+pub(super) const CA_CERT_FILE: &str = "ca.pem";
+pub(super) const CA_KEY_FILE: &str = "ca.key";
 /// Temporary file name of the CA certificate until its private key is on disk. The staged file
 /// proves that a key without a certificate was left by an interrupted `cluster ca`.
 const STAGED_CA_CERT_FILE: &str = "ca.pem.staged";
@@ -39,21 +40,28 @@ const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3_600);
 pub(crate) const AUTO_CERT_VALIDITY_DAYS: u32 = 3650;
 
 /// Paths of a member's TLS files: the authority's certificate, and its own certificate and key.
+/// They are serialised as keys of `node.toml`.
+#[derive(Serialize)]
 pub(crate) struct MemberTlsFiles {
+    #[serde(rename = "raft-tls-ca")]
     pub(crate) ca: PathBuf,
+    #[serde(rename = "raft-tls-cert")]
     pub(crate) cert: PathBuf,
+    #[serde(rename = "raft-tls-key")]
     pub(crate) key: PathBuf,
 }
 
-pub(crate) fn run(command: CertificateCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    match command {
-        CertificateCommand::Ca(args) => run_ca(&args, format)?,
-        CertificateCommand::Cert(args) => run_cert(&args, format)?,
-    }
-    Ok(ExitCode::SUCCESS)
+/// A certificate authority with its private key.
+pub(super) struct CertificateAuthority {
+    dir: PathBuf,
+    pem: String,
+    cluster_name: String,
+    /// The public half of the issuer's key.
+    public_key: Vec<u8>,
+    issuer: Issuer<'static, KeyPair>,
 }
 
-fn run_ca(args: &CertificateAuthorityArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(super) fn run_ca(args: &CertificateAuthorityArgs, format: OutputFormat) -> anyhow::Result<()> {
     let CertificateAuthorityArgs { dir, cluster_name, days } = args;
     create_certificate_authority(dir, cluster_name, *days)?;
     let cert = dir.join(CA_CERT_FILE);
@@ -74,7 +82,7 @@ fn run_ca(args: &CertificateAuthorityArgs, format: OutputFormat) -> anyhow::Resu
     Ok(())
 }
 
-fn run_cert(args: &MemberCertificateArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(super) fn run_cert(args: &MemberCertificateArgs, format: OutputFormat) -> anyhow::Result<()> {
     let MemberCertificateArgs { dir, node_id, missing, days } = args;
     let issued = if *missing {
         create_missing_certificates(dir, node_id, *days)?
@@ -120,7 +128,11 @@ pub(crate) fn create_missing_certificates(
     Ok(ids.iter().map(|id| member_tls_files(dir, *id)).collect())
 }
 
-fn create_certificate_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<()> {
+pub(super) fn create_certificate_authority(
+    dir: &Path,
+    cluster_name: &str,
+    days: u32,
+) -> anyhow::Result<()> {
     let [cert_path, key_path, staged] =
         [CA_CERT_FILE, CA_KEY_FILE, STAGED_CA_CERT_FILE].map(|it| dir.join(it));
     let staged_key = key_of_staged_authority(dir);
@@ -163,43 +175,78 @@ fn issue_member_certificates(
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let read = |name: &str| {
-        let path = dir.join(name);
-        let text = text_file::read_text_file(&path);
-        text.with_context(|| {
-            format!("cannot read {}: create it with `blockraft cluster ca`", path.display())
-        })
-    };
-    let ca = read(CA_CERT_FILE)?;
-    let ca_key = KeyPair::from_pem(&read(CA_KEY_FILE)?);
-    let ca_key = ca_key.with_context(|| {
-        format!("{CA_KEY_FILE} is not a PKCS#8 key: convert it with `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY_FILE}`")
-    })?;
-    let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT_FILE)?;
-    let cluster_name = cluster_name_of_valid_authority(&ca).context(CA_CERT_FILE)?;
-    let mut issued = Vec::new();
-    for id in ids {
-        ensure!(*id > 0, "the node id must be at least 1");
-        let name = format!("node-{id}");
-        let files = member_tls_files(dir, *id);
-        let mut params = certificate_params(&cluster_name, &name, days, vec![name.clone()])?;
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate()?;
-        let cert = params.signed_by(&key, &issuer)?;
-        // Both are written before either is replaced, so that a full disk leaves the old pair.
-        let key_file = stage_pem_file(&files.key, &key.serialize_pem(), 0o600)?;
-        let cert_file = stage_pem_file(&files.cert, &cert.pem(), 0o644)?;
-        key_file.publish()?;
-        cert_file.publish()?;
-        issued.push(files);
-    }
-    Ok(issued)
+    CertificateAuthority::load(dir)?.issue(ids, days)
 }
 
-fn member_tls_files(dir: &Path, id: NodeId) -> MemberTlsFiles {
+impl CertificateAuthority {
+    /// Reads the authority in a directory. Its certificate must be valid now.
+    pub(super) fn load(dir: &Path) -> anyhow::Result<Self> {
+        let read = |name: &str| {
+            let path = dir.join(name);
+            let text = text_file::read_text_file(&path);
+            text.with_context(|| {
+                format!("cannot read {}: create it with `blockraft cluster ca`", path.display())
+            })
+        };
+        let ca = read(CA_CERT_FILE)?;
+        let ca_key = KeyPair::from_pem(&read(CA_KEY_FILE)?);
+        let ca_key = ca_key.with_context(|| {
+        format!("{CA_KEY_FILE} is not a PKCS#8 key: convert it with `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY_FILE}`")
+    })?;
+        let public_key = ca_key.public_key_raw().to_vec();
+        let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT_FILE)?;
+        let cluster_name = cluster_name_of_valid_authority(&ca).context(CA_CERT_FILE)?;
+
+        Ok(Self { dir: dir.to_owned(), pem: ca, cluster_name, public_key, issuer })
+    }
+
+    /// Returns the content of `ca.pem`.
+    pub(super) fn pem(&self) -> &str {
+        &self.pem
+    }
+
+    /// Returns the hashes of all certificates in `ca.pem`.
+    pub(super) fn fingerprints(&self) -> BTreeSet<B256> {
+        let certificates = Pem::iter_from_buffer(self.pem.as_bytes()).map_while(Result::ok);
+        certificates.map(|pem| keccak256(pem.contents)).collect()
+    }
+
+    /// Returns whether the key is that of the first certificate, in whose name it signs.
+    pub(super) fn has_matching_key(&self) -> bool {
+        let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(self.pem.as_bytes()) else {
+            return false;
+        };
+        pem.parse_x509()
+            .is_ok_and(|cert| *cert.public_key().subject_public_key.data == *self.public_key)
+    }
+
+    /// Writes a new key and certificate for each member into the authority's directory.
+    pub(super) fn issue(&self, ids: &[NodeId], days: u32) -> anyhow::Result<Vec<MemberTlsFiles>> {
+        let mut issued = Vec::new();
+        for id in ids {
+            ensure!(*id > 0, "the node id must be at least 1");
+            let name = format!("node-{id}");
+            let files = member_tls_files(&self.dir, *id);
+            let mut params =
+                certificate_params(&self.cluster_name, &name, days, vec![name.clone()])?;
+            params.use_authority_key_identifier_extension = true;
+            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+            params.extended_key_usages =
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+            let key = KeyPair::generate()?;
+            let cert = params.signed_by(&key, &self.issuer)?;
+            // Both are written before either is replaced, so that a full disk leaves the old pair.
+            let key_file = stage_pem_file(&files.key, &key.serialize_pem(), 0o600)?;
+            let cert_file = stage_pem_file(&files.cert, &cert.pem(), 0o644)?;
+            key_file.publish()?;
+            cert_file.publish()?;
+            issued.push(files);
+        }
+        Ok(issued)
+    }
+}
+
+pub(super) fn member_tls_files(dir: &Path, id: NodeId) -> MemberTlsFiles {
     MemberTlsFiles {
         ca: dir.join(CA_CERT_FILE),
         cert: dir.join(format!("node-{id}.pem")),

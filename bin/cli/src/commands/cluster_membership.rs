@@ -3,8 +3,9 @@
 use crate::{
     cli::{MemberCommand, RunningNodeArgs, SYSTEM_SERVICE_DATADIR},
     commands::{
+        cluster_folder::INSTALLED_MACHINE_FILE,
         devnet_member::parse_devnet_member_dir,
-        init::{cluster_name_flag, listen_address_for},
+        init::{cluster_name_flag, cluster_name_unless_default, listen_address_for},
         last_run_settings::{AddedMemberOptions, LastRunSettings},
         status::write_member_table,
     },
@@ -23,6 +24,11 @@ use tokio::time::timeout;
 
 /// How long a promotion runs before the command says what it waits for.
 const PROGRESS_DELAY: Duration = Duration::from_secs(2);
+
+/// The way to start a member of a cluster that `blockraft cluster init` has set up.
+const FOLDER_START_INSTRUCTIONS: &str = "\n\nnext, write the new machine's folder, unless that is done:\n  \
+    blockraft cluster add --dir FOLDER HOST\n\
+    and install every machine's folder as that command shows, so that all firewalls admit the new one";
 
 pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (command, RunningNodeArgs { datadir }) = match command {
@@ -130,8 +136,13 @@ fn format_member_command_result(
             {
                 options.flags.push(format!("--devnet-accounts={}", root.display()));
                 out += &devnet_start_instructions(*id, &genesis, &joining_flags, &options);
-            } else {
+            } else if datadir != Path::new(SYSTEM_SERVICE_DATADIR) {
                 out += &start_instructions(*id, &genesis, &joining_flags);
+            } else if Path::new(INSTALLED_MACHINE_FILE).exists() {
+                out += FOLDER_START_INSTRUCTIONS;
+            } else {
+                let cluster_name = cluster_name_unless_default(datadir)?;
+                out += &service_start_instructions(*id, raft_addr, rpc_addr, cluster_name);
             }
             out += &format!(
                 "\nthen, when `blockraft member list` shows it as ready:\n  \
@@ -144,6 +155,35 @@ fn format_member_command_result(
         }
     }
     Ok(out)
+}
+
+/// Explains how to start an added member as the package's service.
+fn service_start_instructions(
+    id: NodeId,
+    raft_addr: &str,
+    rpc_addr: &str,
+    cluster_name: Option<String>,
+) -> String {
+    let mut keys = format!("  node-id = {id}\n  bootstrap = false\n");
+    for (key, value) in [
+        ("raft-addr", Some(listen_address_for(raft_addr))),
+        ("rpc-addr", Some(listen_address_for(rpc_addr))),
+        ("cluster-name", cluster_name),
+    ] {
+        if let Some(value) = value {
+            keys += &format!("  {key} = {}\n", serde_json::Value::from(value));
+        }
+    }
+
+    format!(
+        "\n\nnext, install the package on the new member's machine, and copy \
+         {SYSTEM_SERVICE_DATADIR}/genesis.json and this member's node.toml to its /etc/blockraft.\n\
+         in that node.toml, delete `members`, and set:\n{keys}\
+         if the members have certificates, make one for it where ca.key is, and name it in the keys `raft-tls-*`:\n  \
+         blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\
+         start it:\n  \
+         systemctl enable --now blockraft"
+    )
 }
 
 /// Explains how to start an added member on its own machine.
@@ -185,4 +225,27 @@ fn devnet_start_instructions(
         shell_quote(genesis),
         flags.join(" ")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instructions_for_the_package_are_keys_of_its_file_and_start_its_service() {
+        let name = "a \"quoted\" name";
+        let text =
+            service_start_instructions(4, "node4:8645", "[2001:db8::4]:8545", Some(name.into()));
+        let keys: Vec<_> = text.lines().filter(|line| line.contains(" = ")).collect();
+        let expected = toml::toml! {
+            node-id = 4
+            bootstrap = false
+            raft-addr = "0.0.0.0:8645"
+            rpc-addr = "[2001:db8::4]:8545"
+            cluster-name = "a \"quoted\" name"
+        };
+        assert_eq!(keys.join("\n").parse::<toml::Table>().unwrap(), expected);
+        assert!(text.ends_with("systemctl enable --now blockraft"), "{text}");
+        assert!(!text.contains("--datadir"), "{text}");
+    }
 }

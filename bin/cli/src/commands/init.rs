@@ -161,7 +161,7 @@ fn diagnose_genesis(genesis: &ClusterGenesis) -> Vec<GenesisDiagnostic> {
 }
 
 /// Fails if a JSON key of the genesis describes a chain that this release refuses to create.
-fn check_genesis_json_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
+pub(crate) fn check_genesis_json_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
     let mut refused = diagnose_genesis(genesis)
         .into_iter()
         .filter(|finding| finding.severity == GenesisDiagnosticSeverity::Refused);
@@ -534,6 +534,12 @@ pub(crate) fn member_identity(
 /// Returns the `--cluster-name` flag that a new node needs to join this data directory's cluster,
 /// or an empty string for the default name.
 pub(crate) fn cluster_name_flag(datadir: &Path) -> anyhow::Result<String> {
+    let name = cluster_name_unless_default(datadir)?.map(terminal_output::shell_quote);
+    Ok(name.map_or_else(String::new, |name| format!(" --cluster-name {name}")))
+}
+
+/// Returns the name of a data directory's cluster, or a placeholder if that is unknown.
+pub(crate) fn cluster_name_unless_default(datadir: &Path) -> anyhow::Result<Option<String>> {
     let genesis = blockraft_storage::read_stored_rules(datadir)?.context(
         "the data directory has no genesis file: restore genesis.json from another member's data \
          directory",
@@ -542,10 +548,10 @@ pub(crate) fn cluster_name_flag(datadir: &Path) -> anyhow::Result<String> {
     let is_name_correct = blockraft_storage::read_datadir_identity(datadir)?.cluster_id
         == derive_cluster_id(&genesis, &name);
     Ok(match (is_name_correct, name == DEFAULT_CLUSTER_NAME) {
-        (true, true) => String::new(),
-        (true, false) => format!(" --cluster-name {}", terminal_output::shell_quote(name)),
+        (true, true) => None,
+        (true, false) => Some(name),
         // Earlier releases did not record the name.
-        (false, _) => " --cluster-name THE-CLUSTERS-NAME".to_owned(),
+        (false, _) => Some("THE-CLUSTERS-NAME".to_owned()),
     })
 }
 

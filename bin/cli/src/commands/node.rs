@@ -93,7 +93,8 @@ fn warn_of_unauthenticated_raft_port(config: &NodeConfig, is_devnet_member: bool
     } else {
         tracing::warn!(
             "connections between members are not encrypted, and any machine can ask to join: create certificates with \
-             `blockraft cluster` and set --raft-tls-ca, --raft-tls-cert and --raft-tls-key"
+             `blockraft cluster ca` and `cert`, and set --raft-tls-ca, --raft-tls-cert and --raft-tls-key. For a new \
+             cluster, `blockraft cluster init` does that"
         );
     }
 }

@@ -4,7 +4,7 @@ use super::forwarder_outage::ForwarderOutage;
 use crate::{
     cli::ClusterStatusArgs,
     system::{
-        rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error},
+        rpc_client::{RESPONSE_TIMEOUT, ReadinessResponse, RpcEndpoint, explain_request_error},
         runtimes::create_runtime,
         terminal_output::{
             self, OutputFormat, bold_style, dim_style, error_style, escape_for_terminal,
@@ -14,13 +14,15 @@ use crate::{
 };
 use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus, WriteStopCause};
 use serde_json::json;
-use std::{fmt::Write as _, process::ExitCode};
-use tokio::time::timeout;
+use std::{fmt::Write as _, process::ExitCode, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Exit code if the node cannot be reached, as in etcdctl.
 const EXIT_UNREACHABLE: u8 = 2;
 /// Exit code if the cluster is unhealthy, as in etcdctl.
 const EXIT_UNHEALTHY: u8 = 5;
+/// The pause between the probes of `--wait`.
+const WAIT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The explanation of members that are deliberately not dialled.
 pub(super) const NOT_DIALLED_REMEDY: &str = "The cluster was moved or copied: list every member in \
     --members, return to the earlier addresses, or run `blockraft member remove`.";
@@ -48,7 +50,10 @@ async fn print_node_status(
     format: OutputFormat,
 ) -> anyhow::Result<bool> {
     let readiness = if args.ready {
-        node.probe_readiness().await?
+        match args.wait {
+            Some(seconds) => wait_for_readiness(&mut node, seconds).await?,
+            None => node.probe_readiness().await?,
+        }
     } else {
         timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?
     };
@@ -115,6 +120,36 @@ async fn print_node_status(
                     .is_none_or(|stop| stop.cause == WriteStopCause::ReadOnly)
         }
     })
+}
+
+/// Probes the node until it is ready or the time is up, and returns the last outcome.
+async fn wait_for_readiness(
+    node: &mut RpcEndpoint,
+    seconds: u32,
+) -> anyhow::Result<Option<ReadinessResponse>> {
+    let deadline = Instant::now() + Duration::from_secs(seconds.into());
+    let mut is_announced = false;
+    loop {
+        let outcome = node.probe_readiness().await;
+        let is_ready = match &outcome {
+            Ok(Some(readiness)) => readiness.ready,
+            Ok(None) => {
+                let status = request_node_status(node).await;
+                status.is_ok_and(|status| status.cluster.unready_reasons().is_empty())
+            }
+            Err(_) => false,
+        };
+        if is_ready || Instant::now() >= deadline {
+            return outcome;
+        }
+
+        if !is_announced {
+            let address = node.host_and_port();
+            terminal_output::print_progress(&format!("waiting up to {seconds} s for {address}"));
+            is_announced = true;
+        }
+        sleep(WAIT_PROBE_INTERVAL).await;
+    }
 }
 
 /// Marks the members that the node cannot reach. Only a leader's status already includes this.

@@ -30,6 +30,8 @@ struct OfflineCommandCase {
     /// The expected error of a repetition, for a command that only creates a file. Such a command
     /// is refused once the file exists.
     repetition_error: Option<&'static str>,
+    /// Whether the command's purpose is to replace keys, so that a repetition does it too.
+    renews_keys: bool,
 }
 
 const fn offline_case(
@@ -37,10 +39,16 @@ const fn offline_case(
     template: Option<&'static str>,
     observe: fn(&Path) -> Value,
 ) -> OfflineCommandCase {
-    OfflineCommandCase { command_line, template, observe, repetition_error: None }
+    OfflineCommandCase {
+        command_line,
+        template,
+        observe,
+        repetition_error: None,
+        renews_keys: false,
+    }
 }
 
-const OFFLINE_CASES: [OfflineCommandCase; 14] = [
+const OFFLINE_CASES: [OfflineCommandCase; 18] = [
     OfflineCommandCase {
         repetition_error: Some("must not exist"),
         ..offline_case("genesis --chain-id 5 --free-gas --out out", None, observe_output_file)
@@ -50,6 +58,21 @@ const OFFLINE_CASES: [OfflineCommandCase; 14] = [
         ..offline_case("cluster ca --dir keys", None, observe_key_pairs)
     },
     offline_case("cluster cert --dir keys --node-id 1,2 --missing", None, observe_key_pairs),
+    offline_case(
+        "cluster init --genesis ../member/genesis.json --clients ::/0 --dir data a=192.0.2.1",
+        None,
+        observe_cluster_folder,
+    ),
+    offline_case(
+        "cluster add --replace 2 --dir data c=192.0.2.3",
+        Some("cluster"),
+        observe_cluster_folder,
+    ),
+    offline_case("cluster remove --dir data b", Some("cluster"), observe_cluster_folder),
+    OfflineCommandCase {
+        renews_keys: true,
+        ..offline_case("cluster renew --dir data", Some("cluster"), observe_cluster_folder)
+    },
     offline_case(
         "init --genesis ../member/genesis.json --cluster-name new --datadir data",
         None,
@@ -221,7 +244,7 @@ fn check_repetition(
         assert_eq!((case.observe)(&folder), expected, "{context}");
     };
     repeat(&format!("{line}, repeated"));
-    assert_eq!(key_files(&folder), keys, "{line}, repeated");
+    assert_eq!(key_files(&folder) != keys, case.renews_keys, "{line}, repeated");
 
     let step_count = stderr_text(&completed).matches("\nSTEP ").count();
     assert!(step_count > 0, "{line} flushes nothing");
@@ -263,6 +286,7 @@ async fn prepare_templates(root: &Path) {
     for line in [
         "export --out chain.rlp --datadir member",
         "init --genesis member/genesis.json --datadir unused",
+        "cluster init --genesis member/genesis.json --clients ::/0 --dir cluster a=192.0.2.1 b=192.0.2.2",
     ] {
         let output = command_in_dir(root, line).output().unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
@@ -331,6 +355,12 @@ fn observe_key_pairs(folder: &Path) -> Value {
         assert_eq!(*cert.public_key().subject_public_key.data, *key.public_key_raw());
     }
     keys.iter().map(|(path, _)| json!(path)).collect()
+}
+
+fn observe_cluster_folder(folder: &Path) -> Value {
+    let read = |name: &str| fs::read_to_string(folder.join("data").join(name)).unwrap();
+    assert_eq!(read("a/node.key"), read("certificates/node-1.key"));
+    json!([observe_key_pairs(folder), read("hosts"), read("a/firewall.nft")])
 }
 
 fn observe_data_directory(folder: &Path) -> Value {

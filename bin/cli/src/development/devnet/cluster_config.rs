@@ -10,6 +10,7 @@ use crate::{
         last_run_settings::LastRunSettings,
         load_generator,
         node::warn_of_shared_chain_id,
+        node_config_file::NodeConfigFile,
     },
     development::{
         fork::PersistentForkSetup,
@@ -27,7 +28,6 @@ use anyhow::Context;
 use blockraft_node::{ExecutionDistributionPolicy, PersistentForkOptions};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
 use blockraft_storage::datadir_has_chain;
-use serde::Serialize;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -412,25 +412,6 @@ fn followed_chain_genesis(
     Ok(ClusterGenesis::new(genesis)?)
 }
 
-/// The content of a devnet node's `node.toml`, in the format that an operator would write by hand.
-#[derive(Serialize)]
-#[serde(rename_all = "kebab-case")]
-struct NodeConfigFile<'a> {
-    datadir: &'a Path,
-    node_id: NodeId,
-    raft_addr: SocketAddr,
-    raft_tls_ca: &'a Path,
-    raft_tls_cert: &'a Path,
-    raft_tls_key: &'a Path,
-    /// Always set, so that a node that is added by hand needs no certificate.
-    raft_tls_optional: bool,
-    rpc_addr: SocketAddr,
-    #[serde(flatten)]
-    options: toml::Table,
-    members: Vec<ClusterMemberArg>,
-    authrpc: &'a AuthRpcArgs,
-}
-
 fn write_node_config(
     node: &DevnetNodePlan,
     files: &MemberTlsFiles,
@@ -443,19 +424,18 @@ fn write_node_config(
     };
     let config = NodeConfigFile {
         datadir: &node.datadir,
-        node_id: node.id,
+        node_id: Some(node.id),
         raft_addr: node.raft_addr,
-        raft_tls_ca: &files.ca,
-        raft_tls_cert: &files.cert,
-        raft_tls_key: &files.key,
+        tls_files: files,
+        // A node that is added by hand then needs no certificate.
         raft_tls_optional: true,
         rpc_addr: node.rpc_addr,
         options: member_options::file_options(&plan.member)?,
-        members: plan.nodes.iter().map(member).collect(),
-        authrpc: &node.authrpc,
+        members: Some(plan.nodes.iter().map(member).collect()),
+        authrpc: Some(&node.authrpc),
     };
     let path = node_config_path(&node.datadir);
-    let text = toml::to_string(&config).context("cannot serialise a node's configuration")?;
+    let text = config.to_toml()?;
     blockraft_storage::write_file_durably(&path, text.as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }
