@@ -11,6 +11,9 @@ fn the_tutorial_works_as_written() {
     assert!(script.contains("blockraft snapshot restore"));
     let transcript = run_shell_script(&script, tempfile::tempdir().unwrap().path(), BINARY_PATH);
     assert!(transcript.contains("partition 0xe9, shard 3 · executed by node "), "{transcript}");
+    let typed = script.split("--bootstrap false").nth(1).unwrap().split("--devnet-accounts").next();
+    let flags = typed.unwrap().trim_start_matches([' ', '\\', '\n']);
+    assert!(transcript.contains(&format!("\n    {flags}--devnet-accounts")), "{transcript}");
     assert_eq!(transcript.matches("002a\"}").count(), 4, "{transcript}");
 }
 

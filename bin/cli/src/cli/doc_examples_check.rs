@@ -1,6 +1,7 @@
 //! Checks that the command lines in the manual parse.
 
 use super::Cli;
+use alloy_primitives::Address;
 use clap::{CommandFactory, error::ErrorKind};
 use std::{fs, path::Path};
 
@@ -8,7 +9,7 @@ use std::{fs, path::Path};
 /// redirections.
 fn extract_commands(page: &str) -> Vec<Vec<String>> {
     let code: String = page.split("```").skip(1).step_by(2).collect();
-    let code = code.replace("\\\n", " ");
+    let code = code.replace("\\\n", " ").replace(" ADDRESS=", &format!(" {}=", Address::ZERO));
     let lines = code.lines().map(|line| line.trim_start_matches([' ', '$']));
     let lines = lines.filter(|line| line.starts_with("blockraft "));
     let is_shell =
