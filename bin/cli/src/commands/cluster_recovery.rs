@@ -14,14 +14,11 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
     let ClusterRecoveryArgs { datadir, force_new_cluster, accept_log_loss, cluster_name } = args;
     let (mut maintenance, first_state_damage) =
         MaintenanceStore::open_for_recovery(datadir, StoreOptions::default())?;
-    if let Some(damage) = first_state_damage {
+    if let Some(damage) = &first_state_damage {
         terminal_output::print_warning(&format!(
             "the accounts in genesis.json are damaged. A recovery needs only its rules, which are intact, but \
              backups fail until the file is replaced: {damage}"
         ));
-        if *force_new_cluster || *accept_log_loss {
-            maintenance.accept_damaged_first_state()?;
-        }
     }
 
     let survivor = offline::read_raft_log_summary(&maintenance)?;
@@ -45,6 +42,9 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
             "node {id} is not the only voter: start it to fetch the lost entries from the other members. If a \
              majority is permanently lost, use --force-new-cluster"
         );
+        if first_state_damage.is_some() {
+            maintenance.accept_damaged_first_state()?;
+        }
         recovery.run(datadir, &mut maintenance, &survivor)?;
         recovery.mark_complete(datadir, &maintenance)?;
     }
@@ -57,6 +57,9 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
             "the cluster is already named {name}: choose a different --cluster-name, so that returning members \
              of the old cluster cannot connect to the new one"
         );
+        if first_state_damage.is_some() {
+            maintenance.accept_damaged_first_state()?;
+        }
         recovery.run(datadir, &mut maintenance, &survivor)?;
         record_cluster_name(datadir, name)?;
         recovery.mark_complete(datadir, &maintenance)?;

@@ -54,6 +54,13 @@ fn open_for_maintenance(args: &DbArgs) -> anyhow::Result<MaintenanceStore> {
     MaintenanceStore::open(&args.datadir, StoreOptions::default()).map_err(explain_locked_datadir)
 }
 
+/// Reports damage of the genesis file that the member starts with, and that is therefore no error.
+fn print_first_state_warning(maintenance: &MaintenanceStore) {
+    if let Some(warning) = maintenance.first_state_warning() {
+        terminal_output::print_warning(&warning);
+    }
+}
+
 fn build_thread_pool(args: &DbArgs) -> anyhow::Result<()> {
     if let Some(threads) = args.threads {
         // The global pool can be built only once, and a process runs only one command.
@@ -144,6 +151,7 @@ fn format_sizes_table(block: u64, sizes: &[MdbxEnvironmentSize], snapshots: usiz
 
 fn run_check(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let maintenance = open_for_maintenance(args)?;
+    print_first_state_warning(&maintenance);
     let damage = maintenance.quick_damage_check();
     match format {
         OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
@@ -234,6 +242,7 @@ fn run_repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool>
     let (maintenance, first_state_damage) =
         MaintenanceStore::open_for_recovery(&args.db.datadir, StoreOptions::default())
             .map_err(explain_locked_datadir)?;
+    print_first_state_warning(&maintenance);
 
     let (mut maintenance, mut found, mut remaining) = repair_blocks(maintenance, args)?;
     let report = scrub_state_and_locate_damage(&mut maintenance)?;

@@ -16,6 +16,9 @@ use std::{fs::File, os::unix::fs::MetadataExt, sync::Arc};
 
 /// The maximum number of changed genesis keys that an error message lists.
 const SHOWN_KEY_COUNT_MAX: usize = 8;
+/// The consequence of accounts that were accepted although they are edited or damaged.
+const WRONG_ACCOUNTS_WARNING: &str = "backups of this member will fail until its genesis.json is \
+    restored: the file has different accounts than this chain";
 
 /// The content of a data directory's `identity` file: its cluster id, node id and genesis rules.
 #[derive(Debug, Serialize, Deserialize)]
@@ -146,8 +149,7 @@ impl DataDir {
 
     /// Checks the accounts of the genesis file, unless it has the recorded version or digest.
     /// Edited accounts are tolerated if an earlier release or a recovery has accepted them.
-    /// Without
-    /// `trusts_version`, the file is always checksummed, which also finds damage.
+    /// Without `trusts_version`, the file is always checksummed, which also finds damage.
     pub(crate) fn verify_accounts_or_record_rules(
         &self,
         rules: &ClusterGenesis,
@@ -185,10 +187,7 @@ impl DataDir {
         }
 
         if current.has_edited_accounts {
-            tracing::warn!(
-                "backups of this member will fail until its genesis.json is restored: the file has \
-                 different accounts than this chain. {GENESIS_ADVICE}"
-            );
+            tracing::warn!("{WRONG_ACCOUNTS_WARNING}. {GENESIS_ADVICE}");
         }
         if recorded.as_ref() == Some(&current) {
             return Ok(());
@@ -211,6 +210,12 @@ impl DataDir {
             identity: self.read_identity()?,
             rules: Some(record),
         })
+    }
+
+    /// Returns a warning if the accounts of the genesis file were accepted although they are wrong.
+    pub(crate) fn wrong_accounts_warning(&self) -> Option<String> {
+        let is_wrong = self.current_record()?.has_edited_accounts;
+        is_wrong.then(|| format!("{WRONG_ACCOUNTS_WARNING}. {GENESIS_ADVICE}"))
     }
 
     /// Returns the digest of the verified genesis file, if there is one, and the first state root.

@@ -14,6 +14,8 @@ use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 const META_PAGE_COUNT: usize = 3;
 /// Identifies MDBX and version 3 of its file format, which the offsets below belong to.
 const MAGIC_AND_VERSION: u64 = 0x5965_9dbd_ef4c_1103;
+/// Identify the older formats that MDBX also opens. Here only damage produces them.
+const LEGACY_MAGICS: [u64; 2] = [0x5965_9dbd_ef4c_1102, 0x5965_9dbd_ef4c_11ff];
 
 /// The offsets of the fields of MDBX's page header, and of the `meta_t` that follows it.
 const PAGE_FLAGS_OFFSET: usize = 10;
@@ -65,22 +67,21 @@ struct MetaPage<'a> {
 }
 
 impl MetaPages {
-    /// Reads the meta pages. Returns `None` for a missing, short or unrecognised file, which is
-    /// left to MDBX.
+    /// Reads the meta pages. Returns `None` for a missing or unrecognised file, which is left to
+    /// MDBX. What a short file lacks is read as zeros.
     #[expect(clippy::disallowed_methods, reason = "a rollback changes a file of MDBX in place")]
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         let file = match File::options().read(true).write(true).open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
         };
+        let file_bytes = file.metadata()?.len();
         let mut bytes = vec![0; META_PAGE_COUNT * PAGE_BYTES];
-        match file.read_exact_at(&mut bytes, 0) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-            read => read?,
-        }
+        let stored_bytes = file_bytes.min(bytes.len() as u64) as usize;
+        file.read_exact_at(&mut bytes[..stored_bytes], 0)?;
 
-        let pages = Self { file_bytes: file.metadata()?.len(), file, bytes };
-        let is_recognised = pages.pages().any(MetaPage::has_magic);
+        let pages = Self { file, file_bytes, bytes };
+        let is_recognised = pages.pages().any(|page| page.has_magic() || page.has_legacy_magic());
         Ok(is_recognised.then_some(pages))
     }
 
@@ -123,6 +124,10 @@ impl MetaPages {
 impl MetaPage<'_> {
     fn has_magic(self) -> bool {
         self.u64_at(MAGIC_OFFSET) == MAGIC_AND_VERSION
+    }
+
+    fn has_legacy_magic(self) -> bool {
+        LEGACY_MAGICS.contains(&self.u64_at(MAGIC_OFFSET))
     }
 
     fn is_synced(self) -> bool {
@@ -283,6 +288,23 @@ mod tests {
                     assert!(error.contains("meta pages are damaged"), "{offset} {bit}: {error}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn wrong_commit_number_in_a_short_file_or_with_a_wrong_version_is_damage() {
+        let file = data_file(0);
+        let assert_refused = |file: &[u8], bits: Vec<usize>| {
+            let error = read_damaged(file, bits, SyncMode::SafeNoSync).unwrap_err().to_string();
+            assert!(error.contains("meta pages are damaged"), "{} bytes: {error}", file.len());
+        };
+        for offset in CRASHING_OFFSETS {
+            for length in [2 * PAGE_BYTES + 256, 3 * PAGE_BYTES - 1, 3 * PAGE_BYTES] {
+                assert_refused(&file[..length], vec![bit_of(2, offset)]);
+            }
+            let bits = (0..META_PAGE_COUNT)
+                .flat_map(|page| [bit_of(page, MAGIC_OFFSET), bit_of(page, offset)]);
+            assert_refused(&file[..], bits.collect());
         }
     }
 

@@ -122,6 +122,11 @@ impl MaintenanceStore {
         self.dir.accept_damaged_accounts(&self.genesis)
     }
 
+    /// Returns a warning if the member starts with wrong accounts in its genesis file.
+    pub fn first_state_warning(&self) -> Option<String> {
+        self.dir.wrong_accounts_warning()
+    }
+
     fn open_environments(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let dir = DataDir::new(datadir);
         if !datadir.exists() {

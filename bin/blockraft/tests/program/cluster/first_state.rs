@@ -98,8 +98,10 @@ fn member_with_a_damaged_first_state_is_recovered_and_starts() {
     let path = datadir.join("genesis.json");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"0x777\"", "\"0x776\"")).unwrap();
 
-    // Neither a dry run nor a repair accepts the damage.
+    // Neither a dry run, nor a refused recovery, nor a repair accepts the damage.
     run_on_datadir(&datadir, &["recover"]).unwrap();
+    let refused = command(folder, "recover --datadir disk/data --accept-log-loss").output();
+    assert!(!refused.unwrap().status.success());
     for name in ["repair", "check"] {
         let output = command(folder, &format!("db {name} --datadir disk/data")).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -112,5 +114,11 @@ fn member_with_a_damaged_first_state_is_recovered_and_starts() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     assert!(stderr.contains("the accounts in genesis.json are damaged"), "{stderr}");
+    for name in ["repair", "check"] {
+        let output = command(folder, &format!("db {name} --datadir disk/data")).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{name}: {stderr}");
+        assert!(stderr.contains("until its genesis.json is restored"), "{name}: {stderr}");
+    }
     start_dev(folder, "");
 }
