@@ -343,8 +343,17 @@ async fn cluster_of_an_unsupported_release_upgrades_with_all_members_stopped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_downgrades_under_an_upgraded_leader_with_a_compacted_log() {
+    check_downgrade(PREVIOUS_RELEASE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_downgrades_to_the_oldest_supported_release() {
+    check_downgrade(OLDEST_SUPPORTED_RELEASE).await;
+}
+
+async fn check_downgrade(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release_binary(PREVIOUS_RELEASE) else { return };
+    let Some(program) = release_binary(commit) else { return };
     let short_log =
         [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "20"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "5")];
     let chain = dir.path().join("chain");
