@@ -3,7 +3,7 @@
 _default:
     @just --list
 
-# The read-only gate: format, lints, documentation.
+# The read-only checks: format, lints, documentation.
 check:
     cargo fmt --all --check
     etc/lint/run.sh

@@ -1,4 +1,4 @@
-# Runs every check each night, and before a release. ci.yml runs only the gate.
+# Runs the full checks each night, and before a release. ci.yml runs only the gate.
 name: full
 
 on:
