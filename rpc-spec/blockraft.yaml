@@ -206,7 +206,9 @@ methods:
     params: []
     result: {name: Version, schema: {$ref: '#/components/schemas/uint'}}
   - name: eth_sendRawTransactionSync
-    summary: Submits a raw transaction and returns its receipt (EIP-7966).
+    summary: >-
+      Submits a raw transaction and returns its receipt (EIP-7966);
+      as in geth, one behind a nonce gap is pooled and waits, and never gets the error code 6.
     description: >-
       A pooled transaction gets its receipt, or error code 4 after the timeout. Code 5 means that the cluster
       cannot write and has not pooled it. Both carry the hash in `data`.
