@@ -2,7 +2,7 @@
 
 use alloy_primitives::{Address, B256};
 use anyhow::{Context, ensure};
-use blockraft_primitives::decoding_text_reader;
+use blockraft_primitives::{DecompressingReader, decoding_text_reader, parse_json};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -79,17 +79,19 @@ impl SignedWorkload {
         Ok(workload)
     }
 
-    /// Reads a workload file in UTF-8 or UTF-16, and skips its blank lines.
+    /// Reads a workload file in UTF-8 or UTF-16, compressed or not, and skips its blank lines.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let cannot_open = || format!("cannot open {}", path.display());
-        let text = File::open(path).and_then(decoding_text_reader).with_context(cannot_open)?;
+        let text =
+            File::open(path).and_then(DecompressingReader::new).and_then(decoding_text_reader);
+        let text = text.with_context(cannot_open)?;
         let mut lines = Vec::new();
         for (index, line) in BufReader::new(text).lines().enumerate() {
             let location = || format!("{}:{}", path.display(), index + 1);
             let line = line.with_context(|| format!("cannot read {}", location()))?;
             if !line.trim().is_empty() {
                 let invalid = || format!("{}: expected a transaction from `gen`", location());
-                lines.push(serde_json::from_str(&line).with_context(invalid)?);
+                lines.push(parse_json(&line).with_context(invalid)?);
             }
         }
         Self::new(lines).with_context(|| format!("invalid workload file {}", path.display()))

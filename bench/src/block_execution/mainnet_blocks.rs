@@ -7,6 +7,7 @@ use crate::{
     stats::SampleSpread,
 };
 use anyhow::{Context, ensure};
+use blockraft_primitives::DecompressingReader;
 use serde::Deserialize;
 use std::{
     fs::{self, File},
@@ -65,7 +66,7 @@ pub(super) fn measure(
 
 fn unpack_archive(archive: &Path) -> anyhow::Result<PathBuf> {
     let folder = std::env::temp_dir().join(format!("blockraft-blocks-{}", std::process::id()));
-    tar::Archive::new(zstd::Decoder::new(File::open(archive)?)?).unpack(&folder)?;
+    tar::Archive::new(DecompressingReader::allowing_tar(File::open(archive)?)?).unpack(&folder)?;
     Ok(folder)
 }
 

@@ -14,13 +14,14 @@ use alloy_rlp::Decodable;
 use anyhow::{Context, ensure};
 use blockraft_ecrecover::SignatureRecoverer;
 use blockraft_execution::{BlockAttributes, build_block};
-use blockraft_primitives::{ClusterGenesis, MemoryState, Transaction};
+use blockraft_primitives::{ClusterGenesis, DecompressingReader, MemoryState, Transaction};
 use blockraft_trie::StateTrie;
 use blockraft_validation::recover_block_senders;
 use rayon::prelude::*;
 use serde_json::json;
 use std::{
     fs,
+    io::Read,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -55,8 +56,13 @@ impl ChainFile {
     pub(super) fn read(genesis_file: &Path, file: &Path) -> anyhow::Result<Self> {
         let genesis = fs::read(genesis_file)
             .with_context(|| format!("cannot read {}", genesis_file.display()))?;
-        let genesis = ClusterGenesis::from_file(genesis.as_slice())?;
-        let bytes = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+        let genesis = ClusterGenesis::from_file(genesis.as_slice())
+            .with_context(|| genesis_file.display().to_string())?;
+        let mut bytes = Vec::new();
+        fs::File::open(file)
+            .and_then(DecompressingReader::new)
+            .and_then(|mut content| content.read_to_end(&mut bytes))
+            .with_context(|| format!("cannot read {}", file.display()))?;
         let mut rest = bytes.as_slice();
         let mut blocks = Vec::new();
         while !rest.is_empty() {

@@ -1,6 +1,5 @@
 //! The process and its machine: output, signals, ports, memory and files.
 
-pub(crate) mod compression;
 pub(crate) mod datadir;
 pub(crate) mod datadir_owner;
 pub(crate) mod host_address;

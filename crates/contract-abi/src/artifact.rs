@@ -7,7 +7,7 @@ use super::{
     library_abi::resolve_library_functions,
 };
 use alloy_primitives::{Address, hex};
-use blockraft_primitives::limits::ARTIFACT_NAME_LEN_MAX;
+use blockraft_primitives::{limits::ARTIFACT_NAME_LEN_MAX, parse_json};
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -50,7 +50,7 @@ pub enum ArtifactError {
         start: String,
     },
     /// The deployed code is not hexadecimal.
-    #[error("its deployed code is not hexadecimal")]
+    #[error("its `deployedBytecode` is not hexadecimal")]
     InvalidCode,
     /// Another file of the same deployment is unreadable or damaged.
     #[error("{path} beside it cannot be read")]
@@ -147,7 +147,7 @@ impl ContractArtifact {
 /// Parses JSON as JavaScript does: of a repeated key, the last one counts.
 pub(super) fn parse_project_json<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     // The direct way needs less memory, and its errors have a position.
-    serde_json::from_str(text).or_else(|error| {
+    parse_json(text).or_else(|error| {
         serde_json::from_str(text).and_then(serde_json::from_value).map_err(|_| error)
     })
 }

@@ -18,12 +18,13 @@ mod workspace;
 
 pub use allocation::{GenesisAllocation, GenesisEntry};
 pub use genesis_diff::GenesisDifference;
+pub use parser::with_decompressed_genesis;
 pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
 pub use workspace::{GenesisWorkspace, ScratchFile};
 
 use crate::{
-    Allowlist, ChainSpec, ForkedBlock, Hardfork, RpcDialect, StateDiff, TextDecodeError,
-    chain_spec::json_safe_config,
+    Allowlist, ChainSpec, CompressionError, ForkedBlock, Hardfork, RpcDialect, StateDiff,
+    TextDecodeError, chain_spec::json_safe_config, parse_json_value,
 };
 use allocation_builder::AllocationBuilder;
 use alloy_consensus::{
@@ -299,6 +300,9 @@ pub enum GenesisError {
     /// The genesis file is not valid text.
     #[error("invalid genesis file: {0}")]
     Text(#[from] TextDecodeError),
+    /// The file is an archive, or cannot be decompressed.
+    #[error(transparent)]
+    Compression(#[from] CompressionError),
     /// The genesis file cannot be read to its end.
     #[error("cannot read the genesis file: {0}")]
     Io(#[source] io::Error),
@@ -497,7 +501,7 @@ impl ClusterGenesis {
             && !implied_hardforks::ignores_poa_engine(&genesis.config);
         let options = match genesis.config.extra_fields.get("blockraft") {
             Some(value) => {
-                ClusterOptions { signers: false, ..serde_json::from_value(value.clone())? }
+                ClusterOptions { signers: false, ..parse_json_value("config.blockraft", value)? }
             }
             None => ClusterOptions::default(),
         };

@@ -20,6 +20,7 @@ mod chain_spec;
 mod cluster_settings;
 mod cluster_version;
 mod compact_codec;
+mod compression;
 mod development;
 mod engine_log_entry;
 mod forked_state;
@@ -27,6 +28,7 @@ mod genesis;
 mod hardfork;
 mod identifiers;
 mod impersonation;
+mod json_key_path;
 mod leadership_table;
 pub mod limits;
 mod log_entry;
@@ -56,6 +58,7 @@ pub use cluster_settings::{
     SettingsLogEntry, StoredClusterSettings,
 };
 pub use cluster_version::ClusterVersion;
+pub use compression::{CompressionError, DecompressingReader, read_file_content};
 pub use development::{
     AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
     DevelopmentCommandOutcome, DevelopmentCommandResponse, DevelopmentControlChange,
@@ -74,7 +77,7 @@ pub use forked_state::{
 pub use genesis::{
     ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisDiagnostic,
     GenesisDiagnosticSeverity, GenesisDifference, GenesisEntry, GenesisError, GenesisWorkspace,
-    ScratchFile,
+    ScratchFile, with_decompressed_genesis,
 };
 pub use hardfork::{Hardfork, HardforkActivationKey, HardforkKind, HardforkUpgrade};
 pub use identifiers::{
@@ -84,6 +87,7 @@ pub use identifiers::{
 pub use impersonation::{
     impersonated_sender, impersonated_signature, saved_hash_in_signature, saved_hash_signature,
 };
+pub use json_key_path::{JsonKeyPath, parse_json, parse_json_value};
 pub use leadership_table::{LeadershipRecord, LeadershipTable};
 pub use log_entry::{
     BlockLogEntry, DroppedTransaction, InstantBlockLogEntry, LOG_ENTRY_VERSION_MAX,
@@ -107,5 +111,7 @@ pub use state_reader::{
 };
 pub use stored_pool_transaction::{PoolTransactionRecord, StoredPoolChange};
 pub use test_fixture_networks::{UnknownFixtureNetworkError, fixture_network_config};
-pub use text_encoding::{TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal};
+pub use text_encoding::{
+    TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal, read_file_text,
+};
 pub use transaction::{block_body_memory_bytes, event_log_memory_bytes, with_cached_tx_hash};

@@ -213,6 +213,12 @@ pub const LEARNER_PROMOTION_LAG_ENTRIES_MAX: u64 = 256;
 /// How long `member promote` waits for a node to catch up and to dial the leader, in milliseconds.
 /// At the limit: refuses.
 pub const LEARNER_PROMOTION_WAIT_MS_MAX: u64 = 20_000;
+/// Maximum unpacked size of a configuration file, an allowlist, a key, a certificate or a block
+/// header. At the limit: refuses.
+pub const SMALL_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Maximum unpacked size of a file that is read whole: the genesis of `anvil --init` or `replay`, a
+/// file of a replay pack, or a test fixture. At the limit: refuses.
+pub const IN_MEMORY_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 
 // Storage.
 

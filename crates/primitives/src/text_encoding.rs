@@ -1,6 +1,7 @@
 //! Text from outside the program. Decodes user-written files (UTF-8, or UTF-16 as Windows tools
 //! save it, with or without a byte-order mark), and escapes text for a terminal.
 
+use crate::read_file_content;
 use std::{
     borrow::Cow,
     io::{self, BufRead, Cursor, Read},
@@ -51,6 +52,14 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
         (Some(decode_unit), rest) => decode_utf16_text(rest, decode_unit),
         (None, rest) => decode_utf8_text(rest),
     }
+}
+
+/// Reads the whole text of a file that may be compressed. `bytes_max` limits its unpacked size.
+pub fn read_file_text(input: impl Read, bytes_max: u64) -> io::Result<String> {
+    let bytes = read_file_content(input, bytes_max)?;
+    let text =
+        decode_text(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    Ok(text.into_owned())
 }
 
 /// Returns a reader of the text that [`decode_text`] would produce. The file may be larger than

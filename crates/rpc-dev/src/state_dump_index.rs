@@ -10,7 +10,8 @@ use alloy_consensus::Header;
 use alloy_eips::eip7840::BlobParams;
 use alloy_primitives::{Address, B256, U64, U256};
 use blockraft_primitives::{
-    AccountEdit, ForkBaseValue, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock,
+    AccountEdit, ForkBaseValue, JsonKeyPath, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock,
+    parse_json,
 };
 use serde::{
     Deserialize, Deserializer,
@@ -152,7 +153,9 @@ fn build_index(source: &mut dyn Read, position: &Cell<u64>) -> serde_json::Resul
         position,
     };
     let mut json = serde_json::Deserializer::from_reader(reader);
-    let index = json.deserialize_map(StateDumpVisitor(position))?;
+    let path = JsonKeyPath::default();
+    let index = path.track(&mut json).deserialize_map(StateDumpVisitor(position));
+    let index = index.map_err(|error| path.annotate(error))?;
     json.end().map(|()| index)
 }
 
@@ -163,7 +166,7 @@ fn read_record<T: DeserializeOwned>(
     let mut json = vec![0; (range.end - range.start) as usize];
     source.seek(SeekFrom::Start(range.start))?;
     source.read_exact(&mut json)?;
-    Ok(serde_json::from_slice(&json)?)
+    Ok(parse_json(str::from_utf8(&json).map_err(io::Error::other)?)?)
 }
 
 /// A reader that counts the bytes that the parser has taken.

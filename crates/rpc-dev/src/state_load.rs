@@ -11,9 +11,10 @@ use super::{
 };
 use alloy_primitives::Bytes;
 use blockraft_api::DevConsoleLineKind;
-use blockraft_primitives::{ClusterVersion, limits::DEVELOPMENT_STATE_DUMP_BYTES_MAX};
+use blockraft_primitives::{
+    ClusterVersion, DecompressingReader, limits::DEVELOPMENT_STATE_DUMP_BYTES_MAX,
+};
 use blockraft_rpc::extension::{DeferredParams, RpcApi, RpcError, RpcResult};
-use flate2::read::GzDecoder;
 use std::{
     io::{Cursor, Read},
     mem::take,
@@ -22,7 +23,6 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// How long a load waits for cluster version 7. A leader checks its members every ten seconds.
 const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(12);
 const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -52,12 +52,13 @@ pub(super) async fn load_state(
     Ok(true)
 }
 
-/// Indexes a state dump, which may be compressed with gzip.
+/// Indexes a state dump, which may be compressed with gzip or zstd.
 fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
     let invalid = |error| RpcError::invalid_argument(0, error);
-    if dump.starts_with(&GZIP_MAGIC) {
+    let content = DecompressingReader::new(Cursor::new(dump.clone())).map_err(invalid)?;
+    if content.is_compressed() {
         let mut json = Vec::new();
-        let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_STATE_DUMP_BYTES_MAX + 1);
+        let mut limited = content.take(DEVELOPMENT_STATE_DUMP_BYTES_MAX + 1);
         if limited.read_to_end(&mut json).map_err(invalid)? as u64
             > DEVELOPMENT_STATE_DUMP_BYTES_MAX
         {

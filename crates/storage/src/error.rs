@@ -424,7 +424,10 @@ pub(crate) fn damaged_backup_error(path: &Path, problem: impl fmt::Display) -> S
 
 /// Returns the error for a file of a backup that cannot be opened or read.
 pub(crate) fn unreadable_backup_error(path: &Path, source: io::Error) -> StorageError {
-    StorageError::BackupUnreadable { path: path.to_owned(), source }
+    match source.downcast::<blockraft_primitives::CompressionError>() {
+        Ok(problem) => damaged_backup_error(path, problem),
+        Err(source) => StorageError::BackupUnreadable { path: path.to_owned(), source },
+    }
 }
 
 /// Attributes malformed content to the file that it came from. Other errors pass unchanged.

@@ -11,6 +11,7 @@ mod db_commands;
 mod fork;
 mod hardforks;
 mod import;
+mod input_files;
 mod methods;
 mod operator_commands;
 mod readiness_probes;

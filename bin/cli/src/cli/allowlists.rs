@@ -1,18 +1,19 @@
 //! The flags and files that specify the allowlists of senders and deployers.
 
+use crate::system::text_file;
 use alloy_primitives::Address;
 use anyhow::{Context, anyhow, bail};
-use blockraft_primitives::{Allowlist, AllowlistChange, Allowlists, decode_text};
+use blockraft_primitives::{
+    Allowlist, AllowlistChange, Allowlists, CompressionError, limits::SMALL_FILE_BYTES_MAX,
+    read_file_text,
+};
 use clap::Args;
 use std::{
     fs::File,
-    io::Read,
+    io::{self, Read},
     path::{Path, PathBuf},
 };
 
-/// The maximum size of an allowlist file, in bytes. It has room for a full list in UTF-16 with
-/// comments.
-const ALLOWLIST_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The key of the account allowlist in Besu's `permissions_config.toml`, and its name in earlier
 /// versions.
 const BESU_ALLOWLIST_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelist"];
@@ -133,24 +134,19 @@ fn split_addresses(line: &str) -> impl Iterator<Item = &str> {
 }
 
 fn read_allowlist_file(path: &Path) -> anyhow::Result<Allowlist> {
-    let read = || -> anyhow::Result<Allowlist> {
-        let mut bytes = Vec::new();
-        File::open(path)?.take(ALLOWLIST_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        parse_allowlist_file(&bytes)
-    };
+    let read = || parse_allowlist_file(File::open(path)?);
     read().with_context(|| format!("cannot read the allowlist {}", path.display()))
 }
 
-fn parse_allowlist_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
-    if bytes.len() as u64 > ALLOWLIST_FILE_BYTES_MAX {
-        bail!("the allowlist file is larger than {} MiB", ALLOWLIST_FILE_BYTES_MAX >> 20);
-    }
-    if let [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] = bytes {
-        bail!(
-            "the allowlist file appears to be compressed or a spreadsheet: save it as plain text"
-        );
-    }
-    let text = decode_text(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
+fn parse_allowlist_file(file: impl Read) -> anyhow::Result<Allowlist> {
+    let text = match read_file_text(file, SMALL_FILE_BYTES_MAX).map_err(io::Error::downcast) {
+        Ok(text) => text.replace("\r\n", "\n").replace('\r', "\n"),
+        Err(Ok(CompressionError::Archive { format: "zip" })) => {
+            bail!("the file is a zip archive or a spreadsheet: unpack it, or save it as plain text")
+        }
+        Err(Ok(error)) => return Err(error.into()),
+        Err(Err(error)) => return Err(error.into()),
+    };
     let lines = || text.lines().map(|line| line.split('#').next().unwrap_or_default());
     if lines().any(|line| line.contains('=')) {
         return Ok(Allowlist::new(parse_besu_permissions(&text)?)?);
@@ -167,10 +163,7 @@ fn parse_allowlist_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
 /// Reads the accounts of Besu's permissions file. Its other keys, such as `nodes-allowlist`, are
 /// ignored.
 fn parse_besu_permissions(text: &str) -> anyhow::Result<Vec<Address>> {
-    let table = text.parse::<toml::Table>().map_err(|error| {
-        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
-        anyhow!("line {} is not valid TOML: {}", 1 + before.matches('\n').count(), error.message())
-    })?;
+    let table = text_file::parse_toml(text)?;
     let find = |name: &&str| table.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
     let (key, list) = BESU_ALLOWLIST_KEYS
         .iter()
@@ -211,9 +204,9 @@ mod tests {
         ] {
             assert_eq!(parse_allowlist_file(text.as_bytes()).unwrap(), expected, "{text}");
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            assert_eq!(parse_allowlist_file(&utf16).unwrap(), expected, "{text}");
+            assert_eq!(parse_allowlist_file(&utf16[..]).unwrap(), expected, "{text}");
         }
-        assert!(parse_allowlist_file(b"accounts-allowlist=[]").unwrap().is_empty());
+        assert!(parse_allowlist_file(&b"accounts-allowlist=[]"[..]).unwrap().is_empty());
     }
 
     #[test]
@@ -223,9 +216,9 @@ mod tests {
             (b"nodes-allowlist=[]".to_vec(), "the file has no `accounts-allowlist` key"),
             (b"accounts-allowlist=[\"Ann\"]".to_vec(), "`Ann` is not an address"),
             (b"\naccounts-allowlist=[Ann]".to_vec(), "line 2 is not valid TOML"),
-            (vec![0x1f, 0x8b, 8, 0], "compressed"),
+            (b"PK\x03\x04".to_vec(), "a spreadsheet"),
         ] {
-            let error = parse_allowlist_file(&bytes).unwrap_err().to_string();
+            let error = parse_allowlist_file(&bytes[..]).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
         }
     }

@@ -2,10 +2,10 @@
 //! flags and parsed by clap, so that each accepts the same values as its flag.
 
 use super::NodeArgs;
+use crate::system::text_file;
 use anyhow::{Context, bail, ensure};
-use blockraft_primitives::decode_text;
 use clap::{ArgAction, Args, Command, FromArgMatches, builder::Resettable};
-use std::{fs, path::Path};
+use std::path::Path;
 use toml::{Table, Value};
 
 /// Merges the arguments with the file of `--config`, if any. The arguments take precedence.
@@ -15,7 +15,7 @@ pub(crate) fn merge_config_file(args: NodeArgs) -> anyhow::Result<NodeArgs> {
 }
 
 fn read_config_file(path: &Path) -> anyhow::Result<NodeArgs> {
-    let load = || parse_config(&decode_text(&fs::read(path)?)?);
+    let load = || parse_config(&text_file::read_text_file(path)?);
     load().with_context(|| format!("cannot load config file {}", path.display()))
 }
 
@@ -24,15 +24,7 @@ fn parse_config(text: &str) -> anyhow::Result<NodeArgs> {
     // Environment variables override the file, and were already read with the flags.
     let command = command.mut_args(|arg| arg.env(Resettable::Reset));
     let mut flags = Vec::new();
-    let table = text.parse::<Table>().map_err(|error| {
-        // The parser's own message quotes the line, which may contain a secret.
-        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
-        anyhow::anyhow!(
-            "line {} is not valid TOML: {}",
-            1 + before.matches('\n').count(),
-            error.message()
-        )
-    })?;
+    let table = text_file::parse_toml(text)?;
     append_table_flags(&command, "", &table, &mut flags)?;
     let matches = command.try_get_matches_from(flags).map_err(|error| {
         let text = error.to_string();

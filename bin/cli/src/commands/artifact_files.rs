@@ -1,8 +1,7 @@
 //! Finds and reads the artifacts and deployment records below a directory or a project's root.
 
-use crate::system::text_file;
 use blockraft_contract_abi::{ArtifactError, ContractArtifact, ContractProjectFile};
-use blockraft_primitives::limits::ARTIFACT_FILE_BYTES_MAX;
+use blockraft_primitives::{limits::ARTIFACT_FILE_BYTES_MAX, read_file_text};
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -92,7 +91,7 @@ pub(super) fn read_bounded_text(path: &Path) -> io::Result<String> {
         let reason = format!("it is larger than {} MiB", ARTIFACT_FILE_BYTES_MAX >> 20);
         return Err(io::Error::other(reason));
     }
-    text_file::read_text_file(path)
+    read_file_text(fs::File::open(path)?, ARTIFACT_FILE_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -219,7 +219,8 @@ fn parse_upload(
     path: &Path,
     _: FileOrigin,
 ) -> anyhow::Result<Vec<Result<ContractArtifact, ArtifactError>>> {
-    let artifacts: Vec<ContractArtifact> = serde_json::from_str(&read_bounded_text(path)?)?;
+    let artifacts: Vec<ContractArtifact> =
+        blockraft_primitives::parse_json(&read_bounded_text(path)?)?;
     Ok(artifacts.into_iter().map(ContractArtifact::into_validated).collect())
 }
 

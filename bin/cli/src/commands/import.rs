@@ -19,6 +19,7 @@ use blockraft_node::{
     },
     is_read_only_chain,
 };
+use blockraft_primitives::DecompressingReader;
 use blockraft_storage::StoreOptions;
 use std::{
     collections::BTreeMap,
@@ -39,7 +40,8 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     rayon::ThreadPoolBuilder::new().num_threads(workers.threads).build_global()?;
     let given = init::read_given_genesis(&args.genesis, &args.datadir)?;
     let genesis = given.genesis.without_accounts();
-    let (total, file) = open_chain_file(&args.chain)?;
+    let (total, file) = open_chain_file(&args.chain)
+        .with_context(|| format!("cannot read chain file {}", args.chain.display()))?;
     match blockraft_storage::read_stored_rules(&args.datadir)? {
         None => init::prepare_datadir(
             &args.datadir,
@@ -106,18 +108,21 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     ))
 }
 
-/// Opens the chain file, and returns its block count too if that is cheap to determine.
-fn open_chain_file(path: &Path) -> anyhow::Result<(Option<u64>, Box<dyn Read + Send>)> {
+/// Opens the chain file, which may be compressed. Returns its block count too if that is cheap to
+/// determine.
+fn open_chain_file(path: &Path) -> io::Result<(Option<u64>, Box<dyn Read + Send>)> {
     if path == Path::new("-") {
-        return Ok((None, Box::new(io::stdin())));
+        return Ok((None, Box::new(DecompressingReader::new(io::stdin())?)));
     }
-    let read_error = || format!("cannot read chain file {}", path.display());
-    let mut file = File::open(path).with_context(read_error)?;
-    if !file.metadata().with_context(read_error)?.is_file() {
-        return Ok((None, Box::new(file)));
+    let mut file = File::open(path)?;
+    let content = DecompressingReader::new(file.try_clone()?)?;
+    if content.is_compressed() || !file.metadata()?.is_file() {
+        return Ok((None, Box::new(content)));
     }
-    let total = count_chain_file_blocks(&file).with_context(read_error)?;
-    file.rewind().with_context(read_error)?;
+
+    file.rewind()?;
+    let total = count_chain_file_blocks(&file)?;
+    file.rewind()?;
     Ok((total, Box::new(file)))
 }
 

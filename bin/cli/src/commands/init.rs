@@ -15,7 +15,7 @@ use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
 use blockraft_primitives::{
     ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, GenesisError, GenesisWorkspace,
-    Hardfork, NodeId, PoaGenesisTransition,
+    Hardfork, NodeId, PoaGenesisTransition, read_file_text,
 };
 use blockraft_storage::{
     GivenGenesisFile, NodeIdentity, StorageError, datadir_has_chain, genesis_workspace,
@@ -303,8 +303,8 @@ fn read_legacy_genesis(
     datadir: &Path,
     state_root: Option<B256>,
 ) -> Option<ClusterGenesis> {
-    if fs::metadata(file).ok()?.len() <= IN_MEMORY_GENESIS_BYTES_MAX {
-        return ClusterGenesis::from_json(&fs::read_to_string(file).ok()?).ok();
+    if let Ok(text) = read_file_text(File::open(file).ok()?, IN_MEMORY_GENESIS_BYTES_MAX) {
+        return ClusterGenesis::from_json(&text).ok();
     }
     let mut file = File::open(file).ok()?;
     match state_root {

@@ -73,7 +73,7 @@ impl LastRunSettings {
     }
 
     fn parse(path: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_str(&text_file::read_text_file(path)?)?)
+        Ok(blockraft_primitives::parse_json(&text_file::read_text_file(path)?)?)
     }
 
     /// Writes the settings file in `root` atomically. Only its owner can read it. An unreadable

@@ -1,11 +1,14 @@
 //! Reads the state dump and block header from which `blockraft init` starts a chain at a later
 //! block.
 
-use crate::system::{compression::decompressing_reader, terminal_output};
+use crate::system::terminal_output;
 use alloy_consensus::Header;
 use alloy_primitives::{B256, hex};
 use anyhow::{Context, ensure};
-use blockraft_primitives::{ChainSpec, ClusterGenesis, decode_text};
+use blockraft_primitives::{
+    ChainSpec, ClusterGenesis, decode_text, limits::SMALL_FILE_BYTES_MAX, parse_json,
+    parse_json_value, read_file_content,
+};
 use serde::Deserialize;
 use serde_json::Value;
 use std::{fs, io, path::Path};
@@ -18,17 +21,16 @@ pub(super) fn read_genesis_from_state_dump(
     header: &Path,
     datadir: &Path,
 ) -> anyhow::Result<ClusterGenesis> {
-    let header = fs::read(header)
+    let header = fs::File::open(header)
+        .and_then(|file| read_file_content(file, SMALL_FILE_BYTES_MAX))
         .map_err(anyhow::Error::from)
         .and_then(|inner| parse_header(&rules.spec, &inner))
         .with_context(|| format!("cannot read the header in {}", header.display()))?;
-    let inner: Box<dyn io::Read> = if dump == Path::new("-") {
+    let mut inner: Box<dyn io::Read> = if dump == Path::new("-") {
         Box::new(io::stdin().lock())
     } else {
         Box::new(fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?)
     };
-    let mut inner =
-        decompressing_reader(inner).with_context(|| format!("cannot read {}", dump.display()))?;
     terminal_output::print_progress(&format!(
         "reading and hashing the state after block {}",
         header.number
@@ -49,14 +51,14 @@ fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
          hex-encoded RLP or JSON",
     )?;
     let mut json = match text.trim() {
-        json if json.starts_with(['{', '"']) => serde_json::from_str(json)?,
+        json if json.starts_with(['{', '"']) => parse_json(json)?,
         digits => Value::from(digits),
     };
     let json = json.get_mut("result").map(Value::take).unwrap_or(json);
     if let Value::String(digits) = json {
         return Ok(alloy_rlp::decode_exact(hex::decode(digits)?)?);
     }
-    let header = Header::deserialize(&json)?;
+    let header: Header = parse_json_value("", &json)?;
     if let Ok(stated_hash) = B256::deserialize(&json["hash"]) {
         let got = spec.hash_header(&header);
         ensure!(

@@ -6,13 +6,14 @@ use crate::{
         self, BlockchainTestFixture, FixtureAlloc, FixtureBlock, FixtureNumber, FixtureTestJob,
         FixtureTestResult,
     },
+    system::text_file,
 };
 use alloy_genesis::Genesis;
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::{Context, bail, ensure};
 use blockraft_node::import::{BlockImportError, ImportParallelism, InMemoryChainImporter};
-use blockraft_primitives::{Account, ClusterGenesis, MemoryState};
-use std::{collections::BTreeMap, fs, path::Path, process::ExitCode};
+use blockraft_primitives::{Account, ClusterGenesis, MemoryState, parse_json};
+use std::{collections::BTreeMap, path::Path, process::ExitCode};
 
 pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
     let executors = args.executors;
@@ -22,9 +23,9 @@ pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn load_block_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
-    let text = fs::read(file)?;
+    let text = text_file::read_large_text_file(file)?;
     let tests: BTreeMap<String, BlockchainTestFixture> =
-        serde_json::from_slice(&text).context("not a valid blockchain test fixture")?;
+        parse_json(&text).context("not a valid blockchain test fixture")?;
     let job = |(name, test): (String, BlockchainTestFixture)| -> FixtureTestJob {
         Box::new(move || {
             FixtureTestResult::from_test_run(&name, &test.network, || {

@@ -6,6 +6,7 @@ use crate::{
         self, FixtureAlloc, FixtureChainConfig, FixtureNumber, FixtureTestJob, FixtureTestResult,
         StateTestTransaction, TxVariantIndexes,
     },
+    system::text_file,
 };
 use alloy_consensus::Header;
 use alloy_genesis::Genesis;
@@ -15,11 +16,11 @@ use anyhow::{Context, bail, ensure};
 use blockraft_node::import::execute_single_transaction;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, ChainSpec, ClusterGenesis, GenesisError, MemoryState,
-    StateDiff, StateReadError, StateReader,
+    StateDiff, StateReadError, StateReader, parse_json,
 };
 use blockraft_trie::StateTrie;
 use serde::Deserialize;
-use std::{collections::BTreeMap, fs, path::Path, process::ExitCode, sync::Arc};
+use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc};
 
 /// A state test, which runs variants of one transaction under several hardforks.
 #[derive(Debug, Deserialize)]
@@ -72,9 +73,9 @@ pub(crate) fn run(args: ConformanceTestArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn load_state_tests(file: &Path, executors: usize) -> anyhow::Result<Vec<FixtureTestJob>> {
-    let text = fs::read(file)?;
+    let text = text_file::read_large_text_file(file)?;
     let tests: BTreeMap<String, StateTest> =
-        serde_json::from_slice(&text).context("not a valid state test fixture")?;
+        parse_json(&text).context("not a valid state test fixture")?;
     let mut jobs = Vec::new();
     for (name, test) in tests {
         jobs.extend(test.into_jobs(&name, executors)?);

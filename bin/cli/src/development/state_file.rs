@@ -6,12 +6,11 @@ use crate::{
     system::{output_file, terminal_output},
 };
 use anyhow::Context;
-use blockraft_primitives::decode_text;
+use blockraft_primitives::{DecompressingReader, decoding_text_reader};
 use blockraft_rpc_dev::{IndexedStateDump, StateDumpHandle, StateLoadReport};
-use flate2::read::GzDecoder;
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, Cursor, Read, Seek, SeekFrom},
+    io::{self, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, RecvTimeoutError},
     time::Duration,
@@ -87,19 +86,18 @@ impl AnvilStateFile {
 
 /// Indexes an anvil state dump in UTF-8 or UTF-16, compressed or not.
 fn index_state_file(mut file: File) -> anyhow::Result<IndexedStateDump> {
-    if !file.metadata()?.is_file() {
-        // A pipe can be read only once.
-        file = spool_to_temp_file(file)?;
+    let mut content = DecompressingReader::new(file.try_clone()?)?;
+    // The index needs to seek in UTF-8, which a pipe or a compressed file does not allow.
+    if content.is_compressed() || !file.metadata()?.is_file() {
+        let text = decoding_text_reader(&mut content).and_then(spool_to_temp_file);
+        let text = text.map_err(|error| content.find_damage().map_or(error, io::Error::from))?;
+        return Ok(IndexedStateDump::read(text)?);
     }
-    if peek_magic_bytes(&mut file)?.starts_with(&[0x1f, 0x8b]) {
-        file =
-            spool_to_temp_file(GzDecoder::new(file)).context("cannot decompress the state dump")?;
-    }
+
+    file.rewind()?;
     let start = peek_magic_bytes(&mut file)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
-        return Ok(IndexedStateDump::read(Cursor::new(decode_text(&bytes)?.into_owned()))?);
+        return Ok(IndexedStateDump::read(spool_to_temp_file(decoding_text_reader(file)?)?)?);
     }
     if start == "\u{feff}".as_bytes() {
         file.seek(SeekFrom::Start(start.len() as u64))?;
@@ -181,8 +179,6 @@ fn state_file_path(path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flate2::{Compression, write::GzEncoder};
-    use std::io::Write;
 
     #[test]
     fn startup_writability_check_leaves_no_file() {
@@ -199,11 +195,9 @@ mod tests {
             r#"{{"accounts":{{}},"blockraft_fork":{{"chain_id":1,"number":9,"hash":"0x{:064}"}}}}"#,
             0
         );
-        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-        gzip.write_all(json.as_bytes()).unwrap();
         let marked = format!("\u{feff}{json}");
         let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for bytes in [json.into_bytes(), marked.into_bytes(), utf16, gzip.finish().unwrap()] {
+        for bytes in [json.into_bytes(), marked.into_bytes(), utf16] {
             assert_eq!(
                 index_state_file(spool_to_temp_file(&bytes[..]).unwrap()).unwrap().forked_block(),
                 Some(9)

@@ -1,12 +1,67 @@
-//! Text files as editors save them: UTF-8 or UTF-16, with or without a byte-order mark.
+//! Text files as people save them: UTF-8 or UTF-16, with or without a byte-order mark, and plain or
+//! compressed with gzip or zstd.
 
-use blockraft_primitives::decode_text;
-use std::{fs, io, path::Path};
+use anyhow::anyhow;
+use blockraft_primitives::{
+    limits::{IN_MEMORY_FILE_BYTES_MAX, SMALL_FILE_BYTES_MAX},
+    read_file_text,
+};
+use std::{fs::File, io, path::Path};
 
-/// Reads a whole text file.
+/// Reads a whole text file of a small kind, such as a configuration file or a key.
 pub(crate) fn read_text_file(path: &Path) -> io::Result<String> {
-    let bytes = fs::read(path)?;
-    let text =
-        decode_text(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    Ok(text.into_owned())
+    read_file_text(File::open(path)?, SMALL_FILE_BYTES_MAX)
+}
+
+/// Reads a whole text file that may hold accounts or blocks.
+pub(crate) fn read_large_text_file(path: &Path) -> io::Result<String> {
+    read_file_text(File::open(path)?, IN_MEMORY_FILE_BYTES_MAX)
+}
+
+/// Parses TOML. An error names the line and its key. The parser's own message would quote the
+/// whole line, which may contain a secret.
+pub(crate) fn parse_toml(text: &str) -> anyhow::Result<toml::Table> {
+    text.parse().map_err(|error: toml::de::Error| {
+        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+        let line = 1 + before.matches('\n').count();
+        let key = toml_key_path(text, line).map(|key| format!("`{key}`: ")).unwrap_or_default();
+        anyhow!("line {line} is not valid TOML: {key}{}", error.message())
+    })
+}
+
+/// Returns the path of the bare key to which a line assigns a value. Lines count from 1.
+fn toml_key_path(text: &str, line: usize) -> Option<String> {
+    let is_bare = |key: &&str| {
+        !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    };
+    let (key, value) = text.lines().nth(line - 1)?.split_once('=')?;
+    // Without a value, the line may be the end of a secret in base64.
+    if value.trim_matches(['=', '"', '\'', ' ']).is_empty() {
+        return None;
+    }
+    let key = Some(key.trim()).filter(is_bare)?;
+
+    let tables = text.lines().take(line).filter_map(|line| {
+        let (name, _) = line.trim().strip_prefix('[')?.trim_start_matches('[').split_once(']')?;
+        Some(name.trim()).filter(is_bare)
+    });
+    Some(tables.last().map_or_else(|| key.to_owned(), |table| format!("{table}.{key}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn toml_error_names_the_key_and_never_the_value() {
+        for (text, start) in [
+            ("a = 1\nadmin-key = hunter2", "line 2 is not valid TOML: `admin-key`: "),
+            ("[x]\n[rpc] # ours\nkey = 'hunter2", "line 3 is not valid TOML: `rpc.key`: "),
+            ("hunter2==", "line 1 is not valid TOML: "),
+        ] {
+            let error = parse_toml(text).unwrap_err().to_string();
+            assert!(error.starts_with(start), "{error}");
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
 }

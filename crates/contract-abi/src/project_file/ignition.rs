@@ -5,6 +5,7 @@ use super::{
     deployment_artifact,
 };
 use alloy_primitives::{Address, B256};
+use blockraft_primitives::parse_json;
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +43,7 @@ enum JournalLine {
 pub(super) fn read_deployment(
     file: &ContractProjectFile<'_>,
 ) -> Result<ParsedContracts, ArtifactError> {
-    let mut addresses: BTreeMap<String, Address> = serde_json::from_str(file.text)?;
+    let mut addresses: BTreeMap<String, Address> = parse_json(file.text)?;
     let journal = file.parse_sibling("journal.jsonl", parse_journal)?.unwrap_or_default();
     let chain_id = journal.chain_id.or_else(|| file.dir_name.strip_prefix("chain-")?.parse().ok());
 

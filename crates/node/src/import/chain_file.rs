@@ -63,7 +63,7 @@ impl<R: Read> ChainFileReader<R> {
         loop {
             match &mut self.format {
                 ChainFileFormat::Unknown => {
-                    self.format = detect_format(self.reader.inner.fill_buf()?)?
+                    self.format = detect_format(self.reader.inner.fill_buf()?)
                 }
                 ChainFileFormat::Rlp => return read_rlp_block(&mut self.reader),
                 ChainFileFormat::Era1(era) => return era.next_block(&mut self.reader),
@@ -77,7 +77,7 @@ impl<R: Read> ChainFileReader<R> {
 /// malformed header. Returns `None` for other formats.
 pub fn count_chain_file_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u64>> {
     let mut bytes = BufReader::new(reader);
-    if !matches!(detect_format(bytes.fill_buf()?), Ok(ChainFileFormat::Rlp)) {
+    if !matches!(detect_format(bytes.fill_buf()?), ChainFileFormat::Rlp) {
         return Ok(None);
     }
     let mut counted = OffsetTrackingReader { inner: bytes, offset: 0 };
@@ -91,15 +91,10 @@ pub fn count_chain_file_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u
     Ok(Some(count))
 }
 
-fn detect_format(first: &[u8]) -> Result<ChainFileFormat, ChainFileError> {
-    let compressed = |format| Err(ChainFileError::Compressed { format });
+fn detect_format(first: &[u8]) -> ChainFileFormat {
     match first {
-        [0x1f, 0x8b, ..] => compressed("gzip"),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => compressed("zstd"),
-        [0xfd, b'7', b'z', b'X', b'Z', ..] => compressed("xz"),
-        [b'B', b'Z', b'h', ..] => compressed("bzip2"),
-        [b'e', b'2', ..] => Ok(ChainFileFormat::Era1(Box::default())),
-        _ => Ok(ChainFileFormat::Rlp),
+        [b'e', b'2', ..] => ChainFileFormat::Era1(Box::default()),
+        _ => ChainFileFormat::Rlp,
     }
 }
 
@@ -173,7 +168,7 @@ mod tests {
 
     #[test]
     fn malformed_chain_file_is_rejected_with_the_offset() {
-        let rows: [(&[u8], usize, &str); 8] = [
+        let rows: [(&[u8], usize, &str); 6] = [
             (
                 &[0xc2, 1],
                 0,
@@ -202,8 +197,6 @@ mod tests {
                 "the record at byte 0 has 72057594037927936 bytes, but the limit is 134217728: the \
                  file may be damaged",
             ),
-            (&[0x1f, 0x8b, 8], 0, "the file is compressed with gzip: unpack it first"),
-            (&[0x28, 0xb5, 0x2f, 0xfd], 0, "the file is compressed with zstd: unpack it first"),
             (
                 b"{}",
                 0,

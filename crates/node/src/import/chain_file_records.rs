@@ -48,12 +48,6 @@ pub enum ChainFileError {
         /// The maximum length of a record in bytes.
         limit: u64,
     },
-    /// The file is compressed, and must be unpacked first.
-    #[error("the file is compressed with {format}: unpack it first")]
-    Compressed {
-        /// The compression format.
-        format: &'static str,
-    },
     /// The settings at the start of the file cannot be decoded.
     #[error(
         "cannot decode the chain settings at the start of the chain file ({0}): they are damaged, or a newer release \

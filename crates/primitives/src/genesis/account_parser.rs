@@ -3,7 +3,7 @@
 use super::{
     GenesisError, GenesisWorkspace,
     allocation_builder::AllocationBuilder,
-    parser::{normalize_key_case, parse_number, strip_0x, truncate_for_message},
+    parser::{invalid_value, normalize_key_case, parse_number, strip_0x, truncate_for_message},
 };
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, B256, FixedBytes, hex};
@@ -245,10 +245,6 @@ fn parse_account(
         }
     }
     Ok(account)
-}
-
-fn invalid_value(path: &str, key: &str, got: &str) -> GenesisError {
-    GenesisError::InvalidValue { key: format!("{path}{key}"), got: truncate_for_message(got) }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use super::{
     ClusterGenesis, GenesisError,
     account_parser::{VisitorSeed, parse_padded_hex},
-    parser::{json_reader, parse_number},
+    parser::{json_reader, parse_number, with_decompressed_genesis},
 };
 use alloy_primitives::{Address, U256};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, Visitor};
@@ -37,7 +37,9 @@ impl ClusterGenesis {
     ) -> Result<BTreeMap<Address, U256>, GenesisError> {
         let mut balances = BTreeMap::new();
         let visitor = BalanceVisitor { section: Section::File, addresses, balances: &mut balances };
-        VisitorSeed(visitor).deserialize(&mut json_reader(text)?)?;
+        with_decompressed_genesis(text, |text| {
+            Ok(VisitorSeed(visitor).deserialize(&mut json_reader(text)?)?)
+        })?;
         Ok(balances)
     }
 }

@@ -8,7 +8,9 @@ use super::{
     account_parser::{AccountSink, AllocVisitor, ShortAddresses, VisitorSeed},
 };
 use crate::{
+    DecompressingReader, JsonKeyPath,
     chain_spec::{SCHEDULABLE_HARDFORK_KEYS, blob_hardfork_names},
+    parse_json, parse_json_value,
     text_encoding::decoding_text_reader,
 };
 use alloy_genesis::Genesis;
@@ -96,7 +98,7 @@ pub(super) fn parse_user_genesis(
     let rules_text = format!("{{{}}}", members.collect::<Vec<_>>().join(","));
     let clique = top["config"].get("clique").cloned();
     Ok(UserGenesisFile {
-        genesis: serde_json::from_value(Value::Object(top))?,
+        genesis: parse_json_value("", &Value::Object(top))?,
         accounts: file.allocation,
         clique,
         short_addresses: file.short_addresses,
@@ -114,7 +116,20 @@ pub(super) fn parse_stored_genesis(
         GenesisFileVisitor::read(text, alloc_mode)?;
     let has_poa_rules = other_fields.iter().any(|(key, _)| key == POA_RULES_KEY);
     let other_fields = serde_json::to_string(&BTreeMap::from_iter(other_fields))?;
-    Ok((serde_json::from_str(&other_fields)?, allocation, has_poa_rules))
+    Ok((parse_json(&other_fields)?, allocation, has_poa_rules))
+}
+
+/// Passes the content of a genesis file or a state dump, which may be compressed, to `parse`. If
+/// that fails and the compressed data is damaged, the damage is the error.
+pub fn with_decompressed_genesis<T>(
+    bytes: &mut dyn Read,
+    parse: impl FnOnce(&mut dyn Read) -> Result<T, GenesisError>,
+) -> Result<T, GenesisError> {
+    let mut content = DecompressingReader::new(bytes).map_err(genesis_error_from_io)?;
+    parse(&mut content).map_err(|error| match error {
+        GenesisError::Workspace(_) => error,
+        _ => content.find_damage().map_or(error, GenesisError::Compression),
+    })
 }
 
 /// Returns a JSON parser of a file in any supported encoding. Genesis files and dumps share its
@@ -127,7 +142,10 @@ pub(super) fn json_reader(
 }
 
 fn genesis_error_from_io(error: io::Error) -> GenesisError {
-    error.downcast().map_or_else(GenesisError::Io, GenesisError::Text)
+    match error.downcast() {
+        Ok(error) => GenesisError::Compression(error),
+        Err(error) => error.downcast().map_or_else(GenesisError::Io, GenesisError::Text),
+    }
 }
 
 fn parse_config(raw: &RawValue) -> Result<Value, GenesisError> {
@@ -224,7 +242,7 @@ fn insert_normalized(
             _ => Value::from(format!("{number:#x}")),
         }
     } else {
-        serde_json::from_str(raw.get())?
+        serde_json::from_str(raw.get()).map_err(|_| invalid_value(path, &key, raw.get()))?
     };
     object.insert(key.into_owned(), value);
     Ok(())
@@ -245,7 +263,11 @@ struct GenesisFileVisitor {
 
 impl GenesisFileVisitor {
     // Not generic, so the parser is compiled and optimised once, in this crate.
-    fn read(text: &mut dyn Read, alloc_mode: AllocParseMode) -> Result<Self, GenesisError> {
+    fn read(bytes: &mut dyn Read, alloc_mode: AllocParseMode) -> Result<Self, GenesisError> {
+        with_decompressed_genesis(bytes, |text| Self::read_text(text, alloc_mode))
+    }
+
+    fn read_text(text: &mut dyn Read, alloc_mode: AllocParseMode) -> Result<Self, GenesisError> {
         let mut top = Self {
             alloc_mode,
             allocation: GenesisAllocation::default(),
@@ -254,13 +276,15 @@ impl GenesisFileVisitor {
             parse_error: None,
         };
         let mut json = json_reader(text)?;
-        match json.deserialize_map(&mut top).and_then(|()| json.end()) {
+        let path = JsonKeyPath::default();
+        let parsed = path.track(&mut json).deserialize_map(&mut top);
+        match parsed.and_then(|()| json.end()) {
             Ok(()) => Ok(top),
             Err(error) if error.is_io() => Err(genesis_error_from_io(error.into())),
             Err(error) => Err(top
                 .parse_error
                 .filter(|_| error.is_data())
-                .unwrap_or(GenesisError::Json(error))),
+                .unwrap_or_else(|| GenesisError::Json(path.annotate(error)))),
         }
     }
 
@@ -320,7 +344,7 @@ pub(super) fn parse_number(raw: &RawValue, key: impl Fn() -> String) -> Result<U
     let invalid =
         || GenesisError::InvalidValue { key: key(), got: truncate_for_message(raw.get()) };
     let text: String = match raw.get().as_bytes().first() {
-        Some(b'"') => serde_json::from_str(raw.get())?,
+        Some(b'"') => serde_json::from_str(raw.get()).map_err(|_| invalid())?,
         _ => raw.get().to_owned(),
     };
     let digits = strip_0x(&text);
@@ -332,6 +356,10 @@ pub(super) fn parse_number(raw: &RawValue, key: impl Fn() -> String) -> Result<U
         return Err(invalid());
     }
     U256::from_str_radix(digits, u64::from(radix)).map_err(|_| invalid())
+}
+
+pub(super) fn invalid_value(path: &str, key: &str, got: &str) -> GenesisError {
+    GenesisError::InvalidValue { key: format!("{path}{key}"), got: truncate_for_message(got) }
 }
 
 pub(super) fn truncate_for_message(text: &str) -> String {
@@ -349,7 +377,8 @@ fn parse_object_fields<'a>(
     path: &str,
     known: &[&[&'static str]],
 ) -> Result<Vec<(Cow<'static, str>, &'a RawValue)>, GenesisError> {
-    let RawJsonFields(fields) = serde_json::from_str(text)?;
+    let RawJsonFields(fields) = serde_json::from_str(text)
+        .map_err(|_| invalid_value(path.trim_end_matches('.'), "", text))?;
     normalize_key_case(fields, path, known)
 }
 

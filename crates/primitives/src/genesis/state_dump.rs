@@ -6,6 +6,7 @@ use super::{
     account_parser::{AccountSink, StorageVisitor, VisitorSeed, parse_padded_hex},
     parser,
 };
+use crate::JsonKeyPath;
 use alloy_consensus::Header;
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256, keccak256};
@@ -21,7 +22,7 @@ const DUMP_KEYS: [&str; 8] =
     ["address", "key", "balance", "nonce", "code", "storage", "accounts", "result"];
 
 /// Reads an object of a state dump: one account, all accounts, only the root, or a JSON-RPC
-/// response with one of these. Returns whether it has accounts.
+/// response with one of these.
 struct DumpObjectVisitor<'a> {
     sink: &'a mut AccountSink,
     /// The object's key, if it is in the map of all accounts.
@@ -31,6 +32,14 @@ struct DumpObjectVisitor<'a> {
 /// Reads a state dump's map of all accounts, which replaces earlier accounts. Returns `false` for
 /// `null`.
 struct DumpAccountsVisitor<'a>(&'a mut AccountSink);
+
+/// The most that a state dump, or one of its objects, holds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum DumpContent {
+    Nothing,
+    OnlyRoot,
+    Accounts,
+}
 
 struct StateDumpNumber(U256);
 
@@ -43,7 +52,8 @@ impl ClusterGenesis {
         dump: &mut dyn Read,
         workspace: Arc<dyn GenesisWorkspace>,
     ) -> Result<Self, GenesisError> {
-        let accounts = read_state_dump(dump, workspace)?;
+        let accounts =
+            parser::with_decompressed_genesis(dump, |text| read_state_dump(text, workspace))?;
         let mut genesis = Genesis {
             number: Some(header.number),
             timestamp: header.timestamp,
@@ -85,44 +95,60 @@ fn read_state_dump(
 ) -> Result<GenesisAllocation, GenesisError> {
     let mut json = parser::json_reader(dump)?;
     let mut sink = AccountSink::new(workspace);
-    let mut has_accounts = false;
+    let mut content = DumpContent::Nothing;
+    let path = JsonKeyPath::default();
     // `end` fails without consuming anything while another object follows.
     while let Err(error) = json.end() {
         if error.is_io() {
             return Err(GenesisError::InvalidStateDump(error));
         }
-        match json.deserialize_map(DumpObjectVisitor { sink: &mut sink, name: None }) {
-            Ok(is_found) => has_accounts |= is_found,
-            Err(error) => return Err(sink.error.unwrap_or(GenesisError::InvalidStateDump(error))),
+        let visitor = DumpObjectVisitor { sink: &mut sink, name: None };
+        match path.track(&mut json).deserialize_map(visitor) {
+            Ok(found) => content = content.max(found),
+            Err(error) => {
+                let error = GenesisError::InvalidStateDump(path.annotate(error));
+                return Err(sink.error.unwrap_or(error));
+            }
         }
     }
 
-    if !has_accounts {
-        let problem = "no accounts found: expected the output of `geth dump`, or the lines of reth's `init-state`";
-        return Err(GenesisError::InvalidStateDump(serde_json::Error::custom(problem)));
-    }
-    sink.builder.finish().map_err(GenesisError::Workspace)
+    let problem = match content {
+        DumpContent::Accounts => return sink.builder.finish().map_err(GenesisError::Workspace),
+        DumpContent::OnlyRoot => {
+            "it has a state root, but no accounts: geth leaves out every account whose address it \
+             has not recorded. Sync or import the chain with --cache.preimages, and dump it again"
+        }
+        DumpContent::Nothing => {
+            "no accounts found: expected the output of `geth dump`, or the lines of reth's \
+             `init-state`"
+        }
+    };
+    Err(GenesisError::InvalidStateDump(serde_json::Error::custom(problem)))
 }
 
 impl<'de> Visitor<'de> for DumpObjectVisitor<'_> {
-    type Value = bool;
+    type Value = DumpContent;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_unit<E: Error>(self) -> Result<bool, E> {
-        if self.name.is_some() { Err(E::custom("an account is null")) } else { Ok(false) }
+    fn visit_unit<E: Error>(self) -> Result<DumpContent, E> {
+        if self.name.is_some() {
+            Err(E::custom("an account is null"))
+        } else {
+            Ok(DumpContent::Nothing)
+        }
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DumpContent, A::Error> {
         let Self { sink, name } = self;
         let mut address: Option<Address> = None;
         let mut hashed_address: Option<String> = None;
         let mut balance: Option<StateDumpNumber> = None;
         let mut nonce: Option<StateDumpNumber> = None;
         let mut code = None;
-        let mut has_nested_accounts = false;
+        let mut content = DumpContent::Nothing;
         let mut seen = [false; DUMP_KEYS.len()];
         while let Some(key) = map.next_key::<String>()? {
             if let Some(index) = DUMP_KEYS.iter().position(|known| *known == key)
@@ -140,21 +166,28 @@ impl<'de> Visitor<'de> for DumpObjectVisitor<'_> {
                     map.next_value_seed(VisitorSeed(StorageVisitor { sink, path: None }))?;
                 }
                 ("accounts", None) => {
-                    has_nested_accounts |=
-                        map.next_value_seed(VisitorSeed(DumpAccountsVisitor(sink)))?;
+                    if map.next_value_seed(VisitorSeed(DumpAccountsVisitor(sink)))? {
+                        content = DumpContent::Accounts;
+                    }
                 }
                 ("result", None) => {
-                    has_nested_accounts |=
-                        map.next_value_seed(VisitorSeed(DumpObjectVisitor { sink, name }))?;
+                    let result = VisitorSeed(DumpObjectVisitor { sink, name });
+                    content = content.max(map.next_value_seed(result)?);
+                }
+                ("root", None) => {
+                    map.next_value::<IgnoredAny>()?;
+                    content = content.max(DumpContent::OnlyRoot);
                 }
                 _ => {
                     map.next_value::<IgnoredAny>()?;
                 }
             }
         }
-        if has_nested_accounts || (name.is_none() && balance.is_none() && address.is_none()) {
+        if content == DumpContent::Accounts
+            || (name.is_none() && balance.is_none() && address.is_none())
+        {
             sink.builder.clear_slots();
-            return Ok(has_nested_accounts);
+            return Ok(content);
         }
 
         let address = match address.or_else(|| name?.parse().ok()) {
@@ -174,12 +207,12 @@ impl<'de> Visitor<'de> for DumpObjectVisitor<'_> {
         let nonce = nonce.map(|StateDumpNumber(nonce)| nonce.try_into()).transpose();
         let account = GenesisAccount {
             nonce: nonce
-                .map_err(|_| A::Error::custom("an account nonce does not fit in 64 bits"))?,
+                .map_err(|_| A::Error::custom("an account's `nonce` does not fit in 64 bits"))?,
             balance: balance.map_or(U256::ZERO, |StateDumpNumber(balance)| balance),
             code,
             ..GenesisAccount::default()
         };
-        sink.add_account(address, &account).map(|()| true)
+        sink.add_account(address, &account).map(|()| DumpContent::Accounts)
     }
 }
 
@@ -283,10 +316,14 @@ mod tests {
             (format!(r#"{{{ACCOUNT_FIELDS},"key":"0x00"}}"#), "has no address"),
             (
                 format!(r#"{{"balance":"ten","address":"{ACCOUNT_ADDRESS}"}}"#),
-                r#""ten" is not a number at line 1"#,
+                r#"`balance`: "ten" is not a number at line 1"#,
             ),
             (format!("{{}}\n{{{ACCOUNT_FIELDS}"), "at line 2"),
             (String::new(), "no accounts found"),
+            (r#"{"root":"0x00"}"#.to_owned(), "with --cache.preimages"),
+            (r#"{"result":{"root":"00","accounts":null}}"#.to_owned(), "with --cache.preimages"),
+            (r#"{"root":"00","accounts":{}}"#.to_owned(), "with --cache.preimages"),
+            (r#"{"accounts":{"a":{"code":"0x6"}}}"#.to_owned(), "`accounts.a.code`: invalid value"),
             (format!(r#"{{"{ACCOUNT_ADDRESS}":{{{ACCOUNT_FIELDS}}}}}"#), "no accounts found"),
         ] {
             let error = genesis_from_dump(dump).unwrap_err().to_string();

@@ -217,6 +217,46 @@ fn missing_or_invalid_genesis_fields_are_reported() {
 }
 
 #[test]
+fn every_invalid_value_is_reported_with_the_path_of_its_key() {
+    let account = Address::repeat_byte(1).to_string();
+    let valid = json!({
+        "config": {
+            "chainId": 1, "homesteadBlock": 0, "daoForkSupport": false, "ethash": {},
+            "terminalTotalDifficultyPassed": false, "depositContractAddress": account,
+            "clique": { "period": 1, "epoch": 2 },
+            "blobSchedule": { "cancun": { "target": 3, "max": 6, "baseFeeUpdateFraction": 1 } },
+            "blockraft": { "shards": 1, "feeRecipient": account, "gasless": false, "senders": [],
+                           "dialect": "geth", "ignoredKeys": [] },
+        },
+        "nonce": 0, "timestamp": 0, "gasLimit": 1, "difficulty": 1, "baseFeePerGas": 1,
+        "extraData": "0x", "mixHash": B256::ZERO, "parentHash": B256::ZERO, "coinbase": account,
+        "alloc": { &account: { "balance": 1, "nonce": 1, "code": "0x", "storage": {} } },
+    });
+    read(&valid.to_string()).unwrap();
+
+    let mut pointers = vec![String::new()];
+    while let Some(parent) = pointers.pop() {
+        for key in valid.pointer(&parent).unwrap().as_object().into_iter().flat_map(|o| o.keys()) {
+            let pointer = format!("{parent}/{key}");
+            let path = pointer[1..].replace('/', ".");
+            for wrong in
+                [json!("0x0z"), json!(-1), json!([true]), json!("0x".to_owned() + &"1".repeat(67))]
+            {
+                let mut file = valid.clone();
+                *file.pointer_mut(&pointer).unwrap() = wrong.clone();
+                let error = parse_error_text(&file);
+                assert!(error.contains(&format!("`{path}")), "{path} = {wrong}: {error}");
+            }
+            pointers.push(pointer);
+        }
+    }
+    assert_eq!(
+        parse_error_text(&json!({ "config": null, "gasLimit": 1 })),
+        "invalid genesis file: `config` cannot be null"
+    );
+}
+
+#[test]
 fn repeated_slot_takes_the_last_value_of_its_highest_spelling() {
     let hash = |slots: &str| {
         let alloc = format!(r#"{{"{}":{{"storage":{{{slots}}}}}}}"#, Address::ZERO);

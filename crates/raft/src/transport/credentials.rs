@@ -10,11 +10,12 @@ use super::certificate_verifier::{
     ClusterCaVerifier, describe_certificate_error, is_issued_for_member, member_certificate_name,
 };
 use crate::telemetry;
-use blockraft_primitives::decode_text;
+use blockraft_primitives::{limits::SMALL_FILE_BYTES_MAX, read_file_text};
 use parking_lot::Mutex;
 use std::{
     fmt::Display,
-    fs, io,
+    fs::File,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -323,11 +324,13 @@ fn read_private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
 
 /// Reads a PEM file. Concatenated files may have a byte-order mark before each part.
 fn read_pem(path: &Path) -> io::Result<String> {
-    let bytes = fs::read(path).map_err(|source| {
+    let text = File::open(path).and_then(|file| read_file_text(file, SMALL_FILE_BYTES_MAX));
+    let text = text.map_err(|source| {
+        if source.raw_os_error().is_none() {
+            return invalid_file_error(path, &format!("not a valid PEM file: {source}"));
+        }
         io::Error::new(source.kind(), UnreadableFileError { path: path.to_owned(), source })
     })?;
-    let text = decode_text(&bytes)
-        .map_err(|error| invalid_file_error(path, &format!("not a valid PEM file: {error}")))?;
     Ok(text.replace('\u{feff}', ""))
 }
 

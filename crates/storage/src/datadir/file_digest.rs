@@ -1,5 +1,6 @@
 //! Recognises a file's content by its length and checksum.
 
+use blockraft_primitives::DecompressingReader;
 use serde::{Deserialize, Serialize};
 use std::{
     fs::File,
@@ -26,6 +27,11 @@ pub(crate) struct DigestingStream<T> {
 impl FileDigest {
     pub(crate) fn of_file(path: &Path) -> io::Result<Self> {
         Self::of_copy(&mut File::open(path)?, &mut io::sink())
+    }
+
+    /// Returns the digest of the unpacked content of a file that may be compressed.
+    pub(crate) fn of_content(path: &Path) -> io::Result<Self> {
+        Self::of_copy(&mut DecompressingReader::new(File::open(path)?)?, &mut io::sink())
     }
 
     /// Copies `input` to `output`, and returns the digest of the bytes.

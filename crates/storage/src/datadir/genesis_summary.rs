@@ -7,11 +7,11 @@ use super::{
 };
 use crate::genesis_workspace;
 use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, GenesisError};
+use blockraft_primitives::{ClusterGenesis, GenesisError, with_decompressed_genesis};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File},
-    io::{self, Seek},
+    io::{self, Read, Seek},
     path::Path,
 };
 
@@ -54,19 +54,22 @@ impl GenesisSummary {
 }
 
 impl GivenGenesisFile {
-    /// Reads a genesis file. If `datadir` knows it by its checksum, the accounts are skipped.
-    /// They are also skipped, with a warning, if its chain exists and they cannot be sorted.
+    /// Reads a genesis file. If `datadir` knows it by the checksum of its unpacked content, the
+    /// accounts are skipped. They are also skipped, with a warning, if its chain exists and they
+    /// cannot be sorted.
     pub fn read(mut file: File, datadir: &Path) -> Result<Self, GenesisError> {
         let dir = DataDir::new(datadir);
-        if file.metadata().is_ok_and(|found| found.is_file() && found.len() > LARGE_GENESIS_BYTES)
+        if file.metadata().is_ok_and(|found| found.is_file())
             && dir.has_genesis()
             && let Some((stored_digest, state_root)) = dir.recorded_digest_and_root()
         {
-            let digest =
-                FileDigest::of_copy(&mut file, &mut io::sink()).map_err(GenesisError::Io)?;
+            let digest = with_decompressed_genesis(&mut file, |content| {
+                FileDigest::of_copy(content, &mut io::sink()).map_err(GenesisError::Io)
+            })?;
             file.rewind().map_err(GenesisError::Io)?;
             let known = fs::read(datadir.join(SOURCE_SUMMARY_FILE)).unwrap_or_default();
             let rules = match GenesisSummary::decode(&known) {
+                _ if digest.size_bytes <= LARGE_GENESIS_BYTES => None,
                 Some(known) if known.digest == digest && known.state_root == state_root => {
                     Some(known.rules)
                 }
@@ -81,8 +84,7 @@ impl GivenGenesisFile {
             }
         }
 
-        let mut input = DigestingStream::new(&file);
-        let parsed = ClusterGenesis::from_file_in(&mut input, genesis_workspace(datadir));
+        let parsed = with_decompressed_genesis(&mut file, |content| Self::parse(content, datadir));
         if let Err(error @ GenesisError::Workspace(_)) = &parsed
             && let Some(mut genesis) = read_rules_for_existing_chain(&file, &dir)
         {
@@ -91,8 +93,13 @@ impl GivenGenesisFile {
             ));
             return Ok(Self { genesis, new_summary: None });
         }
+        parsed
+    }
 
-        let (genesis, rules) = parsed?;
+    fn parse(content: &mut dyn Read, datadir: &Path) -> Result<Self, GenesisError> {
+        let mut input = DigestingStream::new(content);
+        let (genesis, rules) =
+            ClusterGenesis::from_file_in(&mut input, genesis_workspace(datadir))?;
         let summary =
             GenesisSummary { digest: input.digest, state_root: genesis.header.state_root, rules };
         Ok(Self {

@@ -57,10 +57,8 @@ fn invalid_chain_file_imports_no_blocks_and_reports_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = all_hardforks_chain(dir.path()) else { return };
     let file = dir.path().join("file");
-    let rows: [(&[u8], &str); 4] = [
+    let rows: [(&[u8], &str); 2] = [
         (b"{\"blocks\": []}", "the data at byte 0 is not an RLP-encoded block"),
-        (&[0x1f, 0x8b, 8, 0], "the file is compressed with gzip: unpack it first"),
-        (&[0x28, 0xb5, 0x2f, 0xfd], "the file is compressed with zstd: unpack it first"),
         (&[0xc1, 0xc0], "cannot decode the block"),
     ];
     for (bytes, problem) in rows {

@@ -45,11 +45,8 @@ fn resolve_foundry_alias(name: &str) -> anyhow::Result<String> {
         "--fork-url (FORK_URL with Docker Compose) is not a URL, and no foundry.toml was found in this directory or its \
          parents: specify a URL, or run the command in the Foundry project that defines the alias",
     )?;
-    // The parser's message would quote a line, which may contain an API key.
-    let config = text_file::read_text_file(&file)?
-        .parse::<toml::Table>()
-        .ok()
-        .with_context(|| format!("{} is not valid TOML", file.display()))?;
+    let read = || text_file::parse_toml(&text_file::read_text_file(&file)?);
+    let config = read().with_context(|| format!("cannot read {}", file.display()))?;
     let default_profile = || config.get("profile")?.get("default")?.get("rpc_endpoints")?.get(name);
     let entry = config
         .get("rpc_endpoints")

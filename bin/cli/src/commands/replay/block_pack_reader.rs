@@ -11,7 +11,10 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_eth::Block;
 use anyhow::{Context, ensure};
-use blockraft_primitives::{ChainSpec, Transaction, transactions_root};
+use blockraft_primitives::{
+    ChainSpec, Transaction, limits::IN_MEMORY_FILE_BYTES_MAX, parse_json, parse_json_value,
+    read_file_content, transactions_root,
+};
 use blockraft_upstream::ExecutionWitnessState;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
@@ -53,8 +56,9 @@ impl ParsedRpcBlock {
     /// Parses a result of `eth_getBlockByNumber` with full transactions, and verifies its
     /// transactions root.
     pub(super) fn from_json(json: Value) -> anyhow::Result<Self> {
-        let block: Block =
-            serde_json::from_value(json).with_context(|| format!("cannot parse {BLOCK_FILE}"))?;
+        let block: Block = parse_json_value("", &json)
+            .map_err(|error| locate_block_error(&json).unwrap_or(error))
+            .with_context(|| format!("cannot parse {BLOCK_FILE}"))?;
         let header = block.header.inner;
         let has_full_transactions = block.transactions.is_full() || block.transactions.is_empty();
         ensure!(
@@ -78,6 +82,19 @@ impl ParsedRpcBlock {
     }
 }
 
+/// Returns the error in the header or in a transaction of an invalid block. alloy's block type
+/// buffers both before it parses them, so its own error has no path.
+fn locate_block_error(block: &Value) -> Option<serde_json::Error> {
+    if let Err(error) = parse_json_value::<Header>("", block) {
+        return Some(error);
+    }
+    if let Err(error) = parse_json_value::<B256>("hash", &block["hash"]) {
+        return Some(error);
+    }
+    let transactions = &block["transactions"];
+    parse_json_value::<Vec<alloy_rpc_types_eth::Transaction>>("transactions", transactions).err()
+}
+
 /// A result of `debug_executionWitness`.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct ExecutionWitnessResponse {
@@ -93,11 +110,14 @@ impl ExecutionWitnessResponse {
         spec: &ChainSpec,
         parent_hash: B256,
     ) -> anyhow::Result<ExecutionWitnessState> {
-        let rlp = |header: &Value| match header {
-            Value::String(_) => Bytes::deserialize(header),
-            _ => Header::deserialize(header).map(|header| alloy_rlp::encode(header).into()),
-        };
-        let headers: Vec<Bytes> = self.headers.iter().map(rlp).collect::<Result<_, _>>()?;
+        let mut headers: Vec<Bytes> = Vec::new();
+        for (index, header) in self.headers.iter().enumerate() {
+            let path = format!("headers[{index}]");
+            headers.push(match header {
+                Value::String(_) => parse_json_value(&path, header)?,
+                _ => alloy_rlp::encode(parse_json_value::<Header>(&path, header)?).into(),
+            });
+        }
         Ok(ExecutionWitnessState::new(
             spec,
             self.state.iter().chain(&self.codes),
@@ -170,7 +190,7 @@ impl RecordedBlockReader {
             ParsedRpcBlock::from_json(read_json_file(&folder.join(BLOCK_FILE))?)?;
         let accounts = match read_json_file(&folder.join(PRE_STATE_FILE))? {
             Value::Array(traces) => PreStateJsonAccount::merge_prestate_traces(traces),
-            accounts => serde_json::from_value(accounts),
+            accounts => parse_json_value("", &accounts),
         };
         let codes = self.read_bytecode_files(folder)?;
         let pre_state = BlockPreState::new(
@@ -224,7 +244,9 @@ fn read_block_hashes(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, 
                 parse_json_block_hashes(file, block).with_context(|| path.display().to_string())
             }),
             Some("bincode") => {
-                fs::read(&path).with_context(|| path.display().to_string()).and_then(|bytes| {
+                let bytes = fs::File::open(&path)
+                    .and_then(|file| read_file_content(file, IN_MEMORY_FILE_BYTES_MAX));
+                bytes.with_context(|| path.display().to_string()).and_then(|bytes| {
                     decode_bincode_block_hashes(&bytes)
                         .with_context(|| format!("{} is truncated", path.display()))
                 })
@@ -260,9 +282,10 @@ fn parse_json_block_hashes(
     if file.values().any(Value::is_object) {
         let block_hashes =
             file.remove(&block).unwrap_or_else(|| Value::Object(serde_json::Map::new()));
-        return Ok(serde_json::from_value(block_hashes)?);
+        return Ok(parse_json_value(&block.to_string(), &block_hashes)?);
     }
-    let hash = |(number, hash)| Ok((number, serde_json::from_value(hash)?));
+    let hash =
+        |(number, hash): (u64, Value)| Ok((number, parse_json_value(&number.to_string(), &hash)?));
     file.into_iter().map(hash).collect()
 }
 
@@ -323,7 +346,7 @@ fn find_files_in_ancestors(
 
 /// Reads a JSON file. If it holds a JSON-RPC response, returns the response's result.
 pub(super) fn read_json_file<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = text_file::read_text_file(path).with_context(|| path.display().to_string())?;
+    let text = text_file::read_large_text_file(path).with_context(|| path.display().to_string())?;
     let mut json = text.as_str();
     if let Ok(JsonRpcEnvelope { result, error, .. }) = serde_json::from_str(json) {
         let error = || {
@@ -335,7 +358,7 @@ pub(super) fn read_json_file<T: DeserializeOwned>(path: &Path) -> anyhow::Result
         };
         json = result.with_context(error)?.get();
     }
-    serde_json::from_str(json).with_context(|| format!("cannot parse {}", path.display()))
+    parse_json(json).with_context(|| format!("cannot parse {}", path.display()))
 }
 
 #[derive(Deserialize)]

@@ -2,7 +2,7 @@
 
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::ensure;
-use blockraft_primitives::{Account, MemoryState, StateReadError, StateReader};
+use blockraft_primitives::{Account, MemoryState, StateReadError, StateReader, parse_json_value};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -28,9 +28,10 @@ impl PreStateJsonAccount {
         traces: Vec<Value>,
     ) -> serde_json::Result<BTreeMap<Address, Self>> {
         let mut accounts = BTreeMap::<Address, Self>::new();
-        for mut trace in traces {
+        for (index, mut trace) in traces.into_iter().enumerate() {
             let trace = trace.get_mut("result").map(Value::take).unwrap_or(trace);
-            for (address, mut seen) in serde_json::from_value::<BTreeMap<Address, Self>>(trace)? {
+            let trace: BTreeMap<Address, Self> = parse_json_value(&format!("[{index}]"), &trace)?;
+            for (address, mut seen) in trace {
                 let slots = std::mem::take(&mut seen.storage);
                 let first = accounts.entry(address).or_insert(seen);
                 for (slot, value) in slots {

@@ -12,13 +12,13 @@ use alloy_primitives::{Address, B256, U64, U256, address};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
-    AnvilOptions, ClusterGenesis, ClusterOptions, Hardfork, RpcDialect, decode_text,
+    AnvilOptions, ClusterGenesis, ClusterOptions, Hardfork, RpcDialect, parse_json,
     schedulable_hardfork_keys,
 };
 use blockraft_rpc_dev::IndexedStateDump;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
-use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
+use std::{collections::BTreeMap, path::Path, time::SystemTime};
 
 /// anvil's default chain id, which differs from that of `dev`.
 const ANVIL_CHAIN_ID: u64 = 31337;
@@ -145,14 +145,14 @@ fn cluster_options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOpt
 /// optional and the latest hardfork applies: the file's hardfork schedule is used only if it
 /// includes that hardfork.
 fn read_init_file(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
-    let bytes = fs::read(path).context("cannot read the genesis file")?;
-    let mut file: RawJsonObject =
-        serde_json::from_str(&decode_text(&bytes)?).context("invalid genesis file")?;
+    let text = text_file::read_large_text_file(path).context("cannot read the genesis file")?;
+    let mut file: RawJsonObject = parse_json(&text).context("invalid genesis file")?;
     let config =
         remove_key_ignore_case(&mut file, "config").map(|raw| serde_json::from_str(raw.get()));
     let mut config: RawJsonObject = config
         .transpose()
-        .context("invalid genesis file: cannot parse `config`")?
+        .ok()
+        .context("invalid genesis file: `config` must be an object")?
         .unwrap_or_default();
     if !Hardfork::DEFAULT.activation_keys().iter().all(|key| has_key_ignore_case(&config, key.name))
     {
@@ -170,8 +170,11 @@ fn read_init_file(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     // Only a development chain may begin above block 0, and the file is not marked as one yet.
     let number = remove_key_ignore_case(&mut file, "number")
         .map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
-    let number =
-        number.transpose().context("invalid genesis file: cannot parse `number`")?.flatten();
+    let number = number
+        .transpose()
+        .ok()
+        .context("invalid genesis file: `number` must be a block number")?
+        .flatten();
     let mut genesis = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?.to_genesis();
     genesis.number = number.map(|number| number.to());
     for (address, account) in built_in.alloc {
@@ -196,11 +199,16 @@ pub(super) fn read_init_file_signers(
         secret_key: Option<B256>,
     }
     let Some(path) = &args.init else { return Ok(Vec::new()) };
-    let invalid = || format!("{}: invalid `secretKey`", path.display());
+    let name = path.display();
+    let text = text_file::read_large_text_file(path)
+        .with_context(|| format!("{name}: cannot read the genesis file"))?;
     let file: GenesisSecretKeys =
-        serde_json::from_str(&text_file::read_text_file(path)?).with_context(invalid)?;
+        parse_json(&text).with_context(|| format!("{name}: invalid genesis file"))?;
+
     let mut accounts = Vec::new();
-    for private_key in file.alloc.into_iter().flatten().filter_map(|(_, entry)| entry.secret_key) {
+    for (key, entry) in file.alloc.into_iter().flatten() {
+        let Some(private_key) = entry.secret_key else { continue };
+        let invalid = || format!("{name}: `alloc.{}.secretKey` is invalid", key.escape_debug());
         let address = PrivateKeySigner::from_bytes(&private_key).with_context(invalid)?.address();
         if known.iter().all(|account| account.address != address) {
             accounts.push(DevAccount { address, private_key, balance: U256::ZERO });
@@ -237,6 +245,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, CliCommand};
     use clap::Parser;
+    use std::fs;
 
     fn genesis_of(file: &str, flags: &[&str]) -> ClusterGenesis {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();

@@ -22,7 +22,7 @@ use crate::{
     error::{attribute_to_backup_file, damaged_backup_error, unreadable_backup_error},
 };
 use alloy_primitives::B256;
-use blockraft_primitives::{ClusterGenesis, GenesisError, GenesisWorkspace};
+use blockraft_primitives::{ClusterGenesis, DecompressingReader, GenesisError, GenesisWorkspace};
 use std::{
     fmt,
     fs::File,
@@ -205,8 +205,10 @@ impl BackupFileReader {
         input: BackupInputStream,
         path: &Path,
     ) -> Result<OpenedBackupFile, StorageError> {
+        let content = DecompressingReader::new(input)
+            .map_err(|error| unreadable_backup_error(path, error))?;
         let path = path.to_owned();
-        let input = BufReader::new(input);
+        let input = BufReader::new(Box::new(content) as BackupInputStream);
         let mut reader = Self {
             path,
             input,
@@ -226,10 +228,6 @@ impl BackupFileReader {
             }
             (Some([_]), _) => "it has an unknown format version: try a newer release",
             (_, []) => "it is empty",
-            (_, [0x1f, 0x8b, ..]) => "it is compressed with gzip and must be unpacked first",
-            (_, [0x28, 0xb5, 0x2f, 0xfd, ..]) => {
-                "it is compressed with zstd and must be unpacked first"
-            }
             (_, [0xff, 0xfe, ..]) => "a shell has converted it to UTF-16 text",
             _ => "it is not a BlockRaFT backup file",
         };

@@ -10,6 +10,7 @@ use crate::{
     },
 };
 use alloy_primitives::{B256, hex};
+use blockraft_primitives::{decode_text, parse_json};
 use serde::{Deserialize, Serialize};
 use std::{
     fs, io,
@@ -102,7 +103,9 @@ impl BackupManifest {
         let path = folder.join(MANIFEST_FILE_NAME);
         match fs::read(&path) {
             Ok(bytes) => {
-                serde_json::from_slice(&bytes).map(Some).map_err(|e| damaged_backup_error(&path, e))
+                let text =
+                    decode_text(&bytes).map_err(|error| damaged_backup_error(&path, error))?;
+                parse_json(&text).map(Some).map_err(|error| damaged_backup_error(&path, error))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let is_part = |path: &PathBuf| {

@@ -17,9 +17,12 @@ use crate::{
         backup_file::{BackupFileReader, OpenedBackupFile},
     },
 };
-use blockraft_primitives::{AppliedLogPosition, ClusterGenesis, GenesisWorkspace};
+use blockraft_primitives::{
+    AppliedLogPosition, ClusterGenesis, DecompressingReader, GenesisWorkspace,
+};
 use std::{
     fmt,
+    fs::File,
     io::{self, Read, Write},
     path::{Path, PathBuf},
     sync::Arc,
@@ -95,7 +98,7 @@ impl BackupReader {
     pub fn has_genesis_file(&self, path: &Path) -> bool {
         let OpenedBackupFile::Parts(file) = &self.content else { return false };
         let Some(summary) = file.unread_genesis() else { return false };
-        path.is_file() && FileDigest::of_file(path).ok() == Some(summary.digest)
+        path.is_file() && FileDigest::of_content(path).ok() == Some(summary.digest)
     }
 
     /// Copies the genesis file. Errors name the output `name`.
@@ -210,7 +213,7 @@ impl Store {
                 BackupPartSequence::from_first_file(file, backup.files, None)?,
                 progress,
             ),
-            OpenedBackupFile::LegacySnapshot(_) if backup.path.is_file() => {
+            OpenedBackupFile::LegacySnapshot(_) if is_plain_file(&backup.path) => {
                 self.stage_legacy_snapshot(&backup.path)
             }
             OpenedBackupFile::LegacySnapshot(mut input) => {
@@ -260,6 +263,14 @@ impl Store {
         }
         download.finish(&position).map_err(|error| backup.attribute_to_current_file(error))
     }
+}
+
+/// Returns whether `path` is a regular file that is not compressed.
+fn is_plain_file(path: &Path) -> bool {
+    path.is_file()
+        && File::open(path)
+            .and_then(DecompressingReader::new)
+            .is_ok_and(|file| !file.is_compressed())
 }
 
 /// Opens the first file of a backup, and lists all of its files.
