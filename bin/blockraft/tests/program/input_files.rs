@@ -151,6 +151,17 @@ fn compressed_genesis_gives_the_files_of_the_plain_one() {
 }
 
 #[test]
+fn cluster_folder_gets_the_unpacked_genesis() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("FILE"), zstd(GENESIS.as_bytes())).unwrap();
+    run_successfully(
+        dir.path(),
+        "cluster init --genesis FILE --dir folder --clients 192.0.2.0/24 node1=192.0.2.1",
+    );
+    assert_eq!(fs::read_to_string(dir.path().join("folder/genesis.json")).unwrap(), GENESIS);
+}
+
+#[test]
 fn compressed_states_chains_and_backups_are_read() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();

@@ -19,6 +19,7 @@ use crate::{
     system::terminal_output::{self, OutputFormat, shell_quote},
 };
 use anyhow::{Context, ensure};
+use blockraft_primitives::{limits::IN_MEMORY_FILE_BYTES_MAX, read_file_content};
 use blockraft_storage::genesis_workspace;
 use folder::ClusterFolder;
 use inventory::{AccessRules, ClusterInventory, Machine};
@@ -44,7 +45,8 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
         clients: args.clients.into_iter().collect(),
         operators: args.operators.into_iter().collect(),
     };
-    let genesis = fs::read(&args.genesis)
+    let genesis = fs::File::open(&args.genesis)
+        .and_then(|file| read_file_content(file, IN_MEMORY_FILE_BYTES_MAX))
         .with_context(|| format!("cannot read genesis file {}", args.genesis.display()))?;
 
     let mut folder = if ClusterFolder::exists(&args.dir) {
