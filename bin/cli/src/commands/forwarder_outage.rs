@@ -56,9 +56,7 @@ impl ForwarderOutage {
                 lines.push(style_for_terminal(&text, error_style));
             }
         }
-        lines.extend(
-            self.members.iter().map(|member| escape_for_terminal(&member.format()).to_string()),
-        );
+        lines.extend(self.members.iter().map(|member| escape_for_terminal(&member.format())));
 
         lines.push(if self.has_running_member() {
             "No member has everything that this address has shown: bring back a majority."
