@@ -94,7 +94,7 @@ pub struct ClusterStatus {
     pub valid_until: Option<Instant>,
 }
 
-/// A pause of timed blocks on a development chain, for the load of a saved state.
+/// A pause of mining on a development chain, for the load of a saved state or for `anvil_reorg`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MiningPause {
@@ -110,10 +110,13 @@ impl MiningPause {
         state.controls.load_term?;
         let node = state.load_lease.map(|lease| lease.owner.member);
         let subject = node.map_or_else(|| "a member".to_owned(), |node| format!("node {node}"));
-        let reason = format!(
-            "{subject} is loading a saved state: timed blocks resume when the load ends, or has \
-             been silent for {DEVELOPMENT_LOAD_LEASE_SECONDS} s"
-        );
+        let cause = if state.controls.pauses_instant_blocks {
+            "is replacing blocks: instant blocks resume when the call ends"
+        } else {
+            "is loading a saved state: timed blocks resume when the load ends"
+        };
+        let reason =
+            format!("{subject} {cause}, or has been silent for {DEVELOPMENT_LOAD_LEASE_SECONDS} s");
         Some(Self { node, reason })
     }
 }

@@ -33,7 +33,8 @@ pub enum ClusterVersion {
     /// accounts into the last block's state. Large account edits are stored once.
     V8,
     /// From this version on, a load holds a lease on its pause of interval mining, and its commands
-    /// are refused once it has lost that lease.
+    /// are refused once it has lost that lease. A lease can also pause instant blocks, and a
+    /// rollback can name its target block.
     V9,
 }
 

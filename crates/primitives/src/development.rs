@@ -152,6 +152,12 @@ pub enum DevelopmentCommand {
         /// The log index of the last renewal that the leader has seen.
         renewal_index: u64,
     },
+    /// Unwinds the blocks above one block. Unlike a depth, its number does not depend on the head,
+    /// so interval mining needs no pause. It needs cluster version 9.
+    RollbackTo {
+        /// The number of the block that becomes the head.
+        number: u64,
+    },
 }
 
 /// A block loaded from a development chain's saved state.
@@ -196,7 +202,14 @@ impl DevelopmentCommand {
 
     /// Returns whether the development command removes blocks from the chain's head.
     pub fn unwinds_blocks(&self) -> bool {
-        matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
+        matches!(
+            self,
+            Self::Revert(_)
+                | Self::Rollback { .. }
+                | Self::RollbackTo { .. }
+                | Self::Reset
+                | Self::ResetChain
+        )
     }
 
     /// Returns the development command without its [`Self::WithHistory`] wrapper, if it has one.
@@ -471,6 +484,7 @@ impl DevelopmentChainState {
             requested: None,
             // A reset must not bring back a pause without its lease.
             load_term: self.controls.load_term.filter(|_| self.load_lease.is_none()),
+            pauses_instant_blocks: false,
             ..self.controls.clone()
         };
         let initial =

@@ -68,6 +68,7 @@ pub fn unwind_refusal_reason(
         DevelopmentCommand::Rollback { depth } => {
             head.checked_sub(*depth).filter(|target_number| *target_number >= start)?
         }
+        DevelopmentCommand::RollbackTo { number } if (start..=head).contains(number) => *number,
         DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => start,
         _ => return None,
     };
@@ -227,6 +228,10 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             Command::Snapshot => self.take_snapshot(),
             Command::Revert(id) => self.revert_to_snapshot(id)?,
             Command::Rollback { depth } => self.rollback(depth)?,
+            Command::RollbackTo { number } => match head.number.checked_sub(number) {
+                Some(depth) => self.rollback(depth)?,
+                None => self.refuse("not allowed to rewind to a future block"),
+            },
             Command::Reset => {
                 self.unwind_to(start, state_before.after_reset(index, now_ms), Vec::new())?
             }

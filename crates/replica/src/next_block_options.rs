@@ -60,7 +60,8 @@ fn apply_controls(
 ) -> NextBlockOptions {
     // A load sets the block time to 0, which must not turn timed blocks into instant ones.
     let has_block_time = controls.block_time_ms.unwrap_or(options.block_time_ms) > 0;
-    let is_paused = has_block_time && controls.load_term.is_some();
+    let is_paused =
+        controls.pauses_instant_blocks || (has_block_time && controls.load_term.is_some());
 
     let keeps_interval = match controls.block_time_ms {
         _ if controls.load_term.is_some() => false,

@@ -7,6 +7,8 @@ use blockraft_primitives::{
     DevelopmentControlChange,
 };
 use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult};
+use std::sync::Arc;
+use tokio::runtime::Handle;
 
 /// Executes a test method's command on the cluster, and returns once this node has applied it.
 pub(super) async fn execute_dev_command(api: &RpcApi, command: Command) -> RpcResult<Outcome> {
@@ -65,19 +67,53 @@ pub(super) async fn set_interval_mining(api: &RpcApi, block_time_ms: u64) -> Rpc
     set_dev_control(api, DevelopmentControlChange::BlockTimeMs(block_time_ms)).await
 }
 
-/// Pauses interval mining during `work`, which depends on the head's number.
+/// Pauses interval mining during `work`, which depends on the head's number. The pause outlasts the
+/// death of this member, so it is only for cluster versions that have no alternative.
 pub(super) async fn with_interval_mining_paused<T>(
-    api: &RpcApi,
+    api: &Arc<RpcApi>,
     work: impl Future<Output = RpcResult<T>>,
 ) -> RpcResult<T> {
     let block_time_ms = api.development_backend()?.block_timing().block_time_ms;
     if block_time_ms == 0 {
         return work.await;
     }
-    set_dev_control(api, DevelopmentControlChange::BlockTimeMs(0)).await?;
+    let pause = DevelopmentControlChange::BlockTimeMs(0);
+    let resume = DevelopmentControlChange::BlockTimeMs(block_time_ms);
+    with_mining_paused(api, pause, resume, work).await
+}
+
+/// Applies `pause` before `work` and `resume` after it, even if the request is dropped.
+pub(super) async fn with_mining_paused<T>(
+    api: &Arc<RpcApi>,
+    pause: DevelopmentControlChange,
+    resume: DevelopmentControlChange,
+    work: impl Future<Output = RpcResult<T>>,
+) -> RpcResult<T> {
+    let mut guard = ResumeMiningGuard { api: api.clone(), resume: Some(resume.clone()) };
+    set_dev_control(api, pause).await?;
     let result = work.await;
-    set_dev_control(api, DevelopmentControlChange::BlockTimeMs(block_time_ms)).await?;
+    set_dev_control(api, resume).await?;
+    guard.resume = None;
     result
+}
+
+/// Resumes mining after a request that was dropped, or that failed to do so itself.
+struct ResumeMiningGuard {
+    api: Arc<RpcApi>,
+    resume: Option<DevelopmentControlChange>,
+}
+
+impl Drop for ResumeMiningGuard {
+    fn drop(&mut self) {
+        let Some(resume) = self.resume.take() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        let api = self.api.clone();
+        runtime.spawn(async move {
+            if let Err(error) = set_dev_control(&api, resume).await {
+                tracing::warn!(%error, "an interrupted test method may have left mining off; set the mining mode again");
+            }
+        });
+    }
 }
 
 pub(super) async fn drop_pooled_transactions(

@@ -1,8 +1,10 @@
-//! Pauses interval mining for the load of a saved state, and keeps the lease on that pause.
+//! Pauses mining for the load of a saved state or for a reorganisation, and keeps the lease on that
+//! pause.
 
-use super::chain_commands::execute_dev_command;
+use super::chain_commands::{execute_dev_command, with_mining_paused};
 use blockraft_primitives::{
-    ClusterVersion, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome, LoadId,
+    ClusterVersion, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
+    DevelopmentControlChange, LoadId,
     limits::{
         DEVELOPMENT_LOAD_LEASE_SECONDS, DEVELOPMENT_LOAD_WAIT_SECONDS_MAX, NO_LEADER_TIMEOUT_MS,
     },
@@ -96,6 +98,31 @@ impl Drop for LoadPause {
             }
         });
     }
+}
+
+/// Pauses instant blocks during `work`. From cluster version 9 on, the pause has a lease, so it
+/// also ends if this member dies.
+pub(super) async fn with_instant_blocks_paused<T>(
+    api: &Arc<RpcApi>,
+    work: impl Future<Output = RpcResult<T>>,
+) -> RpcResult<T> {
+    if api.store.settings().cluster_version() < ClusterVersion::V9 {
+        let pause = DevelopmentControlChange::Automine(false);
+        let resume = DevelopmentControlChange::Automine(true);
+        return with_mining_paused(api, pause, resume, work).await;
+    }
+
+    let pause = LoadPause::begin(api).await?;
+    let load = pause.lease.expect("the cluster version never falls");
+    let command = Box::new(Command::Set(DevelopmentControlChange::PauseInstantBlocks));
+    execute_dev_command(api, Command::WithLoadLease { load, command }).await?;
+    let result = work.await;
+
+    // The work does not depend on the lease, and the leader ends one that was not released.
+    if let Err(error) = pause.end(Ok(())).await {
+        tracing::debug!(%error, "the pause of instant blocks was not released");
+    }
+    result
 }
 
 /// Returns the error of a load that has lost its lease.

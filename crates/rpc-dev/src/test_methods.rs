@@ -7,14 +7,15 @@ use super::{
         mine_blocks, set_dev_control, set_interval_mining, unexpected_outcome_error,
         with_interval_mining_paused,
     },
-    contract_names, erc20_tokens, faucet, fork_reset, node_metadata, state_dump, state_load,
-    tenderly,
+    contract_names, erc20_tokens, faucet, fork_reset,
+    load_pause::with_instant_blocks_paused,
+    node_metadata, state_dump, state_load, tenderly,
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_api::Quantity;
 use blockraft_primitives::{
-    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
-    DevelopmentControlChange,
+    AccountEdit, ClusterVersion, DevelopmentCommand as Command,
+    DevelopmentCommandOutcome as Outcome, DevelopmentControlChange,
 };
 use blockraft_rpc::extension::{
     FreeFormParam, FreeTextParam, FromParams, IgnoredParam, LOCAL_READ, MethodRegistry,
@@ -205,24 +206,7 @@ fn register_block_methods(module: &mut MethodRegistry) {
             .await
             .map(drop)
     });
-    module.add_async(
-        "debug_setHead",
-        TEST_COMMAND,
-        |api, (Quantity(number),): (Quantity,)| async move {
-            let unwind = async {
-                // A follower may lack the last blocks.
-                api.backend
-                    .read_barrier()
-                    .await
-                    .map_err(|error| RpcError::new(UNAVAILABLE_CODE, error.to_string()))?;
-                let depth = api.store.head_number().checked_sub(number);
-                let depth = depth
-                    .ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
-                execute_dev_command(&api, Command::Rollback { depth }).await.map(drop)
-            };
-            with_interval_mining_paused(&api, unwind).await
-        },
-    );
+    module.add_async("debug_setHead", TEST_COMMAND, set_head);
     module.add_async(["anvil_reorg", "hardhat_reorg"], TEST_COMMAND, reorg);
     fork_reset::register(module);
     add_control_setter(module, "blockraft_orderByTip", |(enabled,): (bool,)| {
@@ -485,6 +469,32 @@ impl<'de> Deserialize<'de> for ReorgTransaction {
     }
 }
 
+/// Serves `debug_setHead`.
+async fn set_head(api: Arc<RpcApi>, (Quantity(number),): (Quantity,)) -> RpcResult<()> {
+    if api.store.settings().cluster_version() >= ClusterVersion::V9 {
+        // A future block is refused without a log entry, and with geth's error code.
+        depth_of_block(&api, number).await?;
+        return execute_dev_command(&api, Command::RollbackTo { number }).await.map(drop);
+    }
+
+    let unwind = async {
+        let depth = depth_of_block(&api, number).await?;
+        execute_dev_command(&api, Command::Rollback { depth }).await.map(drop)
+    };
+    with_interval_mining_paused(&api, unwind).await
+}
+
+/// Returns the number of blocks above block `number`, or an error if it is above the head.
+async fn depth_of_block(api: &RpcApi, number: u64) -> RpcResult<u64> {
+    // A follower may lack the last blocks.
+    api.backend
+        .read_barrier()
+        .await
+        .map_err(|error| RpcError::new(UNAVAILABLE_CODE, error.to_string()))?;
+    let depth = api.store.head_number().checked_sub(number);
+    depth.ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))
+}
+
 /// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth
 /// and a list of pairs: a transaction and the zero-based index of the new block that includes it.
 async fn reorg(
@@ -500,10 +510,9 @@ async fn reorg(
         return Err(RpcError::invalid_params(text));
     }
     let head = api.store.head().hash();
-    let was_instant = api.makes_instant_blocks();
-    set_dev_control(&api, DevelopmentControlChange::Automine(false)).await?;
-    let result = async {
-        execute_dev_command(&api, Command::Rollback { depth }).await?;
+    execute_dev_command(&api, Command::Rollback { depth }).await?;
+
+    let mine_replacements = async {
         // Ensure that the new blocks differ from the old ones, even with identical transactions.
         set_dev_control(&api, DevelopmentControlChange::NextPrevRandao(head)).await?;
         for block in 0..depth {
@@ -528,11 +537,12 @@ async fn reorg(
         }
         RpcResult::Ok(())
     };
-    let result = result.await;
-    if was_instant {
-        set_dev_control(&api, DevelopmentControlChange::Automine(true)).await?;
+
+    if pairs.is_empty() || !api.makes_instant_blocks() {
+        return mine_replacements.await;
     }
-    result
+    // Otherwise each transaction would get a block of its own.
+    with_instant_blocks_paused(&api, mine_replacements).await
 }
 
 /// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be

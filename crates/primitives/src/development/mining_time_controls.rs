@@ -41,6 +41,9 @@ pub enum DevelopmentControlChange {
     OrderByTip(bool),
     /// Sets the suggested gas price before London, in wei per gas. Only `blockraft anvil` sets it.
     GasPrice(u64),
+    /// Extends the pause of a lease to instant blocks, until that lease ends. It needs cluster
+    /// version 9.
+    PauseInstantBlocks,
 }
 
 /// The mining, time and impersonation settings that clients have made on a development chain.
@@ -78,6 +81,9 @@ pub struct DevelopmentControls {
     /// The Raft term in which a load has paused interval mining.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load_term: Option<u64>,
+    /// Whether the pause of [`Self::load_term`] also covers instant blocks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pauses_instant_blocks: bool,
 }
 
 /// Header overrides that development RPC methods set for the next block.
@@ -127,6 +133,7 @@ impl Default for DevelopmentControls {
             next: NextBlockOverrides::default(),
             requested: None,
             load_term: None,
+            pauses_instant_blocks: false,
         }
     }
 }
@@ -162,6 +169,7 @@ impl DevelopmentControls {
         match *change {
             DevelopmentControlChange::Automine(automine) => {
                 updated.automine = automine;
+                updated.pauses_instant_blocks = false;
                 if automine {
                     updated.block_time_ms = Some(0);
                 }
@@ -169,6 +177,10 @@ impl DevelopmentControls {
             DevelopmentControlChange::BlockTimeMs(block_time_ms) => {
                 updated.block_time_ms = Some(block_time_ms);
                 updated.load_term = None;
+                updated.pauses_instant_blocks = false;
+            }
+            DevelopmentControlChange::PauseInstantBlocks => {
+                updated.pauses_instant_blocks = self.load_term.is_some();
             }
             DevelopmentControlChange::IncreaseTime(seconds) => updated.advance_clock(seconds),
             DevelopmentControlChange::Time(seconds) => {

@@ -30,6 +30,7 @@ impl DevelopmentChainState {
     pub fn after_load_ends(&self, last_change_log_index: u64) -> Self {
         let mut after = Self { last_change_log_index, load_lease: None, ..self.clone() };
         after.controls.load_term = None;
+        after.controls.pauses_instant_blocks = false;
         after.staged_accounts.clear();
         after
     }

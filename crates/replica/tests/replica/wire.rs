@@ -17,11 +17,11 @@ use alloy_primitives::{
 use blockraft_ecrecover::SignedHash;
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, BlockLogEntry, ChainSpec, ClusterOptions,
-    DevCommandLogEntry, DevelopmentCommand, DroppedTransaction, ExecutedPayloadLogEntry,
-    FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LoadId, LoadedAccountsLocation,
-    LoadedBlock, LogEntry, NewHeadLogEntry, PayloadBuildAttributes, PayloadBuildRequest,
-    PoolAdmissionId, PoolTransactionRecord, Receipt, SlotChange, StateDiff, StateDumpBlock,
-    SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
+    DevCommandLogEntry, DevelopmentCommand, DevelopmentControlChange, DroppedTransaction,
+    ExecutedPayloadLogEntry, FinalityHashes, ForkchoiceEntry, InstantBlockLogEntry, LoadId,
+    LoadedAccountsLocation, LoadedBlock, LogEntry, NewHeadLogEntry, PayloadBuildAttributes,
+    PayloadBuildRequest, PoolAdmissionId, PoolTransactionRecord, Receipt, SlotChange, StateDiff,
+    StateDumpBlock, SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
     is_submitted_payload_entry,
 };
 use blockraft_replica::{PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse};
@@ -352,6 +352,11 @@ fn encoding_of_the_commands_of_a_load_is_stable() {
         ("entry_with_load_lease", DevelopmentCommand::WithLoadLease { load, command }),
         ("entry_release_load_lease", DevelopmentCommand::ReleaseLoadLease(load)),
         ("entry_expire_load_lease", DevelopmentCommand::ExpireLoadLease { renewal_index: 9 }),
+        ("entry_rollback_to", DevelopmentCommand::RollbackTo { number: 9 }),
+        (
+            "entry_pause_instant_blocks",
+            DevelopmentCommand::Set(DevelopmentControlChange::PauseInstantBlocks),
+        ),
     ] {
         let entry = LogEntry::Development(Box::new(DevCommandLogEntry { now_ms: 7, command }));
         let bytes = entry.encode();

@@ -75,6 +75,7 @@ fn commands_of_other_clients_and_loads_neither_renew_nor_end_a_lease() {
         DevelopmentCommand::Snapshot,
         DevelopmentCommand::MarkStart,
         DevelopmentCommand::Revert(99),
+        DevelopmentCommand::RollbackTo { number: 99 },
         DevelopmentCommand::BeginLoad,
         DevelopmentCommand::EndLoad,
         DevelopmentCommand::AcquireLoadLease(SECOND),
@@ -96,17 +97,23 @@ fn commands_of_other_clients_and_loads_neither_renew_nor_end_a_lease() {
 #[test]
 fn load_writes_nothing_after_any_end_of_its_lease() {
     let renewal_index = leased_chain().applied_index();
+    let pause = DevelopmentCommand::Set(DevelopmentControlChange::PauseInstantBlocks);
     for command in [
         DevelopmentCommand::ReleaseLoadLease(FIRST),
         DevelopmentCommand::ExpireLoadLease { renewal_index },
         DevelopmentCommand::Revert(0),
         DevelopmentCommand::Rollback { depth: 1 },
+        DevelopmentCommand::RollbackTo { number: 0 },
         DevelopmentCommand::Reset,
         DevelopmentCommand::ResetChain,
     ] {
         let mut chain = leased_chain();
+        apply_command(&mut chain, with_lease(FIRST, pause.clone()));
+        assert!(chain.development_state().controls.pauses_instant_blocks);
+
         apply_command(&mut chain, command.clone());
         assert!(!is_paused(&chain), "{command:?}");
+        assert!(!chain.development_state().controls.pauses_instant_blocks, "{command:?}");
         assert_fenced(&mut chain, FIRST);
 
         apply_command(&mut chain, DevelopmentCommand::AcquireLoadLease(SECOND));

@@ -80,6 +80,64 @@ fn revert_during_a_load_fails_it_and_resumes_timed_blocks() {
 }
 
 #[test]
+fn set_head_and_empty_reorg_never_change_the_mining_mode() {
+    for (line, method, params, mode_method) in [
+        ("dev -b 0.2", "debug_setHead", json!(["0x1"]), "anvil_getIntervalMining"),
+        ("dev -b 0", "anvil_reorg", json!([2, []]), "anvil_getAutomine"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let chain = Chain::start(dir.path(), line);
+        let mode = chain.rpc.call(mode_method, json!([]));
+
+        let caller = RpcClient::localhost(chain.port);
+        let calls = thread::spawn(move || {
+            for _ in 0..10 {
+                caller.call("anvil_mine", json!([3]));
+                caller.call(method, params.clone());
+            }
+        });
+        // A member that died while the mode differed would leave it so.
+        while !calls.is_finished() {
+            assert_eq!(chain.rpc.call(mode_method, json!([])), mode, "{method}");
+        }
+        calls.join().unwrap();
+        assert_eq!(chain.rpc.call(mode_method, json!([])), mode, "{method}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instant_blocks_resume_after_a_member_dies_during_a_reorg() {
+    const DEPTH: u64 = 3_000;
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["-b", "0"]);
+    let leader = net.leader;
+    let caller = RpcClient::new(&net.node(leader).url);
+    let observer = RpcClient::new(&net.node(leader % 3 + 1).url);
+    let payment = |sender: usize| json!({ "from": net.keys[sender].address(), "to": PAYEE });
+    let (replayed, later) = (payment(0), payment(1));
+    caller.call("anvil_mine", json!([DEPTH]));
+    wait_until("cluster version 9", || {
+        let log = fs::read_to_string(net.node(leader).datadir.join("node.log")).unwrap();
+        log.contains("V9").then_some(())
+    });
+
+    let params = json!([DEPTH, [[replayed, 0]]]);
+    let reorg = thread::spawn(move || caller.try_call("anvil_reorg", params));
+    wait_until("the pause of instant blocks", || {
+        mining_pause(&observer).filter(|pause| pause["reason"].to_string().contains("replacing"))
+    });
+    send_signal(net.node(leader).pid, "KILL");
+    assert!(reorg.join().unwrap().is_err());
+
+    wait_until("the end of the pause", || mining_pause(&observer).is_none().then_some(()));
+    let hash = observer.call("eth_sendTransaction", json!([later]));
+    wait_until("an instant block", || {
+        let receipt = observer.call("eth_getTransactionReceipt", json!([hash]));
+        (!receipt.is_null()).then_some(())
+    });
+}
+
+#[test]
 fn second_load_waits_for_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let chain = Chain::start(dir.path(), "dev -b 0.2");
