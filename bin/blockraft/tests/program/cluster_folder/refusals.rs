@@ -143,7 +143,9 @@ fn missing_damaged_and_foreign_parts_of_a_folder_are_refused() {
     let odd_inventory = place.read("prod/cluster.toml").replace("\"node1\"", "\"../node1\"");
     let outside_record = place.read("prod/.generated.json").replace("\"hosts\"", "\"../hosts\"");
 
-    let rows: [(&[(&str, Option<&str>)], &str); 10] = [
+    /// The name of a file and its new content, or `None` to remove it.
+    type FileChange<'a> = (&'a str, Option<&'a str>);
+    let rows: [(&[FileChange<'_>], &str); 10] = [
         (&[("certificates/ca.key", None)], "authority lacks prod/certificates/ca.key"),
         (&[("certificates/ca.pem", None)], "authority lacks prod/certificates/ca.pem"),
         (&[("certificates/ca.key", Some("damaged"))], "ca.key is not a PKCS#8 key"),
