@@ -213,6 +213,19 @@ def check_repetition_and_refusals(site: Site) -> None:
     site.run("cp -r prod/node1 outdated")
 
 
+def check_member_that_stays_unready(site: Site) -> None:
+    """Replaces `blockraft status` with a script that succeeds only before the restart."""
+    step("a member that is not ready again stops the loop, also when that is repeated")
+    host = site.hosts["node3"]
+    host.run("mkdir unready && echo 'mkdir /tmp/probed 2>/dev/null' >unready/blockraft && chmod +x unready/blockraft")
+    host.run("cp -r node3 changed && echo '# changed' >>changed/node.toml")
+    for _ in range(2):
+        result = host.attempt("PATH=$PWD/unready:$PATH changed/install")
+        assert result.returncode != 0, result.stdout
+        assert "install no other machine" in result.stdout, result.stdout
+    host.run("node3/install && test ! -e /etc/blockraft/.installed/await-ready")
+
+
 def check_locked_out_machine(site: Site) -> None:
     """Installs only the new machine's folder, before the others admit it."""
     step("a machine that the firewalls do not admit yet says so")
@@ -259,6 +272,7 @@ def run_scenario(site: Site, node_modules: str) -> None:
     site.follow("Three machines", 10)
     assert site.voters() == ["node1", "node2", "node3"]
     check_repetition_and_refusals(site)
+    check_member_that_stays_unready(site)
     site.follow("One name for all forwarders", 3)
     check_isolation(site)
     check_node_without_certificate(site, site.hosts["node3"])

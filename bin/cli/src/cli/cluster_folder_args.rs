@@ -21,8 +21,8 @@ pub(crate) struct ClusterInitArgs {
     /// Genesis file of the chain, as written by `blockraft genesis`.
     #[arg(long)]
     pub(crate) genesis: PathBuf,
-    /// Host names under which clients reach the cluster, comma separated. IP addresses and the
-    /// members' own names always work.
+    /// Host names under which clients reach the cluster, comma separated. IP addresses and names
+    /// without a dot always work.
     #[arg(long, value_delimiter = ',')]
     pub(crate) name: Vec<HostName>,
     /// Networks that may reach the forwarders, comma separated, such as `198.51.100.0/24`. To admit

@@ -220,6 +220,32 @@ impl CertificateAuthority {
             .is_ok_and(|cert| *cert.public_key().subject_public_key.data == *self.public_key)
     }
 
+    /// Fails unless a certificate is this member's, belongs to the key, and was signed by an
+    /// authority in `ca.pem`. It may have expired.
+    pub(super) fn check_member(&self, id: NodeId, cert: &str, key: &str) -> anyhow::Result<()> {
+        let key = KeyPair::from_pem(key).context("the key is damaged")?;
+        let (_, pem) = x509_parser::pem::parse_x509_pem(cert.as_bytes())
+            .ok()
+            .context("the certificate is damaged")?;
+        let cert = pem.parse_x509().ok().context("the certificate is damaged")?;
+
+        let name = cert.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+        let expected_name = format!("node-{id}");
+        ensure!(name == Some(expected_name.as_str()), "the certificate is another member's");
+
+        let mut authorities = Pem::iter_from_buffer(self.pem.as_bytes()).map_while(Result::ok);
+        let is_trusted = authorities.any(|authority| {
+            let parsed = authority.parse_x509();
+            parsed.is_ok_and(|ca| cert.verify_signature(Some(ca.public_key())).is_ok())
+        });
+        ensure!(is_trusted, "no authority in {CA_CERT_FILE} has signed the certificate");
+        ensure!(
+            *cert.public_key().subject_public_key.data == *key.public_key_raw(),
+            "the key does not belong to the certificate"
+        );
+        Ok(())
+    }
+
     /// Writes a new key and certificate for each member into the authority's directory.
     pub(super) fn issue(&self, ids: &[NodeId], days: u32) -> anyhow::Result<Vec<MemberTlsFiles>> {
         let mut issued = Vec::new();

@@ -45,15 +45,14 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
         clients: args.clients.into_iter().collect(),
         operators: args.operators.into_iter().collect(),
     };
-    let genesis = fs::File::open(&args.genesis)
-        .and_then(|file| read_file_content(file, IN_MEMORY_FILE_BYTES_MAX))
-        .with_context(|| format!("cannot read genesis file {}", args.genesis.display()))?;
+    let genesis = read_genesis_bytes(&args.genesis)?;
 
     let mut folder = if ClusterFolder::exists(&args.dir) {
         let mut folder = ClusterFolder::open(&args.dir)?;
         ensure!(
             folder.genesis() == genesis,
-            "{} is the folder of a cluster with another genesis file: choose another --dir",
+            "{} is the folder of a cluster with another genesis file: give its genesis.json as \
+             --genesis, or choose another --dir for a new cluster",
             args.dir.display()
         );
         folder.inventory.ensure_same_members(&args.machines)?;
@@ -81,6 +80,18 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
     ];
     print_summary(&folder, &changed, &steps, format);
     Ok(())
+}
+
+/// Reads a genesis file. A pipe is refused, because the file is read again to check it.
+fn read_genesis_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let unreadable = || format!("cannot read genesis file {}", path.display());
+    ensure!(
+        fs::metadata(path).with_context(unreadable)?.is_file(),
+        "{} is not a regular file: save the genesis in one",
+        path.display()
+    );
+    let file = fs::File::open(path).with_context(unreadable)?;
+    read_file_content(file, IN_MEMORY_FILE_BYTES_MAX).with_context(unreadable)
 }
 
 fn run_add(args: &ClusterAddArgs, format: OutputFormat) -> anyhow::Result<()> {

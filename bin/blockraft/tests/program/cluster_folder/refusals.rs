@@ -113,6 +113,7 @@ fn bad_genesis_files_are_refused() {
     place.refuse(&init_line(""), "genesis.json");
     fs::remove_file(place.path("genesis.json")).unwrap();
     place.refuse(&init_line(""), "cannot read genesis file");
+    place.refuse(&init_line("").replace("genesis.json", "/dev/null"), "is not a regular file");
 }
 
 #[test]
@@ -178,6 +179,35 @@ fn missing_damaged_and_foreign_parts_of_a_folder_are_refused() {
             fs::write(path, content).unwrap();
         }
     }
+}
+
+#[test]
+fn damaged_and_foreign_member_certificates_are_refused_until_a_renewal() {
+    let place = Workplace::with_cluster();
+    place.succeed(&init_line("").replace("prod", "other"));
+    let pair = |stem: &str| ["pem", "key"].map(|kind| place.read(&format!("{stem}.{kind}")));
+    let [cert, key] = pair("prod/certificates/node-1");
+    let [second_cert, second_key] = pair("prod/certificates/node-2");
+    let [foreign_cert, foreign_key] = pair("other/certificates/node-1");
+    let damaged = "damaged".to_owned();
+
+    for (cert, key, cause) in [
+        (&cert, &damaged, "the key is damaged"),
+        (&damaged, &key, "the certificate is damaged"),
+        (&cert, &second_key, "the key does not belong to the certificate"),
+        (&second_cert, &second_key, "the certificate is another member's"),
+        (&foreign_cert, &foreign_key, "no authority in ca.pem has signed the certificate"),
+    ] {
+        fs::write(place.path("prod/certificates/node-1.pem"), cert).unwrap();
+        fs::write(place.path("prod/certificates/node-1.key"), key).unwrap();
+        let [others @ .., _renew] = every_command();
+        for line in others {
+            place.refuse(&line, cause);
+        }
+    }
+
+    place.succeed("cluster renew --dir prod");
+    assert!(place.changes_of(&init_line("")).is_empty());
 }
 
 #[test]

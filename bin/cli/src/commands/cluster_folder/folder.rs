@@ -154,7 +154,7 @@ impl ClusterFolder {
         records.update(&machine_files::render(&self.inventory, &self.genesis, ca, &credentials)?)
     }
 
-    /// Reads the members' keys and certificates. Those that are still to be issued are empty.
+    /// Reads and checks the members' keys and certificates. Those still to be issued are empty.
     fn read_credentials(&self) -> anyhow::Result<BTreeMap<NodeId, MemberCredentials>> {
         let read = |path: &Path| {
             read_text_file(path).with_context(|| {
@@ -172,7 +172,14 @@ impl ClusterFolder {
             let credentials = if member.needs_certificate {
                 MemberCredentials::default()
             } else {
-                MemberCredentials { cert: read(&files.cert)?, key: read(&files.key)? }
+                let (cert, key) = (read(&files.cert)?, read(&files.key)?);
+                self.authority.check_member(member.id, &cert, &key).with_context(|| {
+                    format!(
+                        "cannot use {} and its key (`blockraft cluster renew` issues new ones)",
+                        files.cert.display()
+                    )
+                })?;
+                MemberCredentials { cert, key }
             };
             all.insert(member.id, credentials);
         }

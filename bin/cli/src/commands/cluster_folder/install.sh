@@ -13,6 +13,8 @@ datadir=/var/lib/blockraft
 units=/etc/systemd/system
 # Has the checksum of each file as it was installed last, and marks the services that still have to be restarted.
 records=$config/.installed
+# Exists from the restart of a ready member until it is ready again, so that a repetition does not move on to the next machine.
+awaited=$records/await-ready
 ready_seconds=120
 
 variable() { sed -n "s/^$1=//p" "${2:-machine.env}"; } # name, file
@@ -166,9 +168,10 @@ start_service() { # service, port
 }
 
 wait_until_ready() { # port
+    [ $was_ready = yes ] || [ -e $awaited ] || return 0
     blockraft status --ready --wait $ready_seconds --rpc "127.0.0.1:$1" >"$staging/status" && return
     cat "$staging/status" >&2
-    fail "port $1 is not ready again after $ready_seconds s: install no other machine until it is"
+    fail "port $1 is not ready again after $ready_seconds s: install no other machine until it is. If the majority is lost, delete $awaited"
 }
 
 # Prints the members that drop this machine's packets or cannot be found. One that refuses a connection has only not started yet.
@@ -217,10 +220,12 @@ systemctl daemon-reload
 if [ "$role" = balancer ]; then
     start_service haproxy 8544
 else
+    if [ $was_ready = yes ] && [ -e $records/restart-blockraft ]; then touch $awaited; fi
     start_service blockraft 8545
-    [ $was_ready = no ] || wait_until_ready 8545
+    wait_until_ready 8545
     start_service blockraft-forward 8544
-    [ $was_ready = no ] || wait_until_ready 8544
+    wait_until_ready 8544
+    rm -f $awaited
 fi
 
 unreachable="$(unreachable_members)"
