@@ -125,7 +125,7 @@ mod tests {
             (leased(MEMBER, PROCESS, TERM, 7), 15, expire.clone()),
             (leased(2, B64::ZERO, TERM - 1, 7), 5, expire.clone()),
             (leased(MEMBER, PROCESS, TERM - 1, 7), 5, expire.clone()),
-            (leased(MEMBER, B64::ZERO, TERM - 1, 7), 0, expire.clone()),
+            (leased(MEMBER, B64::ZERO, TERM - 1, 7), 0, expire),
         ] {
             let mut watchdog = LoadWatchdog::new(MEMBER, PROCESS);
             for second in 0..40 {
