@@ -71,8 +71,9 @@ pub trait RpcBackend: Send + Sync {
     /// Returns the wall-clock time in seconds since 1970.
     fn unix_seconds(&self) -> u64;
 
-    /// Returns the Merkle proof of an account and its slots, from the state root of a block.
-    /// Blocking. Like the next three methods, it fails soon after `is_cancelled` returns `true`.
+    /// Returns the Merkle proof of an account and its slots at a block. Blocking. Like
+    /// [`Self::state_root_with_changes`] and [`Self::execution_witness`], it fails soon after
+    /// `is_cancelled` returns `true`.
     fn account_proof(
         &self,
         block: u64,
@@ -80,15 +81,6 @@ pub trait RpcBackend: Send + Sync {
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, ProofError>;
-
-    /// Returns the root of an account's storage at a block, with the edits of test methods on top.
-    /// Blocking.
-    fn storage_root(
-        &self,
-        block: u64,
-        address: Address,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<B256, ProofError>;
 
     /// Returns the state root that `changes` would give on top of a block's state. Blocking.
     fn state_root_with_changes(

@@ -193,7 +193,7 @@ impl ReplicatedChain {
         Ok(blockraft_replica::restore_pool_from_records(self, self.store.pool_records()?)?)
     }
 
-    /// Proves an account and some of its slots against the state root of a block (EIP-1186).
+    /// Proves an account and some of its slots at a block (EIP-1186).
     pub(crate) fn prove_account(
         &self,
         number: u64,
@@ -201,26 +201,13 @@ impl ReplicatedChain {
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, NodeError> {
-        let proof = self.trie.prove_account(number, None, address, slots, is_cancelled);
-        proof.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))
-    }
-
-    /// Returns the root of an account's storage at a block, with the edits of test methods on top.
-    pub(crate) fn storage_root(
-        &self,
-        number: u64,
-        address: Address,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<B256, NodeError> {
         let edits = self
             .store
             .development_state()
             .account_edits_at_block(number)
             .map(|edits| edits.merged_diff());
-        let proof = self.trie.prove_account(number, edits.as_deref(), address, &[], is_cancelled);
-        let proof =
-            proof.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))?;
-        Ok(proof.storage_root)
+        let proof = self.trie.prove_account(number, edits.as_deref(), address, slots, is_cancelled);
+        proof.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))
     }
 
     /// Returns the state root that results from applying `changes` to the state of block `number`.

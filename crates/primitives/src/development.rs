@@ -158,6 +158,9 @@ pub enum DevelopmentCommand {
         /// The number of the block that becomes the head.
         number: u64,
     },
+    /// Edits accounts as [`Self::Edit`] does, and records that they come from a saved state. It
+    /// needs cluster version 9.
+    LoadAccounts(Vec<AccountEdit>),
 }
 
 /// A block loaded from a development chain's saved state.
@@ -184,7 +187,7 @@ impl DevelopmentCommand {
     /// Returns the addresses of the accounts that the command edits.
     pub fn edited_addresses(&self) -> Vec<Address> {
         match self {
-            Self::Edit(edits) | Self::StageAccounts { edits, .. } => {
+            Self::Edit(edits) | Self::LoadAccounts(edits) | Self::StageAccounts { edits, .. } => {
                 edits.iter().map(|edit| edit.address).collect()
             }
             Self::Restore(blocks) => {
@@ -393,6 +396,12 @@ impl DevelopmentChainState {
         let mut edits = self.edits.with_diff(head, diff);
         edits.evict_oldest(|block| self.loaded_blocks.has_accounts_in_edits(block));
         Self { last_change_log_index, edits, ..self.clone() }
+    }
+
+    /// Records that the edits of the head, which the last command has changed, hold accounts of a
+    /// saved state.
+    pub fn mark_head_edits_as_loaded(&mut self) {
+        self.edits.mark_latest_as_loaded();
     }
 
     /// Returns the development chain's state with another range of blocks without states.

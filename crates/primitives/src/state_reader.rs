@@ -169,11 +169,6 @@ impl StateDiffIndex {
         self.newest_first().filter_map(move |index| index.accounts.get(address))
     }
 
-    /// Returns whether this diff has an entry for the account or its storage.
-    pub fn has_account(&self, address: &Address) -> bool {
-        self.account_changes(address).next().is_some()
-    }
-
     /// Returns the account after this diff; the outer `None` means that the diff does not change
     /// it.
     pub fn account(&self, address: &Address) -> Option<Option<Account>> {

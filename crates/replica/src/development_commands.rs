@@ -170,6 +170,13 @@ struct DevelopmentCommandContext<'a, C> {
     state_before: Arc<DevelopmentChainState>,
 }
 
+/// The source of account edits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EditOrigin {
+    TestMethod,
+    SavedState,
+}
+
 impl<C: ChainView> DevelopmentCommandContext<'_, C> {
     fn steps_for_command(
         &self,
@@ -213,7 +220,8 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             Command::WithLoadLease { command, .. } => return self.steps_for_command(*command),
             Command::EndLoad | Command::ReleaseLoadLease(_) => self.end_load(),
             Command::ExpireLoadLease { renewal_index } => self.expire_load_lease(renewal_index),
-            Command::Edit(edits) => self.edit_accounts(&edits)?,
+            Command::Edit(edits) => self.edit_accounts(&edits, EditOrigin::TestMethod)?,
+            Command::LoadAccounts(edits) => self.edit_accounts(&edits, EditOrigin::SavedState)?,
             Command::TopUp { address, balance } => self.top_up(address, balance)?,
             Command::Set(control) => {
                 let rules = chain.settings().spec().rules();
@@ -314,10 +322,17 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         NonBlockUpdateStep { pool_update, ..self.successful_update(after) }.into()
     }
 
-    fn edit_accounts(&self, edits: &[AccountEdit]) -> Result<LogEntryApplyStep, StateReadError> {
+    fn edit_accounts(
+        &self,
+        edits: &[AccountEdit],
+        origin: EditOrigin,
+    ) -> Result<LogEntryApplyStep, StateReadError> {
         let diff = account_edits_to_diff(&head_state(self.chain)?, edits)?;
-        let after =
+        let mut after =
             self.state_before.with_account_edits(self.position.index, self.head.number, &diff);
+        if origin == EditOrigin::SavedState {
+            after.mark_head_edits_as_loaded();
+        }
         Ok(NonBlockUpdateStep {
             pool_update: TxPoolUpdate::ApplyAccountEdits(diff),
             ..self.successful_update(after)
@@ -328,7 +343,8 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
     fn top_up(&self, address: Address, balance: U256) -> Result<LogEntryApplyStep, StateReadError> {
         let current = head_state(self.chain)?.account(address)?.unwrap_or_default().balance;
         let balance = Some(balance.max(current));
-        self.edit_accounts(&[AccountEdit { address, balance, ..AccountEdit::default() }])
+        let edit = AccountEdit { address, balance, ..AccountEdit::default() };
+        self.edit_accounts(&[edit], EditOrigin::TestMethod)
     }
 
     fn request_mining(&self, blocks: u64, interval: Option<u64>) -> LogEntryApplyStep {

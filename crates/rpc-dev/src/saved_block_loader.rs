@@ -14,10 +14,10 @@ use alloy_primitives::{B256, keccak256};
 use blockraft_api::DevelopmentError;
 use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{
-    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
-    DevelopmentControlChange, LoadId, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
-    LoadedBlockRanges, StateDumpBlock, StateReader, encode_stored_receipts,
-    encode_stored_transactions,
+    AccountEdit, ClusterVersion, DevelopmentCommand as Command,
+    DevelopmentCommandOutcome as Outcome, DevelopmentControlChange, LoadId, LoadedAccountsLocation,
+    LoadedBlock, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock, StateReader,
+    encode_stored_receipts, encode_stored_transactions,
     limits::{
         ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
         UNPERSISTED_BLOCK_COUNT_MAX,
@@ -546,7 +546,12 @@ impl SavedBlockLoader {
 
     async fn edit_accounts(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
         keep_forked_storage(&self.api, &mut edits);
-        self.execute(Command::Edit(edits)).await.map(drop)
+        let command = if self.api.store.settings().cluster_version() >= ClusterVersion::V9 {
+            Command::LoadAccounts(edits)
+        } else {
+            Command::Edit(edits)
+        };
+        self.execute(command).await.map(drop)
     }
 
     /// Executes a command of this load, and fails if the load has lost its lease.

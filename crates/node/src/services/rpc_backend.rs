@@ -141,15 +141,6 @@ impl RpcBackend for NodeRpcBackend {
         self.chain.prove_account(block, address, slots, is_cancelled).map_err(into_proof_error)
     }
 
-    fn storage_root(
-        &self,
-        block: u64,
-        address: Address,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<B256, ProofError> {
-        self.chain.storage_root(block, address, is_cancelled).map_err(into_proof_error)
-    }
-
     fn state_root_with_changes(
         &self,
         block: u64,

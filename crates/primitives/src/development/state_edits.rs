@@ -25,6 +25,8 @@ const LARGE_LAYER_COST_MIN: usize = 128;
 pub struct DevChainStateEdits {
     /// A lookup index over the changes of all layers.
     pub diff_index: Arc<StateDiffIndex>,
+    /// Whether some of the changes are accounts of a saved state, from cluster version 9 on.
+    pub has_loaded_accounts: bool,
     top_layer: Arc<StateDiff>,
     /// The hash of the top layer's encoding, once it has been stored as a part.
     top_layer_hash: Arc<OnceLock<B256>>,
@@ -61,6 +63,7 @@ impl DevChainStateEdits {
     }
 
     pub(super) fn stacked_on(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
+        let has_loaded_accounts = below.as_ref().is_some_and(|below| below.has_loaded_accounts);
         let mut merge_cost = diff_merge_cost(&diff);
         while let Some(lower_layer) = below.take_if(|below| below.merge_cost <= 2 * merge_cost) {
             diff = lower_layer.top_layer.merged_with_later(&diff);
@@ -71,6 +74,7 @@ impl DevChainStateEdits {
             StateDiffIndex::stacked_on(below.as_ref().map(|below| below.diff_index.clone()), &diff);
         Self {
             diff_index: Arc::new(index),
+            has_loaded_accounts,
             top_layer: Arc::new(diff),
             top_layer_hash: Arc::default(),
             merge_cost,
@@ -81,7 +85,8 @@ impl DevChainStateEdits {
 
 impl PartialEq for DevChainStateEdits {
     fn eq(&self, other: &Self) -> bool {
-        self.merged_diff() == other.merged_diff()
+        self.has_loaded_accounts == other.has_loaded_accounts
+            && self.merged_diff() == other.merged_diff()
     }
 }
 
@@ -132,6 +137,13 @@ impl StateEditsByBlock {
                 latest_block: Some((block, edits)),
             },
             _ => self.iter().chain([(block, edits)]).collect(),
+        }
+    }
+
+    /// Records that the edits of the highest block hold accounts of a saved state.
+    pub(super) fn mark_latest_as_loaded(&mut self) {
+        if let Some((_, edits)) = &mut self.latest_block {
+            edits.has_loaded_accounts = true;
         }
     }
 

@@ -171,7 +171,11 @@ impl DevelopmentChainState {
             hashes.push(hash);
             parts.insert(hash, DevelopmentStatePart::EditLayer(layer));
         }
-        StoredEdits::Layers { parts: hashes, rest: rest.as_ref().map(encode_state_diff) }
+        StoredEdits::Layers {
+            parts: hashes,
+            rest: rest.as_ref().map(encode_state_diff),
+            has_loaded_accounts: edits.has_loaded_accounts,
+        }
     }
 }
 
@@ -221,7 +225,13 @@ enum StoredEdits {
     /// One encoded diff, below cluster version 8.
     Merged(Bytes),
     /// The hashes of the large layers, lowest first, and the encoded diff on top of them.
-    Layers { parts: Vec<B256>, rest: Option<Bytes> },
+    #[serde(rename_all = "camelCase")]
+    Layers {
+        parts: Vec<B256>,
+        rest: Option<Bytes>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_loaded_accounts: bool,
+    },
 }
 
 /// Decodes each stack of layers once, so that snapshots share its memory.
@@ -236,13 +246,15 @@ impl PartDecoder {
     }
 
     fn edits(&mut self, stored: StoredEdits) -> Result<DevChainStateEdits, LogEntryDecodeError> {
-        let (hashes, rest) = match stored {
+        let (hashes, rest, has_loaded_accounts) = match stored {
             StoredEdits::Merged(diff) => {
                 let hash = keccak256(&diff);
                 self.parts.insert(hash, diff);
-                (vec![hash], None)
+                (vec![hash], None, false)
             }
-            StoredEdits::Layers { parts, rest } => (parts, rest),
+            StoredEdits::Layers { parts, rest, has_loaded_accounts } => {
+                (parts, rest, has_loaded_accounts)
+            }
         };
 
         let mut below = None;
@@ -256,10 +268,14 @@ impl PartDecoder {
             below = self.stacks.get(key).cloned();
         }
 
-        match rest {
-            Some(diff) => Ok(DevChainStateEdits::stacked_on(below, decode_state_diff(&diff)?)),
-            None => below.map(Arc::unwrap_or_clone).ok_or_else(|| malformed("edits have no layer")),
-        }
+        let mut edits = match rest {
+            Some(diff) => DevChainStateEdits::stacked_on(below, decode_state_diff(&diff)?),
+            None => {
+                below.map(Arc::unwrap_or_clone).ok_or_else(|| malformed("edits have no layer"))?
+            }
+        };
+        edits.has_loaded_accounts = has_loaded_accounts;
+        Ok(edits)
     }
 }
 

@@ -353,6 +353,7 @@ fn encoding_of_the_commands_of_a_load_is_stable() {
         ("entry_release_load_lease", DevelopmentCommand::ReleaseLoadLease(load)),
         ("entry_expire_load_lease", DevelopmentCommand::ExpireLoadLease { renewal_index: 9 }),
         ("entry_rollback_to", DevelopmentCommand::RollbackTo { number: 9 }),
+        ("entry_load_accounts", DevelopmentCommand::LoadAccounts(Vec::new())),
         (
             "entry_pause_instant_blocks",
             DevelopmentCommand::Set(DevelopmentControlChange::PauseInstantBlocks),

@@ -223,10 +223,6 @@ impl RpcBackend for StubBackend {
         })
     }
 
-    fn storage_root(&self, _: u64, _: Address, _: &dyn Fn() -> bool) -> Result<B256, ProofError> {
-        Ok(B256::repeat_byte(2))
-    }
-
     fn state_root_with_changes(
         &self,
         block: u64,

@@ -44,7 +44,7 @@ fn get_proof(
         .ok_or_else(RpcError::header_not_found)?
         .number;
     api.ensure_complete_state_root(block)?;
-    ensure_not_edited(api, block, address)?;
+    ensure_no_loaded_accounts(api, block)?;
     let proof = api.backend.account_proof(block, address, &slots, &|| cancel.should_stop())?;
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof
@@ -68,18 +68,16 @@ fn get_proof(
     })
 }
 
-/// Fails if a test method or a load has changed the account on top of a block. Its state root then
-/// proves other values than reads at that block return.
-fn ensure_not_edited(api: &RpcApi, block: u64, address: Address) -> RpcResult<()> {
+/// Fails if a load has put accounts on top of a block, whose state root does not cover them.
+fn ensure_no_loaded_accounts(api: &RpcApi, block: u64) -> RpcResult<()> {
     let development = api.store.development_state();
-    let Some(edits) = development.account_edits_at_block(block) else { return Ok(()) };
-    if !edits.diff_index.has_account(&address) {
-        return Ok(());
+    if development.account_edits_at_block(block).is_some_and(|edits| edits.has_loaded_accounts) {
+        return Err(RpcError::server(format!(
+            "the state root of block {block} does not cover the accounts of a saved state that was \
+             loaded on top of it: mine a block, and request the proof there"
+        )));
     }
-    Err(RpcError::server(format!(
-        "the state root of block {block} does not cover account {address}, which a test method or \
-         a saved state has changed: mine a block, and request the proof there"
-    )))
+    Ok(())
 }
 
 /// Returns a storage key as geth echoes it: as a hash if the request gave all 32 bytes, and as a

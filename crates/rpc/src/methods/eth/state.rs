@@ -18,7 +18,9 @@ use alloy_consensus::TrieAccount;
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
-use blockraft_primitives::{Account, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX};
+use blockraft_primitives::{
+    Account, AccountProof, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX,
+};
 use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
 use std::collections::BTreeMap;
@@ -149,11 +151,12 @@ fn get_account(
     cancel: &CancelToken,
 ) -> RpcResult<Option<TrieAccount>> {
     let state = api.state_at(block.unwrap_or_default())?;
-    let Some(Account { nonce, balance, code_hash }) = state.view.account(address)? else {
+    if state.view.account(address)?.is_none() {
         return Ok(api.rules.absent_account_is_empty.then(TrieAccount::default));
-    };
-    let storage_root =
-        api.backend.storage_root(state.header.number, address, &|| cancel.should_stop())?;
+    }
+    let AccountProof { account, storage_root, .. } =
+        api.backend.account_proof(state.header.number, address, &[], &|| cancel.should_stop())?;
+    let Account { nonce, balance, code_hash } = account.unwrap_or_default();
     Ok(Some(TrieAccount { nonce, balance, code_hash, storage_root }))
 }
 

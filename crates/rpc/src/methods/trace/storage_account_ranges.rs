@@ -150,7 +150,8 @@ fn account_range(
         }
         let address = found.address;
         let account = found.account;
-        let root = api.backend.storage_root(number, address, &|| cancel.should_stop())?;
+        let root =
+            api.backend.account_proof(number, address, &[], &|| cancel.should_stop())?.storage_root;
         let mut account_json = json!({
             "balance": account.balance.to_string(),
             "nonce": account.nonce,

@@ -2,7 +2,9 @@
 
 use super::*;
 use alloy_primitives::B64;
-use blockraft_primitives::{DevelopmentCommandOutcome, DevelopmentControlChange, LoadId};
+use blockraft_primitives::{
+    DevelopmentChainState, DevelopmentCommandOutcome, DevelopmentControlChange, LoadId,
+};
 
 const FIRST: LoadId = LoadId { member: 1, process: B64::ZERO, nonce: B64::ZERO };
 const SECOND: LoadId = LoadId { nonce: B64::repeat_byte(1), ..FIRST };
@@ -165,5 +167,21 @@ fn state_that_was_recorded_during_a_load_brings_back_no_pause() {
         apply_command(&mut chain, command.clone());
         assert!(!is_paused(&chain), "{command:?}");
         assert_fenced(&mut chain, FIRST);
+    }
+}
+
+#[test]
+fn stored_state_keeps_whether_edits_come_from_a_load() {
+    let edits = vec![AccountEdit { nonce: Some(5), ..AccountEdit::default() }];
+    for (command, expected) in [
+        (DevelopmentCommand::Edit(edits.clone()), false),
+        (DevelopmentCommand::LoadAccounts(edits), true),
+    ] {
+        let mut chain = leased_chain();
+        apply_command(&mut chain, command);
+        let stored = DevelopmentChainState::from_bytes(&chain.development_state().to_bytes());
+        let stored = stored.unwrap();
+        let edits = stored.account_edits_at_block(chain.head().number).unwrap();
+        assert_eq!(edits.has_loaded_accounts, expected);
     }
 }
