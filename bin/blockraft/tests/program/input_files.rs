@@ -6,7 +6,12 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_test_support::{NodeProcess, RpcClient};
 use flate2::{Compression, read::GzEncoder};
 use serde_json::{Value, json};
-use std::{fs, io::Read, path::Path, process::Command};
+use std::{
+    fs,
+    io::{self, PipeReader, Read, Write},
+    path::Path,
+    process::Command,
+};
 
 const GENESIS: &str = include_str!("../../../../genesis/dev.json");
 const FUNDED_ACCOUNT: Address = Address::repeat_byte(0xaa);
@@ -159,6 +164,44 @@ fn cluster_folder_gets_the_unpacked_genesis() {
         "cluster init --genesis FILE --dir folder --clients 192.0.2.0/24 node1=192.0.2.1",
     );
     assert_eq!(fs::read_to_string(dir.path().join("folder/genesis.json")).unwrap(), GENESIS);
+}
+
+#[test]
+fn genesis_in_a_pipe_is_read_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = || -> PipeReader {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(&gzip(GENESIS.as_bytes())).unwrap();
+        reader
+    };
+
+    let line =
+        "cluster init --genesis /dev/stdin --dir folder --clients 192.0.2.0/24 node1=192.0.2.1";
+    let output = command_in(dir.path(), line).stdin(pipe()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(fs::read_to_string(dir.path().join("folder/genesis.json")).unwrap(), GENESIS);
+
+    let port = reserve_ports(2);
+    let mut command = command_in(dir.path(), &format!("anvil --init /dev/stdin --port {port}"));
+    let mut node = NodeProcess::spawn(command.stdin(pipe()));
+    assert_eq!(node.wait_for_rpc(port).call("eth_chainId", json!([])), json!("0x539"));
+}
+
+#[test]
+fn only_a_large_packed_state_needs_temporary_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let large = format!("{{{}}}", " ".repeat(17 << 20));
+    for (file, cause) in [
+        (utf16(r#"{"accounts":5}"#), "`accounts`"),
+        (zstd(br#"{"accounts":5}"#), "`accounts`"),
+        (zstd(large.as_bytes()), "cannot unpack it into missing; set TMPDIR"),
+    ] {
+        fs::write(dir.path().join("FILE"), file).unwrap();
+        let line = format!("anvil --load-state FILE --port {}", reserve_ports(2));
+        let output = command_in(dir.path(), &line).env("TMPDIR", "missing").output().unwrap();
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(text.contains(cause), "{text}");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use blockraft_primitives::{AnvilOptions, Hardfork};
 use clap::{
     Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource,
 };
-use std::{net::IpAddr, path::PathBuf};
+use std::{net::IpAddr, path::PathBuf, sync::OnceLock};
 
 /// `blockraft anvil`
 #[derive(Debug, Args)]
@@ -93,6 +93,9 @@ pub(crate) struct AnvilArgs {
     /// Initialise the chain from this genesis file.
     #[arg(long, value_name = "PATH")]
     pub(crate) init: Option<PathBuf>,
+    /// The text of `--init`, if that is a pipe, which can be read only once.
+    #[arg(skip)]
+    pub(crate) piped_init_text: OnceLock<String>,
     /// Order in which pending transactions are included in blocks.
     #[arg(long, value_enum, ignore_case = true, default_value = "fees")]
     pub(crate) order: TransactionOrder,

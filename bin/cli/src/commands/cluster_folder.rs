@@ -61,7 +61,8 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
     } else {
         let inventory = ClusterInventory::new(access, &args.machines)?;
         let workspace = genesis_workspace(&env::temp_dir());
-        init::check_genesis_json_keys(&init::read_genesis(&args.genesis, workspace)?)?;
+        let parsed = init::parse_genesis_file(&args.genesis, &mut genesis.as_slice(), workspace)?;
+        init::check_genesis_json_keys(&parsed)?;
         ClusterFolder::create(&args.dir, inventory, genesis)?
     };
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
@@ -82,14 +83,9 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads a genesis file. A pipe is refused, because the file is read again to check it.
+/// Returns the unpacked content of a genesis file.
 fn read_genesis_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
     let unreadable = || format!("cannot read genesis file {}", path.display());
-    ensure!(
-        fs::metadata(path).with_context(unreadable)?.is_file(),
-        "{} is not a regular file: save the genesis in one",
-        path.display()
-    );
     let file = fs::File::open(path).with_context(unreadable)?;
     read_file_content(file, IN_MEMORY_FILE_BYTES_MAX).with_context(unreadable)
 }

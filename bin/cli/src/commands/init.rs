@@ -22,6 +22,7 @@ use blockraft_storage::{
 };
 use std::{
     fs::{self, File},
+    io::Read,
     net::SocketAddr,
     path::Path,
     process::ExitCode,
@@ -107,7 +108,16 @@ pub(crate) fn read_genesis(
     path: &Path,
     workspace: Arc<dyn GenesisWorkspace>,
 ) -> anyhow::Result<ClusterGenesis> {
-    let (genesis, _) = ClusterGenesis::from_file_in(&mut open_genesis(path)?, workspace)
+    parse_genesis_file(path, &mut open_genesis(path)?, workspace)
+}
+
+/// Like [`read_genesis`], for a file that is already open or in memory. `path` is for messages.
+pub(crate) fn parse_genesis_file(
+    path: &Path,
+    bytes: &mut dyn Read,
+    workspace: Arc<dyn GenesisWorkspace>,
+) -> anyhow::Result<ClusterGenesis> {
+    let (genesis, _) = ClusterGenesis::from_file_in(bytes, workspace)
         .with_context(|| path.display().to_string())?;
     print_genesis_findings(path, &genesis);
     Ok(genesis)

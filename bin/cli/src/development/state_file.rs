@@ -10,7 +10,7 @@ use blockraft_primitives::{DecompressingReader, decoding_text_reader};
 use blockraft_rpc_dev::{IndexedStateDump, StateDumpHandle, StateLoadReport};
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, Read, Seek, SeekFrom},
+    io::{self, Cursor, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, RecvTimeoutError},
     time::Duration,
@@ -21,6 +21,8 @@ const STATE_FILE_NAME: &str = "state.json";
 /// The number of attempts to save the state at shutdown. An attempt fails if a client unwinds
 /// blocks meanwhile.
 const FINAL_SAVE_ATTEMPT_COUNT: usize = 3;
+/// The size above which a state that must be unpacked or converted goes to a temporary file.
+const IN_MEMORY_STATE_BYTES_MAX: u64 = 16 << 20;
 
 /// An anvil state dump file, indexed so that it can be loaded into the chain.
 pub(super) struct AnvilStateFile {
@@ -89,19 +91,40 @@ fn index_state_file(mut file: File) -> anyhow::Result<IndexedStateDump> {
     let mut content = DecompressingReader::new(file.try_clone()?)?;
     // The index needs to seek in UTF-8, which a pipe or a compressed file does not allow.
     if content.is_compressed() || !file.metadata()?.is_file() {
-        let text = decoding_text_reader(&mut content).and_then(spool_to_temp_file);
-        let text = text.map_err(|error| content.find_damage().map_or(error, io::Error::from))?;
-        return Ok(IndexedStateDump::read(text)?);
+        let state = index_state_stream(&mut content, IN_MEMORY_STATE_BYTES_MAX);
+        return state.map_err(|error| content.find_damage().map_or(error, anyhow::Error::from));
     }
 
     file.rewind()?;
     let start = peek_magic_bytes(&mut file)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
-        return Ok(IndexedStateDump::read(spool_to_temp_file(decoding_text_reader(file)?)?)?);
+        return index_state_stream(file, IN_MEMORY_STATE_BYTES_MAX);
     }
     if start == "\u{feff}".as_bytes() {
         file.seek(SeekFrom::Start(start.len() as u64))?;
     }
+    Ok(IndexedStateDump::read(file)?)
+}
+
+/// Indexes a copy of a stream's text: in memory up to `memory_bytes_max`, and in a temporary file
+/// beyond that.
+fn index_state_stream(bytes: impl Read, memory_bytes_max: u64) -> anyhow::Result<IndexedStateDump> {
+    let mut text = decoding_text_reader(bytes)?;
+    let mut start = Vec::new();
+    text.by_ref().take(memory_bytes_max + 1).read_to_end(&mut start)?;
+    if memory_bytes_max >= start.len() as u64 {
+        return Ok(IndexedStateDump::read(Cursor::new(start))?);
+    }
+
+    let file = match spool_to_temp_file(Cursor::new(start).chain(text)) {
+        Err(error) if error.raw_os_error().is_some() => {
+            return Err(anyhow::Error::from(error).context(format!(
+                "cannot unpack it into {}; set TMPDIR to a writable directory with enough space",
+                std::env::temp_dir().display()
+            )));
+        }
+        file => file?,
+    };
     Ok(IndexedStateDump::read(file)?)
 }
 
@@ -198,6 +221,10 @@ mod tests {
         let marked = format!("\u{feff}{json}");
         let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [json.into_bytes(), marked.into_bytes(), utf16] {
+            for memory_bytes_max in [8, IN_MEMORY_STATE_BYTES_MAX] {
+                let state = index_state_stream(&bytes[..], memory_bytes_max).unwrap();
+                assert_eq!(state.forked_block(), Some(9));
+            }
             assert_eq!(
                 index_state_file(spool_to_temp_file(&bytes[..]).unwrap()).unwrap().forked_block(),
                 Some(9)

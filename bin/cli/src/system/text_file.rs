@@ -8,6 +8,10 @@ use blockraft_primitives::{
 };
 use std::{fs::File, io, path::Path};
 
+/// The number of lines that are tried as the start of an invalid TOML assignment. Each try parses
+/// the text before it.
+const TOML_ASSIGNMENT_TRY_COUNT_MAX: usize = 8;
+
 /// Reads a whole text file of a small kind, such as a configuration file or a key.
 pub(crate) fn read_text_file(path: &Path) -> io::Result<String> {
     read_file_text(File::open(path)?, SMALL_FILE_BYTES_MAX)
@@ -29,23 +33,35 @@ pub(crate) fn parse_toml(text: &str) -> anyhow::Result<toml::Table> {
     })
 }
 
-/// Returns the path of the bare key to which a line assigns a value. Lines count from 1.
+/// Returns the path of the bare key whose assignment includes a line. Lines count from 1.
 fn toml_key_path(text: &str, line: usize) -> Option<String> {
     let is_bare = |key: &&str| {
         !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
     };
-    let (key, value) = text.lines().nth(line - 1)?.split_once('=')?;
+    let lines: Vec<&str> = text.split_inclusive('\n').take(line).collect();
+
+    // A value may span lines. Its assignment begins at the last line that follows valid TOML.
+    let is_candidate = |index: &usize| {
+        let content = lines[*index].trim_start();
+        *index + 1 == line || (content.contains('=') && !content.starts_with(['{', '#']))
+    };
+    let start = (0..lines.len())
+        .rev()
+        .filter(is_candidate)
+        .take(TOML_ASSIGNMENT_TRY_COUNT_MAX)
+        .find(|index| lines[..*index].concat().parse::<toml::Table>().is_ok())?;
+
+    let (key, value) = lines[start].split_once('=')?;
     // Without a value, the line may be the end of a secret in base64.
-    if value.trim_matches(['=', '"', '\'', ' ']).is_empty() {
+    if start + 1 == line && value.trim().trim_matches(['=', '"', '\'', ' ']).is_empty() {
         return None;
     }
     let key = Some(key.trim()).filter(is_bare)?;
 
-    let tables = text.lines().take(line).filter_map(|line| {
-        let (name, _) = line.trim().strip_prefix('[')?.trim_start_matches('[').split_once(']')?;
-        Some(name.trim()).filter(is_bare)
-    });
-    Some(tables.last().map_or_else(|| key.to_owned(), |table| format!("{table}.{key}")))
+    let header = lines[..start].iter().rev().find_map(|line| line.trim().strip_prefix('['));
+    let Some(header) = header else { return Some(key.to_owned()) };
+    let (table, _) = header.trim_start_matches('[').split_once(']')?;
+    Some(table.trim()).filter(is_bare).map(|table| format!("{table}.{key}"))
 }
 
 #[cfg(test)]
@@ -57,6 +73,10 @@ mod tests {
         for (text, start) in [
             ("a = 1\nadmin-key = hunter2", "line 2 is not valid TOML: `admin-key`: "),
             ("[x]\n[rpc] # ours\nkey = 'hunter2", "line 3 is not valid TOML: `rpc.key`: "),
+            ("[http]\napi = [\n'eth',\nhunter2,\n]", "line 4 is not valid TOML: `http.api`: "),
+            ("a = [\n{ id = 1 },\n{ id = hunter2 },\n]", "line 3 is not valid TOML: `a`: "),
+            ("key = \"\"\"\nhunter2=a\\q\n\"\"\"", "line 2 is not valid TOML: `key`: "),
+            ("[hunter2]\n['a b']\nkey = x", "line 3 is not valid TOML: "),
             ("hunter2==", "line 1 is not valid TOML: "),
         ] {
             let error = parse_toml(text).unwrap_err().to_string();

@@ -113,7 +113,7 @@ fn bad_genesis_files_are_refused() {
     place.refuse(&init_line(""), "genesis.json");
     fs::remove_file(place.path("genesis.json")).unwrap();
     place.refuse(&init_line(""), "cannot read genesis file");
-    place.refuse(&init_line("").replace("genesis.json", "/dev/null"), "is not a regular file");
+    place.refuse(&init_line("").replace("genesis.json", "/dev/null"), "EOF while parsing");
 }
 
 #[test]

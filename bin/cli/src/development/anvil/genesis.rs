@@ -18,7 +18,7 @@ use blockraft_primitives::{
 use blockraft_rpc_dev::IndexedStateDump;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
-use std::{collections::BTreeMap, path::Path, time::SystemTime};
+use std::{collections::BTreeMap, io, path::Path, time::SystemTime};
 
 /// anvil's default chain id, which differs from that of `dev`.
 const ANVIL_CHAIN_ID: u64 = 31337;
@@ -51,7 +51,9 @@ pub(super) async fn build_anvil_genesis(
         built_in.alloc.entry(account.address).or_default().balance = args.balance;
     }
     let mut genesis = match &args.init {
-        Some(path) => read_init_file(path, built_in).with_context(|| path.display().to_string())?,
+        Some(path) => {
+            read_init_file(args, path, built_in).with_context(|| path.display().to_string())?
+        }
         None => Genesis { timestamp: unix_seconds(), ..built_in },
     };
     for (address, balance) in &args.fund_accounts {
@@ -144,8 +146,8 @@ fn cluster_options(args: &AnvilArgs, file_options: ClusterOptions) -> ClusterOpt
 /// Reads the file of `--init`, with defaults from the built-in genesis. As on anvil, every key is
 /// optional and the latest hardfork applies: the file's hardfork schedule is used only if it
 /// includes that hardfork.
-fn read_init_file(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
-    let text = text_file::read_large_text_file(path).context("cannot read the genesis file")?;
+fn read_init_file(args: &AnvilArgs, path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
+    let text = read_init_text(args, path).context("cannot read the genesis file")?;
     let mut file: RawJsonObject = parse_json(&text).context("invalid genesis file")?;
     let config =
         remove_key_ignore_case(&mut file, "config").map(|raw| serde_json::from_str(raw.get()));
@@ -183,6 +185,18 @@ fn read_init_file(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     Ok(genesis)
 }
 
+/// Returns the text of the file of `--init`. That of a pipe is kept for later calls.
+fn read_init_text(args: &AnvilArgs, path: &Path) -> io::Result<String> {
+    if let Some(text) = args.piped_init_text.get() {
+        return Ok(text.clone());
+    }
+    let text = text_file::read_large_text_file(path)?;
+    if path.is_file() {
+        return Ok(text);
+    }
+    Ok(args.piped_init_text.get_or_init(|| text).clone())
+}
+
 /// Returns the accounts that have a `secretKey` in the file of `--init`, except the `known` ones.
 pub(super) fn read_init_file_signers(
     args: &AnvilArgs,
@@ -200,7 +214,7 @@ pub(super) fn read_init_file_signers(
     }
     let Some(path) = &args.init else { return Ok(Vec::new()) };
     let name = path.display();
-    let text = text_file::read_large_text_file(path)
+    let text = read_init_text(args, path)
         .with_context(|| format!("{name}: cannot read the genesis file"))?;
     let file: GenesisSecretKeys =
         parse_json(&text).with_context(|| format!("{name}: invalid genesis file"))?;
