@@ -88,8 +88,9 @@ impl HistoryRead {
             let class = RequestClass::of_request(body.as_bytes(), members.classify_method);
             let request = repeated_calls_head(head).map(|()| body.into());
             let repeated = RepeatedCalls { members, client, member, request, class };
+            let is_ready = members.routing.borrow().members[member].is_ready();
             if let Some((response, returned)) = repeated.send(attempts).await {
-                self.calls.record_response(history, &response);
+                self.calls.record_response(history, is_ready, &response);
                 cursors.extend(returned);
             }
         }

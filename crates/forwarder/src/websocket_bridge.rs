@@ -25,9 +25,10 @@ use super::{
 use alloy_primitives::U128;
 use blockraft_primitives::limits::{
     RPC_CONNECTION_BUFFER_BYTES_MAX, RPC_FORWARDER_DEADLINE_MS, RPC_WEBSOCKET_MESSAGE_COUNT_MAX,
+    RPC_WEBSOCKET_READ_COUNT_MAX,
 };
 use blockraft_rpc_transport::{
-    connections::{ClientConnection, RunningCallGuard},
+    connections::{ClientConnection, LARGE_BUFFER_BYTES, RunningCallGuard},
     idempotent_requests::{RequestClass, fail_all_calls},
     protocol::{
         CONSISTENCY_HEADER, ForwarderControlLine, MIN_BLOCK_HEADER, MemberControlLine,
@@ -53,7 +54,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{Semaphore, mpsc, oneshot},
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
@@ -90,6 +91,7 @@ pub(super) async fn bridge_websocket(
         sent: BTreeMap::new(),
         finishing: BTreeMap::new(),
         history_reads: JoinSet::new(),
+        history_permits: Arc::new(Semaphore::new(RPC_WEBSOCKET_READ_COUNT_MAX)),
         subscriptions: SubscriptionTracker::default(),
     };
     let mut bridge = AbortOnDropHandle::new(members.tasks.spawn(bridge.run(member_socket)));
@@ -150,6 +152,8 @@ struct WebSocketBridge {
     finishing: BTreeMap<u64, InFlightRequest>,
     /// The tasks that complete responses with pruned history, and deliver them.
     history_reads: JoinSet<()>,
+    /// Limits the running history reads, each of which has a connection and a response.
+    history_permits: Arc<Semaphore>,
     subscriptions: SubscriptionTracker,
 }
 
@@ -306,6 +310,12 @@ impl WebSocketBridge {
             {
                 self.held_writes.push_back(request);
                 continue;
+            }
+
+            // A hanging member would hold the request until the socket closes. The next check of
+            // the queue fails it instead.
+            if routing.is_down(stream.member) && request.attempts.is_overdue(routing) {
+                return self.unsent.push_front(request);
             }
 
             let sequence = request.attempts.sequence();
@@ -509,7 +519,10 @@ impl WebSocketBridge {
             let members = self.members.clone();
             let session = self.session.clone();
             let head = self.handshake.clone();
+            let permits = self.history_permits.clone();
+            let is_large = body.len() >= LARGE_BUFFER_BYTES;
             let delivery = Box::pin(async move {
+                let _permit = permits.acquire().await;
                 let mut cursors = cursors;
                 let attempts = &mut request.attempts;
                 let body =
@@ -521,6 +534,10 @@ impl WebSocketBridge {
                 delivery.await;
             } else {
                 while self.history_reads.try_join_next().is_some() {}
+                // A response that waits for a permit is outside the client's buffer.
+                while is_large && self.history_reads.len() >= RPC_WEBSOCKET_READ_COUNT_MAX {
+                    let _finished = self.history_reads.join_next().await;
+                }
                 self.history_reads.spawn(delivery);
             }
         } else {

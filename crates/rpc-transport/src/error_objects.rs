@@ -9,6 +9,8 @@ use jsonrpsee::{
 
 /// No leader, or the outcome is not known: the request may be sent again.
 pub const UNAVAILABLE_CODE: i32 = -32002;
+/// Besu: the request lacks the key that its method requires.
+pub const UNAUTHORIZED_CODE: i32 = -40100;
 /// The request exceeds the size limit.
 const OVERSIZED_REQUEST_CODE: i32 = -32007;
 /// The request is not valid JSON.

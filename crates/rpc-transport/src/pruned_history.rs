@@ -5,6 +5,7 @@
 //! code of their own. So this adapter reads the responses, which works with every release.
 
 use crate::{
+    error_objects::UNAUTHORIZED_CODE,
     idempotent_requests::{MethodClassifier, RequestEffect},
     protocol::HistoryRetention,
     request_parser::{ParsedRequest, parse_request},
@@ -116,18 +117,20 @@ impl ServedCalls {
         (!requests.is_empty()).then(|| self.join(&requests))
     }
 
-    /// Takes the response to [`Self::request_for`] with the same `history`.
-    pub fn record_response(&mut self, history: HistoryRetention, response: &[u8]) {
+    /// Takes the response to [`Self::request_for`] with the same `history`. `is_ready` is the
+    /// readiness of its member.
+    pub fn record_response(&mut self, history: HistoryRetention, is_ready: bool, response: &[u8]) {
         let open: Vec<_> =
             self.calls.iter_mut().filter(|call| call.may_gain_from(history)).collect();
         let responses = split(response, self.is_batch).filter(|all| all.len() == open.len());
 
         for (call, response) in open.into_iter().zip(responses.unwrap_or_default()) {
-            // That member may serve fewer namespaces.
+            // That member may have other access rules. While it fetches older blocks it is unready,
+            // and fails for every unknown hash, also that of a transaction that is not mined yet.
             let error = serde_json::from_str::<CallResponse<'_>>(response)
                 .ok()
                 .and_then(|parsed| parsed.error);
-            if error.is_some_and(|error| error.code == METHOD_NOT_FOUND_CODE) {
+            if error.is_some_and(|error| error.is_refusal() || (!is_ready && error.is_indexing())) {
                 continue;
             }
             if let [Ok(entry)] = parse_request(call.request.as_bytes()).entries() {
@@ -168,6 +171,18 @@ impl ServedCall {
     }
 }
 
+impl CallError {
+    /// Returns whether the member's namespaces or keys exclude the call.
+    fn is_refusal(&self) -> bool {
+        matches!(self.code, METHOD_NOT_FOUND_CODE | UNAUTHORIZED_CODE)
+            || (self.code != REVERTED_CODE && self.message.contains("needs this node's test key"))
+    }
+
+    fn is_indexing(&self) -> bool {
+        self.message == "transaction indexing is in progress"
+    }
+}
+
 impl HistoryGap {
     const NONE: Self = Self { blocks: false, states: false };
     const BLOCKS: Self = Self { blocks: true, states: false };
@@ -184,6 +199,8 @@ impl HistoryGap {
         };
 
         let shown = match error {
+            // No other member may serve what this one's access rules refuse.
+            Some(error) if error.is_refusal() => return Self::NONE,
             Some(error) => Self::of_error(&error),
             None => Self { blocks: may_lack_blocks(call, result), states: false },
         };
@@ -207,7 +224,7 @@ impl HistoryGap {
     fn of_error(CallError { code, message }: &CallError) -> Self {
         match *code {
             PRUNED_HISTORY_CODE => Self::BOTH,
-            REVERTED_CODE | METHOD_NOT_FOUND_CODE => Self::NONE,
+            REVERTED_CODE => Self::NONE,
             _ => Self {
                 blocks: message.ends_with("not found") || message == "unknown block",
                 states: message.starts_with("historical state")
@@ -325,6 +342,43 @@ mod tests {
     }
 
     #[test]
+    fn refusal_is_final_at_the_first_member_and_ignored_at_a_later_one() {
+        let empty = json!({ "result": null });
+        for refusal in [
+            error(METHOD_NOT_FOUND_CODE, "the method read does not exist/is not available"),
+            error(UNAUTHORIZED_CODE, "Unauthorized"),
+            error(-32000, "read needs this node's test key: append it to the URL"),
+        ] {
+            for request in [
+                call("read", json!([])),
+                call("read", json!(["earliest"])),
+                call("ots_searchTransactionsBefore", json!([])),
+            ] {
+                assert!(served(&request, &refusal).is_none(), "{request}: {refusal}");
+
+                let mut calls = served(&request, &empty).unwrap();
+                calls.record_response(MORE_BLOCKS, true, refusal.to_string().as_bytes());
+                assert_eq!(calls.into_response(), empty.to_string(), "{request}: {refusal}");
+            }
+        }
+    }
+
+    #[test]
+    fn member_that_still_fetches_older_blocks_does_not_fail_a_poll_for_a_receipt() {
+        let empty = json!({ "result": null });
+        let found = json!({ "result": 1 });
+        let indexing = error(-32000, "transaction indexing is in progress");
+        for (is_ready, response, expected) in
+            [(false, &indexing, &empty), (false, &found, &found), (true, &indexing, &indexing)]
+        {
+            let mut calls = served(&call("read", json!([B256::ZERO])), &empty).unwrap();
+            calls.record_response(MORE_BLOCKS, is_ready, response.to_string().as_bytes());
+            assert_eq!(calls.request_for(MORE_BLOCKS).is_some(), *expected == empty);
+            assert_eq!(calls.into_response(), expected.to_string());
+        }
+    }
+
+    #[test]
     fn batch_repeats_only_its_incomplete_calls_and_keeps_their_order() {
         let notification = json!({ "jsonrpc": "2.0", "method": "read" });
         let [block, state] = [1, 2].map(|number| call("read", json!([number])));
@@ -335,11 +389,11 @@ mod tests {
         let mut calls = served(&request, &json!([empty, invalid, empty, pruned, pruned])).unwrap();
 
         assert_eq!(calls.request_for(MORE_BLOCKS), Some(json!([block]).to_string()));
-        calls.record_response(MORE_BLOCKS, br#"[{"result":1}]"#);
+        calls.record_response(MORE_BLOCKS, true, br#"[{"result":1}]"#);
         assert_eq!(calls.request_for(MORE_BLOCKS), None);
         assert_eq!(calls.request_for(MORE_STATES), Some(json!([state, state]).to_string()));
         let response = json!([{ "result": 2 }, error(METHOD_NOT_FOUND_CODE, "")]).to_string();
-        calls.record_response(MORE_STATES, response.as_bytes());
+        calls.record_response(MORE_STATES, true, response.as_bytes());
 
         let expected = json!([empty, invalid, { "result": 1 }, { "result": 2 }, pruned]);
         assert_eq!(calls.into_response(), expected.to_string());

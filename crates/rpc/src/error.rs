@@ -2,7 +2,8 @@
 
 pub(crate) use crate::error_kind::RpcErrorKind;
 pub(crate) use blockraft_rpc_transport::{
-    error_objects::UNAVAILABLE_CODE, pruned_history::PRUNED_HISTORY_CODE,
+    error_objects::{UNAUTHORIZED_CODE, UNAVAILABLE_CODE},
+    pruned_history::PRUNED_HISTORY_CODE,
 };
 
 use crate::context::proxy_retry::idempotency_key::current_unknown_outcome_advice;
@@ -33,8 +34,6 @@ pub(crate) const RESPONSE_TOO_LARGE_CODE: i32 = -32003;
 pub(crate) const TOO_MANY_SUBSCRIPTIONS_CODE: i32 = -32006;
 /// Besu: the sender is not in the allowlist.
 const SENDER_NOT_AUTHORIZED_CODE: i32 = -32007;
-/// Besu: the request lacks the key that its method requires.
-pub(crate) const UNAUTHORIZED_CODE: i32 = -40100;
 /// The method does not exist or is not served.
 pub(crate) const METHOD_NOT_FOUND_CODE: i32 = -32601;
 /// The parameters are invalid.

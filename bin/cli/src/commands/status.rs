@@ -61,14 +61,17 @@ async fn print_node_status(
     let is_ready = readiness.as_ref().is_some_and(|readiness| readiness.ready);
     let outage = if is_ready { None } else { ForwarderOutage::fetch(&node).await };
     if let Some(outage) = outage.as_ref().filter(|outage| !outage.has_running_member()) {
-        match format {
-            OutputFormat::Json => terminal_output::print_json(&json!({ "forwarder": outage })),
-            OutputFormat::Text => terminal_output::print_result(&outage.format()),
-        }
+        print_outage(outage, format);
         return Ok(false);
     }
 
-    let mut status = match (request_node_status(&node).await, &readiness) {
+    let response = request_node_status(&node).await;
+    if let (Err(_), Some(outage)) = (&response, &outage) {
+        print_outage(outage, format);
+        return Ok(false);
+    }
+
+    let mut status = match (response, &readiness) {
         (Ok(status), _) => status,
         (Err(error), None) => return Err(error),
         // `--http.api` may leave the method out.
@@ -120,6 +123,14 @@ async fn print_node_status(
                     .is_none_or(|stop| stop.cause == WriteStopCause::ReadOnly)
         }
     })
+}
+
+/// Prints a forwarder's outage if no member reports its own status.
+fn print_outage(outage: &ForwarderOutage, format: OutputFormat) {
+    match format {
+        OutputFormat::Json => terminal_output::print_json(&json!({ "forwarder": outage })),
+        OutputFormat::Text => terminal_output::print_result(&outage.format()),
+    }
 }
 
 /// Probes the node until it is ready or the time is up, and returns the last outcome.

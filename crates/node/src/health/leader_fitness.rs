@@ -292,7 +292,7 @@ impl LeaderFitness {
         let cluster = cluster.still_valid_at(Instant::now(), point.number);
         let readiness = probe.wants_readiness.then(|| {
             let reached_at =
-                self.monitor.lock_table().rows.get(&sender).and_then(|row| row.probed_at);
+                self.monitor.lock_table().rows.get(&sender).and_then(|row| row.reached_at);
             ReadinessReport {
                 unready_reasons: cluster.unready_reasons(),
                 applied_index: raft.applied_index.unwrap_or(0),

@@ -126,6 +126,7 @@ impl PeerMonitor {
                     row.has_upstream = details.has_upstream;
                     row.impediments = details.impediments;
                     row.probed_at = row.probed_at.max(Some(sent_at));
+                    row.reached_at = row.reached_at.max(Some(sent_at));
                 });
                 Ok((condition, details))
             }

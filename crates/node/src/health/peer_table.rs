@@ -48,6 +48,8 @@ pub(crate) struct PeerTableRow {
     pub(crate) release: Option<PeerVersionCompatibility>,
     /// The send time of the last probe that checked the peer's release.
     pub(crate) probed_at: Option<Instant>,
+    /// The send time of the last probe to which the peer has responded.
+    pub(crate) reached_at: Option<Instant>,
     /// Whether the peer had a `--follow` URL at its last probe.
     pub(crate) has_upstream: bool,
     /// The impediments that the peer reported at its last probe.

@@ -5,12 +5,12 @@ use crate::cluster::{
     distributed_execution::wait_for_agreed_leader,
     harness::{
         Devnet, DevnetNode, assert_same_chain, blockraft_command, eventually, latest_block_number,
-        rpc_call, run_on_datadir, send_signal, signed_transfer, wait_for_receipt,
+        reserve_ports, rpc_call, run_on_datadir, send_signal, signed_transfer, wait_for_receipt,
     },
 };
 use alloy_primitives::{Address, B256};
 use blockraft_node::operator_api::OperatorRequestError;
-use blockraft_test_support::WAIT_TIMEOUT;
+use blockraft_test_support::{ChildProcessGuard, WAIT_TIMEOUT};
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Write},
@@ -390,4 +390,42 @@ async fn promotion_waits_for_its_node_and_the_list_shows_readiness() {
         (table.lines().filter(is_ready_voter).count() == 2).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_the_leader_has_just_dialled_does_not_count_as_dialling_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let genesis = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/devnet-3.json");
+    let port = reserve_ports(5);
+    let [leader_raft, leader_rpc, raft, rpc, closed] =
+        [0, 1, 2, 3, 4].map(|offset| format!("127.0.0.1:{}", port + offset));
+    let start = |id: &str, raft_addr: &str, rpc_addr: &str, flags: &[&str]| {
+        ChildProcessGuard::spawn(
+            blockraft_command(&["node", "--node-id", id, "--genesis", genesis])
+                .args(["--raft-addr", raft_addr, "--rpc-addr", rpc_addr])
+                .args(flags)
+                .arg("--datadir")
+                .arg(dir.path().join(id))
+                .stderr(Stdio::null()),
+        )
+    };
+
+    // Nothing listens at the leader's listed address.
+    let members = format!("1={closed}/{leader_rpc}");
+    let _leader = start("1", &leader_raft, &leader_rpc, &["--members", members.as_str()]);
+    let _learner = start("2", &raft, &rpc, &["--bootstrap", "false"]);
+    let datadir = dir.path().join("1");
+    let address = format!("2={raft}/{rpc}");
+    eventually("the node is added", WAIT_TIMEOUT, async || {
+        run_member_command(&datadir, &["add", &address]).ok()
+    })
+    .await;
+
+    let reason = eventually("the node responds", WAIT_TIMEOUT, async || {
+        let listed = run_member_command(&datadir, &["list"]).ok()?;
+        let reason = listed["members"][1]["unreadyReasons"][0].as_str()?.to_owned();
+        (reason != "it does not respond").then_some(reason)
+    })
+    .await;
+    assert_eq!(reason, "it cannot dial the leader");
 }

@@ -6,6 +6,7 @@ use super::{
     websockets::WebSocketClient,
 };
 use crate::cluster::harness::{Devnet, eventually, http_client, wait_for_receipt};
+use blockraft_primitives::limits::RPC_WEBSOCKET_READ_COUNT_MAX;
 use serde_json::{Value, json};
 
 /// Returns reads of the block with this receipt, of its state, and of ranges that include it.
@@ -108,6 +109,16 @@ async fn archive_serves_what_the_primary_has_pruned_and_only_that_gets_its_limit
         assert_eq!(post_json(&url, gzip, &json!(batch)).await, json!(expected));
         assert_eq!(socket.send_request(json!(batch)).await, json!(expected));
 
+        // These are more than a socket repeats at a time.
+        let burst_count = 4 * RPC_WEBSOCKET_READ_COUNT_MAX;
+        for _ in 0..burst_count {
+            socket.send(old_balance.clone()).await;
+        }
+        let balance = post_json(&archive, "", &old_balance).await;
+        for _ in 0..burst_count {
+            assert_eq!(socket.next_response().await, balance);
+        }
+
         let logs = &receipt["logs"];
         for (method, expected) in [
             ("eth_getFilterLogs", logs),
@@ -122,5 +133,38 @@ async fn archive_serves_what_the_primary_has_pruned_and_only_that_gets_its_limit
         net.node(2).kill();
         let response = post_json(&url, "", &old_balance).await;
         assert_eq!(response, post_json(&voter, "", &old_balance).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archive_does_not_serve_what_the_primary_refuses() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_nodes(2, dir.path(), &["--block-time", "0"], &[]);
+    let node = net.node(1);
+    node.set_env("BLOCKRAFT_BLOCKS", "128".to_owned());
+    node.set_env("BLOCKRAFT_HISTORY", "128".to_owned());
+    node.set_env("BLOCKRAFT_HTTP_API", "eth,web3,blockraft,tenderly".to_owned());
+    node.set_env("BLOCKRAFT_TEST_KEY", "the-test-key".to_owned());
+    node.restart_gracefully().await;
+
+    let [voter, archive] = [0, 1].map(|index| net.nodes[index].url.clone());
+    wait_until_ready(&voter).await;
+    wait_until_ready(&archive).await;
+    let url = start_forwarder(&[&voter, &archive]).await;
+    eventually("both members are probed", OPERATION_TIMEOUT, async || {
+        [1, 2].iter().all(|id| member_status(&url, *id)["ready"] == true).then_some(())
+    })
+    .await;
+
+    for (method, params) in [
+        ("debug_traceCall", json!([{ "to": ALICE }, "earliest"])),
+        ("ots_searchTransactionsBefore", json!([ALICE, 0, 1])),
+        ("tenderly_simulateTransaction", json!([{ "to": ALICE }, "earliest"])),
+    ] {
+        let request = json_rpc_request(method, params);
+        let refusal = post_json(&voter, "", &request).await;
+        assert!(refusal.get("error").is_some(), "{refusal}");
+        assert_ne!(post_json(&archive, "", &request).await, refusal);
+        assert_eq!(post_json(&url, "", &request).await, refusal);
     }
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::cluster::harness::{
     Devnet, blockraft_command, eventually, http_client_with_timeout, latest_block_number,
-    parse_quantity, signed_transfer,
+    parse_quantity, send_signal, signed_transfer,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{RPC_FILTER_ITEM_COUNT_MAX, RPC_FORWARDER_RETRY_TIMEOUT_MS};
@@ -141,12 +141,19 @@ async fn last_member_serves_exactly_the_reads_that_do_not_go_back() {
     }
     assert_status_says(&saw_admission, "reads of the pool have failed for");
 
-    net.node(last).kill();
+    let mut socket = WebSocketClient::connect(&saw_block, "/").await;
+    send_signal(net.node(last).pid, "STOP");
     eventually("the member is down", OPERATION_TIMEOUT, async || {
         let (_, page) = http_get(&format!("{saw_block}/forwarder/status")).ok()?;
         (!page.contains(r#""running":true"#)).then_some(())
     })
     .await;
+    let started_at = Instant::now();
+    let response = socket.send_request(json_rpc_request("eth_blockNumber", json!([]))).await;
+    assert_eq!(response["error"]["message"], "no member of the cluster is available");
+    assert!(started_at.elapsed() < PROMPT_RESPONSE_TIME_MAX);
+
+    net.node(last).kill();
     assert_refused_at_once(&saw_block, "latest", "is available").await;
     assert_status_says(&saw_block, "reads of the chain have failed for");
 
