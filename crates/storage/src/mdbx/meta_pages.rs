@@ -68,7 +68,7 @@ struct MetaPage<'a> {
 
 impl MetaPages {
     /// Reads the meta pages. Returns `None` for a missing or unrecognised file, which is left to
-    /// MDBX. What a short file lacks is read as zeros.
+    /// MDBX. A short file is padded with zeros.
     #[expect(clippy::disallowed_methods, reason = "a rollback changes a file of MDBX in place")]
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         let file = match File::options().read(true).write(true).open(path) {
