@@ -8,7 +8,7 @@
 //! - `observe/`: metrics; stage times and executing members of recent blocks.
 //! - `peers/`: every kind of message between members (`wire_messages.rs`), one client,
 //!   `PeerClient::request_from_leader` and the read barrier.
-//! - `compat/`: the refusal of members below cluster version 6, and the comparison of chains that
+//! - `compat/`: the refusal of members below cluster version 7, and the comparison of chains that
 //!   predate version 5.
 //! - `sharing/`: sends execution and sender recovery to other members.
 //! - `chain/`: performs the steps of entries (`apply_log_entry.rs`), executes planned blocks,

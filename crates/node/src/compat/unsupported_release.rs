@@ -1,4 +1,4 @@
-//! Recognition of members that do not support cluster version 6, and so cannot share a cluster with
+//! Recognition of members that do not support cluster version 7, and so cannot share a cluster with
 //! this release.
 //!
 //! Their handshake is the current one. They are recognised by their response to a probe (850412d
@@ -61,8 +61,8 @@ pub(crate) fn respond_to_status(store: &Store, cluster: &ClusterStatus) -> PeerR
 /// Returns the reason for which a member is refused, with the two ways to upgrade it.
 pub(crate) fn unsupported_release_message(member: NodeId) -> String {
     format!(
-        "node {} runs a release before 0.5.0, which cannot share a cluster with this one: upgrade the cluster to \
-         0.5.0 first (docs/operate/upgrade.md has the steps), or stop all members and upgrade them together",
+        "node {} runs a release before 0.6.0, which cannot share a cluster with this one: upgrade the cluster to \
+         0.6.0 first (docs/operate/upgrade.md has the steps), or stop all members and upgrade them together",
         node_number_from_raft_id(member)
     )
 }

@@ -508,7 +508,7 @@ mod tests {
         let fault = |table: &PeerTable| {
             table.readiness(&raft_status(Some(2)), requested_at, position).fault
         };
-        assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.5.0"));
+        assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.6.0"));
         table.sync.record_response(
             LeaderProgressResponse { leader: 2, requested_at, position },
             position,

@@ -200,7 +200,7 @@ mod tests {
                 Some("without later"),
                 2,
             ),
-            ("before the window", old.clone(), Some(true), Some("to 0.5.0"), 2),
+            ("before the window", old.clone(), Some(true), Some("to 0.6.0"), 2),
             ("before the window, and silent", old.clone(), None, Some("stop all members"), 2),
         ] {
             let required_features = (1, serde_json::from_str(r#"["settings","later"]"#).unwrap());

@@ -206,16 +206,21 @@ mod tests {
             impediments: WriteImpediments::default(),
             readiness: None,
         };
-        let supported = MemberHealthResponse { condition: CONDITION, details: Some(details) };
-        for (name, response) in [("response", unsupported), ("response_with_details", supported)] {
+        let mut detailed = MemberHealthResponse { condition: CONDITION, details: Some(details) };
+        for (name, response) in [("response", &unsupported), ("response_with_details", &detailed)] {
             wire_messages::assert_golden_bytes(PeerMessageKind::Fitness, name, &response.encode());
+        }
+
+        // Only the details of a supported release are decoded.
+        detailed.details.as_mut().unwrap().capabilities = ReleaseCapabilities::local().clone();
+        for response in [unsupported, detailed] {
             assert_eq!(HealthProbe::decode_response(response.encode()), Ok(response));
         }
     }
 
     #[test]
-    fn release_without_cluster_version_6_has_no_details() {
-        let details = br#"{"capabilities":["settings","cluster version V5"],"leads":true}"#;
+    fn release_without_cluster_version_7_has_no_details() {
+        let details = br#"{"capabilities":["settings","cluster version V6"],"leads":true}"#;
         let bytes = [&wire_messages::to_postcard(&CONDITION)[..], details].concat();
         assert_eq!(
             HealthProbe::decode_response(bytes.into()),

@@ -22,8 +22,8 @@ const SETTINGS_FEATURE: &str = "settings";
 /// exclude a member that does not report them.
 const NAMED_FEATURES: [&str; 3] = [SETTINGS_FEATURE, "follow", "foreign rules"];
 /// The cluster version that a member must support to share a cluster with this release.
-const OLDEST_SUPPORTED_VERSION: ClusterVersion = ClusterVersion::V6;
-/// The features of release 0.5.0, one per line. Every member that is not refused has them.
+const OLDEST_SUPPORTED_VERSION: ClusterVersion = ClusterVersion::V7;
+/// The features of release 0.6.0, one per line. Every member that is not refused has them.
 const OLDEST_SUPPORTED_FEATURES: &str = include_str!("../compat/oldest_supported_features.txt");
 
 /// A set of named protocol features that a release supports, or that the log requires.
@@ -222,8 +222,8 @@ mod tests {
             (Change(SettingsChange { install_contracts: true, ..Default::default() }), None),
             (Change(hardfork_change("amsterdamTime", Some(9))), None),
             (Change(hardfork_change("laterTime", Some(9))), Some("laterTime")),
-            (Version(ClusterVersion::V6), None),
-            (Version(ClusterVersion::V7), Some("cluster version V7")),
+            (Version(ClusterVersion::V7), None),
+            (Version(ClusterVersion::V8), Some("cluster version V8")),
         ] {
             let needed = ReleaseCapabilities::required_for_entry(&content);
             assert!(
@@ -243,11 +243,11 @@ mod tests {
     }
 
     #[test]
-    fn release_is_supported_from_cluster_version_6_on() {
+    fn release_is_supported_from_cluster_version_7_on() {
         let release = |features| serde_json::from_str::<ReleaseCapabilities>(features).unwrap();
         assert!(ReleaseCapabilities::local().is_supported_release());
-        assert!(release(r#"["cluster version V6"]"#).is_supported_release());
-        assert!(!release(r#"["settings","cluster version V5"]"#).is_supported_release());
+        assert!(release(r#"["cluster version V7"]"#).is_supported_release());
+        assert!(!release(r#"["settings","cluster version V6"]"#).is_supported_release());
     }
 
     #[test]
@@ -255,11 +255,11 @@ mod tests {
         let oldest =
             ReleaseCapabilities([SETTINGS_FEATURE.to_owned()].into()).with_implied_features();
         let record = StoredClusterSettings {
-            version: ClusterVersion::V7,
+            version: ClusterVersion::V8,
             ..StoredClusterSettings::default()
         };
         let needed = ReleaseCapabilities::required_by_settings(&record);
-        assert_eq!(oldest.missing_features(&needed).as_deref(), Some("cluster version V7"));
+        assert_eq!(oldest.missing_features(&needed).as_deref(), Some("cluster version V8"));
         assert_eq!(ReleaseCapabilities::local().missing_features(&needed), None);
     }
 

@@ -8,7 +8,7 @@ mod ordinary_files;
 
 use super::{
     harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
-    upgrade::{RELEASE_0_5_0, release_binary},
+    upgrade::{NEWEST_UNSUPPORTED_RELEASE, release_binary},
 };
 use alloy_primitives::{Address, B256, hex};
 use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
@@ -214,16 +214,18 @@ fn last_loaded_block_has_the_accounts_despite_interval_mining() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_are_loaded_only_once_every_member_can_record_them() {
-    let Some(previous) = release_binary(RELEASE_0_5_0) else { return };
+    let Some(previous) = release_binary(NEWEST_UNSUPPORTED_RELEASE) else { return };
     let dir = tempfile::tempdir().unwrap();
     let (_, dump) = write_anvil_state(dir.path());
     let mut net = Devnet::start_program(&previous, 3, &dir.path().join("net"), &["-b", "0"], &[]);
-    net.node(1).restart_gracefully().await;
-    let rpc = RpcClient::localhost(net.node(1).url.rsplit_once(':').unwrap().1.parse().unwrap());
+    // The upgraded majority refuses node 3, which keeps the cluster at version 6.
+    net.node(1).stop().await;
+    net.node(1).restart();
+    net.node(2).restart_gracefully().await;
+    let rpc = RpcClient::new(&net.node(2).url);
     assert!(rpc.try_call("anvil_loadState", dump.clone()).unwrap_err().contains("on all members"));
     assert_eq!(rpc.call("eth_blockNumber", json!([])), "0x0");
 
-    net.node(2).restart_gracefully().await;
     net.node(3).restart_gracefully().await;
     rpc.call("anvil_loadState", dump);
     assert!(rpc.try_call("anvil_rollback", json!([1])).unwrap_err().contains("not available"));

@@ -23,13 +23,14 @@ use std::{
 pub(super) const PREVIOUS_RELEASE: &str = "7ec52a21";
 /// The commit of the oldest release from which a rolling upgrade is supported, 0.6.0.
 pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "065b41a5";
-/// The commit of release 0.5.0, whose members this version still accepts.
-pub(super) const RELEASE_0_5_0: &str = "6c03526a";
+/// The commit of the newest release whose members are refused, 0.5.0.
+pub(super) const NEWEST_UNSUPPORTED_RELEASE: &str = "6c03526a";
 /// The releases whose programs every run of the tests needs. Only a full run tests older ones.
-const RECENT_RELEASES: [&str; 3] = [PREVIOUS_RELEASE, OLDEST_SUPPORTED_RELEASE, RELEASE_0_5_0];
+const RECENT_RELEASES: [&str; 3] =
+    [PREVIOUS_RELEASE, OLDEST_SUPPORTED_RELEASE, NEWEST_UNSUPPORTED_RELEASE];
 /// The commits of the releases whose members are refused.
-const UNSUPPORTED_RELEASES: [&str; 6] =
-    ["850412d", "86d84a7", "aead74f", "dfeb786", "507ed04", "c066b0ac"];
+const UNSUPPORTED_RELEASES: [&str; 7] =
+    ["850412d", "86d84a7", "aead74f", "dfeb786", "507ed04", "c066b0ac", NEWEST_UNSUPPORTED_RELEASE];
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the program of a release, or reports why the test does not run. `BLOCKRAFT_PREVIOUS`
@@ -134,14 +135,6 @@ async fn rolling_upgrade_and_tls_rollout_keep_the_cluster_available() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_from_the_oldest_supported_release_keeps_the_cluster_available() {
     upgrade_under_load(OLDEST_SUPPORTED_RELEASE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_release_0_5_0_keeps_the_cluster_available() {
-    if is_left_to_full_run("the whole test, which repeats that of two later releases") {
-        return;
-    }
-    upgrade_under_load(RELEASE_0_5_0).await;
 }
 
 async fn upgrade_under_load(commit: &str) {
@@ -253,7 +246,7 @@ async fn assert_release_is_refused(commit: &str) {
     let status = async || rpc_call(&first, "blockraft_status", vec![]).await.ok();
     let fault = async || Some(status().await?["fault"].as_str()?.to_owned());
     let fault = eventually("the old members are refused", POLL_TIMEOUT, fault).await;
-    assert!(fault.contains("to 0.5.0") && fault.contains("stop all members"), "{fault}");
+    assert!(fault.contains("to 0.6.0") && fault.contains("stop all members"), "{fault}");
     acknowledged.push(send_first_transfer(&mut net, 2, 1).await);
     assert!(status().await.unwrap()["leader"].is_null());
 
@@ -268,7 +261,7 @@ async fn assert_release_is_refused(commit: &str) {
     .await;
     let refused =
         run_on_datadir(&datadir, &["settings", "set", "--gas-limit", "200000000"]).unwrap_err();
-    assert!(refused.starts_with("node 3 runs a release before 0.5.0"), "{refused}");
+    assert!(refused.starts_with("node 3 runs a release before 0.6.0"), "{refused}");
     let old = net.node(3).client();
     assert!(latest_block_number(&old).await < latest_block_number(&first).await);
 
@@ -316,6 +309,11 @@ async fn member_running_unsupported_release_507ed04_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_running_unsupported_release_c066b0ac_is_rejected() {
     assert_release_is_refused("c066b0ac").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_running_unsupported_release_6c03526a_is_rejected() {
+    assert_release_is_refused(NEWEST_UNSUPPORTED_RELEASE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::cluster::{
     harness::{Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer},
-    upgrade::{OLDEST_SUPPORTED_RELEASE, RELEASE_0_5_0, release_binary},
+    upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
@@ -123,16 +123,7 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_of_the_oldest_supported_release_work_behind_the_cluster_address() {
-    check_mixed_members_behind_the_cluster_address(OLDEST_SUPPORTED_RELEASE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn members_of_release_0_5_0_work_behind_the_cluster_address() {
-    check_mixed_members_behind_the_cluster_address(RELEASE_0_5_0).await;
-}
-
-async fn check_mixed_members_behind_the_cluster_address(commit: &str) {
-    let Some(previous) = release_binary(commit) else { return };
+    let Some(previous) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_program(&previous, 3, dir.path(), &["--block-time", "0"], &[]);
     let upgraded = net.leader % 3 + 1;

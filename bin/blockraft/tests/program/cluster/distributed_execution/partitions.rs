@@ -9,7 +9,7 @@ use crate::cluster::{
         signed_transfer, wait_for_receipt,
     },
     serial_reexecution,
-    upgrade::{OLDEST_SUPPORTED_RELEASE, PREVIOUS_RELEASE, RELEASE_0_5_0, release_binary},
+    upgrade::{OLDEST_SUPPORTED_RELEASE, PREVIOUS_RELEASE, release_binary},
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
@@ -298,11 +298,6 @@ async fn all_members_share_execution_with_the_previous_release_mixed_in() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_share_execution_with_the_oldest_supported_release_mixed_in() {
     check_work_sharing_during_upgrade(OLDEST_SUPPORTED_RELEASE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_members_share_execution_with_release_0_5_0_mixed_in() {
-    check_work_sharing_during_upgrade(RELEASE_0_5_0).await;
 }
 
 /// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
