@@ -248,16 +248,10 @@ impl SettingsService {
     }
 
     /// Returns a settings entry for each cluster version that the cluster lacks, oldest first.
-    /// Every member that takes part supports version 5.
+    /// Every member that takes part supports version 7.
     fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
         let current = self.chain.store.settings().cluster_version();
-        let versions = [
-            ClusterVersion::V5,
-            ClusterVersion::V6,
-            ClusterVersion::V7,
-            ClusterVersion::V8,
-            ClusterVersion::V9,
-        ];
+        let versions = [ClusterVersion::V7, ClusterVersion::V8, ClusterVersion::V9];
         let missing = versions.into_iter().filter(|version| *version > current);
         missing.map(SettingsEntryContent::Version).collect()
     }

@@ -23,8 +23,8 @@ pub enum ClusterVersion {
     /// From this version on, every leader logs a random id for its term, and members execute a
     /// sender's transactions for the leader without depending on their order.
     V5,
-    /// From this version on, every member runs release 0.5.0 or later, so its execution outcomes
-    /// are exact for the largest balances and for creations by impersonated senders.
+    /// From this version on, a block may destroy one of its senders, and a development chain has a
+    /// faucet and logs its instance id.
     V6,
     /// From this version on, a development chain records the blocks that were loaded without their
     /// states, and unsigned transactions in them keep their saved hashes.

@@ -14,14 +14,9 @@ impl ExecutionJobId {
     /// it.
     pub(crate) const PROBE_BIT: u64 = 1 << 63;
 
-    /// The bit of a job id that requests outcomes in the current format. Leaders before cluster
-    /// version 6 never set it, and use bit 62 for the format of 0.4.0.
+    /// The bit that every job's id has. Members of releases up to 0.7.0 refuse a work unit without
+    /// it.
     pub(crate) const CURRENT_OUTCOMES_BIT: u64 = 1 << 61;
-
-    /// Returns whether the job's leader can decode this release's outcomes.
-    pub(crate) const fn accepts_current_outcomes(self) -> bool {
-        self.0 & Self::CURRENT_OUTCOMES_BIT != 0
-    }
 
     /// Returns whether the job only checks that members respond, so that its results are discarded.
     pub const fn is_probe(self) -> bool {

@@ -275,9 +275,6 @@ impl WorkUnitFencingGuard {
     /// distribute a payload: only cluster and parent must match, and the parent may lie below the
     /// head.
     pub fn check(&mut self, unit: &WorkUnit, position: &ExecutorNodeStatus) -> WorkUnitAcceptance {
-        if !unit.id.job.accepts_current_outcomes() {
-            return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Failed);
-        }
         let fence = &unit.id.fence;
         let pool_index = match &unit.task {
             WorkUnitTask::Payload(_) => return check_payload_fence(fence, position),
@@ -372,12 +369,7 @@ mod tests {
             epoch: 3,
         };
         let mut unit = WorkUnit {
-            id: WorkUnitId {
-                fence,
-                job: ExecutionJobId(ExecutionJobId::CURRENT_OUTCOMES_BIT),
-                share: 0,
-                attempt: 1,
-            },
+            id: WorkUnitId { fence, job: ExecutionJobId(0), share: 0, attempt: 1 },
             task: WorkUnitTask::Pool(PoolExecutionTask {
                 timestamp: 7,
                 fee_recipient: Address::ZERO,
@@ -485,16 +477,5 @@ mod tests {
         let foreign = unit(|u| (u.id.fence.cluster, u.id.fence.term) = (B256::ZERO, 99));
         assert!(matches!(guard.check(&foreign, &position()), WorkUnitAcceptance::Refuse(_)));
         assert_eq!(guard.check(&unit(|_| {}), &position()), WorkUnitAcceptance::Run);
-    }
-
-    #[test]
-    fn work_unit_of_a_leader_before_cluster_version_6_is_refused() {
-        for job in [7, 7 | 1 << 62, 7 | 1 << 62 | ExecutionJobId::PROBE_BIT] {
-            let unit = unit(|unit| unit.id.job = ExecutionJobId(job));
-            assert_eq!(
-                WorkUnitFencingGuard::default().check(&unit, &position()),
-                WorkUnitAcceptance::Refuse(WorkUnitRefusal::Failed)
-            );
-        }
     }
 }

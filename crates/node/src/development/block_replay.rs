@@ -8,9 +8,7 @@ use crate::{
 };
 use alloy_primitives::{B256, keccak256};
 use blockraft_api::{BlockReplayResult, MemberBlockReplayStats};
-use blockraft_primitives::{
-    ClusterVersion, limits::REPLAY_BLOCK_BYTES_MAX, node_number_from_raft_id,
-};
+use blockraft_primitives::{limits::REPLAY_BLOCK_BYTES_MAX, node_number_from_raft_id};
 use blockraft_raft::{PeerHandlerError, TaskSpawner};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -111,10 +109,7 @@ impl BlockReplayService {
         }
         let run = move || {
             let distributor = self.distributor.lock();
-            // The outcomes of members of earlier releases cannot be used.
-            let version = self.builder.chain.store.settings().cluster_version();
-            let workers = if version < ClusterVersion::V6 { Vec::new() } else { voters.clone() };
-            distributor.set_remote_voters(workers);
+            distributor.set_remote_voters(voters.clone());
             let (mut round, assignments) =
                 self.builder.replay_staged_block(hash, &distributor, status.id)?;
             let mut parts: BTreeMap<u64, Vec<usize>> =

@@ -11,7 +11,7 @@ use super::{
 use crate::compat::unsupported_release;
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSamples};
-use blockraft_primitives::{ClusterVersion, NodeId, node_number_from_raft_id};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -115,14 +115,6 @@ impl PeerTable {
         }
         };
         self.rows.iter().filter_map(|(id, row)| Some((*id, reason(*id, row)?))).collect()
-    }
-
-    /// Returns whether a peer has reported that its release supports a cluster version.
-    pub(crate) fn supports(&self, peer: NodeId, version: ClusterVersion) -> bool {
-        matches!(
-            self.rows.get(&peer).and_then(|row| row.release.as_ref()),
-            Some(PeerVersionCompatibility::Supported(features)) if features.has_version(version)
-        )
     }
 
     /// Returns whether a peer runs a release too old to share a cluster with this one.

@@ -89,12 +89,8 @@ impl ReleaseCapabilities {
 
     /// Returns whether a release with these features can share a cluster with this one.
     pub(crate) fn is_supported_release(&self) -> bool {
-        self.has_version(OLDEST_SUPPORTED_VERSION)
-    }
-
-    /// Returns whether a release with these features supports a cluster version.
-    pub(crate) fn has_version(&self, version: ClusterVersion) -> bool {
-        required_version_feature(version).is_none_or(|feature| self.has_feature(&feature))
+        required_version_feature(OLDEST_SUPPORTED_VERSION)
+            .is_none_or(|name| self.has_feature(&name))
     }
 
     /// Returns this set plus the features that it implies: once the log has a settings entry, every

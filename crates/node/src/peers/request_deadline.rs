@@ -1,8 +1,7 @@
 //! Carries the [`RequestDeadline`] of a client's request to the leader, and enforces it there.
 //!
 //! The sender first reads the leader's clock, and then wraps its request with the deadline on that
-//! clock. A leader of an earlier release refuses the first message, and gets the plain request.
-//! Signed transactions reuse the last reading, so their deadline costs no round trip.
+//! clock. Signed transactions reuse the last reading, so their deadline costs no round trip.
 
 use super::{
     MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
@@ -145,8 +144,9 @@ impl PeerClient {
                 let deadline = reading.to_remote_time(deadline.expires_at());
                 self.request(leader, &RequestWithDeadline { deadline, request }).await
             }
-            Err(PeerRequestError::Refused(_)) => self.request(leader, request).await,
-            Err(PeerRequestError::NoResponse(error)) => Err(PeerRequestError::NotSent(error)),
+            Err(PeerRequestError::Refused(error) | PeerRequestError::NoResponse(error)) => {
+                Err(PeerRequestError::NotSent(error))
+            }
             Err(error) => Err(error),
         }
     }

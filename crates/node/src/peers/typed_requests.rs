@@ -39,8 +39,7 @@ pub(crate) struct TxAdmissionConditions {
     pub(crate) needs_unused_nonce: bool,
 }
 
-/// A submission with [`TxAdmissionConditions::needs_unused_nonce`]. Leaders before release 0.5.0
-/// refuse the message.
+/// A submission with [`TxAdmissionConditions::needs_unused_nonce`].
 struct UnusedNonceSubmission<'a>(&'a TxAdmissionBatch);
 
 impl TypedPeerRequest for UnusedNonceSubmission<'_> {
@@ -157,11 +156,7 @@ impl PeerClient {
         let deadline = conditions.deadline.as_ref();
         if conditions.needs_unused_nonce {
             let request = UnusedNonceSubmission(&batch);
-            match self.request_with_deadline(leader, &request, deadline).await {
-                // A leader of an earlier release has not executed it, and gets a plain submission.
-                Err(PeerRequestError::Refused(_)) => {}
-                response => return response,
-            }
+            return self.request_with_deadline(leader, &request, deadline).await;
         }
         self.request_with_cached_clock(leader, &PeerRequest::SubmitTransactions(batch), deadline)
             .await

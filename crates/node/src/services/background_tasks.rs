@@ -56,9 +56,7 @@ use crate::{
 use blockraft_api::{ClusterStatus, TxSubmission};
 use blockraft_execution::TxTimeoutWatchdog;
 use blockraft_membership::ClientActivityCounters;
-use blockraft_primitives::{
-    ClusterVersion, limits::TX_SUBMISSION_QUEUE_LEN_MAX, node_number_from_raft_id,
-};
+use blockraft_primitives::{limits::TX_SUBMISSION_QUEUE_LEN_MAX, node_number_from_raft_id};
 use blockraft_raft::{MemberAddresses, RaftNode, TaskSpawner};
 use std::{
     collections::BTreeSet,
@@ -412,9 +410,7 @@ impl TaskLauncher<'_> {
         let options = &self.config.block_production;
         let spawner = self.spawner;
         let threads = self.builder.thread_count();
-        let monitor = self.monitor.clone();
         let watcher = SchedulerEventSource {
-            is_upgraded: Box::new(move |id| monitor.lock_table().supports(id, ClusterVersion::V6)),
             raft_status: self.peers.raft.status(),
             head_changes: self.chain.head_history.updates.subscribe(),
             store: self.chain.store.clone(),

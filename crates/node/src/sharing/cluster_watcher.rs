@@ -1,7 +1,7 @@
 //! Watches the inputs of work distribution: leadership, members and applied blocks.
 
 use blockraft_api::HeadChangeNotification;
-use blockraft_primitives::{ClusterVersion, NodeId};
+use blockraft_primitives::NodeId;
 use blockraft_raft::RaftStatus;
 use blockraft_scheduler::ExecutionJobEvent;
 use blockraft_storage::Store;
@@ -16,8 +16,6 @@ pub(crate) struct SchedulerEventSource {
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
     pub(crate) head_changes: broadcast::Receiver<HeadChangeNotification>,
     pub(crate) store: Store,
-    /// Returns whether a member's release supports cluster version 6, as far as this node knows.
-    pub(crate) is_upgraded: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
 }
 
 impl SchedulerEventSource {
@@ -27,17 +25,13 @@ impl SchedulerEventSource {
         let mut height = None;
         let mut predecessor = None;
         loop {
-            let ((leader_term, mut peers), unresponsive) = {
+            let ((leader_term, peers), unresponsive) = {
                 let status = self.raft_status.borrow_and_update();
                 (
                     leader_term_and_remote_voters(&status, node_id),
                     unresponsive_previous_leader(&status),
                 )
             };
-            // The outcomes of earlier releases may lack a read, so their members get no work.
-            if self.store.settings().cluster_version() < ClusterVersion::V6 {
-                peers.retain(|peer| (self.is_upgraded)(*peer));
-            }
 
             let latest = Some((leader_term, peers));
             // This precedes the role, which lets the first block be planned.
