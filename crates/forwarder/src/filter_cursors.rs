@@ -144,8 +144,7 @@ impl FilterLease {
         (polls, records)
     }
 
-    /// Records the effects of a response. Polls count only if the client `is_connected`. A member
-    /// before release 0.6.0 returns no cursors, and keeps the position itself.
+    /// Records the effects of a response. Polls count only if the client `is_connected`.
     pub(super) fn deliver(
         self,
         request: &[u8],

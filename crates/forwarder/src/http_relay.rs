@@ -8,7 +8,7 @@ use super::{
     member_connections::{
         MemberHttpConnection, RpcForwarderBackends, has_connection_close, position_miss,
     },
-    member_websocket::{MemberWebSocket, knows_positions},
+    member_websocket::MemberWebSocket,
     proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
     request_attempts::{AttemptFailure, RequestAttempts},
     routing::{ForwarderRouting, Route},
@@ -27,8 +27,8 @@ use blockraft_rpc_transport::{
     idempotent_requests::{ReadScope, RequestClass, fail_all_calls},
     protocol::{
         CONSISTENCY_HEADER, CURSORS_HEADER, FORWARDER_STATUS_PATH, MIN_BLOCK_HEADER,
-        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, PositionMiss, RESUMABLE_HEADER,
-        RETRY_HEADER, STAMP_HEADER, from_json_header, to_json_header,
+        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, RESUMABLE_HEADER, RETRY_HEADER,
+        STAMP_HEADER, from_json_header, to_json_header,
     },
     pruned_history::may_have_gap_in_large_response,
     request_body::{HttpRequest, RequestBuffer},
@@ -69,7 +69,6 @@ struct AcceptedWebSocketHandshake {
     member: usize,
     generation: Option<u64>,
     upgrade: OnUpgrade,
-    knows_positions: bool,
 }
 
 /// A member's response to an attempt.
@@ -124,10 +123,9 @@ impl HttpRelay {
     pub(super) async fn serve_websocket(&self) {
         let upgrades = (self.client.upgrade.lock().take(), self.websocket.lock().take());
         let (Some(client), Some(accepted)) = upgrades else { return };
-        let AcceptedWebSocketHandshake { request, member, generation, upgrade, knows_positions } =
-            accepted;
+        let AcceptedWebSocketHandshake { request, member, generation, upgrade } = accepted;
         let (Ok(client), Ok(socket)) = (client.await, upgrade.await) else { return };
-        let member_socket = MemberWebSocket { member, generation, knows_positions, socket };
+        let member_socket = MemberWebSocket { member, generation, socket };
         websocket_bridge::bridge_websocket(
             self.members.clone(),
             self.client.clone(),
@@ -304,12 +302,6 @@ impl HttpRelay {
 
             let min_position =
                 attempts.prepare(&self.members.routing.borrow(), connection.generation);
-            if min_position.is_some()
-                && !connection.knows_positions
-                && !connection.pass_read_barrier().await.ok_or(AttemptFailure::NotSent)?
-            {
-                return Err(AttemptFailure::Missed(PositionMiss::Behind));
-            }
 
             // Check liveness first, so that the only attempt of an unrepeatable request is not
             // spent on a member that failed after its last probe.
@@ -412,17 +404,12 @@ impl HttpRelay {
         request: &Request<Bytes>,
         mut response: Response<Incoming>,
     ) -> HttpResponse {
-        let knows_positions = knows_positions(response.headers());
-        if response.headers_mut().remove(RESUMABLE_HEADER).is_none() {
-            let text = "WebSockets at the cluster address need members of release 0.4.0 or later\n";
-            return new_http_response(StatusCode::BAD_GATEWAY, "text/plain", text);
-        }
+        response.headers_mut().remove(RESUMABLE_HEADER);
         *self.websocket.lock() = Some(AcceptedWebSocketHandshake {
             request: request.clone().map(drop),
             member,
             generation: connection.generation,
             upgrade: hyper::upgrade::on(&mut response),
-            knows_positions,
         });
         response.map(|_| HttpResponseBody::default())
     }

@@ -31,7 +31,7 @@ pub(super) struct RequestIdDeadlineIssuer {
 
 #[derive(Default)]
 struct MemberRequestDeadlines {
-    /// The last sample of the member's clock; `None` for a member of an earlier release.
+    /// The last sample of the member's clock; `None` until a probe has read it.
     clock: Option<RemoteClockReading>,
     are_enforced: bool,
     /// The sequence numbers of the requests whose deadlines health probes keep extending; see

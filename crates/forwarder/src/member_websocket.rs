@@ -4,16 +4,13 @@
 use super::member_connections::RpcForwarderBackends;
 use blockraft_rpc_transport::{
     connections::ClientConnection,
-    protocol::{
-        ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS,
-        prepend_control_line, take_control_line,
-    },
+    protocol::{ForwarderControlLine, MemberControlLine, prepend_control_line, take_control_line},
     websocket::{CLOSE_INTERNAL_ERROR, CLOSE_SERVICE_RESTART, CloseFrame},
     websocket_frames::{IncomingWebSocketMessage, WebSocketReader},
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FutureExt};
-use http::{HeaderMap, Request, StatusCode};
+use http::{Request, StatusCode};
 use http_body_util::Full;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -29,8 +26,6 @@ pub(super) struct MemberWebSocket {
     pub(super) member: usize,
     /// The generation in which this WebSocket was opened.
     pub(super) generation: Option<u64>,
-    /// Whether the member waits for log positions, as it does from release 0.6.0 on.
-    pub(super) knows_positions: bool,
     pub(super) socket: Upgraded,
 }
 
@@ -45,7 +40,6 @@ pub(super) enum MemberHandshakeError {
 /// Sends and receives the messages of a [`MemberWebSocket`].
 pub(super) struct MemberMessageStream {
     pub(super) member: usize,
-    pub(super) knows_positions: bool,
     reader: WebSocketReader<ReadHalf<TokioIo<Upgraded>>>,
     /// The queue of frames to write to the member. Their number is bounded by the requests and
     /// subscriptions, whose bytes they share.
@@ -77,7 +71,7 @@ impl MemberWebSocket {
         let mut connection =
             members.acquire_connection(member).await.ok_or(MemberHandshakeError::Unavailable)?;
         // A subscription's cursor is a bare index, which is valid only in the log that was shown.
-        if resumes_subscriptions && connection.knows_positions {
+        if resumes_subscriptions {
             let reached = members.wait_for_shown_chain(member, &mut connection).await;
             reached.ok_or(MemberHandshakeError::Unavailable)?;
         }
@@ -87,10 +81,9 @@ impl MemberWebSocket {
         let response = response.ok_or(MemberHandshakeError::Unavailable)?;
         match response.status() {
             StatusCode::SWITCHING_PROTOCOLS => {
-                let knows_positions = knows_positions(response.headers());
                 let socket = hyper::upgrade::on(response).await;
                 let socket = socket.map_err(|_| MemberHandshakeError::Unavailable)?;
-                Ok(Self { member, generation: connection.generation, knows_positions, socket })
+                Ok(Self { member, generation: connection.generation, socket })
             }
             status if status.is_client_error() => Err(MemberHandshakeError::Refused(status)),
             _ => Err(MemberHandshakeError::Unavailable),
@@ -105,7 +98,6 @@ impl MemberMessageStream {
         let (frames, queued) = mpsc::unbounded_channel();
         Self {
             member: socket.member,
-            knows_positions: socket.knows_positions,
             reader: WebSocketReader::for_server_peer(reader, client),
             frames,
             writing: write_frames_to_member(BufWriter::new(writer), queued).boxed().fuse(),
@@ -158,11 +150,6 @@ impl MemberMessageStream {
             }
         }
     }
-}
-
-/// Returns whether the member that has accepted a handshake with these headers knows positions.
-pub(super) fn knows_positions(headers: &HeaderMap) -> bool {
-    headers.get(RESUMABLE_HEADER).is_some_and(|version| version == RESUMABLE_WITH_POSITIONS)
 }
 
 /// Returns the reason to end a WebSocket whose member has violated the protocol.

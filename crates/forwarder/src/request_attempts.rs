@@ -158,7 +158,7 @@ impl RequestAttempts {
     }
 
     /// Prepares an attempt on a connection of `generation`, and returns the position that its
-    /// member needs. A member of release 0.5.0 must pass a read barrier instead.
+    /// member needs.
     pub(super) fn prepare(
         &mut self,
         routing: &ForwarderRouting,

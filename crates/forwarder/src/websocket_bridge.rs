@@ -160,17 +160,11 @@ struct WebSocketBridge {
 /// The progress of the pings on the forwarder's WebSocket to the primary.
 #[derive(Default)]
 struct MemberPings {
-    /// The sequence number of the last request that arrived before a read barrier that has passed.
-    barrier_sequence: Option<u64>,
-    /// The ping to the member that must be acknowledged before the waiting requests are sent.
-    pending: Option<PendingPing>,
+    /// The sequence number of the last request that arrived before the running ping. No request is
+    /// sent until the member has acknowledged that ping.
+    pending_sequence: Option<u64>,
     /// The sequence number of the last request that arrived before an acknowledged ping.
     confirmed_sequence: Option<u64>,
-}
-
-struct PendingPing {
-    has_barrier: bool,
-    last_sequence: Option<u64>,
 }
 
 /// A client that closes its socket abandons the writes that are still running.
@@ -293,16 +287,15 @@ impl WebSocketBridge {
         }
     }
 
-    /// Sends the client's waiting requests to the member, in order. A ping comes first if the
-    /// member cannot wait for a position, and before a request that has only one attempt, which
-    /// is not spent on a member that failed after its last probe.
+    /// Sends the client's waiting requests to the member, in order. A ping precedes a request that
+    /// has only one attempt, which is not spent on a member that failed after its last probe.
     fn send_unsent(
         &mut self,
         stream: &MemberMessageStream,
         pings: &mut MemberPings,
         routing: &ForwarderRouting,
     ) {
-        while pings.pending.is_none()
+        while pings.pending_sequence.is_none()
             && let Some(mut request) = self.unsent.pop_front()
         {
             if request.attempts.is_write()
@@ -319,20 +312,16 @@ impl WebSocketBridge {
             }
 
             let sequence = request.attempts.sequence();
-            let min_position = request.attempts.prepare(routing, self.generation);
-            let barrier = min_position.is_some()
-                && !stream.knows_positions
-                && Some(sequence) > pings.barrier_sequence;
             let is_confirmed = Some(sequence) <= pings.confirmed_sequence;
-            if barrier || !(request.attempts.may_repeat() || is_confirmed) {
+            if !request.attempts.may_repeat() && !is_confirmed {
                 self.unsent.push_front(request);
-                let last_sequence = self.unsent.iter().map(|it| it.attempts.sequence()).max();
-                pings.pending = Some(PendingPing { has_barrier: barrier, last_sequence });
-                return stream.send(ForwarderControlLine::Ping { barrier }, Bytes::new());
+                pings.pending_sequence = self.unsent.iter().map(|it| it.attempts.sequence()).max();
+                return stream.send(ForwarderControlLine::Ping { barrier: false }, Bytes::new());
             }
 
+            let min_position = request.attempts.prepare(routing, self.generation);
             let stamp = request.attempts.start(&self.members.stamp_issuer, stream.member);
-            let line = match min_position.filter(|_| stream.knows_positions) {
+            let line = match min_position {
                 Some(min_position) => ForwarderControlLine::RequestAt(stamp, min_position),
                 None => ForwarderControlLine::Request(stamp),
             };
@@ -413,22 +402,9 @@ impl WebSocketBridge {
                 let close = CloseFrame::new(CLOSE_TRY_AGAIN_LATER, &reason);
                 return Err(MemberSocketEndReason::Close(close));
             }
-            MemberControlLine::Pong { passed_barrier } => {
-                let ping = pings.pending.take().ok_or_else(malformed_message)?;
-                pings.confirmed_sequence = ping.last_sequence;
-                if passed_barrier {
-                    pings.barrier_sequence = ping.last_sequence;
-                } else if ping.has_barrier {
-                    let failure = AttemptFailure::Missed(PositionMiss::Behind);
-                    for request in &mut self.unsent {
-                        request.attempts.record_failure(
-                            &self.members,
-                            member,
-                            failure,
-                            &request.body,
-                        );
-                    }
-                }
+            MemberControlLine::Pong { .. } => {
+                let sequence = pings.pending_sequence.take().ok_or_else(malformed_message)?;
+                pings.confirmed_sequence = Some(sequence);
             }
         }
         Ok(())

@@ -89,8 +89,6 @@ pub struct ClientConnection {
     /// Whether the WebSocket handshake has agreed that subscriptions can be resumed on another
     /// member; see [`crate::protocol::RESUMABLE_HEADER`].
     pub is_resumable: AtomicBool,
-    /// Whether that handshake has also agreed on log positions.
-    pub knows_positions: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub upgrade: Mutex<Option<OnUpgrade>>,
 }
@@ -163,7 +161,6 @@ impl RpcPortConnections {
             has_test_key: AtomicBool::new(false),
             has_admin_key: AtomicBool::new(false),
             is_resumable: AtomicBool::new(false),
-            knows_positions: AtomicBool::new(false),
             upgrade: Mutex::default(),
         });
         open.by_id.insert(id, connection.clone());

@@ -33,8 +33,8 @@ pub(super) enum Coverage {
     #[default]
     Starting,
     Complete,
-    /// A response without a usable position was shown at this time, as from a member of release
-    /// 0.5.0. Only a later read barrier covers it.
+    /// A response without a usable position was shown at this time, as from an earlier
+    /// generation. Only a later read barrier covers it.
     NeedsBarrier(Instant),
 }
 

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// The point up to which a filter's client has received all events. It is valid on every member.
-/// Releases before 0.6.0 know only the first three fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilterCursor {
     /// The lowest block that the filter has covered.

@@ -26,7 +26,7 @@ pub struct ForwardedRequestId {
     pub sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub attempt: u32,
-    /// Unused, and sent as 0. Members before release 0.6.0 require it.
+    /// Unused, and sent as 0. Members up to release 0.7.0 require it.
     pub lost_poll_count: u64,
 }
 
@@ -37,8 +37,7 @@ pub struct RequestStamp {
     pub id: ForwardedRequestId,
     /// The deadline on the member's clock; `None` if the request only reads.
     pub deadline: Option<ProcessClockTime>,
-    /// `None` if the request has no filter method, or if its forwarder holds no cursors, as before
-    /// release 0.6.0. Members of those releases ignore it.
+    /// `None` if the request has no filter method.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub polls: Option<GrantedPolls>,
     /// The filters that the request names. Releases before 0.7.0 neither send nor read them.

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// The handshake header that requests and confirms a WebSocket whose subscriptions can be resumed
 /// on another member. An incompatible change needs another name.
 pub const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-resumable");
-/// The value of [`RESUMABLE_HEADER`] with which each side says that it knows log positions.
-/// Releases before 0.6.0 send `1`, and ignore the value.
+/// The value of [`RESUMABLE_HEADER`] that both sides send. Forwarders before release 0.6.0 send
+/// `1`, and are refused.
 pub const RESUMABLE_WITH_POSITIONS: &str = "2";
 /// An upper bound on the encoded size of a control line without filter cursors, in bytes.
 pub const CONTROL_LINE_BYTES_MAX: usize = 1024;
@@ -43,7 +43,7 @@ pub enum ForwarderControlLine {
     },
     /// Requests a [`MemberControlLine::Pong`], optionally after a read barrier.
     Ping {
-        /// Whether a read barrier comes first.
+        /// Whether a read barrier comes first. Only forwarders of release 0.6.0 request one.
         barrier: bool,
     },
 }
@@ -74,7 +74,7 @@ pub enum MemberControlLine {
     },
     /// The rest of the WebSocket message is a notification of this subscription.
     Notification(U128),
-    /// A notification with the member's position, for a forwarder that knows positions.
+    /// A notification with the member's position.
     NotificationAt(U128, VisibleLogPosition),
     /// All notifications of a subscription up to this cursor have been sent.
     Checkpoint {

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::{collections::VecDeque, time::Duration};
 
-/// The message that asks another member for its failed estimates. Releases before 0.6.0 refuse it.
+/// The message that asks another member for its failed estimates.
 pub(crate) const FAILED_ESTIMATES_PEER_REQUEST: &str = r#""failedEstimates""#;
 /// How long a listing waits for another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -33,7 +33,7 @@ pub(crate) struct KeyLabelExchange {
     label: Mutex<KeyLabel>,
 }
 
-/// The request and the response of a comparison. Members before release 0.6.0 refuse it.
+/// The request and the response of a comparison.
 #[derive(Serialize, Deserialize)]
 struct KeyLabelMessage {
     key_label: KeyLabel,

@@ -14,12 +14,7 @@ use blockraft_rpc_transport::{
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use std::{
-    collections::BTreeMap,
-    mem::take,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex as AsyncMutex, OnceCell, OwnedSemaphorePermit, Semaphore, mpsc},
     time::{sleep, timeout},
@@ -35,7 +30,7 @@ pub(crate) struct WebSocketSession {
     /// Whether the client is a forwarding proxy, with which the member speaks the protocol of
     /// resumable WebSockets.
     is_resumable: bool,
-    /// The source of the notifications' log positions, if the forwarding proxy knows them.
+    /// The source of the notifications' log positions; `None` for a direct client.
     position_source: Option<Arc<dyn RpcBackend>>,
     /// Held while a request waits for its log position, so that later requests do not overtake it.
     pub(crate) position_wait: AsyncMutex<()>,
@@ -91,9 +86,7 @@ impl WebSocketSession {
     /// Marks the client as a forwarding proxy, whose subscriptions can be resumed on another
     /// member.
     pub(crate) fn into_resumable(self, backend: &Arc<dyn RpcBackend>) -> Self {
-        let position_source =
-            self.sender.connection.knows_positions.load(Relaxed).then(|| backend.clone());
-        Self { is_resumable: true, position_source, ..self }
+        Self { is_resumable: true, position_source: Some(backend.clone()), ..self }
     }
 }
 

@@ -27,7 +27,10 @@ pub(crate) fn upgrade_to_websocket(
     match soketto::handshake::http::Server::new().receive_request(&request) {
         Ok(mut response) => {
             if let Some(version) = request.headers().get(RESUMABLE_HEADER) {
-                connection.knows_positions.store(version == RESUMABLE_WITH_POSITIONS, Relaxed);
+                if version != RESUMABLE_WITH_POSITIONS {
+                    let text = "the forwarder runs a release before 0.6.0: upgrade it\n";
+                    return new_http_response(StatusCode::BAD_REQUEST, "text/plain", text);
+                }
                 connection.is_resumable.store(true, Relaxed);
                 response
                     .headers_mut()
