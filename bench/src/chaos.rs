@@ -210,7 +210,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let plan = if args.stay_mixed { plan.with_mixed_releases() } else { plan };
     let members = injector.cluster.endpoints();
-    injector.address.begin(&injector.older_release_conditions(1..=args.nodes.into())?);
+    injector.address.begin(&injector.older_release_conditions(1..=args.nodes.into()));
     let clients = AddressClients::start(&injector.address, &members, &features).await?;
     let (faults, last_fault) = run_fault_plan(
         &mut injector,
@@ -546,7 +546,7 @@ async fn run_fault_plan(
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
         if !plan.is_mixed() {
-            injector.address.end(&[RunCondition::MixedReleases, RunCondition::NoPositions]);
+            injector.address.end(&[RunCondition::MixedReleases]);
         }
 
         report.record_step(&step, step_ended_at.elapsed());

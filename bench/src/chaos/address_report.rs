@@ -26,8 +26,6 @@ pub(crate) enum Exemption {
     UndonePayment,
     UndoneEvent,
     RepeatedAfterRestart,
-    RepeatedWithoutPositions,
-    MissedWithoutPositions,
     EndedByRestart,
     LostAfterRestart,
     EndedByRollback,
@@ -39,7 +37,7 @@ pub(crate) enum Exemption {
 
 impl Exemption {
     /// Every exemption, with its text in the report.
-    pub(crate) const DESCRIPTIONS: [(Self, &str); 20] = [
+    pub(crate) const DESCRIPTIONS: [(Self, &str); 18] = [
         (Self::FailedDuringFault, "reads that failed during faults"),
         (
             Self::FailedUnderOverload,
@@ -57,8 +55,6 @@ impl Exemption {
         (Self::UndonePayment, "acknowledged calls that a revert or a rollback undid"),
         (Self::UndoneEvent, "events of blocks that a revert or a rollback undid"),
         (Self::RepeatedAfterRestart, "events that a filter repeated after the forwarder's restart"),
-        (Self::RepeatedWithoutPositions, "events that a filter repeated while a member ran 0.5.0"),
-        (Self::MissedWithoutPositions, "events that a filter missed while a member ran 0.5.0"),
         (Self::EndedByRestart, "subscriptions that ended with their forwarder"),
         (
             Self::LostAfterRestart,

@@ -88,7 +88,9 @@ impl EventStream {
             let earlier_at =
                 requested_at.insert(position, span.start).unwrap_or(self.creation.start);
             if position > expected {
-                self.check_gap(expected..position, &(previous_at..span.end), history, report);
+                report.missed_events += position - expected;
+                let text = format!("missed {:?}", expected..position);
+                self.add_example(history, span.end, &text, report);
             } else if position < expected {
                 self.check_repeat(&(earlier_at..span.end), history, report);
             }
@@ -108,27 +110,10 @@ impl EventStream {
         }
     }
 
-    fn check_gap(
-        &self,
-        missed: Range<usize>,
-        span: &TimeSpan,
-        history: &AddressHistory,
-        report: &mut AddressReport,
-    ) {
-        if self.is_filter && history.timeline.overlaps(RunCondition::NoPositions, span) {
-            report.excuse(Exemption::MissedWithoutPositions, missed.len());
-        } else {
-            report.missed_events += missed.len();
-            self.add_example(history, span.end, &format!("missed {missed:?}"), report);
-        }
-    }
-
     /// Checks an event that has arrived at both ends of `span`.
     fn check_repeat(&self, span: &TimeSpan, history: &AddressHistory, report: &mut AddressReport) {
         if self.is_filter && history.timeline.overlaps(RunCondition::ForwarderExiting, span) {
             report.excuse(Exemption::RepeatedAfterRestart, 1);
-        } else if self.is_filter && history.timeline.overlaps(RunCondition::NoPositions, span) {
-            report.excuse(Exemption::RepeatedWithoutPositions, 1);
         } else if !self.has_logs && history.timeline.overlaps(RunCondition::Undoing, span) {
             // A block that is mined again may have the same hash.
             report.excuse(Exemption::UndoneEvent, 1);
@@ -220,13 +205,11 @@ mod tests {
         // The numbers are those of missed and of wrong events.
         for (name, numbers, condition, expected, exemption) in [
             ("log filter", vec![1, 2, 3, 4, 5], Healthy, [0, 0], None),
-            ("log filter", vec![], NoPositions, [3, 0], None),
+            ("log filter", vec![], MixedReleases, [3, 0], None),
             ("log filter", vec![3], Healthy, [2, 0], None),
             ("log filter", vec![2, 4, 3], MixedReleases, [1, 1], None),
             ("log filter", vec![2, 4], ForwarderExiting, [1, 0], None),
-            ("log filter", vec![2, 4], NoPositions, [0, 0], Some(MissedWithoutPositions)),
-            ("log filter", vec![2, 2, 3, 4], NoPositions, [0, 0], Some(RepeatedWithoutPositions)),
-            ("log subscription", vec![2, 2, 4], NoPositions, [1, 1], None),
+            ("log subscription", vec![2, 2, 4], MixedReleases, [1, 1], None),
             ("log filter", vec![2, 2, 3, 4], ForwarderExiting, [0, 0], Some(RepeatedAfterRestart)),
             ("log filter", vec![2, 3, 4, 4], ForwarderExiting, [0, 1], None),
             ("log filter", vec![2, 9, -9, -2, 2, 3, 4], Undoable, [0, 0], None),

@@ -13,8 +13,7 @@ use super::{
     timeline::RunCondition,
 };
 use crate::{
-    child_process::{ChildProcess, program_version},
-    cluster_harness::CLUSTER_SETTLE_TIMEOUT,
+    child_process::ChildProcess, cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     local_cluster::LocalCluster,
 };
 use anyhow::Context;
@@ -106,14 +105,13 @@ impl FaultInjector {
     pub(crate) fn older_release_conditions(
         &self,
         ids: impl IntoIterator<Item = u64>,
-    ) -> anyhow::Result<Vec<RunCondition>> {
-        let Some(binary) = &self.old_binary else { return Ok(Vec::new()) };
+    ) -> Vec<RunCondition> {
+        if self.old_binary.is_none() {
+            return Vec::new();
+        }
         let mut conditions = vec![RunCondition::MixedReleases];
         conditions.extend(ids.into_iter().map(RunCondition::OlderRelease));
-        if program_version(binary)?.starts_with("blockraft 0.5.") {
-            conditions.push(RunCondition::NoPositions);
-        }
-        Ok(conditions)
+        conditions
     }
 
     /// Deletes the retired databases of archive members, as an operator would. These are replaced

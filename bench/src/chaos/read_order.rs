@@ -216,7 +216,6 @@ mod tests {
             (vec![(Undoable, 15..26), (Undoing, 25..26)], Read, 5, Some(StaleAfterUndo)),
             (vec![(Undoable, 15..26), (Undoing, 25..26)], Read, 4, None),
             (vec![(Undoable, 15..36), (Undoing, 35..36)], Read, 5, None),
-            (vec![(NoPositions, 0..40)], Read, 4, None),
             (vec![(MixedReleases, 0..40)], Read, 5, None),
             (vec![(MixedReleases, 0..40)], Refusal, 5, Some(StaleAfterOlderRefusal)),
             (vec![], Refusal, 5, None),

@@ -50,10 +50,7 @@ impl StreamFailure {
             return Some(Exemption::LostAfterRestart);
         }
 
-        // The forwarder keeps no criteria of a filter that a member of 0.5.0 has installed.
-        let lacks_criteria = timeline.overlaps(RunCondition::NoPositions, creation)
-            && timeline.has_older_release(&samples.possible_primaries(creation), creation);
-        if lacks_criteria || timeline.has_older_release(&members, &self.silence) {
+        if timeline.has_older_release(&members, &self.silence) {
             return Some(Exemption::EndedByOlderRelease);
         }
         None
@@ -158,8 +155,7 @@ mod tests {
             (vec![(ForwarderExiting, 10..11)], Some(LostAfterRestart)),
             (vec![(OlderRelease(1), 0..60)], Some(EndedByOlderRelease)),
             (vec![(OlderRelease(1), 0..10)], None),
-            (vec![(OlderRelease(2), 0..60), (NoPositions, 0..60)], None),
-            (vec![(OlderRelease(1), 0..10), (NoPositions, 0..10)], Some(EndedByOlderRelease)),
+            (vec![(OlderRelease(2), 0..60)], None),
         ] {
             for (faults, lacks_record) in [
                 (vec![], false),

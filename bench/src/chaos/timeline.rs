@@ -25,8 +25,6 @@ pub(crate) enum RunCondition {
     MixedReleases,
     /// The member with this id runs an earlier release.
     OlderRelease(u64),
-    /// A member runs release 0.5.0, which reports no log positions.
-    NoPositions,
     /// A revert or a rollback may undo the current changes of the chain.
     Undoable,
     /// A revert or a rollback has begun, and has not reached all members yet.
