@@ -5,9 +5,9 @@
 
 use crate::{
     ClusterOptions,
+    cluster_options::RpcDialect,
     limits::{BLOB_TX_SIZE_MAX, TX_SIZE_MAX},
 };
-use serde::{Deserialize, Serialize};
 
 /// The transaction and block rules in which chains differ regardless of hardfork, derived from a
 /// chain's options. The default is a production chain's.
@@ -129,46 +129,10 @@ impl Default for ChainRules {
     }
 }
 
-/// Selects whether a chain uses geth's or anvil's rules, limits and responses. It is part of the
-/// genesis and applies only to development chains.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum RpcDialect {
-    /// The chain behaves like geth.
-    #[default]
-    Geth,
-    /// The chain behaves like anvil with these options.
-    Anvil(AnvilOptions),
-}
-
-/// The command-line options of Foundry's anvil that change its RPC responses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct AnvilOptions {
-    /// The number of blocks between `latest` and `safe`, and between `safe` and `finalized`.
-    pub slots_in_an_epoch: u64,
-    /// The suggested gas price before London, in wei per gas.
-    pub gas_price: u64,
-    /// Whether the suggested gas price includes a tip.
-    pub price_has_tip: bool,
-}
-
-impl Default for AnvilOptions {
-    fn default() -> Self {
-        Self { slots_in_an_epoch: 32, gas_price: 1_875_000_000, price_has_tip: true }
-    }
-}
-
-impl RpcDialect {
-    /// Returns whether this is the default dialect, which is omitted when serialized.
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::AnvilOptions;
 
     #[test]
     fn only_dev_chains_can_use_nonstandard_rules() {

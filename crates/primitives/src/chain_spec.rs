@@ -1,8 +1,10 @@
 //! Derives the rules in force at a block from a genesis file's `config`.
 
 use crate::{
-    BlobLimits, ChainRules, ClusterOptions, GenesisError, Hardfork, HardforkKind, PoaBlockRules,
-    PoaClientDeviation, PoaEngine, PoaSchedule, ReplicatedPoaRules, SettingsChange,
+    ChainRules, ClusterOptions, GenesisError, Hardfork, HardforkKind, PoaBlockRules,
+    PoaClientDeviation, PoaEngine, PoaGenesisTransition, PoaSchedule, ReplicatedPoaRules,
+    limits::POA_CLIENT_VARIANT_COUNT_MAX,
+    poa::{PoaClientDeviationSet, is_activation_timestamp},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
@@ -10,35 +12,11 @@ use alloy_evm::eth::spec::EthExecutorSpec;
 use alloy_genesis::ChainConfig;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{Address, B256, U256};
-use std::sync::LazyLock;
+use serde::{Deserialize, Serialize};
 
-/// The genesis keys of the hardforks that can be scheduled on a running chain. A key's suffix,
-/// `Block` or `Time`, says whether its value is a height or a timestamp.
-pub(crate) static SCHEDULABLE_HARDFORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
-    let forks = Hardfork::all().filter(|fork| fork.is_schedulable());
-    forks.flat_map(Hardfork::activation_keys).map(|key| key.name).collect()
-});
-
-/// Returns the genesis keys of the hardforks that can be scheduled on a running chain.
-pub fn schedulable_hardfork_keys() -> impl Iterator<Item = &'static str> {
-    SCHEDULABLE_HARDFORK_KEYS.iter().copied()
-}
-
-/// Returns whether this release supports scheduling and running the hardfork with this genesis key.
-pub fn is_supported_hardfork_key(key: &str) -> bool {
-    SCHEDULABLE_HARDFORK_KEYS.contains(&key)
-}
-
-/// Returns the names of the hardforks that can change blob limits, as in a genesis file's
-/// `blobSchedule`.
-pub(crate) fn blob_hardfork_names() -> impl Iterator<Item = &'static str> {
-    Hardfork::all().filter(|hardfork| *hardfork >= Hardfork::Cancun).map(Hardfork::name)
-}
-
-/// Returns the block's timestamp if the hardfork's key is time-based, otherwise its number.
-pub(crate) fn number_or_timestamp_for_key(key: &str, number: u64, timestamp: u64) -> u64 {
-    if key.ends_with("Time") { timestamp } else { number }
-}
+/// The lowest `block` value of a proof-of-authority transition that is plausible as a Unix
+/// timestamp: a date in 2001.
+const PLAUSIBLE_TIMESTAMP_MIN: u64 = 1_000_000_000;
 
 /// Returns the config in a form that any JSON reader accepts: a terminal total difficulty beyond 64
 /// bits, such as mainnet's, becomes a string.
@@ -77,6 +55,18 @@ pub struct ChainSpec {
     /// The height of the last block imported from a followed chain, if the cluster has since taken
     /// over building its blocks.
     taken_over_at: Option<u64>,
+}
+
+/// The blob limits of a hardfork, as in a genesis file's `blobSchedule` (EIP-7840).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct BlobLimits {
+    /// The target number of blobs per block. Above it, the blob base fee rises.
+    pub target: u64,
+    /// The maximum number of blobs per block.
+    pub max: u64,
+    /// The update fraction of the blob base fee. A higher value makes the fee change more slowly.
+    pub base_fee_update_fraction: u64,
 }
 
 impl ChainSpec {
@@ -248,24 +238,17 @@ impl ChainSpec {
     }
 
     /// Returns this specification with the settings that change how blocks execute: the genesis'
-    /// code size limit, and operators' changes in the order of their first blocks.
+    /// code size limit, the later limits with their first blocks in ascending order, and the blocks
+    /// that install system contracts.
     pub(crate) fn with_execution_settings(
         &self,
         options: &ClusterOptions,
-        changes: &[SettingsChange],
+        later_limits: Vec<(u64, u64)>,
+        contract_install_blocks: Vec<u64>,
     ) -> Self {
-        let first_block = |change: &SettingsChange| change.from_block.unwrap_or(0);
-        let limits = changes
-            .iter()
-            .filter_map(|change| Some((first_block(change), change.code_size_limit?)));
-        let code_size_limits =
-            options.code_size_limit.map(|limit| (0, limit)).into_iter().chain(limits).collect();
-        let installs = changes.iter().filter(|change| change.install_contracts);
-        Self {
-            code_size_limits,
-            contract_install_blocks: installs.map(first_block).collect(),
-            ..self.clone()
-        }
+        let genesis_limit = options.code_size_limit.map(|limit| (0, limit));
+        let code_size_limits = genesis_limit.into_iter().chain(later_limits).collect();
+        Self { code_size_limits, contract_install_blocks, ..self.clone() }
     }
 
     /// Returns the maximum code size at a block, if a setting replaces the hardfork's limit
@@ -383,6 +366,82 @@ impl ChainSpec {
             return Some(self.blob_schedule.prague);
         }
         Some(self.blob_schedule.cancun)
+    }
+
+    /// Returns whether a block is executed with the given deviation of Besu or GoQuorum. Only
+    /// proof-of-authority blocks can be.
+    pub fn has_poa_deviation(&self, header: &Header, deviation: PoaClientDeviation) -> bool {
+        self.recorded_poa_rules()
+            .variant_at(header.number)
+            .is_some_and(|variant| variant.contains(&deviation))
+            && self.poa_engine(header).is_some()
+    }
+
+    /// Returns the other sets of Besu's or GoQuorum's deviations under which a block may execute
+    /// differently than under its current set. Those with the fewest changes come first.
+    pub fn alternative_poa_variants(&self, header: &Header) -> Vec<PoaClientDeviationSet> {
+        let Some(schedule) = self.poa_schedule() else { return Vec::new() };
+        let has_room = self.recorded_poa_rules().variants.len() < POA_CLIENT_VARIANT_COUNT_MAX;
+        let Some(rules) = schedule.rules_for_header(header).filter(|_| has_room) else {
+            return Vec::new();
+        };
+        let is_cancun = self.is_cancun_active_at_timestamp(header.timestamp);
+        let possible = [
+            (
+                PoaClientDeviation::OptionalBeaconRoot,
+                is_cancun && header.parent_beacon_block_root.is_none(),
+            ),
+            (PoaClientDeviation::NoSystemCalls, is_cancun),
+            (
+                PoaClientDeviation::TimedTransitions,
+                *rules != schedule.rules_at_timestamp(header.number, header.timestamp),
+            ),
+            (PoaClientDeviation::ZeroBlobFee, is_cancun && header.base_fee_per_gas == Some(0)),
+            (
+                PoaClientDeviation::ProposerCoinbase,
+                schedule.is_goquorum() && rules.beneficiary.is_some(),
+            ),
+            (
+                PoaClientDeviation::NoIbftReward,
+                rules.engine == PoaEngine::Ibft1 && rules.reward > 0,
+            ),
+        ];
+        let mut changes = vec![PoaClientDeviationSet::new()];
+        for (deviation, _) in possible.into_iter().filter(|(_, is_possible)| *is_possible) {
+            for index in 0..changes.len() {
+                changes.push(&changes[index] | &PoaClientDeviationSet::from([deviation]));
+            }
+        }
+        changes.sort_by_key(PoaClientDeviationSet::len);
+        let current =
+            self.recorded_poa_rules().variant_at(header.number).cloned().unwrap_or_default();
+        changes[1..].iter().map(|change| &current ^ change).collect()
+    }
+
+    /// Returns this chain specification with another set of Besu's or GoQuorum's execution
+    /// deviations from `first_block` on.
+    pub fn with_poa_variant(&self, first_block: u64, variant: PoaClientDeviationSet) -> Self {
+        let mut recorded = self.recorded_poa_rules().clone();
+        recorded.set_variant(first_block, variant);
+        self.clone().with_recorded_poa_rules(recorded)
+    }
+}
+
+impl PoaGenesisTransition {
+    /// Returns whether the proof-of-authority transition affects only blocks after `head`. A low
+    /// `block` is a height even from Shanghai on, unless a stored block was executed with
+    /// [`PoaClientDeviation::TimedTransitions`].
+    pub fn starts_after_head(&self, spec: &ChainSpec, head: &Header) -> bool {
+        let has_timed_transitions = spec
+            .recorded_poa_rules()
+            .variants
+            .values()
+            .any(|variant| variant.contains(&PoaClientDeviation::TimedTransitions));
+        self.activation_point().is_some_and(|block| {
+            let is_timed = (has_timed_transitions || block >= PLAUSIBLE_TIMESTAMP_MIN)
+                && is_activation_timestamp(spec.config(), &self.engine, block);
+            block > head.number && (block > head.timestamp || !is_timed)
+        })
     }
 }
 

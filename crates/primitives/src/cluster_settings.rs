@@ -9,14 +9,17 @@
 //! the release that applies it. The leader has validated the rest against the settings that the
 //! entry names, and the entry takes effect only on those.
 
+mod block_source;
 mod change;
+mod hardfork_upgrade;
 
-pub use change::{BlobLimits, SettingsChange};
+pub use block_source::{BlockSourceChange, LastFollowedBlock, ReplicatedBlockSource};
+pub use change::SettingsChange;
+pub use hardfork_upgrade::HardforkUpgrade;
 
 use crate::{
-    AllowlistChange, AllowlistError, Allowlists, BlockSourceChange, ChainSpec, ClusterGenesis,
-    ClusterOptions, ClusterVersion, GenesisError, LeadershipTable, ReplicatedBlockSource,
-    ReplicatedPoaRules, chain_spec, limits,
+    AllowlistChange, AllowlistError, Allowlists, ChainSpec, ClusterGenesis, ClusterOptions,
+    ClusterVersion, GenesisError, LeadershipTable, ReplicatedPoaRules, hardfork, limits,
 };
 use alloy_consensus::Header;
 use serde::{Deserialize, Serialize};
@@ -152,7 +155,7 @@ pub enum SettingsError {
         head: u64,
     },
     /// The key does not name a hardfork that can be scheduled.
-    #[error("unknown fork activation key `{key}`; valid keys are {}", chain_spec::schedulable_hardfork_keys().collect::<Vec<_>>().join(", "))]
+    #[error("unknown fork activation key `{key}`; valid keys are {}", hardfork::schedulable_hardfork_keys().collect::<Vec<_>>().join(", "))]
     UnknownHardfork {
         /// The unknown genesis key.
         key: String,
@@ -168,7 +171,7 @@ pub enum SettingsError {
         expected: &'static str,
     },
     /// The hardfork has no blob parameters of its own.
-    #[error("fork `{fork}` has no blob parameters; they can be set only for {}", chain_spec::blob_hardfork_names().collect::<Vec<_>>().join(", "))]
+    #[error("fork `{fork}` has no blob parameters; they can be set only for {}", hardfork::blob_hardfork_names().collect::<Vec<_>>().join(", "))]
     NotBlobHardfork {
         /// The name of the requested hardfork.
         fork: String,
@@ -231,7 +234,7 @@ impl ReplicatedSettings {
     ) -> Result<Self, GenesisError> {
         let hardforks = record.changes.iter().flat_map(|change| &change.forks);
         let hardforks: Vec<_> =
-            hardforks.filter(|(key, _)| chain_spec::is_supported_hardfork_key(key)).collect();
+            hardforks.filter(|(key, _)| hardfork::is_supported_hardfork_key(key)).collect();
         let blobs = record.changes.iter().flat_map(|change| &change.blob_schedule);
         let blobs: Vec<_> = blobs.collect();
         let spec = genesis_spec.with_take_over(record.first_take_over_height());
@@ -254,11 +257,19 @@ impl ReplicatedSettings {
         let spec = spec
             .with_chain_id(chain_id.unwrap_or(spec.chain_id))
             .with_recorded_poa_rules(record.foreign.clone());
-        let spec = Arc::new(
-            spec.with_rules_from_options(&default_options)
-                .with_execution_settings(&default_options, &record.changes),
+
+        let first_block = |change: &SettingsChange| change.from_block.unwrap_or(0);
+        let changes = record.changes.iter();
+        let limits = changes
+            .clone()
+            .filter_map(|change| Some((first_block(change), change.code_size_limit?)));
+        let installs = changes.filter(|change| change.install_contracts).map(first_block);
+        let spec = spec.with_rules_from_options(&default_options).with_execution_settings(
+            &default_options,
+            limits.collect(),
+            installs.collect(),
         );
-        Ok(Self { record, default_options, genesis_spec, spec })
+        Ok(Self { record, default_options, genesis_spec, spec: Arc::new(spec) })
     }
 
     /// Returns the stored form of the settings.
@@ -367,7 +378,7 @@ impl ReplicatedSettings {
 
     /// Returns the activation time or height of each hardfork, by genesis file key.
     pub fn hardfork_activations(&self) -> BTreeMap<String, u64> {
-        let supported = chain_spec::schedulable_hardfork_keys()
+        let supported = hardfork::schedulable_hardfork_keys()
             .filter_map(|key| Some((key.to_owned(), self.spec.hardfork_activation_by_key(key)?)));
         let mut hardforks: BTreeMap<String, u64> = supported.collect();
         // Hardforks that this release cannot run are missing from the chain spec, so take them from
@@ -384,7 +395,7 @@ impl ReplicatedSettings {
     /// Returns the keys of the scheduled hardforks that are not yet active at `head`.
     pub fn pending_hardforks(&self, head: &Header) -> Vec<String> {
         let head_point =
-            |key: &str| chain_spec::number_or_timestamp_for_key(key, head.number, head.timestamp);
+            |key: &str| hardfork::number_or_timestamp_for_key(key, head.number, head.timestamp);
         let pending = self
             .hardfork_activations()
             .into_iter()
@@ -405,12 +416,12 @@ impl ReplicatedSettings {
         let scheduled: BTreeMap<_, _> = scheduled.collect();
         let active = |(key, activation): &(&String, &Option<u64>)| {
             activation.is_some_and(|activation| {
-                activation <= chain_spec::number_or_timestamp_for_key(key, number, timestamp)
+                activation <= hardfork::number_or_timestamp_for_key(key, number, timestamp)
             })
         };
         let mut active = scheduled.into_iter().filter(active);
         active
-            .find(|(key, _)| !chain_spec::is_supported_hardfork_key(key))
+            .find(|(key, _)| !hardfork::is_supported_hardfork_key(key))
             .map(|(key, _)| key.as_str())
     }
 
@@ -452,12 +463,12 @@ impl ReplicatedSettings {
         }
         self.validate_upgrade_and_free_gas(change, head)?;
         for key in change.forks.keys() {
-            if !chain_spec::is_supported_hardfork_key(key) {
+            if !hardfork::is_supported_hardfork_key(key) {
                 return Err(SettingsError::UnknownHardfork { key: key.clone() });
             }
         }
         for hardfork in change.blob_schedule.keys() {
-            if !chain_spec::blob_hardfork_names().any(|known| known == hardfork) {
+            if !hardfork::blob_hardfork_names().any(|known| known == hardfork) {
                 return Err(SettingsError::NotBlobHardfork { fork: hardfork.clone() });
             }
         }
@@ -569,7 +580,7 @@ impl ReplicatedSettings {
     ) -> Result<(), SettingsError> {
         for (key, activation) in &change.forks {
             let head_point =
-                chain_spec::number_or_timestamp_for_key(key, head.number, head.timestamp);
+                hardfork::number_or_timestamp_for_key(key, head.number, head.timestamp);
             let scheduled = self.spec.hardfork_activation_by_key(key);
             if let Some(activation) = scheduled
                 .into_iter()

@@ -1,11 +1,17 @@
 //! Building blocks of the compact log entry encoding: variable-length integers, words without
-//! leading zeros, and a dictionary of repeated words.
+//! leading zeros, and a dictionary of repeated words. All decoders of entries share its error.
 //!
 //! The encoding is deterministic. The reader's allocations are bounded by the input: at most one
 //! 32-byte word per input byte.
 
-use crate::LogEntryDecodeError;
 use alloy_primitives::{Address, B256, U256, map::B256Map};
+
+/// The oldest log entry version that this release can decode.
+pub const LOG_ENTRY_VERSION_MIN: u8 = 3;
+
+/// The newest log entry version that this release can decode. Members of an earlier release refuse
+/// a newer entry by its first byte.
+pub const LOG_ENTRY_VERSION_MAX: u8 = 4;
 
 /// The tag byte of a 32-byte word that was already written to the same log entry, and so is in its
 /// dictionary. Its dictionary index follows.
@@ -13,6 +19,41 @@ const REPEATED_WORD_TAG: u8 = 0xff;
 /// Minimum number of significant bytes for an EVM word to enter the dictionary that encodes its
 /// repetitions.
 const DICTIONARY_WORD_BYTES_MIN: usize = 5;
+
+/// An error while decoding a log entry.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum LogEntryDecodeError {
+    /// The log entry has no bytes.
+    #[error("log entry is empty")]
+    Empty,
+    /// The log entry has an unsupported encoding version.
+    #[error("log entry version {got} is not supported, the newest is {LOG_ENTRY_VERSION_MAX}")]
+    UnsupportedVersion {
+        /// The entry's version byte.
+        got: u8,
+    },
+    /// The log entry's kind byte is unknown for its encoding version.
+    #[error("unknown log entry kind {got}")]
+    UnknownKind {
+        /// The entry's kind byte.
+        got: u8,
+    },
+    /// The log entry's body does not decode, for the given reason.
+    #[error("malformed log entry: {0}")]
+    Malformed(&'static str),
+    /// RLP in the log entry's body does not decode.
+    #[error("malformed log entry: {0}")]
+    Rlp(#[from] alloy_rlp::Error),
+    /// The settings in the log entry do not decode.
+    #[error("malformed settings in log entry: {0}")]
+    MalformedSettings(String),
+    /// A development command does not decode.
+    #[error("malformed development command in log entry: {0}")]
+    MalformedDevelopmentCommand(String),
+    /// A transaction does not decode.
+    #[error("malformed transaction in log entry: {0}")]
+    MalformedTransaction(String),
+}
 
 /// An encoder that appends values in the compact log entry encoding.
 #[derive(Debug, Default)]

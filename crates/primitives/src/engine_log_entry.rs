@@ -3,7 +3,7 @@
 
 use crate::{
     LogEntryDecodeError, Receipt, StateDiff, Transaction,
-    log_entry::{RlpReceipt, RlpTransactionWithSender, decode_transaction},
+    storage_encoding::{RlpReceipt, RlpTransactionWithSender, decode_transaction},
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;

@@ -2,31 +2,30 @@
 
 mod account_parser;
 mod allocation;
-mod allocation_builder;
 mod allowlists;
 mod balance_lookup;
 mod besu_leniency;
-mod external_sort;
 mod genesis_diff;
 mod implied_hardforks;
-pub(crate) mod lenient_json;
+mod json_values;
 mod other_client_config;
 mod parser;
 mod state_dump;
 mod unsupported_key_diagnostics;
-mod workspace;
 
-pub use allocation::{GenesisAllocation, GenesisEntry};
+pub use allocation::{
+    GenesisAllocation, GenesisEntry,
+    workspace::{GenesisWorkspace, ScratchFile},
+};
 pub use genesis_diff::GenesisDifference;
 pub use parser::with_decompressed_genesis;
 pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
-pub use workspace::{GenesisWorkspace, ScratchFile};
 
 use crate::{
-    Allowlist, ChainSpec, CompressionError, ForkedBlock, Hardfork, RpcDialect, StateDiff,
-    TextDecodeError, chain_spec::json_safe_config, parse_json_value,
+    ChainSpec, Hardfork, StateDiff, chain_spec::json_safe_config, cluster_options::ClusterOptions,
+    genesis_error::GenesisError, parse_json_value,
 };
-use allocation_builder::AllocationBuilder;
+use allocation::{builder::AllocationBuilder, workspace::memory_workspace};
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -36,15 +35,14 @@ use alloy_eips::{
 };
 use alloy_genesis::Genesis;
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{B256, U256};
 use parser::{AllocParseMode, UserGenesisFile};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::{
     io::{self, Read, Write},
     mem::take,
     sync::Arc,
 };
-use workspace::memory_workspace;
 
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
 const MAINNET_TERMINAL_TOTAL_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
@@ -77,191 +75,6 @@ pub struct ClusterGenesis {
     pub warnings: Vec<String>,
 }
 
-/// The cluster options of a genesis file's `config.blockraft` section, which supplement Ethereum's
-/// rules.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct ClusterOptions {
-    /// The block time in milliseconds. With 0, a block is built as soon as there is a transaction.
-    pub block_time_ms: u64,
-    /// The number of MDBX environments that the state is divided into: a power of two, 1 to 16.
-    pub shards: u8,
-    /// The account that receives priority fees.
-    pub fee_recipient: Address,
-    /// The block gas limit. If absent, the genesis block's gas limit applies.
-    pub gas_limit: Option<u64>,
-    /// Whether the base fee is permanently zero.
-    pub gasless: bool,
-    /// Whether a consensus client drives the chain through the Engine API. The cluster then
-    /// produces no blocks by itself.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub engine: bool,
-    /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub empty_block_time_ms: u64,
-    /// The minimum priority fee of a transaction, in wei per gas.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub min_priority_fee: u64,
-    /// Whether this is a development chain, on which clients may change accounts, time and block
-    /// production.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub development: bool,
-    /// Whether a development chain enforces the transaction gas cap (EIP-7825).
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub tx_gas_cap: bool,
-    /// The client whose behaviour a development chain imitates where geth and anvil differ.
-    #[serde(skip_serializing_if = "RpcDialect::is_default")]
-    pub dialect: RpcDialect,
-    /// The maximum code size of a new contract, in bytes. If absent, the hardfork's limit applies.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub code_size_limit: Option<u64>,
-    /// The accounts that may send transactions; every account when absent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub senders: Option<Allowlist>,
-    /// The accounts that may deploy contracts; every account when absent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deployers: Option<Allowlist>,
-    /// Whether the chain began with the rules of a proof-of-authority chain. Only the log sets it,
-    /// never a genesis file.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub signers: bool,
-    /// Whether block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`.
-    /// Not replicated.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub keep_genesis_base_fee: bool,
-    /// The block of another chain at which this chain forks. Not replicated.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fork: Option<ForkedBlock>,
-    /// The RLP of the first block's header, if the chain starts from a state dump. Not replicated.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub first_header: Option<Bytes>,
-    /// Unsupported genesis keys that the operator has chosen to ignore. Not replicated.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub ignored_keys: Vec<String>,
-}
-
-/// The keys of [`ClusterOptions`] that do not have numeric values.
-const NON_NUMERIC_OPTION_KEYS: &[&str] = &[
-    "feeRecipient",
-    "gasless",
-    "engine",
-    "development",
-    "txGasCap",
-    "dialect",
-    "senders",
-    "deployers",
-    "keepGenesisBaseFee",
-    "fork",
-    "firstHeader",
-    "ignoredKeys",
-];
-/// The keys of [`ClusterOptions`] that have numeric values.
-const NUMERIC_OPTION_KEYS: &[&str] =
-    &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee", "codeSizeLimit"];
-
-impl Default for ClusterOptions {
-    fn default() -> Self {
-        Self {
-            block_time_ms: 0,
-            shards: 4,
-            fee_recipient: Address::ZERO,
-            gas_limit: None,
-            gasless: false,
-            engine: false,
-            empty_block_time_ms: 0,
-            min_priority_fee: 0,
-            development: false,
-            tx_gas_cap: false,
-            dialect: RpcDialect::Geth,
-            code_size_limit: None,
-            senders: None,
-            deployers: None,
-            signers: false,
-            keep_genesis_base_fee: false,
-            fork: None,
-            first_header: None,
-            ignored_keys: Vec::new(),
-        }
-    }
-}
-
-impl ClusterOptions {
-    /// Returns these options with the values that a cluster adopts from the BlockRaFT cluster whose
-    /// blocks it imports. The rules of development chains, the allowlists and the options of the
-    /// data directory are unchanged.
-    pub fn with_upstream_values(self, upstream: &Self) -> Self {
-        // There is no `..`, so that a new option must be classified here.
-        Self {
-            block_time_ms: upstream.block_time_ms,
-            empty_block_time_ms: upstream.empty_block_time_ms,
-            fee_recipient: upstream.fee_recipient,
-            gas_limit: upstream.gas_limit,
-            gasless: upstream.gasless,
-            min_priority_fee: upstream.min_priority_fee,
-            code_size_limit: upstream.code_size_limit,
-            shards: self.shards,
-            engine: self.engine,
-            development: self.development,
-            tx_gas_cap: self.tx_gas_cap,
-            dialect: self.dialect,
-            senders: self.senders,
-            deployers: self.deployers,
-            signers: self.signers,
-            keep_genesis_base_fee: self.keep_genesis_base_fee,
-            fork: self.fork,
-            first_header: self.first_header,
-            ignored_keys: self.ignored_keys,
-        }
-    }
-
-    /// Returns the name and value of each option that members must agree on, for messages.
-    pub fn describe_replicated_values(&self) -> [(&'static str, String); 9] {
-        // There is no `..`, so that a new option must be classified here.
-        let Self {
-            gas_limit,
-            block_time_ms,
-            empty_block_time_ms,
-            min_priority_fee,
-            fee_recipient,
-            code_size_limit,
-            gasless,
-            senders,
-            deployers,
-            shards: _,
-            engine: _,
-            development: _,
-            tx_gas_cap: _,
-            dialect: _,
-            signers: _,
-            keep_genesis_base_fee: _,
-            fork: _,
-            first_header: _,
-            ignored_keys: _,
-        } = self;
-        let size = |list: &Option<Allowlist>| {
-            list.as_ref()
-                .map_or_else(|| "any".to_owned(), |list| format!("a list of {}", list.len()))
-        };
-        let code_size =
-            code_size_limit.map_or_else(|| "the fork's".to_owned(), |limit| limit.to_string());
-        [
-            ("gasLimit", gas_limit.unwrap_or_default().to_string()),
-            ("blockTimeMs", block_time_ms.to_string()),
-            ("emptyBlockTimeMs", empty_block_time_ms.to_string()),
-            ("minPriorityFee", min_priority_fee.to_string()),
-            ("feeRecipient", fee_recipient.to_string()),
-            ("codeSizeLimit", code_size),
-            ("gasless", gasless.to_string()),
-            ("senders", size(senders)),
-            ("deployers", size(deployers)),
-        ]
-    }
-}
-
-fn is_zero(value: &u64) -> bool {
-    *value == 0
-}
-
 /// The keys that a genesis file must have. alloy's type would give them unwanted defaults.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -270,110 +83,6 @@ struct RequiredGenesisKeys {
     _config: serde::de::IgnoredAny,
     #[serde(rename = "gasLimit")]
     _gas_limit: serde::de::IgnoredAny,
-}
-
-/// An error in reading or validating a genesis file.
-#[derive(Debug, thiserror::Error)]
-pub enum GenesisError {
-    /// The genesis file is not JSON, or lacks the structure of a genesis.
-    #[error("invalid genesis file: {0}")]
-    Json(#[from] serde_json::Error),
-    /// The hardforks are scheduled out of order.
-    #[error(
-        "unsupported fork ordering: {later} is scheduled although {earlier} is not, or before it: \
-         set {} first, or remove {}",
-        describe_activation_keys(*.earlier),
-        describe_activation_keys(*.later)
-    )]
-    HardforkOrder {
-        /// The hardfork that must activate first.
-        earlier: Hardfork,
-        /// The hardfork that builds on the earlier one.
-        later: Hardfork,
-    },
-    /// `config.blockraft.shards` is invalid.
-    #[error("config.blockraft.shards must be 1, 2, 4, 8 or 16, got {got}")]
-    InvalidShardCount {
-        /// The invalid number of state database shards in the genesis file.
-        got: u8,
-    },
-    /// The genesis file is not valid text.
-    #[error("invalid genesis file: {0}")]
-    Text(#[from] TextDecodeError),
-    /// The file is an archive, or cannot be decompressed.
-    #[error(transparent)]
-    Compression(#[from] CompressionError),
-    /// The genesis file cannot be read to its end.
-    #[error("cannot read the genesis file: {0}")]
-    Io(#[source] io::Error),
-    /// A temporary file cannot be written or read.
-    #[error("cannot sort the accounts on disk: {0}")]
-    Workspace(io::Error),
-    /// A required key is missing from the genesis file.
-    #[error("invalid genesis file: `{key}` is missing")]
-    MissingKey {
-        /// The genesis key that is missing.
-        key: &'static str,
-    },
-    /// A genesis key appears twice, in different spellings.
-    #[error("invalid genesis file: `{first}` and `{second}` are the same key: keep one of them")]
-    DuplicateKey {
-        /// The first spelling of the duplicated genesis key.
-        first: String,
-        /// The second spelling of the duplicated genesis key.
-        second: String,
-    },
-    /// A value has the wrong type for its genesis key.
-    #[error("invalid genesis file: `{key}` cannot be {got}")]
-    InvalidValue {
-        /// The path of the key that has the invalid value.
-        key: String,
-        /// The invalid value, as the file has it.
-        got: String,
-    },
-    /// A key of `alloc` is not an address.
-    #[error("invalid genesis file: `alloc` key {got} is not an address")]
-    InvalidAddress {
-        /// The `alloc` key, as the file has it.
-        got: String,
-    },
-    /// The state dump cannot be parsed.
-    #[error("invalid state dump: {0}")]
-    InvalidStateDump(serde_json::Error),
-    /// `config.blockraft.firstHeader` does not decode.
-    #[error(
-        "invalid genesis file: `config.blockraft.firstHeader` is not a valid block header: {0}"
-    )]
-    InvalidFirstHeader(alloy_rlp::Error),
-    /// The accounts do not match the state root in the first block's header.
-    #[error(
-        "the accounts have the state root {got}, but block {number} has {expected}: supply the complete state after \
-         that block, with every address and slot (geth records them only with --cache.preimages)"
-    )]
-    StateRootMismatch {
-        /// The number of the first block.
-        number: u64,
-        /// The state root computed from the accounts.
-        got: B256,
-        /// The state root in the header.
-        expected: B256,
-    },
-    /// The genesis block number is not 0. Only a development chain, or one with a first header, can
-    /// start above block 0.
-    #[error("the genesis block's `number` must be 0, got {got}")]
-    NonZeroBlockNumber {
-        /// The genesis block number in the file.
-        got: u64,
-    },
-}
-
-/// Returns the genesis keys that activate a hardfork, formatted for an error message.
-fn describe_activation_keys(fork: Hardfork) -> String {
-    if fork == Hardfork::Paris {
-        return "`terminalTotalDifficulty`".to_owned();
-    }
-    let keys: Vec<_> = fork.activation_keys().iter().map(|key| format!("`{}`", key.name)).collect();
-    keys.join(" and ")
 }
 
 impl ClusterGenesis {
@@ -513,7 +222,8 @@ impl ClusterGenesis {
             return Err(GenesisError::NonZeroBlockNumber { got });
         }
         let first_block = genesis.number.filter(|_| options.fork.is_none()).unwrap_or(0);
-        let spec = spec.with_execution_settings(&options, &[]).with_first_block(first_block);
+        let spec = spec.with_execution_settings(&options, Vec::new(), Vec::new());
+        let spec = spec.with_first_block(first_block);
         let header = match &options.first_header {
             Some(rlp) => state_dump::decode_first_header(rlp, state_root)?,
             None => build_genesis_header(&genesis, state_root, &spec, &options),
@@ -671,23 +381,5 @@ fn build_genesis_header(
         block_access_list_hash: amsterdam.then_some(EMPTY_BLOCK_ACCESS_LIST_HASH),
         slot_number: amsterdam.then_some(genesis.slot_number.unwrap_or(0)),
         ..Default::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn genesis_reader_knows_every_cluster_option() {
-        // serde's error for an unknown field lists the known ones.
-        let error = serde_json::from_str::<ClusterOptions>(r#"{"?": 0}"#).unwrap_err().to_string();
-        let fields = error.split('`').skip(3).step_by(2);
-        // Only the log sets `signers`.
-        let mut fields: Vec<_> = fields.filter(|field| *field != "signers").collect();
-        let mut known = [NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS].concat();
-        fields.sort_unstable();
-        known.sort_unstable();
-        assert_eq!(known, fields);
     }
 }

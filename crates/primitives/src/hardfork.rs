@@ -3,14 +3,10 @@
 //! Genesis files, settings, flags and RPC methods all read this table. The steps for a new
 //! hardfork are in `docs/internals/hard-forks.md`.
 
-mod upgrade;
-
-pub use upgrade::HardforkUpgrade;
-
 use alloy_eips::eip7840::BlobParams;
 use alloy_genesis::ChainConfig;
 use alloy_hardforks::EthereumHardfork;
-use std::fmt;
+use std::{fmt, sync::LazyLock};
 
 /// Declares the [`Hardfork`] enum from a table with one row per hardfork. A variant has the name of
 /// its counterpart in alloy.
@@ -221,4 +217,32 @@ impl fmt::Display for Hardfork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
+}
+
+/// The genesis keys of the hardforks that can be scheduled on a running chain. A key's suffix,
+/// `Block` or `Time`, says whether its value is a height or a timestamp.
+pub(crate) static SCHEDULABLE_HARDFORK_KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
+    let forks = Hardfork::all().filter(|fork| fork.is_schedulable());
+    forks.flat_map(Hardfork::activation_keys).map(|key| key.name).collect()
+});
+
+/// Returns the genesis keys of the hardforks that can be scheduled on a running chain.
+pub fn schedulable_hardfork_keys() -> impl Iterator<Item = &'static str> {
+    SCHEDULABLE_HARDFORK_KEYS.iter().copied()
+}
+
+/// Returns whether this release supports scheduling and running the hardfork with this genesis key.
+pub fn is_supported_hardfork_key(key: &str) -> bool {
+    SCHEDULABLE_HARDFORK_KEYS.contains(&key)
+}
+
+/// Returns the names of the hardforks that can change blob limits, as in a genesis file's
+/// `blobSchedule`.
+pub(crate) fn blob_hardfork_names() -> impl Iterator<Item = &'static str> {
+    Hardfork::all().filter(|hardfork| *hardfork >= Hardfork::Cancun).map(Hardfork::name)
+}
+
+/// Returns the block's timestamp if the hardfork's key is time-based, otherwise its number.
+pub(crate) fn number_or_timestamp_for_key(key: &str, number: u64, timestamp: u64) -> u64 {
+    if key.ends_with("Time") { timestamp } else { number }
 }

@@ -13,10 +13,10 @@
 mod account;
 mod allowlist;
 mod block;
-mod block_source;
 mod block_timing;
 mod chain_rules;
 mod chain_spec;
+mod cluster_options;
 mod cluster_settings;
 mod cluster_version;
 mod compact_codec;
@@ -25,19 +25,23 @@ mod development;
 mod engine_log_entry;
 mod forked_state;
 mod genesis;
+mod genesis_error;
 mod hardfork;
 mod identifiers;
 mod impersonation;
 mod json_key_path;
 mod leadership_table;
+mod lenient_json;
 pub mod limits;
 mod log_entry;
 mod poa;
 mod state_diff;
+mod state_diff_encoding;
 mod state_machine_step;
 mod state_partition_set;
 mod state_proof;
 mod state_reader;
+mod storage_encoding;
 mod stored_pool_transaction;
 mod test_fixture_networks;
 mod text_encoding;
@@ -49,15 +53,17 @@ pub use block::{
     CommittedBlock, Receipt, SealedBlock, Transaction, receipt_json_bytes_max, receipts_logs_bloom,
     receipts_root, transactions_root, without_blob_sidecar,
 };
-pub use block_source::{BlockSourceChange, LastFollowedBlock, ReplicatedBlockSource};
 pub use block_timing::BlockTiming;
-pub use chain_rules::{AnvilOptions, ChainRules, RpcDialect, TxSelectionOrder};
-pub use chain_spec::{ChainSpec, is_supported_hardfork_key, schedulable_hardfork_keys};
+pub use chain_rules::{ChainRules, TxSelectionOrder};
+pub use chain_spec::{BlobLimits, ChainSpec};
+pub use cluster_options::{AnvilOptions, ClusterOptions, RpcDialect};
 pub use cluster_settings::{
-    BlobLimits, ReplicatedSettings, SettingsChange, SettingsEntryContent, SettingsError,
-    SettingsLogEntry, StoredClusterSettings,
+    BlockSourceChange, HardforkUpgrade, LastFollowedBlock, ReplicatedBlockSource,
+    ReplicatedSettings, SettingsChange, SettingsEntryContent, SettingsError, SettingsLogEntry,
+    StoredClusterSettings,
 };
 pub use cluster_version::ClusterVersion;
+pub use compact_codec::{LOG_ENTRY_VERSION_MAX, LOG_ENTRY_VERSION_MIN, LogEntryDecodeError};
 pub use compression::{CompressionError, DecompressingReader, read_file_content};
 pub use development::{
     AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
@@ -75,11 +81,14 @@ pub use forked_state::{
     FORK_TOMBSTONE_ADDRESS, ForkBaseValue, ForkedBlock, ForkedState, to_fork_local_diff,
 };
 pub use genesis::{
-    ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisDiagnostic,
-    GenesisDiagnosticSeverity, GenesisDifference, GenesisEntry, GenesisError, GenesisWorkspace,
-    ScratchFile, with_decompressed_genesis,
+    ClusterGenesis, GenesisAllocation, GenesisDiagnostic, GenesisDiagnosticSeverity,
+    GenesisDifference, GenesisEntry, GenesisWorkspace, ScratchFile, with_decompressed_genesis,
 };
-pub use hardfork::{Hardfork, HardforkActivationKey, HardforkKind, HardforkUpgrade};
+pub use genesis_error::GenesisError;
+pub use hardfork::{
+    Hardfork, HardforkActivationKey, HardforkKind, is_supported_hardfork_key,
+    schedulable_hardfork_keys,
+};
 pub use identifiers::{
     AppliedLogPosition, MonotonicMillis, NodeId, PoolAdmissionId, RaftLogPosition,
     generate_raft_id, node_number_from_raft_id,
@@ -90,24 +99,26 @@ pub use impersonation::{
 pub use json_key_path::{JsonKeyPath, parse_json, parse_json_value};
 pub use leadership_table::{LeadershipRecord, LeadershipTable};
 pub use log_entry::{
-    BlockLogEntry, DroppedTransaction, InstantBlockLogEntry, LOG_ENTRY_VERSION_MAX,
-    LOG_ENTRY_VERSION_MIN, LogEntry, LogEntryDecodeError, TransactionDropReason, TxAdmissionBatch,
-    decode_state_diff, decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
-    decode_stored_transactions, encode_state_diff, encode_stored_receipts,
-    encode_stored_transactions, is_dev_command_entry, is_new_head_entry,
-    is_submitted_payload_entry, is_tx_admission_entry,
+    BlockLogEntry, DroppedTransaction, InstantBlockLogEntry, LogEntry, TransactionDropReason,
+    TxAdmissionBatch, is_dev_command_entry, is_new_head_entry, is_submitted_payload_entry,
+    is_tx_admission_entry,
 };
 pub use poa::{
     PoaBlockRules, PoaClientDeviation, PoaClientDeviationSet, PoaEngine, PoaExtraDataError,
     PoaGenesisTransition, PoaSchedule, ReplicatedPoaRules,
 };
 pub use state_diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
+pub use state_diff_encoding::{decode_state_diff, encode_state_diff};
 pub use state_machine_step::StateMachineUpdate;
 pub use state_partition_set::AccountPartitionSet;
 pub use state_proof::{AccountProof, SlotProof};
 pub use state_reader::{
     BlockDiffLayer, LayeredState, MemoryState, StateDiffIndex, StateReadError, StateReader,
     read_uncached_accounts,
+};
+pub use storage_encoding::{
+    decode_stored_receipt, decode_stored_receipts, decode_stored_transaction,
+    decode_stored_transactions, encode_stored_receipts, encode_stored_transactions,
 };
 pub use stored_pool_transaction::{PoolTransactionRecord, StoredPoolChange};
 pub use test_fixture_networks::{UnknownFixtureNetworkError, fixture_network_config};

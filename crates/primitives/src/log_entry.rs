@@ -6,29 +6,23 @@
 //! members of one cluster trust each other (crash faults only).
 
 mod compact_encoding;
-mod storage_encoding;
 
 use crate::{
     DevCommandLogEntry, ForkBaseValue, PoolAdmissionId, Receipt, SettingsLogEntry, StateDiff,
     Transaction,
-    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
+    compact_codec::{
+        CompactLogEntryDecoder, CompactLogEntryEncoder, LOG_ENTRY_VERSION_MAX,
+        LOG_ENTRY_VERSION_MIN, LogEntryDecodeError,
+    },
     engine_log_entry::{
         ExecutedPayloadLogEntry, ForkchoiceEntry, NewHeadLogEntry, RlpNewHeadEntry,
         RlpPayloadEntry, SubmittedPayload,
     },
-    impersonation::with_saved_hash,
 };
-use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope, transaction::Recovered};
-use alloy_eips::eip2718::{Decodable2718, Encodable2718};
-use alloy_primitives::{Address, B256, Bytes, Log};
-use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
+use alloy_consensus::{Header, Transaction as _};
+use alloy_primitives::Bytes;
+use alloy_rlp::{Decodable, Encodable};
 use std::sync::Arc;
-
-/// The oldest log entry version that this release can decode.
-pub const LOG_ENTRY_VERSION_MIN: u8 = 3;
-/// The newest log entry version that this release can decode. Members of an earlier release refuse
-/// a newer entry by its first byte.
-pub const LOG_ENTRY_VERSION_MAX: u8 = 4;
 
 /// The first two bytes of an entry: version and kind. Each kind has its own version. A change of
 /// its bytes adds a tag and a golden file, and the old tag stays readable.
@@ -162,41 +156,6 @@ pub enum TransactionDropReason {
     Invalid = 1,
     /// The transaction made the executor panic or exceed its time limit.
     Poison = 2,
-}
-
-/// An error while decoding a log entry.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum LogEntryDecodeError {
-    /// The log entry has no bytes.
-    #[error("log entry is empty")]
-    Empty,
-    /// The log entry has an unsupported encoding version.
-    #[error("log entry version {got} is not supported, the newest is {LOG_ENTRY_VERSION_MAX}")]
-    UnsupportedVersion {
-        /// The entry's version byte.
-        got: u8,
-    },
-    /// The log entry's kind byte is unknown for its encoding version.
-    #[error("unknown log entry kind {got}")]
-    UnknownKind {
-        /// The entry's kind byte.
-        got: u8,
-    },
-    /// The log entry's body does not decode, for the given reason.
-    #[error("malformed log entry: {0}")]
-    Malformed(&'static str),
-    /// RLP in the log entry's body does not decode.
-    #[error("malformed log entry: {0}")]
-    Rlp(#[from] alloy_rlp::Error),
-    /// The settings in the log entry do not decode.
-    #[error("malformed settings in log entry: {0}")]
-    MalformedSettings(String),
-    /// A development command does not decode.
-    #[error("malformed development command in log entry: {0}")]
-    MalformedDevelopmentCommand(String),
-    /// A transaction does not decode.
-    #[error("malformed transaction in log entry: {0}")]
-    MalformedTransaction(String),
 }
 
 impl LogEntry {
@@ -406,132 +365,11 @@ impl InstantBlockLogEntry {
     }
 }
 
-/// Encodes a state diff as in a block entry.
-pub fn encode_state_diff(diff: &StateDiff) -> Bytes {
-    let mut out =
-        CompactLogEntryEncoder::with_capacity(BLOCK_CAPACITY_PER_TX_BYTES * diff.accounts.len());
-    compact_encoding::write_state_diff(diff, &mut out);
-    out.finish().into()
-}
-
-/// Decodes the output of [`encode_state_diff`].
-pub fn decode_state_diff(bytes: &[u8]) -> Result<StateDiff, LogEntryDecodeError> {
-    let mut input = CompactLogEntryDecoder::new(bytes);
-    let diff = compact_encoding::read_state_diff(&mut input)?;
-    input.finish()?;
-    Ok(diff)
-}
-
-/// Encodes a block's transactions and their senders as RLP, for storage.
-pub fn encode_stored_transactions(transactions: &[Transaction]) -> Vec<u8> {
-    storage_encoding::encode_transaction_list(transactions)
-}
-
-/// Decodes the output of [`encode_stored_transactions`] from the front of `bytes`.
-pub fn decode_stored_transactions(
-    bytes: &mut &[u8],
-) -> Result<Vec<Transaction>, LogEntryDecodeError> {
-    let rlp = RlpTransactionList::decode(bytes)?;
-    rlp.transactions.into_iter().map(decode_transaction).collect()
-}
-
-/// Encodes a block's receipts as RLP without blooms, for storage.
-pub fn encode_stored_receipts(receipts: &[Receipt]) -> Vec<u8> {
-    storage_encoding::encode_receipt_list(receipts)
-}
-
-/// Decodes the output of [`encode_stored_receipts`].
-pub fn decode_stored_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, LogEntryDecodeError> {
-    let rlp = Vec::<RlpReceipt>::decode(&mut bytes)?;
-    Ok(rlp.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
-}
-
-/// Decodes one item of the list that [`encode_stored_transactions`] writes.
-pub fn decode_stored_transaction(item: &[u8]) -> Result<Transaction, LogEntryDecodeError> {
-    decode_transaction(alloy_rlp::decode_exact(item)?)
-}
-
-/// Decodes one item of the list that [`encode_stored_receipts`] writes.
-pub fn decode_stored_receipt(item: &[u8]) -> Result<Receipt, LogEntryDecodeError> {
-    Ok(alloy_rlp::decode_exact::<RlpReceipt>(item)?.try_into()?)
-}
-
 fn encode_rlp_entry(tag: LogEntryTag, payload: &impl Encodable) -> Bytes {
     let mut out = Vec::with_capacity(2 + payload.length());
     out.extend(tag);
     payload.encode(&mut out);
     out.into()
-}
-
-pub(crate) fn decode_transaction(
-    rlp: RlpTransactionWithSender,
-) -> Result<Transaction, LogEntryDecodeError> {
-    Ok(Arc::new(Recovered::new_unchecked(with_saved_hash(decode_envelope(&rlp.raw)?), rlp.sender)))
-}
-
-fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, LogEntryDecodeError> {
-    let tx = TxEnvelope::decode_2718(&mut raw)
-        .map_err(|error| LogEntryDecodeError::MalformedTransaction(error.to_string()))?;
-    if !raw.is_empty() {
-        return Err(LogEntryDecodeError::MalformedTransaction(
-            "unexpected trailing bytes".to_owned(),
-        ));
-    }
-    Ok(tx)
-}
-
-#[derive(RlpEncodable, RlpDecodable)]
-struct RlpTransactionList {
-    transactions: Vec<RlpTransactionWithSender>,
-}
-
-#[derive(RlpEncodable, RlpDecodable)]
-pub(crate) struct RlpTransactionWithSender {
-    pub(crate) sender: Address,
-    pub(crate) raw: Bytes,
-}
-
-impl From<&Transaction> for RlpTransactionWithSender {
-    fn from(tx: &Transaction) -> Self {
-        Self { sender: tx.signer(), raw: tx.encoded_2718().into() }
-    }
-}
-
-/// The RLP form of a receipt. `status` is one byte (0 or 1, EIP-658) or, before Byzantium, a state
-/// root.
-#[derive(RlpEncodable, RlpDecodable)]
-pub(crate) struct RlpReceipt {
-    status: Bytes,
-    cumulative_gas_used: u64,
-    logs: Vec<Log>,
-}
-
-impl From<&Receipt> for RlpReceipt {
-    fn from(receipt: &Receipt) -> Self {
-        let status = match receipt.status {
-            Eip658Value::Eip658(ok) => Bytes::copy_from_slice(&[u8::from(ok)]),
-            Eip658Value::PostState(root) => Bytes::copy_from_slice(root.as_slice()),
-        };
-        Self {
-            status,
-            cumulative_gas_used: receipt.cumulative_gas_used,
-            logs: receipt.logs.clone(),
-        }
-    }
-}
-
-impl TryFrom<RlpReceipt> for Receipt {
-    type Error = alloy_rlp::Error;
-
-    fn try_from(rlp: RlpReceipt) -> alloy_rlp::Result<Self> {
-        let status = match rlp.status.as_ref() {
-            [0] => Eip658Value::Eip658(false),
-            [1] => Eip658Value::Eip658(true),
-            root if root.len() == 32 => Eip658Value::PostState(B256::from_slice(root)),
-            _ => return Err(alloy_rlp::Error::Custom("invalid receipt status")),
-        };
-        Ok(Self { status, cumulative_gas_used: rlp.cumulative_gas_used, logs: rlp.logs })
-    }
 }
 
 impl Encodable for PoolAdmissionId {
@@ -552,6 +390,7 @@ impl Decodable for PoolAdmissionId {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloy_primitives::B256;
 
     #[test]
     fn raft_entry_whose_format_version_does_not_match_its_type_is_rejected() {

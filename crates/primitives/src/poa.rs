@@ -15,6 +15,7 @@ pub use client_variant_history::ReplicatedPoaRules;
 pub use extra_data::PoaExtraDataError;
 pub(crate) use genesis_config::clique_block_times;
 pub use genesis_transitions::PoaGenesisTransition;
+pub(crate) use genesis_transitions::{TRANSITIONS_KEY, is_activation_timestamp};
 
 use alloy_consensus::Header;
 use alloy_primitives::Address;

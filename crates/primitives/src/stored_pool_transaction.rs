@@ -2,7 +2,7 @@
 
 use crate::{
     LogEntryDecodeError, PoolAdmissionId, Transaction,
-    log_entry::{RlpTransactionWithSender, decode_transaction},
+    storage_encoding::{RlpTransactionWithSender, decode_transaction},
 };
 use alloy_rlp::{Decodable, RlpDecodable, RlpEncodable};
 

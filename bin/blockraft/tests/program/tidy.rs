@@ -90,8 +90,9 @@ fn assert_no_violations(rule: &str, violations: Vec<String>) {
 
 /// The paths that may name the dialect: its definition, the genesis option, their export, its
 /// methods and its command.
-const DIALECT_HOMES: [&str; 7] = [
+const DIALECT_HOMES: [&str; 8] = [
     "crates/primitives/src/chain_rules.rs",
+    "crates/primitives/src/cluster_options.rs",
     "crates/primitives/src/genesis.rs",
     "crates/primitives/src/lib.rs",
     "crates/rpc/src/methods/anvil",

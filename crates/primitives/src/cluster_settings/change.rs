@@ -4,7 +4,7 @@
 //! classified in each.
 
 use super::SettingsError;
-use crate::{AllowlistChange, HardforkUpgrade, limits};
+use crate::{AllowlistChange, HardforkUpgrade, chain_spec::BlobLimits, limits};
 use alloy_primitives::Address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -64,18 +64,6 @@ pub struct SettingsChange {
     /// A change of the accounts that may deploy contracts. It applies immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployers: Option<AllowlistChange>,
-}
-
-/// The blob limits of a hardfork, as in a genesis file's `blobSchedule` (EIP-7840).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct BlobLimits {
-    /// The target number of blobs per block. Above it, the blob base fee rises.
-    pub target: u64,
-    /// The maximum number of blobs per block.
-    pub max: u64,
-    /// The update fraction of the blob base fee. A higher value makes the fee change more slowly.
-    pub base_fee_update_fraction: u64,
 }
 
 impl SettingsChange {

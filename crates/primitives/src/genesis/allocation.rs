@@ -1,17 +1,18 @@
 //! The accounts and slots of a genesis, in the order of their hashes.
 
-use super::{
-    allocation_builder::{
-        ADDRESS_WORDS, PROGRESS_KEY_COUNT, SLOT_WORDS, VERSION_WORD, hash_of_words, words_of_hash,
-    },
-    external_sort::{ExternalSorter, RunMerger, SortKey, SortedRuns},
-    workspace::memory_workspace,
-};
+pub(super) mod builder;
+mod external_sort;
+pub(super) mod workspace;
+
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, hex, keccak256};
 use alloy_rlp::Decodable;
 use alloy_trie::EMPTY_ROOT_HASH;
+use builder::{
+    ADDRESS_WORDS, PROGRESS_KEY_COUNT, SLOT_WORDS, VERSION_WORD, hash_of_words, words_of_hash,
+};
+use external_sort::{ExternalSorter, RunMerger, SortKey, SortedRuns};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -20,6 +21,7 @@ use std::{
     iter,
     ops::RangeInclusive,
 };
+use workspace::memory_workspace;
 
 /// The sorted accounts of the genesis block. Large ones are in a temporary file; the methods that
 /// return no error panic if it cannot be read back.
@@ -85,7 +87,7 @@ struct EntryReader<'a> {
 }
 
 impl GenesisAllocation {
-    pub(super) fn new(runs: SortedRuns, key_count: u64) -> io::Result<Self> {
+    fn new(runs: SortedRuns, key_count: u64) -> io::Result<Self> {
         let mut allocation = Self { runs, key_count, state_root: B256::ZERO };
         allocation.state_root = allocation.runs.workspace().state_root(&allocation)?;
         Ok(allocation)

@@ -1,7 +1,10 @@
 //! Compares two genesis files key by key.
 
 use super::{ClusterGenesis, allocation::CollectedAccount};
-use crate::chain_spec::json_safe_config;
+use crate::{
+    PoaGenesisTransition, chain_spec::json_safe_config, lenient_json::object_field,
+    poa::TRANSITIONS_KEY,
+};
 use alloy_genesis::Genesis;
 use serde_json::Value;
 use std::{fmt, iter};
@@ -81,6 +84,27 @@ impl ClusterGenesis {
                 }
             }
         })
+    }
+
+    /// Returns the proof-of-authority transitions that `newer` adds to this genesis, or `None` if
+    /// it adds none or changes other rules of the chain.
+    pub fn poa_transitions_added_by(&self, newer: &Self) -> Option<Vec<PoaGenesisTransition>> {
+        let other_rules = |genesis: &Self| {
+            let mut config = genesis.genesis.config.clone();
+            config
+                .extra_fields
+                .retain(|key, _| key != "blockraft" && !key.eq_ignore_ascii_case(TRANSITIONS_KEY));
+            (config, genesis.hash())
+        };
+        let [existing, mut added] =
+            [self, newer].map(|it| PoaGenesisTransition::all_in_config(&it.genesis.config));
+        let is_extension = self.has_poa_rules
+            && other_rules(self) == other_rules(newer)
+            && existing.iter().all(|transition| added.contains(transition));
+        added.retain(|transition| !existing.contains(transition));
+        // The stored genesis alone decides a block's engine, and so its hash.
+        let keeps_engine = added.iter().all(|it| object_field(&it.values, "algorithm").is_none());
+        (is_extension && keeps_engine && !added.is_empty()).then_some(added)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Completes the hardfork schedules of Besu's and GoQuorum's genesis files, which need not name
 //! every hardfork.
 
-use super::lenient_json::{extra_config_field, is_true_value, lenient_u64};
 use crate::{
     Hardfork, HardforkKind,
+    lenient_json::{extra_config_field, is_true_value, lenient_u64},
     poa::{POA_ENGINE_KEYS, PoaSchedule},
 };
 use alloy_genesis::{ChainConfig, Genesis};

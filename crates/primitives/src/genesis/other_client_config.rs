@@ -6,11 +6,11 @@
 
 use super::{
     ClusterGenesis, GenesisDiagnostic, GenesisDiagnosticSeverity, allowlists, implied_hardforks,
-    lenient_json::{extra_config_field, is_true_value, lenient_u64, object_field},
 };
 use crate::{
     PoaEngine, PoaSchedule,
-    chain_spec::SCHEDULABLE_HARDFORK_KEYS,
+    hardfork::SCHEDULABLE_HARDFORK_KEYS,
+    lenient_json::{extra_config_field, is_true_value, lenient_u64, object_field},
     limits::TIMESTAMP_SECONDS_MAX,
     poa::{POA_ENGINE_KEYS, clique_block_times},
 };

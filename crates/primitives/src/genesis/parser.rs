@@ -3,18 +3,19 @@
 //! in `config`, where they are diagnosed later.
 
 use super::{
-    GenesisAllocation, GenesisError, GenesisWorkspace, NON_NUMERIC_OPTION_KEYS,
-    NUMERIC_OPTION_KEYS, POA_RULES_KEY,
+    GenesisAllocation, GenesisWorkspace, POA_RULES_KEY,
     account_parser::{AccountSink, AllocVisitor, ShortAddresses, VisitorSeed},
+    json_values::{invalid_value, normalize_key_case, parse_number},
 };
 use crate::{
     DecompressingReader, JsonKeyPath,
-    chain_spec::{SCHEDULABLE_HARDFORK_KEYS, blob_hardfork_names},
+    cluster_options::{NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS},
+    genesis_error::GenesisError,
+    hardfork::{SCHEDULABLE_HARDFORK_KEYS, blob_hardfork_names},
     parse_json, parse_json_value,
     text_encoding::decoding_text_reader,
 };
 use alloy_genesis::Genesis;
-use alloy_primitives::U256;
 use serde::{
     Deserialize, Deserializer,
     de::{IgnoredAny, MapAccess, Visitor},
@@ -335,41 +336,6 @@ impl<'de> Visitor<'de> for &mut GenesisFileVisitor {
     }
 }
 
-pub(super) fn strip_0x(text: &str) -> &str {
-    text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text)
-}
-
-/// Parses a JSON number, or a string in decimal or with a `0x` prefix.
-pub(super) fn parse_number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
-    let invalid =
-        || GenesisError::InvalidValue { key: key(), got: truncate_for_message(raw.get()) };
-    let text: String = match raw.get().as_bytes().first() {
-        Some(b'"') => serde_json::from_str(raw.get()).map_err(|_| invalid())?,
-        _ => raw.get().to_owned(),
-    };
-    let digits = strip_0x(&text);
-    let radix = if digits.len() < text.len() { 16 } else { 10 };
-    if text.is_empty() {
-        return Ok(U256::ZERO);
-    }
-    if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(radix)) {
-        return Err(invalid());
-    }
-    U256::from_str_radix(digits, u64::from(radix)).map_err(|_| invalid())
-}
-
-pub(super) fn invalid_value(path: &str, key: &str, got: &str) -> GenesisError {
-    GenesisError::InvalidValue { key: format!("{path}{key}"), got: truncate_for_message(got) }
-}
-
-pub(super) fn truncate_for_message(text: &str) -> String {
-    const CHARS_MAX: usize = 60;
-    match text.char_indices().nth(CHARS_MAX) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
-    }
-}
-
 /// Parses the fields of a JSON object in order. Keys that match one in `known` case-insensitively
 /// get its spelling; the others keep theirs.
 fn parse_object_fields<'a>(
@@ -380,32 +346,6 @@ fn parse_object_fields<'a>(
     let RawJsonFields(fields) = serde_json::from_str(text)
         .map_err(|_| invalid_value(path.trim_end_matches('.'), "", text))?;
     normalize_key_case(fields, path, known)
-}
-
-pub(super) fn normalize_key_case<'a>(
-    fields: Vec<(String, &'a RawValue)>,
-    path: &str,
-    known: &[&[&'static str]],
-) -> Result<Vec<(Cow<'static, str>, &'a RawValue)>, GenesisError> {
-    let mut values = BTreeMap::<&str, (String, &str)>::new();
-    let mut normalized = Vec::with_capacity(fields.len());
-    for (spelling, raw) in fields {
-        let is_same_key = |name: &&&'static str| name.eq_ignore_ascii_case(&spelling);
-        let Some(&name) = known.iter().copied().flatten().find(is_same_key) else {
-            normalized.push((Cow::Owned(spelling), raw));
-            continue;
-        };
-        normalized.push((Cow::Borrowed(name), raw));
-        let previous = values.insert(name, (spelling.clone(), raw.get()));
-        let differs =
-            |(previous, value): &(String, &str)| *previous != spelling && *value != raw.get();
-        if let Some((previous, _)) = previous.filter(differs) {
-            let first = format!("{path}{previous}");
-            let second = format!("{path}{spelling}");
-            return Err(GenesisError::DuplicateKey { first, second });
-        }
-    }
-    Ok(normalized)
 }
 
 /// The unparsed fields of a JSON object in their original order, including duplicates.

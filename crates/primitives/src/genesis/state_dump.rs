@@ -2,11 +2,12 @@
 //! `init-state`.
 
 use super::{
-    ClusterGenesis, ClusterOptions, GenesisAllocation, GenesisError, GenesisWorkspace,
+    ClusterGenesis, GenesisAllocation, GenesisWorkspace,
     account_parser::{AccountSink, StorageVisitor, VisitorSeed, parse_padded_hex},
+    json_values::{parse_number, truncate_for_message},
     parser,
 };
-use crate::JsonKeyPath;
+use crate::{JsonKeyPath, cluster_options::ClusterOptions, genesis_error::GenesisError};
 use alloy_consensus::Header;
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256, keccak256};
@@ -219,10 +220,9 @@ impl<'de> Visitor<'de> for DumpObjectVisitor<'_> {
 impl<'de> Deserialize<'de> for StateDumpNumber {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let raw = Box::<RawValue>::deserialize(deserializer)?;
-        let invalid = |_| {
-            D::Error::custom(format!("{} is not a number", parser::truncate_for_message(raw.get())))
-        };
-        parser::parse_number(&raw, String::new).map(Self).map_err(invalid)
+        let invalid =
+            |_| D::Error::custom(format!("{} is not a number", truncate_for_message(raw.get())));
+        parse_number(&raw, String::new).map(Self).map_err(invalid)
     }
 }
 
@@ -250,7 +250,7 @@ impl<'de> Visitor<'de> for DumpAccountsVisitor<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::genesis::workspace::memory_workspace;
+    use crate::genesis::allocation::workspace::memory_workspace;
 
     const ACCOUNT_ADDRESS: &str = "0x00000000000000000000000000000000000000a1";
     const ACCOUNT_FIELDS: &str =

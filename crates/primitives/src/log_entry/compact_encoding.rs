@@ -4,19 +4,18 @@
 //! one byte if it equals the previous one and has no logs. Repeated addresses and topics are
 //! back-references.
 
-use super::{
-    BlockLogEntry, DroppedTransaction, LogEntryDecodeError, TransactionDropReason,
-    TxAdmissionBatch, decode_envelope,
-};
+use super::{BlockLogEntry, DroppedTransaction, TransactionDropReason, TxAdmissionBatch};
 use crate::{
-    Account, AccountChange, AccountDiff, PoolAdmissionId, Receipt, SlotChange, StateDiff,
-    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
+    PoolAdmissionId, Receipt,
+    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder, LogEntryDecodeError},
     limits::{BLOCK_EVENT_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX},
+    state_diff_encoding::{read_state_diff, write_state_diff},
+    storage_encoding::decode_envelope,
     with_cached_tx_hash,
 };
 use alloy_consensus::{Eip658Value, Header, transaction::Recovered};
 use alloy_eips::eip2718::Encodable2718;
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, Log, LogData, map::AddressMap};
+use alloy_primitives::{Address, B256, Bytes, Log, LogData, map::AddressMap};
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_keccak::keccak256_batch;
 use std::sync::Arc;
@@ -38,17 +37,6 @@ const LOG_COUNT_SHIFT: u32 = 3;
 /// The value of an encoded receipt's log count which means that the actual count follows
 /// separately.
 const LOG_COUNT_ESCAPE: u8 = 31;
-
-// The first byte of an account diff holds the kind of change and three flags.
-const ACCOUNT_CHANGE_MASK: u8 = 0b11;
-const ACCOUNT_UNCHANGED: u8 = 0;
-const ACCOUNT_DELETED: u8 = 1;
-const ACCOUNT_SET: u8 = 2;
-const ACCOUNT_SET_WITH_CODE: u8 = 3;
-const STORAGE_WIPED_FLAG: u8 = 1 << 2;
-const HAS_STORAGE_FLAG: u8 = 1 << 3;
-const HAS_NONCE_FLAG: u8 = 1 << 4;
-const ACCOUNT_KNOWN_BITS: u8 = 0b1_1111;
 
 /// Encodes a batch of transactions, with each sender's address only once.
 pub(super) fn write_batch(batch: &TxAdmissionBatch, out: &mut CompactLogEntryEncoder) {
@@ -186,92 +174,6 @@ fn read_transaction_count(
         return Err(LogEntryDecodeError::Malformed("the transaction count exceeds the limit"));
     }
     Ok(count as usize)
-}
-
-pub(super) fn write_state_diff(diff: &StateDiff, out: &mut CompactLogEntryEncoder) {
-    out.write_count(diff.accounts.len());
-    for account in &diff.accounts {
-        out.write_address(&account.address);
-        write_account_diff(account, out);
-    }
-    out.write_count(diff.codes.len());
-    for code in &diff.codes {
-        out.write_length_prefixed(code);
-    }
-}
-
-fn write_account_diff(diff: &AccountDiff, out: &mut CompactLogEntryEncoder) {
-    let (kind, account) = match &diff.change {
-        AccountChange::Unchanged => (ACCOUNT_UNCHANGED, None),
-        AccountChange::Deleted => (ACCOUNT_DELETED, None),
-        AccountChange::Set(account) if account.has_code() => (ACCOUNT_SET_WITH_CODE, Some(account)),
-        AccountChange::Set(account) => (ACCOUNT_SET, Some(account)),
-    };
-    let mut flags = kind;
-    if diff.storage_wiped {
-        flags |= STORAGE_WIPED_FLAG;
-    }
-    if !diff.storage.is_empty() {
-        flags |= HAS_STORAGE_FLAG;
-    }
-    if account.is_some_and(|account| account.nonce != 0) {
-        flags |= HAS_NONCE_FLAG;
-    }
-    out.write_byte(flags);
-    if let Some(account) = account {
-        if account.nonce != 0 {
-            out.write_varint(account.nonce);
-        }
-        out.write_u256(account.balance);
-        if account.has_code() {
-            out.write_raw(account.code_hash.as_slice());
-        }
-    }
-    if !diff.storage.is_empty() {
-        out.write_count(diff.storage.len());
-        for change in &diff.storage {
-            out.write_u256(change.slot);
-            out.write_u256(change.value);
-        }
-    }
-}
-
-pub(super) fn read_state_diff(
-    input: &mut CompactLogEntryDecoder<'_>,
-) -> Result<StateDiff, LogEntryDecodeError> {
-    let accounts = (0..input.read_count()?).map(|_| read_account_diff(input));
-    let accounts = accounts.collect::<Result<_, _>>()?;
-    let codes =
-        (0..input.read_count()?).map(|_| Ok(Bytes::copy_from_slice(input.read_length_prefixed()?)));
-    Ok(StateDiff { accounts, codes: codes.collect::<Result<_, LogEntryDecodeError>>()? })
-}
-
-fn read_account_diff(
-    input: &mut CompactLogEntryDecoder<'_>,
-) -> Result<AccountDiff, LogEntryDecodeError> {
-    let address = input.read_address()?;
-    let flags = input.read_byte()?;
-    if flags & !ACCOUNT_KNOWN_BITS != 0 {
-        return Err(LogEntryDecodeError::Malformed("invalid flags in an account change"));
-    }
-    let change = match flags & ACCOUNT_CHANGE_MASK {
-        ACCOUNT_UNCHANGED => AccountChange::Unchanged,
-        ACCOUNT_DELETED => AccountChange::Deleted,
-        kind => {
-            let nonce = if flags & HAS_NONCE_FLAG != 0 { input.read_varint()? } else { 0 };
-            let balance = input.read_u256()?;
-            let code_hash = match kind {
-                ACCOUNT_SET_WITH_CODE => B256::from_slice(input.read_raw(32)?),
-                _ => KECCAK256_EMPTY,
-            };
-            AccountChange::Set(Account { nonce, balance, code_hash })
-        }
-    };
-    let slots = if flags & HAS_STORAGE_FLAG != 0 { input.read_count()? } else { 0 };
-    let storage =
-        (0..slots).map(|_| Ok(SlotChange { slot: input.read_u256()?, value: input.read_u256()? }));
-    let storage = storage.collect::<Result<_, LogEntryDecodeError>>()?;
-    Ok(AccountDiff { address, change, storage_wiped: flags & STORAGE_WIPED_FLAG != 0, storage })
 }
 
 fn write_receipts(receipts: &[Receipt], out: &mut CompactLogEntryEncoder) {

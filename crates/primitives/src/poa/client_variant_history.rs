@@ -6,10 +6,7 @@
 //! The one that matches is recorded in the settings, and every later execution of the block reads
 //! it from there.
 
-use super::{PoaClientDeviation, PoaClientDeviationSet, PoaEngine, PoaGenesisTransition};
-use crate::{ChainSpec, limits::POA_CLIENT_VARIANT_COUNT_MAX};
-use alloy_consensus::Header;
-use alloy_hardforks::EthereumHardforks;
+use super::{PoaClientDeviationSet, PoaGenesisTransition};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -39,67 +36,7 @@ impl ReplicatedPoaRules {
         self.variants.insert(first_block, variant);
     }
 
-    fn variant_at(&self, number: u64) -> Option<&PoaClientDeviationSet> {
+    pub(crate) fn variant_at(&self, number: u64) -> Option<&PoaClientDeviationSet> {
         self.variants.range(..=number).next_back().map(|(_, variant)| variant)
-    }
-}
-
-impl ChainSpec {
-    /// Returns whether a block is executed with the given deviation of Besu or GoQuorum. Only
-    /// proof-of-authority blocks can be.
-    pub fn has_poa_deviation(&self, header: &Header, deviation: PoaClientDeviation) -> bool {
-        self.recorded_poa_rules()
-            .variant_at(header.number)
-            .is_some_and(|variant| variant.contains(&deviation))
-            && self.poa_engine(header).is_some()
-    }
-
-    /// Returns the other sets of Besu's or GoQuorum's deviations under which a block may execute
-    /// differently than under its current set. Those with the fewest changes come first.
-    pub fn alternative_poa_variants(&self, header: &Header) -> Vec<PoaClientDeviationSet> {
-        let Some(schedule) = self.poa_schedule() else { return Vec::new() };
-        let has_room = self.recorded_poa_rules().variants.len() < POA_CLIENT_VARIANT_COUNT_MAX;
-        let Some(rules) = schedule.rules_for_header(header).filter(|_| has_room) else {
-            return Vec::new();
-        };
-        let is_cancun = self.is_cancun_active_at_timestamp(header.timestamp);
-        let possible = [
-            (
-                PoaClientDeviation::OptionalBeaconRoot,
-                is_cancun && header.parent_beacon_block_root.is_none(),
-            ),
-            (PoaClientDeviation::NoSystemCalls, is_cancun),
-            (
-                PoaClientDeviation::TimedTransitions,
-                *rules != schedule.rules_at_timestamp(header.number, header.timestamp),
-            ),
-            (PoaClientDeviation::ZeroBlobFee, is_cancun && header.base_fee_per_gas == Some(0)),
-            (
-                PoaClientDeviation::ProposerCoinbase,
-                schedule.is_goquorum() && rules.beneficiary.is_some(),
-            ),
-            (
-                PoaClientDeviation::NoIbftReward,
-                rules.engine == PoaEngine::Ibft1 && rules.reward > 0,
-            ),
-        ];
-        let mut changes = vec![PoaClientDeviationSet::new()];
-        for (deviation, _) in possible.into_iter().filter(|(_, is_possible)| *is_possible) {
-            for index in 0..changes.len() {
-                changes.push(&changes[index] | &PoaClientDeviationSet::from([deviation]));
-            }
-        }
-        changes.sort_by_key(PoaClientDeviationSet::len);
-        let current =
-            self.recorded_poa_rules().variant_at(header.number).cloned().unwrap_or_default();
-        changes[1..].iter().map(|change| &current ^ change).collect()
-    }
-
-    /// Returns this chain specification with another set of Besu's or GoQuorum's execution
-    /// deviations from `first_block` on.
-    pub fn with_poa_variant(&self, first_block: u64, variant: PoaClientDeviationSet) -> Self {
-        let mut recorded = self.recorded_poa_rules().clone();
-        recorded.set_variant(first_block, variant);
-        self.clone().with_recorded_poa_rules(recorded)
     }
 }

@@ -5,7 +5,7 @@ use super::{
     PoaBlockRules, PoaEngine, PoaGenesisTransition, PoaSchedule,
     genesis_transitions::{TRANSITIONS_KEY, is_activation_timestamp},
 };
-use crate::genesis::lenient_json::{
+use crate::lenient_json::{
     extra_config_field, is_true_value, lenient_u64, lenient_u256, object_field,
 };
 use alloy_genesis::ChainConfig;

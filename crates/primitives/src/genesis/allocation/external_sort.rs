@@ -5,7 +5,7 @@
 //! record: key words shared with the previous record (1), other key words, length (4), value
 //! ```
 
-use super::{GenesisWorkspace, ScratchFile};
+use crate::genesis::{GenesisWorkspace, ScratchFile};
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},

@@ -8,10 +8,8 @@
 //! ```
 //! Versions descend, so among duplicates the record that counts is sorted first.
 
-use super::{
-    GenesisAllocation, GenesisWorkspace,
-    external_sort::{ExternalSorter, SortKey, Spool, read_array},
-};
+use super::external_sort::{ExternalSorter, SortKey, Spool, read_array};
+use crate::genesis::{GenesisAllocation, GenesisWorkspace};
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_rlp::Encodable;
@@ -34,7 +32,7 @@ const POSITION_BITS: u32 = 40;
 const BATCH_KEY_COUNT: usize = 64;
 
 /// Builds a [`GenesisAllocation`] in bounded memory.
-pub(super) struct AllocationBuilder {
+pub(crate) struct AllocationBuilder {
     workspace: Arc<dyn GenesisWorkspace>,
     /// The slots of the next account. They wait here, because a dump has the address after them.
     slots: Spool,
@@ -64,7 +62,7 @@ enum KeyPreimage {
 }
 
 impl AllocationBuilder {
-    pub(super) fn new(workspace: Arc<dyn GenesisWorkspace>) -> Self {
+    pub(crate) fn new(workspace: Arc<dyn GenesisWorkspace>) -> Self {
         let records = HashingSorter {
             sorter: ExternalSorter::new(workspace.clone()),
             batch: Vec::new(),
@@ -75,18 +73,18 @@ impl AllocationBuilder {
     }
 
     /// Discards everything that was added.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self::new(self.workspace.clone());
     }
 
     /// Discards the slots that were added since the last account.
-    pub(super) fn clear_slots(&mut self) {
+    pub(crate) fn clear_slots(&mut self) {
         self.slots.clear();
     }
 
     /// Adds a slot of the next account. If a slot occurs twice, the higher `rank` wins, and then
     /// the later entry. A rank has at most 88 bits.
-    pub(super) fn add_slot(&mut self, slot: B256, value: B256, rank: u128) -> io::Result<()> {
+    pub(crate) fn add_slot(&mut self, slot: B256, value: B256, rank: u128) -> io::Result<()> {
         self.count_key();
         let precedence = (rank << POSITION_BITS) | u128::from(self.key_count);
         self.slots.append(|out| {
@@ -98,7 +96,7 @@ impl AllocationBuilder {
 
     /// Adds an account, with its own storage and the slots added since the previous account. If an
     /// address occurs twice, the later entry wins, as in geth.
-    pub(super) fn add_account(
+    pub(crate) fn add_account(
         &mut self,
         address: Address,
         account: &GenesisAccount,
@@ -133,7 +131,7 @@ impl AllocationBuilder {
     }
 
     /// Completes the sort, and computes the state root.
-    pub(super) fn finish(mut self) -> io::Result<GenesisAllocation> {
+    pub(crate) fn finish(mut self) -> io::Result<GenesisAllocation> {
         self.records.hash_batch()?;
         GenesisAllocation::new(self.records.sorter.finish()?, self.key_count)
     }

@@ -1,16 +1,21 @@
 //! The storage encoding of transactions and receipts, written without intermediate copies.
 
-use crate::{Receipt, Transaction};
-use alloy_consensus::Eip658Value;
-use alloy_eips::eip2718::Encodable2718;
-use alloy_rlp::{BufMut, Encodable, Header};
+use crate::{
+    Receipt, Transaction, compact_codec::LogEntryDecodeError, impersonation::with_saved_hash,
+};
+use alloy_consensus::{Eip658Value, TxEnvelope, transaction::Recovered};
+use alloy_eips::eip2718::{Decodable2718, Encodable2718};
+use alloy_primitives::{Address, B256, Bytes, Log};
+use alloy_rlp::{BufMut, Decodable, Encodable, Header, RlpDecodable, RlpEncodable};
+use std::sync::Arc;
 
 /// Spare capacity of an encoded list, as a divisor of its length. The storage appends a few bytes
 /// to the list, which would otherwise copy it into a buffer of twice the size.
 const SPARE_CAPACITY_DIVISOR: usize = 32;
 
-/// Encodes transactions as an RLP list whose only item is the list of transactions.
-pub(super) fn encode_transaction_list(transactions: &[Transaction]) -> Vec<u8> {
+/// Encodes a block's transactions and their senders for storage, as an RLP list whose only item is
+/// the list of transactions.
+pub fn encode_stored_transactions(transactions: &[Transaction]) -> Vec<u8> {
     let transactions: Vec<_> = transactions.iter().map(StoredTransactionEncoder::new).collect();
     let header = Header { list: true, payload_length: transactions.length() };
     let mut out = buffer_for(header.length() + header.payload_length);
@@ -19,12 +24,107 @@ pub(super) fn encode_transaction_list(transactions: &[Transaction]) -> Vec<u8> {
     out
 }
 
-/// Encodes receipts as an RLP list.
-pub(super) fn encode_receipt_list(receipts: &[Receipt]) -> Vec<u8> {
+/// Encodes a block's receipts as RLP without blooms, for storage.
+pub fn encode_stored_receipts(receipts: &[Receipt]) -> Vec<u8> {
     let receipts: Vec<_> = receipts.iter().map(StoredReceiptEncoder::new).collect();
     let mut out = buffer_for(receipts.length());
     receipts.encode(&mut out);
     out
+}
+
+/// Decodes the output of [`encode_stored_transactions`] from the front of `bytes`.
+pub fn decode_stored_transactions(
+    bytes: &mut &[u8],
+) -> Result<Vec<Transaction>, LogEntryDecodeError> {
+    let rlp = RlpTransactionList::decode(bytes)?;
+    rlp.transactions.into_iter().map(decode_transaction).collect()
+}
+
+/// Decodes the output of [`encode_stored_receipts`].
+pub fn decode_stored_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, LogEntryDecodeError> {
+    let rlp = Vec::<RlpReceipt>::decode(&mut bytes)?;
+    Ok(rlp.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
+}
+
+/// Decodes one item of the list that [`encode_stored_transactions`] writes.
+pub fn decode_stored_transaction(item: &[u8]) -> Result<Transaction, LogEntryDecodeError> {
+    decode_transaction(alloy_rlp::decode_exact(item)?)
+}
+
+/// Decodes one item of the list that [`encode_stored_receipts`] writes.
+pub fn decode_stored_receipt(item: &[u8]) -> Result<Receipt, LogEntryDecodeError> {
+    Ok(alloy_rlp::decode_exact::<RlpReceipt>(item)?.try_into()?)
+}
+
+pub(crate) fn decode_transaction(
+    rlp: RlpTransactionWithSender,
+) -> Result<Transaction, LogEntryDecodeError> {
+    Ok(Arc::new(Recovered::new_unchecked(with_saved_hash(decode_envelope(&rlp.raw)?), rlp.sender)))
+}
+
+pub(crate) fn decode_envelope(mut raw: &[u8]) -> Result<TxEnvelope, LogEntryDecodeError> {
+    let tx = TxEnvelope::decode_2718(&mut raw)
+        .map_err(|error| LogEntryDecodeError::MalformedTransaction(error.to_string()))?;
+    if !raw.is_empty() {
+        return Err(LogEntryDecodeError::MalformedTransaction(
+            "unexpected trailing bytes".to_owned(),
+        ));
+    }
+    Ok(tx)
+}
+
+#[derive(RlpEncodable, RlpDecodable)]
+struct RlpTransactionList {
+    transactions: Vec<RlpTransactionWithSender>,
+}
+
+#[derive(RlpEncodable, RlpDecodable)]
+pub(crate) struct RlpTransactionWithSender {
+    pub(crate) sender: Address,
+    pub(crate) raw: Bytes,
+}
+
+impl From<&Transaction> for RlpTransactionWithSender {
+    fn from(tx: &Transaction) -> Self {
+        Self { sender: tx.signer(), raw: tx.encoded_2718().into() }
+    }
+}
+
+/// The RLP form of a receipt. `status` is one byte (0 or 1, EIP-658) or, before Byzantium, a state
+/// root.
+#[derive(RlpEncodable, RlpDecodable)]
+pub(crate) struct RlpReceipt {
+    status: Bytes,
+    cumulative_gas_used: u64,
+    logs: Vec<Log>,
+}
+
+impl From<&Receipt> for RlpReceipt {
+    fn from(receipt: &Receipt) -> Self {
+        let status = match receipt.status {
+            Eip658Value::Eip658(ok) => Bytes::copy_from_slice(&[u8::from(ok)]),
+            Eip658Value::PostState(root) => Bytes::copy_from_slice(root.as_slice()),
+        };
+        Self {
+            status,
+            cumulative_gas_used: receipt.cumulative_gas_used,
+            logs: receipt.logs.clone(),
+        }
+    }
+}
+
+impl TryFrom<RlpReceipt> for Receipt {
+    type Error = alloy_rlp::Error;
+
+    fn try_from(rlp: RlpReceipt) -> alloy_rlp::Result<Self> {
+        let status = match rlp.status.as_ref() {
+            [0] => Eip658Value::Eip658(false),
+            [1] => Eip658Value::Eip658(true),
+            root if root.len() == 32 => Eip658Value::PostState(B256::from_slice(root)),
+            _ => return Err(alloy_rlp::Error::Custom("invalid receipt status")),
+        };
+        Ok(Self { status, cumulative_gas_used: rlp.cumulative_gas_used, logs: rlp.logs })
+    }
 }
 
 fn buffer_for(length: usize) -> Vec<u8> {
@@ -32,7 +132,7 @@ fn buffer_for(length: usize) -> Vec<u8> {
 }
 
 /// Encodes a borrowed transaction in the format of
-/// [`RlpTransactionWithSender`](super::RlpTransactionWithSender), without copying it.
+/// [`RlpTransactionWithSender`], without copying it.
 struct StoredTransactionEncoder<'a> {
     transaction: &'a Transaction,
     raw_length: usize,
@@ -109,10 +209,10 @@ impl Encodable for StoredReceiptEncoder<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::{RlpReceipt, RlpTransactionList, RlpTransactionWithSender};
     use crate::{
         Receipt, Transaction, decode_stored_receipts, decode_stored_transactions,
         encode_stored_receipts, encode_stored_transactions,
-        log_entry::{RlpReceipt, RlpTransactionList, RlpTransactionWithSender},
     };
     use alloy_consensus::{Eip658Value, Signed, TxEnvelope, TxLegacy, transaction::Recovered};
     use alloy_primitives::{Address, B256, Bytes, Log, LogData, Signature};

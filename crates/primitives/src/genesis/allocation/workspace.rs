@@ -1,6 +1,6 @@
 //! The temporary space in which the accounts of a genesis are sorted and hashed.
 
-use super::{GenesisAllocation, GenesisEntry};
+use crate::genesis::{GenesisAllocation, GenesisEntry};
 use alloy_primitives::B256;
 use alloy_trie::{HashBuilder, Nibbles, TrieAccount};
 use std::{fmt::Debug, io, sync::Arc};
@@ -33,7 +33,7 @@ pub trait ScratchFile: Send + Sync {
 #[derive(Debug)]
 struct MemoryWorkspace;
 
-pub(super) fn memory_workspace() -> Arc<dyn GenesisWorkspace> {
+pub(crate) fn memory_workspace() -> Arc<dyn GenesisWorkspace> {
     Arc::new(MemoryWorkspace)
 }
 

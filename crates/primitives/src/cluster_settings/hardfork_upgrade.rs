@@ -1,6 +1,6 @@
 //! Upgrades a running chain to a named hardfork, together with all earlier hardforks that it lacks.
 
-use crate::{ChainSpec, Hardfork};
+use crate::{ChainSpec, Hardfork, hardfork::number_or_timestamp_for_key};
 use alloy_consensus::Header;
 use alloy_hardforks::ForkCondition;
 use serde::{Deserialize, Serialize};
@@ -44,8 +44,7 @@ impl HardforkUpgrade {
         let block = head.number + 1;
         let time = self.time.max(head.timestamp + 1);
         let missing = self.included_hardforks().filter(|(_, hardfork)| !is_active(*hardfork));
-        let activation =
-            |key: &str| Some(crate::chain_spec::number_or_timestamp_for_key(key, block, time));
+        let activation = |key: &str| Some(number_or_timestamp_for_key(key, block, time));
         missing.map(|(key, _)| (key.to_owned(), activation(key))).collect()
     }
 
