@@ -42,8 +42,10 @@ mod codec;
 mod config;
 mod diverged_log_quarantine;
 mod error;
+mod fatal_error;
 mod log;
 mod member_id;
+mod message_kinds;
 mod network;
 mod node;
 mod runtime_abstraction;
@@ -69,13 +71,11 @@ pub use log::{RaftLogDevice, read_application_entries};
 pub use member_id::{log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries};
 pub use node::{PendingProposal, RaftNode};
 pub use state_machine_trait::{
-    CommittedEntry, CommittedEntryPayload, RaftApplication, StateMachineError, StateMachineResponse,
+    CommittedEntry, CommittedEntryPayload, DownloadedStateSnapshot, RaftApplication,
+    StateMachineError, StateMachineResponse,
 };
-pub use state_transfer::{
-    RaftStateTransferStatus,
-    receiver::{DownloadedStateSnapshot, StateTransferHandle, pull_state_from},
-};
-pub use status::{LeaderChange, RaftRole, RaftStatus, StalledRaftWorker};
+pub use state_transfer::receiver::{StateTransferHandle, pull_state_from};
+pub use status::{LeaderChange, RaftRole, RaftStateTransferStatus, RaftStatus, StalledRaftWorker};
 pub use transport::{
     CachingDnsResolver, HandshakeRejection, PEER_PROTOCOL_VERSION, PeerHandlerError,
     PeerRequestHandler, PeerTlsOptions, PeerTrafficClass, PeerTransport, PeerTransportConfig,

@@ -9,6 +9,7 @@ mod commit_hint;
 mod discarded_entries;
 mod disk_storage;
 mod reader;
+pub(crate) mod retention_holds;
 mod storage_trait;
 mod store;
 mod writer;

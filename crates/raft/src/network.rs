@@ -15,12 +15,6 @@ pub(crate) use commit_index_delay::CommitAnnouncer;
 pub(crate) use handler::{RaftRequestHandler, SnapshotRequestHandler};
 pub(crate) use health_probe::{HealthProbeResponse, HealthProber};
 pub(crate) use leader_contact::LastLeaderContact;
-pub(crate) use message::{
-    LOG_COMPARISON_KIND, LOG_HOLD_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
-};
 
 #[cfg(test)]
-pub(crate) use message::{
-    APPEND_REQUEST_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND, decode_append_request,
-    encode_append_request,
-};
+pub(crate) use message::{decode_append_request, encode_append_request};

@@ -1,14 +1,12 @@
 //! The crate's entry point: one member's Raft instance.
 
 mod failover;
-mod fatal_error;
 mod health;
 mod leadership_transfer;
 mod membership;
 mod propose;
 mod status_publisher;
 
-pub(crate) use fatal_error::FatalErrorSlot;
 pub use propose::PendingProposal;
 
 use crate::{
@@ -16,17 +14,15 @@ use crate::{
     RaftApplication, RaftConfig, RaftError, RaftLogDevice, RaftStatus, StateTransferHandle,
     TaskSpawner,
     diverged_log_quarantine::{MemberQuarantineReviewTask, SharedMemberQuarantine},
-    log::{LogStore, RaftLogCache},
+    fatal_error::FatalErrorSlot,
+    log::{LogStore, RaftLogCache, retention_holds::LogRetentionHolds},
     network::{
         CommitAnnouncer, HealthProber, LastLeaderContact, RaftClientFactory, RaftRequestHandler,
         SnapshotRequestHandler,
     },
     runtime_abstraction,
     state_machine::StateMachineAdapter,
-    state_transfer::{
-        StateTransferRegistry,
-        log_retention::{LogCompactionTask, LogRetentionHolds},
-    },
+    state_transfer::{StateTransferRegistry, log_retention::LogCompactionTask},
     types::{TypeConfig, to_log_id},
 };
 use blockraft_primitives::NodeId;

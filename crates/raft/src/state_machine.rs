@@ -5,21 +5,23 @@
 //! ended. Memory therefore does not grow with the number of entries that wait.
 
 use crate::{
-    CommittedEntry, CommittedEntryPayload, DownloadedStateSnapshot, RaftApplication, RaftError,
-    RaftLogDevice, StateMachineError, StateMachineResponse, TaskSpawner,
+    CommittedEntry, CommittedEntryPayload, RaftApplication, RaftError, RaftLogDevice,
+    StateMachineError, StateMachineResponse, TaskSpawner,
     codec::{decode_postcard, encode_postcard},
     config::APPLY_ENTRY_COUNT_MAX,
-    log::{CommitHintWriter, LogReader, is_placeholder, retry_while_disk_full},
-    node::FatalErrorSlot,
+    fatal_error::FatalErrorSlot,
+    log::{
+        CommitHintWriter, LogReader, is_placeholder, retention_holds::LogRetentionHolds,
+        retry_while_disk_full,
+    },
     runtime_abstraction::{self, Instant},
-    state_transfer::log_retention::LogRetentionHolds,
     telemetry,
     types::{
-        EntryPayload, LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
-        to_log_id, to_log_position,
+        EntryPayload, LogId, RaftEntry, Snapshot, SnapshotData, SnapshotMeta, StoredMembership,
+        TypeConfig, to_log_id, to_log_position,
     },
 };
-use blockraft_primitives::{AppliedLogPosition, NodeId};
+use blockraft_primitives::AppliedLogPosition;
 use futures::{Stream, StreamExt, stream};
 use openraft::{
     OptionalSend,
@@ -31,16 +33,6 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::{mpsc, oneshot};
-
-/// The data of an openraft snapshot.
-#[derive(Debug)]
-pub(crate) enum SnapshotData {
-    /// A snapshot without content: the database is the snapshot, and any of these members can serve
-    /// it.
-    Position { members: Vec<(NodeId, String)> },
-    /// State that this member has downloaded from another member.
-    Pulled(DownloadedStateSnapshot),
-}
 
 /// Adapts a [`RaftApplication`] to openraft's state machine trait.
 pub(crate) struct StateMachineAdapter {

@@ -4,7 +4,7 @@ use crate::PeerHandlerError;
 use blockraft_primitives::{AppliedLogPosition, NodeId, RaftLogPosition};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::any::Any;
+use std::{any::Any, fmt};
 
 /// The replicated state machine. `apply` and [`crate::DownloadedStateSnapshot::install`] are called
 /// sequentially on one worker thread. The other methods may be called at any time, also while
@@ -120,5 +120,22 @@ impl StateMachineError {
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Self {
         Self { action, source: source.into() }
+    }
+}
+
+/// Another member's state, verified and on disk but not yet installed.
+pub struct DownloadedStateSnapshot {
+    /// The applied position of the pulled state.
+    pub applied_position: AppliedLogPosition,
+    /// Durably replaces the application's state with the pulled state. It runs on the thread that
+    /// applies entries.
+    pub install: Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>,
+}
+
+impl fmt::Debug for DownloadedStateSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DownloadedStateSnapshot")
+            .field("applied", &self.applied_position)
+            .finish_non_exhaustive()
     }
 }

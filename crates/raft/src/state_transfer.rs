@@ -11,31 +11,10 @@ pub(crate) mod log_retention;
 pub(crate) mod receiver;
 pub(crate) mod snapshot_offer;
 
+use crate::status::RaftStateTransferStatus;
 use blockraft_primitives::NodeId;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The state-transfer status of a member that cannot catch up from the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RaftStateTransferStatus {
-    /// The member is pulling the state.
-    Running {
-        /// The estimated progress, in percent.
-        percent: u8,
-        /// The estimated remaining time, once a transfer rate has been measured.
-        seconds_left: Option<u64>,
-    },
-    /// The member is excluded because its release is too old
-    /// ([`crate::PeerTransport::set_excluded_members`]).
-    NeedsUpgrade,
-    /// The member's disk has no room for the state. On the wire this is `Running` followed by a
-    /// flag.
-    WaitsForSpace {
-        /// The estimated progress, in percent.
-        percent: u8,
-    },
-}
 
 /// The status of each known state transfer: the local one, and on a leader those of its followers.
 #[derive(Debug, Default)]

@@ -1,9 +1,10 @@
 //! The Raft status that a member publishes.
 
-use crate::{RaftStateTransferStatus, types::TypeConfig};
+use crate::types::TypeConfig;
 use blockraft_membership::{MembershipView, RaftMemberStatus};
 use blockraft_primitives::NodeId;
 use openraft::{Instant, RaftMetrics, ServerState};
+use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -100,6 +101,27 @@ pub struct LeaderChange {
     pub new_leader: NodeId,
     /// The time without a message from any leader before this change.
     pub leaderless_duration: Duration,
+}
+
+/// The state-transfer status of a member that cannot catch up from the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RaftStateTransferStatus {
+    /// The member is pulling the state.
+    Running {
+        /// The estimated progress, in percent.
+        percent: u8,
+        /// The estimated remaining time, once a transfer rate has been measured.
+        seconds_left: Option<u64>,
+    },
+    /// The member is excluded because its release is too old
+    /// ([`crate::PeerTransport::set_excluded_members`]).
+    NeedsUpgrade,
+    /// The member's disk has no room for the state. On the wire this is `Running` followed by a
+    /// flag.
+    WaitsForSpace {
+        /// The estimated progress, in percent.
+        percent: u8,
+    },
 }
 
 impl RaftStatus {

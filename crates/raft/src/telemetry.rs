@@ -1,6 +1,5 @@
 //! Raft's Prometheus metrics. They use etcd's names with this project's prefix.
 
-use crate::RaftStatus;
 use blockraft_primitives::node_number_from_raft_id;
 use std::time::Duration;
 
@@ -44,16 +43,6 @@ pub(crate) fn record_applied_batch(elapsed: Duration, entries: usize) {
 /// Records the index up to which the log was purged.
 pub(crate) fn record_purge_index(index: u64) {
     metrics::gauge!("blockraft_raft_cut_index").set(index as f64);
-}
-
-/// Records a change of the Raft status.
-pub(crate) fn record_raft_status(before: &RaftStatus, now: &RaftStatus) {
-    metrics::gauge!("blockraft_raft_term").set(now.term as f64);
-    metrics::gauge!("blockraft_raft_commit_index").set(now.committed_index.unwrap_or(0) as f64);
-    metrics::gauge!("blockraft_raft_applied_index").set(now.applied_index.unwrap_or(0) as f64);
-    if now.leader.is_some() && (now.leader, now.term) != (before.leader, before.term) {
-        metrics::counter!("blockraft_raft_leader_changes_seen_total").increment(1);
-    }
 }
 
 /// Records whether the log writer or the state machine is stalled.

@@ -7,7 +7,7 @@ use openraft::vote::leader_id_std;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-use crate::StateMachineResponse;
+use crate::{DownloadedStateSnapshot, StateMachineResponse};
 
 openraft::declare_raft_types!(
     /// BlockRaFT's openraft type configuration: one leader per term, and opaque entries.
@@ -28,8 +28,17 @@ pub(crate) type RaftEntry = openraft::Entry<CommittedLeaderId, EntryPayload>;
 pub(crate) type Vote = openraft::Vote<leader_id_std::LeaderId<u64, NodeId>>;
 pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, RaftMembership>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, RaftMembership>;
-pub(crate) type Snapshot =
-    openraft::Snapshot<CommittedLeaderId, RaftMembership, crate::state_machine::SnapshotData>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, RaftMembership, SnapshotData>;
+
+/// The data of an openraft snapshot.
+#[derive(Debug)]
+pub(crate) enum SnapshotData {
+    /// A snapshot without content: the database is the snapshot, and any of these members can serve
+    /// it.
+    Position { members: Vec<(NodeId, String)> },
+    /// State that this member has downloaded from another member.
+    Pulled(DownloadedStateSnapshot),
+}
 
 /// The bytes of one application entry: opaque here, encoded once by the proposer.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use super::SharedMemberQuarantine;
 use crate::{
     PeerTrafficClass, PeerTransport, RaftLogDevice, RaftStatus, TaskSpawner,
     codec::{decode_postcard, encode_postcard},
-    network::LOG_COMPARISON_KIND,
+    message_kinds::LOG_COMPARISON_KIND,
     runtime_abstraction::{self, Instant, sleep},
 };
 use blockraft_membership::RaftLogComparison;

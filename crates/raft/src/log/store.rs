@@ -10,7 +10,7 @@ use crate::{
     RaftApplication, TaskSpawner,
     codec::{corruption_error, decode_entry, decode_postcard, encode_entry, encode_postcard},
     config::LOG_WRITE_QUEUE_LEN_MAX,
-    node::FatalErrorSlot,
+    fatal_error::FatalErrorSlot,
     runtime_abstraction::{self, Instant, WorkerThreadActivity},
     telemetry,
     types::{EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},

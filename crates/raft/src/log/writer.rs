@@ -6,7 +6,7 @@ use crate::{
     codec::encode_postcard,
     config::LOG_WRITE_BYTES_MAX,
     error::RaftError,
-    node::FatalErrorSlot,
+    fatal_error::FatalErrorSlot,
     runtime_abstraction::Instant,
     telemetry,
     types::{LogId, TypeConfig},

@@ -2,24 +2,23 @@
 
 use super::{
     commit_index_delay::{CommitAnnouncer, CommitNotificationDeferrer},
-    message::{
-        APPEND_REQUEST_KIND, LEADERSHIP_TRANSFER_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
-        encode_append_request,
-    },
+    message::encode_append_request,
     wire_format::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
 };
 use crate::{
     MemberAddresses, PeerTrafficClass, PeerTransport, PeerTransportError,
     config::APPEND_PIPELINE_LEN_MAX,
     diverged_log_quarantine::{SharedMemberQuarantine, quarantine_error},
-    state_machine::SnapshotData,
+    log::retention_holds::LogRetentionHolds,
+    message_kinds::{
+        APPEND_REQUEST_KIND, LEADERSHIP_TRANSFER_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
+    },
     state_transfer::{
         StateTransferRegistry,
-        log_retention::LogRetentionHolds,
         snapshot_offer::{self, SnapshotOffer, SnapshotOfferError},
     },
     transport::FRAME_PAYLOAD_BYTES_MAX,
-    types::{Snapshot, TypeConfig, Vote},
+    types::{Snapshot, SnapshotData, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
 use bytes::Bytes;

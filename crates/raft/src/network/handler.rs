@@ -3,11 +3,7 @@
 use super::{
     HealthProber, LastLeaderContact,
     append_backlog::AppendBacklog,
-    message::{
-        APPEND_REQUEST_KIND, HEALTH_PROBE_KIND, LEADERSHIP_TRANSFER_KIND, LOG_COMPARISON_KIND,
-        LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
-        VOTE_REQUEST_KIND, decode_append_request,
-    },
+    message::decode_append_request,
     wire_format::{RaftWireMessage, WireAppendResponse, WireVoteRequest},
 };
 use crate::{
@@ -15,9 +11,15 @@ use crate::{
     TaskSpawner,
     codec::{decode_postcard, encode_postcard, estimate_entry_bytes},
     diverged_log_quarantine::{SharedMemberQuarantine, quarantine_error},
+    log::retention_holds::LogRetentionHolds,
+    message_kinds::{
+        APPEND_REQUEST_KIND, HEALTH_PROBE_KIND, LEADERSHIP_TRANSFER_KIND, LOG_COMPARISON_KIND,
+        LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, SNAPSHOT_OFFER_KIND, STATE_PULL_KIND,
+        VOTE_REQUEST_KIND,
+    },
     runtime_abstraction,
     state_machine::StateMachineAdapter,
-    state_transfer::{log_retention::LogRetentionHolds, snapshot_offer::SnapshotOffer},
+    state_transfer::snapshot_offer::SnapshotOffer,
     types::{SnapshotMeta, TypeConfig, Vote},
 };
 use blockraft_membership::{LeaderMessageVerdict, RaftEntryId};

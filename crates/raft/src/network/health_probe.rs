@@ -1,10 +1,10 @@
 //! Health probes: each member polls each voter on the control plane, bypassing Raft's core. The
 //! probes show which members respond, their round-trip times, and which members they cannot dial.
 
-use super::message::HEALTH_PROBE_KIND;
 use crate::{
     PeerTrafficClass, PeerTransport, StalledRaftWorker,
     codec::{decode_postcard, encode_postcard},
+    message_kinds::HEALTH_PROBE_KIND,
     runtime_abstraction::Instant,
 };
 use blockraft_primitives::NodeId;

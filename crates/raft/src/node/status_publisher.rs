@@ -1,15 +1,14 @@
 //! Derives [`RaftStatus`], the peer addresses and the gauges from openraft's metrics, and logs each
 //! new leader.
 
-use super::FatalErrorSlot;
 use crate::{
     LeaderChange, PeerTransport, RaftError, RaftStateTransferStatus, RaftStatus, TaskSpawner,
     diverged_log_quarantine::SharedMemberQuarantine,
+    fatal_error::FatalErrorSlot,
     network::{HealthProber, LastLeaderContact},
     runtime_abstraction::{self, Instant, timeout},
     state_machine::StateMachineAdapter,
     state_transfer::StateTransferRegistry,
-    telemetry,
     types::TypeConfig,
 };
 use blockraft_primitives::node_number_from_raft_id;
@@ -91,7 +90,7 @@ pub(super) fn spawn_status_publisher(
                     RaftStatus::from_metrics(&metrics, leader_contact.time_since_last_message());
                 (now, metrics.running_state.clone().err())
             };
-            telemetry::record_raft_status(&sender.borrow(), &now);
+            record_raft_status(&sender.borrow(), &now);
             leader_changes.observe(&now, &leader_contact, quorum_acked_at);
             now.last_leader_change = leader_changes.last_change;
             now.stalled_worker = prober.local_stall();
@@ -178,5 +177,15 @@ impl LeaderChangeTracker {
 fn update_peer_addresses(transport: &PeerTransport, status: &RaftStatus) {
     for member in status.members.iter().filter(|member| member.id != status.id) {
         transport.set_address(member.id, &member.addresses.raft_addr);
+    }
+}
+
+/// Records a change of the Raft status.
+fn record_raft_status(before: &RaftStatus, now: &RaftStatus) {
+    metrics::gauge!("blockraft_raft_term").set(now.term as f64);
+    metrics::gauge!("blockraft_raft_commit_index").set(now.committed_index.unwrap_or(0) as f64);
+    metrics::gauge!("blockraft_raft_applied_index").set(now.applied_index.unwrap_or(0) as f64);
+    if now.leader.is_some() && (now.leader, now.term) != (before.leader, before.term) {
+        metrics::counter!("blockraft_raft_leader_changes_seen_total").increment(1);
     }
 }

@@ -6,73 +6,20 @@
 
 use crate::{
     RaftApplication, RaftConfig, RaftLogDevice,
+    log::retention_holds::LogRetentionHolds,
     runtime_abstraction::{Instant, sleep},
     state_machine::StateMachineAdapter,
     types::TypeConfig,
 };
-use blockraft_primitives::{NodeId, RaftLogPosition};
+use blockraft_primitives::NodeId;
 use openraft::{Raft, async_runtime::watch::WatchReceiver, errors::Fatal};
-use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 /// Interval between checks of whether the Raft log needs compaction.
 const LOG_COMPACTION_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after startup in which nothing is purged, so that other members can renew their requests to
 /// retain the log.
 const STARTUP_PURGE_DELAY: Duration = Duration::from_secs(2);
-
-/// The positions after which other members need the log retained. They are kept only in memory.
-#[derive(Debug)]
-pub(crate) struct LogRetentionHolds {
-    lifetime: Duration,
-    state: Mutex<LogRetentionState>,
-}
-
-#[derive(Debug, Default)]
-struct LogRetentionState {
-    holds: BTreeMap<NodeId, (RaftLogPosition, Instant)>,
-    /// The index of the last entry that is purged, or about to be.
-    purge_index: Option<u64>,
-    /// The index of the last entry that was too large to send.
-    oversized_index: Option<u64>,
-}
-
-impl LogRetentionHolds {
-    pub(crate) fn new(lifetime: Duration) -> Self {
-        Self { lifetime, state: Mutex::default() }
-    }
-
-    /// Sets or renews a member's request to retain the log after `position`.
-    pub(crate) fn renew(&self, member: NodeId, position: RaftLogPosition) {
-        self.state.lock().holds.insert(member, (position, Instant::now()));
-    }
-
-    /// Records that an entry exceeds a frame. Only a lone member can commit such an entry. It is
-    /// purged once it is persisted, so that the members that were added later pull the state.
-    pub(crate) fn record_oversized_entry(&self, index: u64) {
-        let mut state = self.state.lock();
-        state.oversized_index = state.oversized_index.max(Some(index));
-    }
-
-    /// Returns the index of the last entry that is purged, or about to be.
-    pub(crate) fn purge_index(&self) -> Option<u64> {
-        self.state.lock().purge_index
-    }
-
-    /// Returns the lowest position after which a member needs the log retained, and whose following
-    /// entries are still in the log.
-    pub(crate) fn lowest_held_position(&self) -> Option<RaftLogPosition> {
-        self.state.lock().lowest_held_position(self.lifetime)
-    }
-}
-
-impl LogRetentionState {
-    fn lowest_held_position(&mut self, lifetime: Duration) -> Option<RaftLogPosition> {
-        self.holds.retain(|_, (_, renewed_at)| renewed_at.elapsed() < lifetime);
-        let positions = self.holds.values().map(|(position, _)| *position);
-        positions.filter(|position| Some(position.index) >= self.purge_index).min()
-    }
-}
 
 /// The inputs of a compaction decision. Each is an entry index; a purge drops that entry and all
 /// before it.

@@ -2,24 +2,25 @@
 //! that the application has pulled.
 
 use super::{
-    RaftStateTransferStatus, StateTransferRegistry,
+    StateTransferRegistry,
     snapshot_offer::{SnapshotOffer, SnapshotOfferResponse},
 };
 use crate::{
     PeerHandlerError, PeerTrafficClass, PeerTransport, PeerTransportError, RaftApplication,
-    StateMachineError,
     codec::encode_postcard,
-    network::{LOG_HOLD_KIND, STATE_PULL_KIND},
+    message_kinds::{LOG_HOLD_KIND, STATE_PULL_KIND},
     runtime_abstraction::{Instant, timeout},
-    state_machine::{SnapshotData, StateMachineAdapter, to_snapshot_meta},
-    types::{Snapshot, TypeConfig},
+    state_machine::{StateMachineAdapter, to_snapshot_meta},
+    state_machine_trait::DownloadedStateSnapshot,
+    status::RaftStateTransferStatus,
+    types::{Snapshot, SnapshotData, TypeConfig},
 };
 use blockraft_primitives::{AppliedLogPosition, NodeId, RaftLogPosition, node_number_from_raft_id};
 use bytes::Bytes;
 use futures::future::join_all;
 use openraft::{Raft, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::sync::{oneshot, watch};
 
 /// The timeout of a request that another member retain its log.
@@ -38,23 +39,6 @@ pub async fn pull_state_from(
     transport
         .request(donor, PeerTrafficClass::Snapshot, STATE_PULL_KIND, request, request_timeout)
         .await
-}
-
-/// Another member's state, verified and on disk but not yet installed.
-pub struct DownloadedStateSnapshot {
-    /// The applied position of the pulled state.
-    pub applied_position: AppliedLogPosition,
-    /// Durably replaces the application's state with the pulled state. It runs on the thread that
-    /// applies entries.
-    pub install: Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>,
-}
-
-impl fmt::Debug for DownloadedStateSnapshot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DownloadedStateSnapshot")
-            .field("applied", &self.applied_position)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The application's handle for pulling state; cheap to clone.

@@ -1,12 +1,14 @@
 //! The leader's side of a state transfer: it repeats a snapshot offer until the member has pulled
 //! the state.
 
-use super::{RaftStateTransferStatus, StateTransferRegistry, log_retention::LogRetentionHolds};
+use super::StateTransferRegistry;
 use crate::{
     PeerTrafficClass, PeerTransport, PeerTransportError,
     codec::{RaftCodecError, encode_postcard},
-    network::SNAPSHOT_OFFER_KIND,
+    log::retention_holds::LogRetentionHolds,
+    message_kinds::SNAPSHOT_OFFER_KIND,
     runtime_abstraction::sleep,
+    status::RaftStateTransferStatus,
     types::{SnapshotMeta, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;

@@ -8,12 +8,12 @@ use crate::{
     DownloadedStateSnapshot, RaftApplication, TaskSpawner,
     codec::estimate_entry_bytes,
     config::APPLY_BYTES_MAX,
-    log::{LogStore, is_placeholder},
-    node::FatalErrorSlot,
-    state_machine::{SnapshotData, StateMachineAdapter, to_snapshot_meta},
-    state_transfer::log_retention::LogRetentionHolds,
+    fatal_error::FatalErrorSlot,
+    log::{LogStore, is_placeholder, retention_holds::LogRetentionHolds},
+    state_machine::{StateMachineAdapter, to_snapshot_meta},
     types::{
-        CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, to_log_position,
+        CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, SnapshotData, TypeConfig,
+        to_log_position,
     },
 };
 use bytes::Bytes;

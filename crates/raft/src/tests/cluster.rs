@@ -7,7 +7,8 @@ use super::harness::{
 };
 use crate::{
     PeerTrafficClass, ProposeError, RaftConfig, RaftRole, RaftStatus,
-    network::{APPEND_REQUEST_KIND, encode_append_request},
+    message_kinds::APPEND_REQUEST_KIND,
+    network::encode_append_request,
     types::{CommittedLeaderId, EntryPayload, LogId, RaftEntry, Vote},
 };
 use blockraft_primitives::NodeId;

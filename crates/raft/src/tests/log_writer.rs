@@ -3,8 +3,8 @@
 use super::in_memory::MemoryLog;
 use crate::{
     RaftLogDevice, TaskSpawner,
+    fatal_error::FatalErrorSlot,
     log::LogStore,
-    node::FatalErrorSlot,
     types::{CommittedLeaderId, EntryData, EntryPayload, LogId, RaftEntry, TypeConfig, Vote},
 };
 use bytes::Bytes;

@@ -6,11 +6,12 @@ use super::{
 };
 use crate::{
     TaskSpawner,
-    log::LogStore,
-    node::FatalErrorSlot,
-    state_machine::{MetadataOnlySnapshotBuilder, SnapshotData, StateMachineAdapter},
-    state_transfer::log_retention::LogRetentionHolds,
-    types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, to_log_position},
+    fatal_error::FatalErrorSlot,
+    log::{LogStore, retention_holds::LogRetentionHolds},
+    state_machine::{MetadataOnlySnapshotBuilder, StateMachineAdapter},
+    types::{
+        LogId, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TypeConfig, to_log_position,
+    },
 };
 use blockraft_primitives::AppliedLogPosition;
 use futures::Stream;

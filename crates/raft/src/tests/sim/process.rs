@@ -11,11 +11,10 @@ use super::{
 use crate::{
     MembershipChangeError, PeerHandlerError, PeerRequestHandler, PeerStateComparison,
     PeerTrafficClass, PeerTransport, PeerTransportConfig, ProposeError, RaftApplication, RaftNode,
-    RaftStatus, TaskSpawner, needs_new_raft_id,
-    network::{
-        APPEND_REQUEST_KIND, LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND,
-        decode_append_request, encode_append_request,
-    },
+    RaftStatus, TaskSpawner,
+    message_kinds::{APPEND_REQUEST_KIND, LOG_HOLD_KIND, PRE_VOTE_REQUEST_KIND, VOTE_REQUEST_KIND},
+    needs_new_raft_id,
+    network::{decode_append_request, encode_append_request},
     runtime_abstraction::{sleep, timeout},
     skip_lost_log_entries,
     tests::harness::{EchoHandler, TEST_CLUSTER_ID},

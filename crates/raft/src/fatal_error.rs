@@ -32,7 +32,7 @@ impl FatalErrorSlot {
         self.first_error.borrow().clone()
     }
 
-    pub(super) async fn wait_for_error(&self) -> Arc<RaftError> {
+    pub(crate) async fn wait_for_error(&self) -> Arc<RaftError> {
         let mut first = self.first_error.subscribe();
         let reported = first.wait_for(Option::is_some).await;
         let reported = reported.expect("the sender is part of self");
