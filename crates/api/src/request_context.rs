@@ -59,3 +59,15 @@ impl RequestContext {
         CURRENT.try_with(&read).unwrap_or_else(|_| read(&Self::default()))
     }
 }
+
+impl RequestDeadline {
+    /// Returns the deadline of the request that the current task serves, if it has one.
+    pub fn current() -> Option<Self> {
+        RequestContext::with_current(|request| request.deadline.clone())
+    }
+
+    /// Runs another member's request in a context that has this deadline, and no privilege.
+    pub fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
+        RequestContext { deadline: Some(self), ..RequestContext::default() }.scope(request)
+    }
+}

@@ -4,7 +4,7 @@
 //! monotonic clock of the process that checks it. A sender converts it with a
 //! [`RemoteClockReading`](crate::RemoteClockReading) of the receiver.
 
-use crate::{ProcessClockTime, RequestContext};
+use crate::ProcessClockTime;
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
 use std::sync::{
     Arc,
@@ -26,16 +26,6 @@ impl RequestDeadline {
         let deadline = Self(Arc::default());
         deadline.extend_to(time);
         deadline
-    }
-
-    /// Returns the deadline of the request that the current task serves, if it has one.
-    pub fn current() -> Option<Self> {
-        RequestContext::with_current(|request| request.deadline.clone())
-    }
-
-    /// Runs another member's request in a context that has this deadline, and no privilege.
-    pub fn scope<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
-        RequestContext { deadline: Some(self), ..RequestContext::default() }.scope(request)
     }
 
     /// Moves the deadline to `time`, if that is later.
