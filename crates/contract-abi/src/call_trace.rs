@@ -1,6 +1,7 @@
 //! Formats the calls of a transaction as a tree.
 
-use super::{ContractNameQuery, ContractNames, value_format::sanitize_for_terminal};
+use super::{ContractNameQuery, ContractNames};
+use crate::entry::value_format::sanitize_for_terminal;
 use alloy_rpc_types_trace::geth::{CallFrame, CallLogFrame};
 use serde::Deserialize;
 

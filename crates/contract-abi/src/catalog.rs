@@ -6,8 +6,9 @@ use super::{
     deployed_contract::DeployedContract,
     deployment_record::DeploymentRecord,
     identity::ContractIdentity,
-    names::{NamedAbiEntry, ProxyImplementation},
+    names::ProxyImplementation,
 };
+use crate::entry::NamedAbiEntry;
 use alloy_primitives::{Address, B256, Selector};
 use std::{
     collections::{BTreeMap, BTreeSet},

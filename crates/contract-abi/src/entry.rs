@@ -1,11 +1,13 @@
 //! One function, event or error of a JSON ABI, and the exact decoding of its data.
 
-use super::value_format::format_arguments;
+pub(super) mod value_format;
+
 use alloy_dyn_abi::{DynSolType, DynSolValue};
-use alloy_primitives::{B256, Bytes, Selector, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, Selector, U256, keccak256};
 use blockraft_primitives::limits::ABI_DECODED_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::iter::repeat_n;
+use value_format::format_arguments;
 
 /// The maximum number of values in a list of parameters whose dynamic arrays have one item each.
 /// The decoder allocates that many before it reads any data.
@@ -56,6 +58,17 @@ pub(super) struct AbiParameter {
     pub(super) indexed: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) components: Vec<Self>,
+}
+
+/// An ABI entry that has a requested selector.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NamedAbiEntry {
+    /// The selector, or the whole topic of an event.
+    pub(crate) selector: Bytes,
+    /// The requested contracts whose ABI has this entry.
+    pub(crate) declared_by: Vec<Address>,
+    pub(crate) abi: AbiEntry,
 }
 
 impl AbiEntry {

@@ -22,16 +22,15 @@ mod project_file;
 mod revert_data;
 #[cfg(test)]
 mod tests;
-mod value_format;
 mod well_known;
 
 pub use artifact::{ArtifactError, ContractArtifact};
 pub use call_trace::CallTrace;
 pub use catalog::{ContractArtifactStore, ContractCatalog};
 pub use deployed_contract::DeployedContract;
+pub use entry::value_format::{format_abi_value, sanitize_for_terminal};
 pub use identity::ContractIdentity;
 pub use names::{ContractNameQuery, ContractNames};
 pub use project_file::ContractProjectFile;
 pub use revert_data::{revert_message, revert_reason};
-pub use value_format::{format_abi_value, sanitize_for_terminal};
 pub use well_known::well_known_function_signature;

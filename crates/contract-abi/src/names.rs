@@ -4,10 +4,10 @@
 use super::{
     entry::{AbiEntry, AbiEntryKind},
     revert_data::{revert_message, revert_reason},
-    value_format::sanitize_for_terminal,
     well_known::WELL_KNOWN_ENTRIES,
 };
-use alloy_primitives::{Address, B256, Bytes, Selector, hex};
+use crate::entry::{NamedAbiEntry, value_format::sanitize_for_terminal};
+use alloy_primitives::{Address, B256, Selector, hex};
 use blockraft_primitives::limits::CONTRACT_NAME_QUERY_LEN_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,17 +51,6 @@ pub struct ContractNames {
 pub(super) struct ProxyImplementation {
     pub(super) address: Address,
     pub(super) name: Option<String>,
-}
-
-/// An ABI entry that has a requested selector.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct NamedAbiEntry {
-    /// The selector, or the whole topic of an event.
-    pub(super) selector: Bytes,
-    /// The requested contracts whose ABI has this entry.
-    pub(super) declared_by: Vec<Address>,
-    pub(super) abi: AbiEntry,
 }
 
 impl ContractNames {

@@ -1,9 +1,7 @@
 //! The built-in signatures of common standards and libraries. The live page has the list.
 
-use super::{
-    entry::{AbiEntry, AbiEntryKind, AbiParameter},
-    names::NamedAbiEntry,
-};
+use super::entry::{AbiEntry, AbiEntryKind, AbiParameter};
+use crate::entry::NamedAbiEntry;
 use alloy_dyn_abi::parser::Parameters;
 use alloy_primitives::Selector;
 use std::sync::LazyLock;

@@ -1,6 +1,6 @@
 //! Formats ABI values and other on-chain text for a terminal.
 
-use super::entry::AbiParameter;
+use super::AbiParameter;
 use alloy_dyn_abi::DynSolValue;
 use alloy_primitives::hex;
 
@@ -73,7 +73,7 @@ fn format_value(components: &[AbiParameter], value: &DynSolValue) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::entry::value_format::*;
 
     #[test]
     fn console_output_neutralises_control_and_bidi_characters() {
