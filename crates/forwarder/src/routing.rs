@@ -12,8 +12,7 @@ mod tests;
 
 pub(super) use balancing::{Placement, Route};
 pub(super) use history::HistorySource;
-pub(super) use outages::ReadKind;
-pub(super) use positions::ReadRequirement;
+pub(super) use positions::{ReadKind, ReadRequirement};
 
 use super::{RpcForwarderConfig, cluster_identity::ClusterIdentity};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};

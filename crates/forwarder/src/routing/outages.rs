@@ -5,7 +5,10 @@
 //! misses it after the longest wait. It never withholds a read from a running primary: it only
 //! shortens the wait for the position.
 
-use super::{ForwarderRouting, RoutedMember, positions::Coverage};
+use super::{
+    ForwarderRouting, RoutedMember,
+    positions::{Coverage, ReadKind},
+};
 use crate::FAILOVER_TIMEOUT;
 use blockraft_rpc_transport::idempotent_requests::ReadScope;
 use std::time::Duration;
@@ -14,13 +17,6 @@ use tokio::time::Instant;
 /// The wait for a position that remains in a long outage if the primary has a leader. It allows for
 /// a read barrier.
 const BARRIER_WAIT: Duration = Duration::from_millis(250);
-
-/// The position that a read demands. Each has its own timer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadKind {
-    Chain,
-    Pool,
-}
 
 /// The state of the outage of one [`ReadKind`].
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,13 +3,20 @@
 //! The position only rises. The exceptions are a new cluster, and a log that has provably lost the
 //! position. Both begin a new generation, which closes sockets and ends filters.
 
-use super::{ForwarderRouting, ReadKind, RoutedMember, RoutingEvent};
+use super::{ForwarderRouting, RoutedMember, RoutingEvent};
 use blockraft_rpc_transport::{
     idempotent_requests::ReadScope,
     protocol::{MinPosition, POSITION_WAIT_MS_MAX, PositionMiss, VisibleLogPosition},
 };
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The position that a read demands. Each has its own timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    Chain,
+    Pool,
+}
 
 /// The last entries that responses and notifications may have shown.
 #[derive(Debug, Default)]
