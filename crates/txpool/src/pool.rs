@@ -36,7 +36,6 @@ mod sender_queue;
 mod tests;
 
 pub use admission::{PoolAdmissionResult, PrecheckedTxBatch};
-pub(crate) use allowlists::check_allowlists;
 pub use block_inclusion::{BlockInclusionError, PoolBlockInclusionResult};
 pub use candidate_selection::{CandidateTxOrder, InFlightNonces};
 pub use expiry::PoolExpiryTracker;

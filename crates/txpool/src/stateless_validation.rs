@@ -27,10 +27,10 @@ use alloy_eips::{
     eip7825::MAX_TX_GAS_LIMIT_OSAKA,
 };
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256, U256, keccak256};
+use alloy_primitives::{Address, B256, U256, address, keccak256};
 use blockraft_primitives::{
-    Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Hardfork, Transaction,
-    impersonated_sender, limits, with_cached_tx_hash,
+    Allowlist, Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Hardfork,
+    Transaction, impersonated_sender, limits, with_cached_tx_hash,
 };
 use std::sync::Arc;
 
@@ -40,6 +40,9 @@ const INIT_CODE_SIZE_MAX: usize = 49_152;
 const INIT_CODE_SIZE_MAX_AMSTERDAM: usize = 131_072;
 /// The highest gas limit of a transaction from Amsterdam on.
 const TX_GAS_LIMIT_MAX_AMSTERDAM: u64 = u32::MAX as u64;
+
+/// The deterministic deployment proxy, through which `forge script` creates contracts.
+pub(crate) const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
 
 /// The rules that a transaction must meet to enter the pool on top of a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,7 +180,20 @@ pub fn decode_raw_transaction(
 /// Checks a raw transaction against the allowlists, without the other rules of admission.
 pub fn check_raw_tx_allowlists(raw: &[u8], rules: &TxAdmissionRules) -> Result<(), PoolError> {
     let tx = recover_transaction(decode_envelope(raw, rules.chain_rules.tx_bytes_max)?, rules)?;
-    crate::pool::check_allowlists(&tx, &rules.allowlists)
+    check_allowlists(&tx, &rules.allowlists)
+}
+
+/// Refuses a transaction that the allowlists of senders and deployers forbid.
+pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
+    let denies =
+        |list: &Option<Allowlist>| list.as_ref().is_some_and(|list| !list.contains(&tx.signer()));
+    if denies(&lists.senders) {
+        return Err(PoolError::SenderNotAuthorized);
+    }
+    if tx.to().is_none_or(|to| to == CREATE2_DEPLOYER) && denies(&lists.deployers) {
+        return Err(PoolError::DeploymentNotAllowed);
+    }
+    Ok(())
 }
 
 /// Decodes a raw transaction and checks all but its signature and its blobs.

@@ -2,13 +2,14 @@
 
 use super::{
     PoolRemovalReason, PoolTaskRunner, TransactionPool,
-    allowlists::check_allowlists,
     authorization_nonces::{authorized_nonces, sender_nonce_after},
     sender_queue::{SenderQueue, max_transaction_cost},
 };
 use crate::{
     PoolError, TxAdmissionRules,
-    stateless_validation::{check_block_gas_limit, check_hardfork_rules, check_priority_fee},
+    stateless_validation::{
+        check_allowlists, check_block_gas_limit, check_hardfork_rules, check_priority_fee,
+    },
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;

@@ -1,13 +1,8 @@
 //! Enforces the allowlists of senders and deployers.
 
 use super::{PoolRemovalReason, TransactionPool};
-use crate::PoolError;
-use alloy_consensus::Transaction as _;
-use alloy_primitives::{Address, address};
-use blockraft_primitives::{Allowlist, Allowlists, PoolAdmissionId, StoredPoolChange, Transaction};
-
-/// The deterministic deployment proxy, through which `forge script` creates contracts.
-const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
+use crate::stateless_validation::check_allowlists;
+use blockraft_primitives::{Allowlists, PoolAdmissionId, StoredPoolChange};
 
 impl TransactionPool {
     /// Removes the pooled transactions that the allowlists of senders and deployers forbid. No
@@ -25,30 +20,18 @@ impl TransactionPool {
     }
 }
 
-/// Refuses a transaction that the allowlists of senders and deployers forbid.
-pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
-    let denies =
-        |list: &Option<Allowlist>| list.as_ref().is_some_and(|list| !list.contains(&tx.signer()));
-    if denies(&lists.senders) {
-        return Err(PoolError::SenderNotAuthorized);
-    }
-    if tx.to().is_none_or(|to| to == CREATE2_DEPLOYER) && denies(&lists.deployers) {
-        return Err(PoolError::DeploymentNotAllowed);
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        TxAdmissionRules,
+        PoolError, TxAdmissionRules,
+        stateless_validation::CREATE2_DEPLOYER,
         testing::{account, rules},
     };
     use PoolError::{DeploymentNotAllowed, SenderNotAuthorized};
     use alloy_consensus::TxEip1559;
-    use alloy_primitives::TxKind;
-    use blockraft_primitives::TxAdmissionBatch;
+    use alloy_primitives::{Address, TxKind};
+    use blockraft_primitives::{Allowlist, Transaction, TxAdmissionBatch};
     use blockraft_test_support::{
         TEST_CHAIN_ID, test_sender_address, unsigned_transaction, unsigned_value_transfer,
     };
