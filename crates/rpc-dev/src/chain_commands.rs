@@ -1,14 +1,27 @@
 //! The commands by which test methods change a development chain.
 
 use super::account_batches::keep_forked_storage;
-use alloy_primitives::B256;
+use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
     AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
     DevelopmentControlChange,
 };
-use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult};
+use blockraft_rpc::extension::{RpcApi, RpcError, RpcParam, RpcResult};
 use std::sync::Arc;
 use tokio::runtime::Handle;
+
+/// A parameter that is one address or an array of addresses.
+pub(crate) struct OneOrMoreAddresses(pub(crate) Vec<Address>);
+
+impl RpcParam for OneOrMoreAddresses {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        Ok(Self(if json.starts_with('[') {
+            RpcParam::decode(index, json)?
+        } else {
+            vec![RpcParam::decode(index, json)?]
+        }))
+    }
+}
 
 /// Executes a test method's command on the cluster, and returns once this node has applied it.
 pub(super) async fn execute_dev_command(api: &RpcApi, command: Command) -> RpcResult<Outcome> {

@@ -3,8 +3,8 @@
 use super::{
     chain_commands::{edit_accounts, mine_blocks, set_dev_control},
     erc20_tokens::{set_first_fitting_token_balance, set_token_balance, token_balance},
-    test_methods::OneOrMoreAddresses,
 };
+use crate::chain_commands::OneOrMoreAddresses;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, address, logs_bloom};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_rpc_types_trace::parity::{Action, TraceType, TransactionTrace};

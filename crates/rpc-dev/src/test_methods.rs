@@ -11,6 +11,7 @@ use super::{
     load_pause::with_instant_blocks_paused,
     node_metadata, state_dump, state_load, tenderly,
 };
+use crate::chain_commands::OneOrMoreAddresses;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_api::Quantity;
 use blockraft_primitives::{
@@ -410,19 +411,6 @@ impl RpcParam for MineOptions {
             MineOptionsObject { timestamp: RpcParam::decode(index, json)?, blocks: None }
         };
         Ok(Self { timestamp: timestamp.map(u64::from), blocks: blocks.map(u64::from) })
-    }
-}
-
-/// A parameter that is one address or an array of addresses.
-pub(super) struct OneOrMoreAddresses(pub(super) Vec<Address>);
-
-impl RpcParam for OneOrMoreAddresses {
-    fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        Ok(Self(if json.starts_with('[') {
-            RpcParam::decode(index, json)?
-        } else {
-            vec![RpcParam::decode(index, json)?]
-        }))
     }
 }
 
