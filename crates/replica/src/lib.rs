@@ -40,6 +40,7 @@
 //! *instant block* shares one log entry with its transactions, which never enter the pool.
 
 mod base_fee_history;
+mod base_fee_levels;
 mod block_audit;
 mod block_entry_validation;
 mod block_planning;
@@ -67,7 +68,8 @@ mod tx_admission;
 mod tx_batch_forwarding;
 mod unapplied_blocks;
 
-pub use base_fee_history::{BaseFeeHistory, BaseFeeLevels, minimum_admission_fee};
+pub use base_fee_history::{BaseFeeHistory, minimum_admission_fee};
+pub use base_fee_levels::BaseFeeLevels;
 pub use block_audit::{BlockAudit, BlockAuditVerdict, ExecutionDifference};
 pub use block_planning::{
     BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
