@@ -8,7 +8,8 @@ use crate::{
     stats::SampleSpread,
     workload_sender::report::SendWorkloadReport,
 };
-use std::fmt::{Display, Write};
+use blockraft_primitives::escape_html;
+use std::fmt::Write;
 
 /// One program's bar in a chart, with the range of its measurements.
 struct ChartBar {
@@ -151,11 +152,6 @@ pub(crate) fn format_three_digits(value: f64) -> String {
     }
 }
 
-/// Escapes text for HTML and SVG.
-pub(crate) fn escape_html(text: &(impl Display + ?Sized)) -> String {
-    text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
-}
-
 const HTML_PROLOGUE: &str = r#"<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -195,7 +191,7 @@ mod tests {
         )
         .unwrap();
         let expected = "<figure><figcaption>a &lt; b</figcaption><svg viewBox=\"0 0 680 30\" role=\"img\" aria-label=\"a &lt; b\">\n\
-            <text x=\"150\" y=\"18\" text-anchor=\"end\">&lt;i></text>\
+            <text x=\"150\" y=\"18\" text-anchor=\"end\">&lt;i&gt;</text>\
             <rect class=\"ours\" x=\"160\" y=\"3\" width=\"315.0\" height=\"20\" rx=\"3\"/>\
             <path d=\"M370.0 13H580.0\"/><text x=\"588.0\" y=\"18\">75.0</text>\n</svg></figure>\n";
         assert_eq!(page, expected);

@@ -5,11 +5,9 @@ use super::{
     summary_table::{SUMMARY_HEADINGS, SerialBaselineComparison},
     svg_plot::{figure_svg, panel_svg},
 };
-use crate::{
-    comparison_report::html_page::{escape_html, format_three_digits},
-    text_table::TableLayout,
-};
+use crate::{comparison_report::html_page::format_three_digits, text_table::TableLayout};
 use anyhow::Context;
+use blockraft_primitives::escape_html;
 use serde::Serialize;
 use std::{
     fmt::{self, Write},

@@ -2,7 +2,8 @@
 //! as a file.
 
 use super::figure_data::{FigurePanel, PaperFigure, PlotSeries, SeriesPoint, SeriesStyle};
-use crate::comparison_report::html_page::{escape_html, format_three_digits};
+use crate::comparison_report::html_page::format_three_digits;
+use blockraft_primitives::escape_html;
 use std::fmt::{self, Write};
 
 const PANEL_WIDTH: f64 = 440.0;

@@ -123,6 +123,7 @@ pub use storage_encoding::{
 pub use stored_pool_transaction::{PoolTransactionRecord, StoredPoolChange};
 pub use test_fixture_networks::{UnknownFixtureNetworkError, fixture_network_config};
 pub use text_encoding::{
-    TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal, read_file_text,
+    TextDecodeError, decode_text, decoding_text_reader, escape_for_terminal, escape_html,
+    read_file_text,
 };
 pub use transaction::{block_body_memory_bytes, event_log_memory_bytes, with_cached_tx_hash};

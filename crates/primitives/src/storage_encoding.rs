@@ -131,8 +131,8 @@ fn buffer_for(length: usize) -> Vec<u8> {
     Vec::with_capacity(length + length / SPARE_CAPACITY_DIVISOR)
 }
 
-/// Encodes a borrowed transaction in the format of
-/// [`RlpTransactionWithSender`], without copying it.
+/// Encodes a borrowed transaction in the format of [`RlpTransactionWithSender`], without copying
+/// it.
 struct StoredTransactionEncoder<'a> {
     transaction: &'a Transaction,
     raw_length: usize,
@@ -168,8 +168,7 @@ impl Encodable for StoredTransactionEncoder<'_> {
     }
 }
 
-/// Encodes a borrowed receipt in the format of [`RlpReceipt`](super::RlpReceipt), without copying
-/// its logs.
+/// Encodes a borrowed receipt in the format of [`RlpReceipt`], without copying its logs.
 struct StoredReceiptEncoder<'a> {
     receipt: &'a Receipt,
     payload_length: usize,

@@ -3,25 +3,17 @@
 use super::AbiParameter;
 use alloy_dyn_abi::DynSolValue;
 use alloy_primitives::hex;
+use blockraft_primitives::escape_for_terminal;
 
 /// Maximum number of characters that are printed of a text that a contract or its caller controls.
 const PRINTED_TEXT_CHARS_MAX: usize = 1_000;
 
-/// Sanitizes on-chain text for a terminal by escaping control and text-direction characters.
+/// Shortens on-chain text, and escapes it for a terminal.
 pub fn sanitize_for_terminal(text: &str) -> String {
-    let is_harmful = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-    };
-    let mut sanitized = String::new();
-    for (index, c) in text.chars().enumerate() {
-        match c {
-            _ if index == PRINTED_TEXT_CHARS_MAX => return sanitized + "…",
-            c if is_harmful(c) => sanitized.extend(c.escape_default()),
-            c => sanitized.push(c),
-        }
+    match text.char_indices().nth(PRINTED_TEXT_CHARS_MAX) {
+        Some((end, _)) => escape_for_terminal(&text[..end]) + "…",
+        None => escape_for_terminal(text),
     }
-    sanitized
 }
 
 /// Formats an ABI value in Solidity's notation, with strings as they are.

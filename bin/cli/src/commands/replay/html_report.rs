@@ -6,6 +6,7 @@ use super::{
     report::{BlockReplayReport, BlockReplayTotals, ClusterStageTimings, GasThroughput},
     text_report,
 };
+use blockraft_primitives::escape_html;
 use std::{env::consts, fs, time::SystemTime};
 
 const REPORT_CSS: &str = "body{font:15px system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#1c2430}\
@@ -243,10 +244,6 @@ fn format_utc(unix_seconds: u64) -> String {
         year += month / 12;
         month = month % 12 + 1;
     }
-}
-
-fn escape_html(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
