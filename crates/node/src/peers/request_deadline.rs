@@ -144,9 +144,7 @@ impl PeerClient {
                 let deadline = reading.to_remote_time(deadline.expires_at());
                 self.request(leader, &RequestWithDeadline { deadline, request }).await
             }
-            Err(PeerRequestError::Refused(error) | PeerRequestError::NoResponse(error)) => {
-                Err(PeerRequestError::NotSent(error))
-            }
+            Err(PeerRequestError::NoResponse(error)) => Err(PeerRequestError::NotSent(error)),
             Err(error) => Err(error),
         }
     }
