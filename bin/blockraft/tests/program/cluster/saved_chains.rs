@@ -218,14 +218,15 @@ async fn blocks_are_loaded_only_once_every_member_can_record_them() {
     let dir = tempfile::tempdir().unwrap();
     let (_, dump) = write_anvil_state(dir.path());
     let mut net = Devnet::start_program(&previous, 3, &dir.path().join("net"), &["-b", "0"], &[]);
-    // The upgraded majority refuses node 3, which keeps the cluster at version 6.
+    // One upgraded member has no majority, so nothing can raise the cluster's version.
     net.node(1).stop().await;
     net.node(1).restart();
-    net.node(2).restart_gracefully().await;
-    let rpc = RpcClient::new(&net.node(2).url);
+    let rpc = RpcClient::new(&net.node(1).url);
+    wait_until("the upgraded member", || rpc.try_call("eth_blockNumber", json!([])).ok());
     assert!(rpc.try_call("anvil_loadState", dump.clone()).unwrap_err().contains("on all members"));
     assert_eq!(rpc.call("eth_blockNumber", json!([])), "0x0");
 
+    net.node(2).restart_gracefully().await;
     net.node(3).restart_gracefully().await;
     rpc.call("anvil_loadState", dump);
     assert!(rpc.try_call("anvil_rollback", json!([1])).unwrap_err().contains("not available"));
