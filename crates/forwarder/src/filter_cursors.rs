@@ -144,7 +144,8 @@ impl FilterLease {
         (polls, records)
     }
 
-    /// Records the effects of a response. Polls count only if the client `is_connected`.
+    /// Records the effects of a response. Polls count only if the client `is_connected`. A member
+    /// that is another forwarder returns no cursors, and keeps the position itself.
     pub(super) fn deliver(
         self,
         request: &[u8],

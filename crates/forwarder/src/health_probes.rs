@@ -100,6 +100,7 @@ impl RpcForwarderBackends {
             position: from_json_header(headers, POSITION_HEADER),
         };
 
+        connection.reports_positions = result.position.is_some();
         let generation = self.record_probe(member, &connection.address, result);
         connection.generation = generation;
         let limit = headers.get(REQUEST_LIMIT_HEADER).filter(|_| generation.is_some());

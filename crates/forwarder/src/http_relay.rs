@@ -8,7 +8,7 @@ use super::{
     member_connections::{
         MemberHttpConnection, RpcForwarderBackends, has_connection_close, position_miss,
     },
-    member_websocket::MemberWebSocket,
+    member_websocket::{MemberWebSocket, is_resumable},
     proxy_headers::{forwarded_request_head, remove_hop_by_hop_headers},
     request_attempts::{AttemptFailure, RequestAttempts},
     routing::{ForwarderRouting, Route},
@@ -27,8 +27,8 @@ use blockraft_rpc_transport::{
     idempotent_requests::{ReadScope, RequestClass, fail_all_calls},
     protocol::{
         CONSISTENCY_HEADER, CURSORS_HEADER, FORWARDER_STATUS_PATH, MIN_BLOCK_HEADER,
-        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, RESUMABLE_HEADER, RETRY_HEADER,
-        STAMP_HEADER, from_json_header, to_json_header,
+        MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, PositionMiss, RESUMABLE_HEADER,
+        RETRY_HEADER, STAMP_HEADER, from_json_header, to_json_header,
     },
     pruned_history::may_have_gap_in_large_response,
     request_body::{HttpRequest, RequestBuffer},
@@ -302,6 +302,12 @@ impl HttpRelay {
 
             let min_position =
                 attempts.prepare(&self.members.routing.borrow(), connection.generation);
+            if min_position.is_some()
+                && !connection.reports_positions
+                && !connection.pass_read_barrier().await.ok_or(AttemptFailure::NotSent)?
+            {
+                return Err(AttemptFailure::Missed(PositionMiss::Behind));
+            }
 
             // Check liveness first, so that the only attempt of an unrepeatable request is not
             // spent on a member that failed after its last probe.
@@ -404,6 +410,12 @@ impl HttpRelay {
         request: &Request<Bytes>,
         mut response: Response<Incoming>,
     ) -> HttpResponse {
+        if !is_resumable(response.headers()) {
+            let text = "WebSockets at the cluster address need members of release 0.6.0 or later, \
+                        with no other forwarder in between\n";
+            return new_http_response(StatusCode::BAD_GATEWAY, "text/plain", text);
+        }
+
         response.headers_mut().remove(RESUMABLE_HEADER);
         *self.websocket.lock() = Some(AcceptedWebSocketHandshake {
             request: request.clone().map(drop),

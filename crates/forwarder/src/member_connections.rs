@@ -13,8 +13,8 @@ use blockraft_rpc_transport::{
     connection_draining::ShutdownTokens,
     idempotent_requests::{MethodClassifier, ReadScope},
     protocol::{
-        BEHIND_HEADER, MIN_POSITION_HEADER, POSITION_HEADER, POSITION_WAIT_MS_MAX, PositionMiss,
-        VisibleLogPosition, from_json_header, to_json_header,
+        BEHIND_HEADER, CONSISTENCY_HEADER, MIN_POSITION_HEADER, POSITION_HEADER,
+        POSITION_WAIT_MS_MAX, PositionMiss, VisibleLogPosition, from_json_header, to_json_header,
     },
     tls::ReloadingTlsAcceptor,
 };
@@ -88,6 +88,9 @@ pub(super) struct MemberHttpConnection {
     /// A second handle of the socket, because hyper cannot close only the sending side. `None` once
     /// that side is closed.
     socket: Option<std::net::TcpStream>,
+    /// Whether the member reports log positions and waits for them. Another forwarder does not, nor
+    /// does a member behind a proxy that drops the headers. Read barriers take their place.
+    pub(super) reports_positions: bool,
     /// The generation in which a probe on this connection last recognised the member.
     pub(super) generation: Option<u64>,
 }
@@ -312,7 +315,14 @@ impl RpcForwarderBackends {
         let stream = TcpStream::from_std(socket.try_clone().ok()?).ok()?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         self.tasks.spawn(connection.with_upgrades());
-        Some(MemberHttpConnection { address, peer, sender, socket: Some(socket), generation: None })
+        Some(MemberHttpConnection {
+            address,
+            peer,
+            sender,
+            socket: Some(socket),
+            reports_positions: false,
+            generation: None,
+        })
     }
 }
 
@@ -338,6 +348,16 @@ impl MemberHttpConnection {
     /// Returns whether the member responds on this connection and is not stopping.
     pub(super) async fn is_alive(&mut self) -> bool {
         self.fetch(Request::get("/livez"), "").await.as_ref().is_some_and(is_serving)
+    }
+
+    /// Returns whether the member passes a read barrier; `None` if it fails or is stopping.
+    pub(super) async fn pass_read_barrier(&mut self) -> Option<bool> {
+        let request = json_rpc_post().header(CONSISTENCY_HEADER, "linearizable");
+        let response = self.fetch(request, FRESHNESS_CHECK_CALL).await?;
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            return Some(false);
+        }
+        is_serving(&response).then_some(true)
     }
 
     /// Sends one of the forwarder's own requests, and reads its response.

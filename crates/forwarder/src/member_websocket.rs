@@ -4,13 +4,16 @@
 use super::member_connections::RpcForwarderBackends;
 use blockraft_rpc_transport::{
     connections::ClientConnection,
-    protocol::{ForwarderControlLine, MemberControlLine, prepend_control_line, take_control_line},
+    protocol::{
+        ForwarderControlLine, MemberControlLine, RESUMABLE_HEADER, RESUMABLE_WITH_POSITIONS,
+        prepend_control_line, take_control_line,
+    },
     websocket::{CLOSE_INTERNAL_ERROR, CLOSE_SERVICE_RESTART, CloseFrame},
     websocket_frames::{IncomingWebSocketMessage, WebSocketReader},
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FutureExt};
-use http::{Request, StatusCode};
+use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -71,7 +74,7 @@ impl MemberWebSocket {
         let mut connection =
             members.acquire_connection(member).await.ok_or(MemberHandshakeError::Unavailable)?;
         // A subscription's cursor is a bare index, which is valid only in the log that was shown.
-        if resumes_subscriptions {
+        if resumes_subscriptions && connection.reports_positions {
             let reached = members.wait_for_shown_chain(member, &mut connection).await;
             reached.ok_or(MemberHandshakeError::Unavailable)?;
         }
@@ -80,7 +83,7 @@ impl MemberWebSocket {
             connection.send(handshake.clone().map(|()| Full::default()), pending()).await;
         let response = response.ok_or(MemberHandshakeError::Unavailable)?;
         match response.status() {
-            StatusCode::SWITCHING_PROTOCOLS => {
+            StatusCode::SWITCHING_PROTOCOLS if is_resumable(response.headers()) => {
                 let socket = hyper::upgrade::on(response).await;
                 let socket = socket.map_err(|_| MemberHandshakeError::Unavailable)?;
                 Ok(Self { member, generation: connection.generation, socket })
@@ -150,6 +153,12 @@ impl MemberMessageStream {
             }
         }
     }
+}
+
+/// Returns whether the member that has accepted a handshake with these headers uses control lines
+/// and log positions. Another forwarder does not.
+pub(super) fn is_resumable(headers: &HeaderMap) -> bool {
+    headers.get(RESUMABLE_HEADER).is_some_and(|version| version == RESUMABLE_WITH_POSITIONS)
 }
 
 /// Returns the reason to end a WebSocket whose member has violated the protocol.

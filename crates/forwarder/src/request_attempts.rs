@@ -158,7 +158,7 @@ impl RequestAttempts {
     }
 
     /// Prepares an attempt on a connection of `generation`, and returns the position that its
-    /// member needs.
+    /// member needs. A member that reports no positions must pass a read barrier instead.
     pub(super) fn prepare(
         &mut self,
         routing: &ForwarderRouting,

@@ -49,7 +49,7 @@ pub(super) struct ProbeResult {
     /// The node numbers of the voters.
     pub(super) voters: Vec<u64>,
     pub(super) membership: Option<MembershipReport>,
-    /// `None` for a release before 0.6.0, which gets no requests.
+    /// `None` for another forwarder or a release before 0.6.0, as is `position`.
     pub(super) profile: Option<MemberProfile>,
     pub(super) position: Option<VisibleLogPosition>,
 }
@@ -93,12 +93,10 @@ pub(super) enum Exclusion {
     )]
     WiderAccess,
     #[error(
-        "it cannot be compared with the given members until they are ready, and have the same keys and access rules"
+        "it cannot be compared with the given members until they run 0.6.0 or later, and have the same keys and access rules"
     )]
     Incomparable,
-    #[error(
-        "it runs a release before 0.6.0, or is another forwarder: list members of 0.6.0 or later"
-    )]
+    #[error("it or the primary runs a release before 0.6.0: upgrade all members")]
     EarlierRelease,
     #[error("it differs from the primary in {0}: start both with the same keys and flags")]
     OtherSettings(String),

@@ -169,7 +169,9 @@ impl ForwarderTelemetry {
             }
             RoutingEvent::Excluded(
                 address,
-                reason @ (Exclusion::OtherSettings(_) | Exclusion::LacksHistory),
+                reason @ (Exclusion::EarlierRelease
+                | Exclusion::OtherSettings(_)
+                | Exclusion::LacksHistory),
             ) => tracing::info!(
                 %address, omitted,
                 "the cluster address gives this member no share of the requests, because {reason}"

@@ -122,7 +122,7 @@ impl ForwarderRouting {
     /// differ if both report it, because another member then completes the responses.
     fn compare_with_primary(&self, index: usize) -> Result<(), Exclusion> {
         let profiles = self.members[index].profile().zip(self.members[self.primary].profile());
-        let (own, primary) = profiles.ok_or(Exclusion::Incomparable)?;
+        let (own, primary) = profiles.ok_or(Exclusion::EarlierRelease)?;
         let is_history_known = own.retention.is_some() && primary.retention.is_some();
         let retention = [MemberProfile::STATES_SETTING, MemberProfile::BLOCKS_SETTING];
         let ignored: &[&str] = if is_history_known { &retention } else { &[] };

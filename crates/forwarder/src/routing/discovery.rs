@@ -1,6 +1,6 @@
 //! Follows the replicated membership, and decides whether a discovered member may be used.
 
-use super::{Exclusion, ForwarderRouting, ProbedMemberHealth, RoutedMember, RoutingEvent};
+use super::{Exclusion, ForwarderRouting, RoutedMember, RoutingEvent};
 use blockraft_primitives::{limits::RPC_FORWARDER_DISCOVERED_COUNT_MAX, node_number_from_raft_id};
 use blockraft_rpc_transport::protocol::MemberProfile;
 
@@ -12,18 +12,11 @@ impl ForwarderRouting {
         if member.is_member == Some(false) {
             return Err(Exclusion::Foreign);
         }
-        // Such a process ignores log positions, so its reads could go back.
-        if let Some(probe) = &member.probe
-            && probe.health > ProbedMemberHealth::Stopping
-            && probe.profile.is_none()
-        {
-            return Err(Exclusion::EarlierRelease);
-        }
         if index < self.given_count {
             return Ok(());
         }
 
-        let own = member.profile().ok_or(Exclusion::Incomparable)?;
+        let own = member.profile().ok_or(Exclusion::EarlierRelease)?;
         let given = self.given_profile.as_ref().ok_or(Exclusion::Incomparable)?;
         if own.may_expose_more_than(given) && self.have_given_members_left() {
             return Err(Exclusion::WiderAccess);
@@ -44,10 +37,11 @@ impl ForwarderRouting {
         let mut profiles = self.members[..self.given_count]
             .iter()
             .filter(|member| member.is_member == Some(true) && member.reports_ready())
-            .filter_map(RoutedMember::profile);
+            .map(RoutedMember::profile);
         if let Some(first) = profiles.next() {
-            let all_agree = profiles.all(|other| other.access == first.access);
-            self.given_profile = all_agree.then(|| first.clone());
+            let access = first.map(|profile| &profile.access);
+            let all_agree = profiles.all(|other| other.map(|profile| &profile.access) == access);
+            self.given_profile = first.filter(|_| all_agree).cloned();
         } else if self.discovers && self.have_given_members_left() {
             self.adopt_voters_profile();
         }

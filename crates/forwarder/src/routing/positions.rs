@@ -40,8 +40,8 @@ pub(super) enum Coverage {
     #[default]
     Starting,
     Complete,
-    /// A response without a usable position was shown at this time, as from an earlier
-    /// generation. Only a later read barrier covers it.
+    /// A response without a usable position was shown at this time, as from a member that is
+    /// another forwarder. Only a later read barrier covers it.
     NeedsBarrier(Instant),
 }
 

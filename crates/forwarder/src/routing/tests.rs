@@ -175,7 +175,7 @@ fn requests_are_divided_only_among_members_that_serve_them_as_the_primary_does()
         (0, with_profile(0, |it| it.lacks_states_below = 5), [10; 3]),
         (0, with_profile(0, |it| it.is_fork = true), [30, 0, 0]),
         (2, ProbeResult { profile: None, ..ready(2) }, [15, 15, 0]),
-        (0, ProbeResult { profile: None, ..ready(0) }, [0, 15, 15]),
+        (0, ProbeResult { profile: None, ..ready(0) }, [30, 0, 0]),
         (2, ProbeResult { membership: membership(2), ..ready(2) }, [15, 15, 0]),
         (2, ProbeResult { health: Unready { block: 0 }, ..ready(2) }, [15, 15, 0]),
         (2, ProbeResult::DOWN, [15, 15, 0]),
@@ -183,19 +183,6 @@ fn requests_are_divided_only_among_members_that_serve_them_as_the_primary_does()
         let mut routing = started(&config(3));
         routing.record_probe(member, probe.clone(), Instant::now());
         assert_eq!(shares(&routing, 30), expected, "{probe:?}");
-    }
-}
-
-#[test]
-fn given_member_of_an_unsupported_release_is_not_used_until_it_is_upgraded() {
-    for health in [Ready, Unready { block: 0 }] {
-        let mut routing = started(&config(1));
-        let probe = ProbeResult { health, profile: None, position: None, ..ready(0) };
-        routing.record_probe(0, probe, Instant::now());
-        assert!(!routing.is_verified(0), "{health:?}");
-
-        routing.record_probe(0, ready(0), Instant::now());
-        assert!(routing.is_verified(0), "{health:?}");
     }
 }
 

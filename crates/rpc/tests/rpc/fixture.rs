@@ -17,7 +17,7 @@ use blockraft_api::{
     ClusterStatus, DisagreeingMemberResult, ExecutionDisagreement, ExecutionEvidence,
     ExecutionWitness, HeadHistory, MemberExecutionReport, MemberReport, MemberStatus, NodeReport,
     NodeRole, ProofError, RpcBackend, RpcContext, TxStageTimes, TxSubmission, TxSubmitError,
-    TxTimeline, VisibleLogPosition, async_trait,
+    TxTimeline, async_trait,
 };
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
@@ -186,10 +186,6 @@ struct StubBackend {
 
 #[async_trait]
 impl RpcBackend for StubBackend {
-    fn visible_position(&self) -> Option<VisibleLogPosition> {
-        Some(VisibleLogPosition::default())
-    }
-
     fn next_block_options(&self) -> ClusterOptions {
         self.store.settings().options_at(self.store.head_number() + 1)
     }

@@ -6,6 +6,7 @@ mod filter_polls;
 mod history;
 mod late_members;
 mod outages;
+mod positionless_members;
 mod service;
 mod websockets;
 

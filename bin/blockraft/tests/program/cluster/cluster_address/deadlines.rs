@@ -6,7 +6,7 @@ use super::{
 };
 use crate::cluster::{
     harness::{Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer},
-    upgrade::{NEWEST_UNSUPPORTED_RELEASE, OLDEST_SUPPORTED_RELEASE, release_binary},
+    upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
@@ -143,29 +143,4 @@ async fn members_of_the_oldest_supported_release_work_behind_the_cluster_address
         let number = expect_result(&cluster, "eth_blockNumber", json!([])).await;
         assert_eq!(socket.events_until(&heads, "number", &number).await.len(), 2);
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn unsupported_member_is_not_used_and_unsupported_forwarder_is_refused() {
-    let Some(program) = release_binary(NEWEST_UNSUPPORTED_RELEASE) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start_program(&program, 1, dir.path(), &["--block-time", "0"], &[]);
-    let url = start_forwarder(&[&net.node(1).url]).await;
-    let status = eventually("the forwarder names the cause", OPERATION_TIMEOUT, async || {
-        let (_, status) = send_raw_http(&url, "GET /forwarder/status HTTP/1.0\r\n\r\n").await?;
-        status.contains("it runs a release before 0.6.0").then_some(status)
-    })
-    .await;
-    assert!(status.contains(r#""running":false"#), "{status}");
-
-    net.node(1).restart_gracefully().await;
-    let cluster = http_client_with_timeout(&url, OPERATION_TIMEOUT);
-    assert_eq!(expect_result(&cluster, "eth_blockNumber", json!([])).await, "0x0");
-
-    let handshake = "GET / HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade, close\r\n\
-                     upgrade: websocket\r\nsec-websocket-version: 13\r\n\
-                     sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nx-blockraft-resumable: 1\r\n\r\n";
-    let (code, response) = send_raw_http(&net.node(1).url, handshake).await.unwrap();
-    assert_eq!(code, 400, "{response}");
-    assert!(response.contains("the forwarder runs a release before 0.6.0"), "{response}");
 }
