@@ -54,9 +54,11 @@ pub(crate) use import_export_args::{
     BlockReplayArgs, ConformanceTestArgs, ExportChainArgs, ImportChainArgs, ReplayPreStateSource,
 };
 pub(crate) use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboardArgs};
-pub(crate) use node::{DistributedExecutionModeArg, ExecutionAuditModeArg, NodeArgs};
+pub(crate) use node::NodeArgs;
 pub(crate) use resources::ResourceArgs;
-pub(crate) use shared_node_args::{ArtifactUploadArgs, SharedNodeArgs};
+pub(crate) use shared_node_args::{
+    ArtifactUploadArgs, DistributedExecutionModeArg, ExecutionAuditModeArg, SharedNodeArgs,
+};
 
 use crate::system::terminal_output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};

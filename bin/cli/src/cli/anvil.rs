@@ -1,6 +1,9 @@
 //! Arguments of `blockraft anvil`, which has the same flags and defaults as Foundry's anvil.
 
-use super::{BlockTimeMs, ExecutionAuditModeArg, ForkArgs, parse_block_time, parse_ether_as_wei};
+use super::{
+    BlockTimeMs, ExecutionAuditModeArg, ForkArgs, fork::parse_chain_id, parse_block_time,
+    parse_ether_as_wei,
+};
 use crate::accounts::{DEV_DERIVATION_PATH, DEV_MNEMONIC};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AnvilOptions, Hardfork};
@@ -178,13 +181,6 @@ fn parse_hardfork_arg(name: &str) -> Result<HardforkArg, String> {
         let names: Vec<_> = Hardfork::all().map(Hardfork::name).collect();
         format!("unsupported hard fork: expected one of latest, {}", names.join(", "))
     })
-}
-
-pub(super) fn parse_chain_id(text: &str) -> Result<u64, String> {
-    let chain = text.to_lowercase().parse::<alloy_chains::Chain>();
-    chain
-        .map(|chain| chain.id())
-        .map_err(|_| "expected a chain id or the name of a known chain".to_owned())
 }
 
 fn parse_funding(text: &str) -> Result<(Address, U256), String> {

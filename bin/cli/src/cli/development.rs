@@ -2,8 +2,8 @@
 
 use super::{
     BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, SharedNodeArgs, hardfork_parser,
-    node::{DistributedExecutionModeArg, parse_drain_time},
     parse_block_time, parse_ether_as_wei, parse_retention,
+    shared_node_args::{DistributedExecutionModeArg, parse_drain_time},
     transactions::tps_parser,
 };
 use crate::system::datadir::DEVNET_NODE_COUNT_MAX;

@@ -85,7 +85,7 @@ pub(crate) struct ForkArgs {
     #[arg(long, value_name = "HASH", requires = "fork_url", conflicts_with = "fork_block_number")]
     pub(crate) fork_transaction_hash: Option<B256>,
     /// Chain id of the forked chain, so that it is not fetched from `--fork-url`.
-    #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = super::anvil::parse_chain_id)]
+    #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = parse_chain_id)]
     pub(crate) fork_chain_id: Option<u64>,
     /// Disable the disk cache of state fetched from `--fork-url`. Only `blockraft anvil` uses this
     /// cache.
@@ -320,4 +320,11 @@ impl fmt::Debug for TestKeyArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TestKeyArg").finish_non_exhaustive()
     }
+}
+
+pub(super) fn parse_chain_id(text: &str) -> Result<u64, String> {
+    let chain = text.to_lowercase().parse::<alloy_chains::Chain>();
+    chain
+        .map(|chain| chain.id())
+        .map_err(|_| "expected a chain id or the name of a known chain".to_owned())
 }

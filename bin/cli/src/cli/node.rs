@@ -3,14 +3,13 @@
 use super::{
     BlockRetention, BlockTimeMs, ClusterMemberArg, DevChainArgs, FollowArgs, RaftTlsArgs,
     SharedNodeArgs, UpstreamArgs, parse_block_time, parse_member, parse_retention,
+    shared_node_args::{DistributedExecutionModeArg, parse_drain_time},
 };
 use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
-use blockraft_node::{
-    ExecutionAuditMode, ExecutionDistributionPolicy, LocalTxSubmissionRules, SenderRecoveryPolicy,
-};
+use blockraft_node::{LocalTxSubmissionRules, SenderRecoveryPolicy};
 use blockraft_primitives::NodeId;
 use clap::{Args, ValueEnum, builder::BoolishValueParser};
 use std::{
@@ -191,29 +190,6 @@ pub(crate) struct NodeArgs {
     pub(crate) follow: FollowArgs,
 }
 
-/// When work is shared with other members.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum DistributedExecutionModeArg {
-    /// Never: the leader executes all transactions.
-    Off,
-    /// Only when it is predicted to be faster.
-    #[default]
-    Auto,
-    /// For every block. Transactions that conflict are grouped, and each group runs on the member
-    /// that is responsible for one of its accounts.
-    Always,
-}
-
-impl From<DistributedExecutionModeArg> for ExecutionDistributionPolicy {
-    fn from(arg: DistributedExecutionModeArg) -> Self {
-        match arg {
-            DistributedExecutionModeArg::Off => Self::Off,
-            DistributedExecutionModeArg::Auto => Self::Auto,
-            DistributedExecutionModeArg::Always => Self::Always,
-        }
-    }
-}
-
 /// The member that recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SenderRecoveryPolicyArg {
@@ -233,28 +209,6 @@ impl From<SenderRecoveryPolicyArg> for SenderRecoveryPolicy {
             SenderRecoveryPolicyArg::Auto => Self::Auto,
             SenderRecoveryPolicyArg::Gateway => Self::Gateway,
             SenderRecoveryPolicyArg::Leader => Self::Leader,
-        }
-    }
-}
-
-/// The blocks that the execution audit checks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ExecutionAuditModeArg {
-    /// No blocks.
-    Off,
-    /// As many blocks as can be checked with 1 % of the node's CPU time.
-    #[default]
-    Sample,
-    /// Every block with transactions, at the cost of up to one core.
-    All,
-}
-
-impl From<ExecutionAuditModeArg> for ExecutionAuditMode {
-    fn from(arg: ExecutionAuditModeArg) -> Self {
-        match arg {
-            ExecutionAuditModeArg::Off => Self::Off,
-            ExecutionAuditModeArg::Sample => Self::Sample,
-            ExecutionAuditModeArg::All => Self::All,
         }
     }
 }
@@ -359,10 +313,4 @@ impl NodeArgs {
             follow: self.follow.merge_with_file(file.follow),
         }
     }
-}
-
-pub(super) fn parse_drain_time(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().filter(|seconds| (0.0..=600.0).contains(seconds));
-    let seconds = seconds.ok_or("the drain time must be between 0 and 600 seconds")?;
-    Ok(Duration::from_secs_f64(seconds))
 }

@@ -1,12 +1,10 @@
 //! The arguments that `dev`, `devnet` and `node` share, and those of `blockraft artifacts`.
 
-use super::{
-    AuthRpcArgs, BlockTimeMs, ExecutionAuditModeArg, TestKeyArg, parse_block_time,
-    parse_ether_as_wei,
-};
+use super::{AuthRpcArgs, BlockTimeMs, TestKeyArg, parse_block_time, parse_ether_as_wei};
 use alloy_primitives::U256;
-use clap::Args;
-use std::path::PathBuf;
+use blockraft_node::{ExecutionAuditMode, ExecutionDistributionPolicy};
+use clap::{Args, ValueEnum};
+use std::{path::PathBuf, time::Duration};
 
 /// The balance in ether to which `--faucet` without a value raises an account.
 const FAUCET_ETHER_DEFAULT: &str = "100";
@@ -114,4 +112,55 @@ pub(crate) struct ArtifactUploadArgs {
     /// system's CAs are used, and any certificate is accepted from a loopback address.
     #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
+}
+
+/// When work is shared with other members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum DistributedExecutionModeArg {
+    /// Never: the leader executes all transactions.
+    Off,
+    /// Only when it is predicted to be faster.
+    #[default]
+    Auto,
+    /// For every block. Transactions that conflict are grouped, and each group runs on the member
+    /// that is responsible for one of its accounts.
+    Always,
+}
+
+impl From<DistributedExecutionModeArg> for ExecutionDistributionPolicy {
+    fn from(arg: DistributedExecutionModeArg) -> Self {
+        match arg {
+            DistributedExecutionModeArg::Off => Self::Off,
+            DistributedExecutionModeArg::Auto => Self::Auto,
+            DistributedExecutionModeArg::Always => Self::Always,
+        }
+    }
+}
+
+/// The blocks that the execution audit checks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ExecutionAuditModeArg {
+    /// No blocks.
+    Off,
+    /// As many blocks as can be checked with 1 % of the node's CPU time.
+    #[default]
+    Sample,
+    /// Every block with transactions, at the cost of up to one core.
+    All,
+}
+
+impl From<ExecutionAuditModeArg> for ExecutionAuditMode {
+    fn from(arg: ExecutionAuditModeArg) -> Self {
+        match arg {
+            ExecutionAuditModeArg::Off => Self::Off,
+            ExecutionAuditModeArg::Sample => Self::Sample,
+            ExecutionAuditModeArg::All => Self::All,
+        }
+    }
+}
+
+pub(super) fn parse_drain_time(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().ok().filter(|seconds| (0.0..=600.0).contains(seconds));
+    let seconds = seconds.ok_or("the drain time must be between 0 and 600 seconds")?;
+    Ok(Duration::from_secs_f64(seconds))
 }
